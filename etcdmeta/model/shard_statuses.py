@@ -18,6 +18,7 @@ from etcdmeta.model.health import CountedStatuses, OwnerDetails, ShardStatus, Sh
 from etcdmeta.model.persistentmap import PersistentMap
 from etcdmeta.model.shard_index import OwnerPattern, ShardIndex, ShardRef, ShardsByPattern, nodes_of
 from etcdmeta.model.shard_kinds import ShardKinds
+from etcdmeta.model.size_totals import DataSize, SizeSums, add_up_sizes
 from etcdmeta.model.snapshot import Snapshot
 
 PolicyName = tuple[str, str]
@@ -49,7 +50,8 @@ class _Kind(NamedTuple):
 
     @classmethod
     def of(cls, cohort: Cohort) -> _Kind:
-        pattern = tuple(owner.node_id for owner in cohort.first.owners)
+        owners = cohort.first.owners
+        pattern = tuple(owner.node_id if owner.record.serves else (owner.node_id, owner.status) for owner in owners)
         return cls(cohort.first, cohort.size, {name: {pattern: refs} for name, refs in cohort.members.items()})
 
     def by_pattern(self) -> dict[OwnerPattern, dict[PolicyName, Sequence[ShardRef]]]:
@@ -162,6 +164,23 @@ class ShardStatuses(CountedStatuses):
             counts[name] += size
         return counts
 
+    def sizes(self) -> Mapping[int, int]:
+        """Each known `Snapshot.shard_size` of these shards, by shard id."""
+        return self._size_sums.by_shard if self._snapshot.tables.sizes else {}
+
+    def total_size(self) -> DataSize:
+        """How large these shards are together."""
+        return sum(self._size_sums.by_part.values(), DataSize())
+
+    def largest_first(self) -> ShardStatuses:
+        """The same shards in order of their `sizes`, and unknown ones last. Their `kinds` are still worst first."""
+        return _LargestFirst(self._snapshot, self._builder, self._policies, self._kinds)
+
+    @cached_property
+    def _size_sums(self) -> SizeSums:
+        parts = (patterns for kind in self._kinds for patterns in kind.members.values())
+        return add_up_sizes(self._snapshot, dict(enumerate(parts)))
+
     def _in_order(self, describe: Callable[[ShardStatus, OwnerPattern], ShardStatus]) -> Iterator[_Entry]:
         """All shards, each with what ``describe`` makes of the first one of its kind and of its pattern."""
         for _, kinds in groupby(self._kinds, _level):
@@ -187,6 +206,30 @@ class ShardStatuses(CountedStatuses):
             alike = {ref[2]: first for ref, first in of_group}
             group = self._snapshot.part_of_group(group_id, alike if complete else ())
             yield from self._builder.build_like(*self._policies[group.database_id, group.policy_id], group, alike)
+
+
+class _LargestFirst(ShardStatuses):
+    """The result of `ShardStatuses.largest_first`. Shards of equal size stay worst first."""
+
+    _UNKNOWN = -1
+
+    def outlines(self) -> Iterator[ShardStatus]:
+        # Sorting afterwards is faster, because the shards of a group are then built together.
+        worst_first = ShardStatuses(self._snapshot, self._builder, self._policies, self._kinds).outlines()
+        sizes = self.sizes()
+        return iter(sorted(worst_first, key=lambda status: sizes.get(status.shard_id, self._UNKNOWN), reverse=True))
+
+    def _in_order(self, describe: Callable[[ShardStatus, OwnerPattern], ShardStatus]) -> Iterator[_Entry]:
+        sizes = self.sizes()
+
+        def find_size(entry: _Entry) -> int:
+            (_, _, shard_id), _ = entry
+            return sizes.get(shard_id, self._UNKNOWN)
+
+        return iter(sorted(super()._in_order(describe), key=find_size, reverse=True))
+
+    def _head(self, limit: int) -> Iterator[_Entry]:
+        return islice(self._in_order(lambda first, _: first), limit)
 
 
 def _level(kind: _Kind) -> tuple[bool, int]:

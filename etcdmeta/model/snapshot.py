@@ -19,7 +19,7 @@ answer would be correct.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from typing import NamedTuple, TypeVar, cast
 
 from etcdmeta.errors import (
@@ -65,8 +65,9 @@ from etcdmeta.model.owner_counts import OwnerCounts, PolicyKey
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
 from etcdmeta.model.retention import group_window
 from etcdmeta.model.routing import AnySeries, MissingGroup, Point, Route, TimedPoint, to_series_hash, to_series_hashes
-from etcdmeta.model.shard_index import ShardIndex
+from etcdmeta.model.shard_index import ShardIndex, ShardsByPattern
 from etcdmeta.model.size_record import SizeReport, page_of
+from etcdmeta.model.size_totals import DataSize, SizeSums, SizeTotal, add_up_sizes
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege
 from etcdmeta.model.tables import (
     DatabaseTable,
@@ -101,7 +102,17 @@ class Snapshot:
     epoch, so that positions from before a restore are not comparable with later ones.
     """
 
-    __slots__ = ("_cache", "_cluster", "_live", "cached_owner_counts", "decoder", "restores", "revision", "tables")
+    __slots__ = (
+        "_cache",
+        "_cluster",
+        "_live",
+        "_size_sums",
+        "cached_owner_counts",
+        "decoder",
+        "restores",
+        "revision",
+        "tables",
+    )
 
     def __init__(
         self,
@@ -120,6 +131,7 @@ class Snapshot:
         self._cache = DecodedRecordCache() if cache is None else cache
         self._cluster: ClusterRecord | None = None
         self._live: dict[int, bool | None] = {}
+        self._size_sums: SizeSums | None = None
         self.cached_owner_counts: Mapping[int, int] | None = None
         """The result of `owner_counts` if it is already known."""
 
@@ -656,6 +668,33 @@ class Snapshot:
         """The bytes of the largest copy among the owners that serve. None if unknown. Raises `ShardNotFound`."""
         sizes = (self.copy_size(shard_id, owner.node_id) for owner in self.shard(shard_id).serving_owners())
         return max((size for size in sizes if size is not None), default=None)
+
+    def node_size(self, node_id: int) -> SizeTotal:
+        """The sum of the copies that a node owns, with any status. Deleted groups and leftover files do not count."""
+        return self._add_up_sizes().by_node.get(node_id, SizeTotal())
+
+    def policy_size(self, database: str, policy: str = "") -> DataSize:
+        """How large the shards of a `policy` are, except in deleted groups. Raises `NotFound`."""
+        return self._size_of(self.policy(database, policy))
+
+    def database_size(self, name: str) -> DataSize:
+        """The sum of the `policy_size` of all its policies. Raises `DatabaseNotFound`."""
+        return sum(map(self._size_of, self.database(name).policies()), DataSize())
+
+    def _size_of(self, policy: PolicyView) -> DataSize:
+        if not policy.group_count():  # This spares a new database the scan of all others.
+            return DataSize()
+        return self._add_up_sizes().by_part.get((policy.database.id, policy.id), DataSize())
+
+    def _add_up_sizes(self) -> SizeSums:
+        if self._size_sums is None:
+            policies: dict[Hashable, ShardsByPattern] = {
+                (database_id, policy_id): patterns
+                for (database_id, policy_id, is_deleted), patterns in self.shard_index().sections.items()
+                if not is_deleted and self.tables.policy(database_id, policy_id) is not None
+            }
+            self._size_sums = add_up_sizes(self, policies)
+        return self._size_sums
 
     def _size_page(self, node_id: int, page: int) -> Mapping[int, int]:
         row = self.tables.sizes.get((node_id, page))

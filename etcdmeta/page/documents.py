@@ -16,12 +16,13 @@ from etcdmeta.agent.sources import PEERS_ENDPOINT
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.entities import StorageProblemKind
-from etcdmeta.model.health import Health, HealthSummary
+from etcdmeta.model.health import DAMAGED, Health, HealthSummary
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.outages import NO_MAJORITY
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth, count_nodes
+from etcdmeta.report.databases import make_database_listing
 from etcdmeta.report.disk_advice import advise_on_watermarks
 from etcdmeta.report.disks import find_disks_above
 from etcdmeta.report.etcd_warnings import find_member_warnings
@@ -34,7 +35,7 @@ from etcdmeta.report.nodes import make_node_listing
 from etcdmeta.report.plan_view import describe_plan, make_plan_listing
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.shard_explain import explain_from_store, make_explanation_listing
-from etcdmeta.report.shard_json import make_status_listing
+from etcdmeta.report.shard_json import make_status_listing, size_json
 from etcdmeta.report.shard_overview import (
     CONDITION_NAMES,
     OWNER_SYMBOLS,
@@ -58,7 +59,7 @@ from etcdmeta.store import MetaStore
 from etcdmeta.store.metastore import read_member_statuses
 
 MAX_LISTED = 10
-"""Shards and warnings in the summary, and operations in the history."""
+"""Shards and warnings in the summary, the largest shards, and operations in the history."""
 ENDPOINT_TIMEOUT_SECONDS = 5.0
 """How long the endpoints may take to answer, as in `etcdmeta health` without ``--timeout``."""
 
@@ -107,9 +108,23 @@ def read_state(store: MetaStore, flags: Mapping[str, str], of_etcd: Sequence[Tro
     copies = view.statuses.of_kind(lambda status: any(owner.status == OwnerStatus.COPYING for owner in status.owners))
     listings: dict[str, Listing[Any]] = {
         "summary": _summarise(view, [*of_etcd, *_find_health_troubles(store, view)], store.cluster_name, flags),
-        "nodes": make_node_listing(snapshot, snapshot.nodes()),
         "copies": make_status_listing(view, copies),
         "plans": make_plan_listing([describe_plan(snapshot, plan) for plan in snapshot.plans() if not plan.has_ended]),
+    }
+    return {name: Document.of(listing, view.snapshot_info) for name, listing in listings.items()}
+
+
+def read_sizes(store: MetaStore) -> dict[str, Document]:
+    """Return the documents with sums of sizes. These need every copy, so those of `read_state` do not wait for them."""
+    snapshot = store.snapshot()
+    view = evaluate_current_shards(store, snapshot, ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
+    by_size = view.statuses.largest_first()
+    sizes = by_size.sizes()
+    largest = make_status_listing(view, by_size[: min(MAX_LISTED, len(sizes))] if sizes else [])
+    listings: dict[str, Listing[Any]] = {
+        "nodes": make_node_listing(snapshot, snapshot.nodes()),
+        "databases": make_database_listing(snapshot.databases()),
+        "largest": replace(largest, summary=size_json(by_size.total_size())),
     }
     return {name: Document.of(listing, view.snapshot_info) for name, listing in listings.items()}
 
@@ -208,6 +223,7 @@ def _summarise(view: StatusView, of_health: Sequence[Trouble], cluster: str, fla
         is_node_down = any(trouble.kind is TroubleKind.NODE_DOWN for trouble in of_health)
         if other_causes or (is_node_down and view.summary.verdict is Health.OK):
             advice.insert(0, Advice("etcdmeta health", "shows what to do"))
+        advice += _name_damaged_nodes(problems)
     summary = {
         **listing.summary,
         "verdict": verdict,
@@ -219,6 +235,15 @@ def _summarise(view: StatusView, of_health: Sequence[Trouble], cluster: str, fla
         "lastKnownVerdict": None if known.summary.verdict is Health.UNKNOWN else known.summary.verdict,
     }
     return replace(listing, summary=summary, warnings=[add_connection_flags(text, flags) for text in warnings])
+
+
+def _name_damaged_nodes(problems: Iterable[ShardProblem]) -> Iterator[Advice]:
+    """The advice on shards names only a few nodes that heal, because `shard status` has the others in its table."""
+    for problem in problems:
+        if problem.kind == DAMAGED:
+            nodes = list_some([f"n{node_id}" for node_id in sorted(problem.nodes)])
+            copies = pluralize(problem.nodes.total(), "damaged copy", "damaged copies")
+            yield Advice("etcdmeta shard status --state damaged", f"shows the {copies} on {nodes}")
 
 
 def _name_other_causes(of_health: Sequence[Trouble], of_shards: Sequence[Trouble]) -> list[str]:

@@ -8,6 +8,7 @@ const MANY_NODES = 12;
 const MAX_COPIES_PER_NODE = 3;
 const MAX_POLICIES = 6;
 const MAX_NEIGHBOURS = 60;
+const EVENTS = ["summary", "nodes", "databases", "largest", "copies", "map", "plans", "history", "members", "disks"];
 const WATERMARKS = { "above-low": "above the low watermark", "above-high": "above the high watermark" };
 
 const documents = {};
@@ -59,6 +60,28 @@ function formatSeconds(seconds) {
   return `${Math.round(seconds / size)} ${unit}`;
 }
 
+/** As the command line: `512 B`, `1.4 GiB`, `12 GiB`. */
+function formatBytes(bytes) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+  const power = Math.max(0, units.findLastIndex((_, power) => bytes >= 1024 ** power));
+  const value = bytes / 1024 ** power;
+  return `${value.toFixed(power && value < 10 ? 1 : 0)}\u00a0${units[power]}`;
+}
+
+/** A sum is null if any part is unknown. `minBytes` adds up the other parts. */
+function formatTotal(bytes, minBytes, unknown = "?") {
+  if (bytes !== null) return formatBytes(bytes);
+  return minBytes ? `≥${formatBytes(minBytes)}` : unknown;
+}
+
+const formatPoints = (perSecond) => (perSecond > 0 && perSecond < 1 ? "<1" : number(Math.round(perSecond)));
+const isPressed = (id) => $(id).ariaPressed === "true";
+const hasSizes = () => documents.largest.items.length > 0;
+
+/** For nodes and databases. One of unknown size follows even an empty one. */
+const largestFirst = (items) =>
+  [...items].sort((a, b) => b.minSizeBytes - a.minSizeBytes || (a.sizeBytes === null) - (b.sizeBytes === null));
+
 function groupBy(values, key) {
   const groups = new Map(values.map((value) => [key(value), []]));
   for (const value of values) groups.get(key(value)).push(value);
@@ -101,24 +124,41 @@ function showNodes() {
   const conditions = [...groupBy(nodes, (node) => node.condition)].map(([name, group]) => [name, group.length]);
   $("nodes").classList.toggle("many", nodes.length > MANY_NODES);
   show("node-counts", joined(counted(conditions)) || "none yet");
-  show("nodes", zones().map(([zone, members]) => element("div", {},
-    element("h3", {}, zone ? `Zone ${zone}` : "No zone"),
+  $("sort-nodes").hidden = !hasSizes();
+  const groups = hasSizes() && isPressed("sort-nodes")
+    ? [["All zones", largestFirst(nodes)]]
+    : zones().map(([zone, members]) => [zone ? `Zone ${zone}` : "No zone", members]);
+  show("nodes", groups.map(([title, members]) => element("div", {},
+    element("h3", {}, title),
     element("ul", {}, members.map((node) => nodeCard(node, copies.get(node.id) ?? []))),
   )));
 }
 
+/** The worst fact about a node, which gives it its colour. */
+function stateOf(node) {
+  if (node.storageProblems?.length) return "failed";
+  if (node.damagedShards && node.condition !== "down") return "damaged";
+  if (node.flapping) return "flapping";
+  return node.busy ? "busy" : node.condition;
+}
+
 function nodeCard(node, copies) {
   const storageProblems = node.storageProblems ?? [];
-  const state = storageProblems.length ? "failed" : node.flapping ? "flapping" : node.condition;
+  const state = stateOf(node);
   const border = state === "live" && node.diskLevel === "above-high" ? "degraded" : state;
   return element("li", { className: "node", id: `n${node.id}`, state: border },
     line(
       bold(`n${node.id}`),
-      coloured(state, joined(node.condition, node.flapping && "flapping")),
+      coloured(state, joined(node.condition, node.flapping && "flapping", node.busy && "busy")),
       element("small", { className: "host", title: node.host }, node.host),
-      element("small", {}, count(node.owners, "shard")),
+      element("small", {}, joined(
+        count(node.owners, "shard"),
+        hasSizes() && formatTotal(node.sizeBytes, node.minSizeBytes, "size unknown"),
+      )),
     ),
     diskGauge(node),
+    nodeRates(node),
+    node.busy && element("div", {}, coloured("busy", `refuses ${Math.floor(node.refusedFraction * 100)}\u00a0% of writes`)),
     node.databaseProblem && element("div", {}, element("small", {}, `database down: ${node.databaseProblem}`)),
     storageProblems.map(({ summary, detail, since }) => element("div", {},
       coloured("failed", summary), " ", element("small", {}, joined(since && `since ${formatTime(since)}`, detail)))),
@@ -128,6 +168,13 @@ function nodeCard(node, copies) {
       element("small", {}, joined(`in maintenance until ${formatTime(node.maintenanceUntil)}`, node.maintenanceReason))),
     copies.slice(0, MAX_COPIES_PER_NODE).map(copyProgress),
     copies.length > MAX_COPIES_PER_NODE && element("small", {}, `and ${copies.length - MAX_COPIES_PER_NODE} more`),
+  );
+}
+
+function nodeRates({ pointsWrittenPerSecond: written, pointsReadPerSecond: read }) {
+  return written !== null && element("div", { className: "load" },
+    element("small", {}, `${formatPoints(written)} points/s written`),
+    element("small", {}, `${formatPoints(read)} read`),
   );
 }
 
@@ -144,15 +191,16 @@ function diskGauge({ id, weight, diskUsedPercent: percent, diskLevel }) {
 }
 
 function copyProgress({ shardId, source, progress, catchingUp, damage }) {
-  const { fraction = null, secondsLeft = null } = progress ?? {};
+  const { fraction = null, secondsLeft = null, missingBytes = 0 } = progress ?? {};
   const facts = joined(
     `${damage ? "damaged, heals " : catchingUp ? "catching up " : ""}from n${source ?? "?"}`,
     `${fraction === null ? "?" : Math.floor(Math.round(fraction * 1000) / 10)}\u00a0%`,
-    secondsLeft && `${formatSeconds(secondsLeft)} left`,
+    !missingBytes && secondsLeft && `${formatSeconds(secondsLeft)} left`,
   );
   return element("div", {},
     element("progress", { value: fraction ?? 0, ariaLabel: `Copy of shard ${shardId}` }),
     element("small", {}, element("a", { href: `#shard=${shardId}` }, `◐ ${shardId}`), ` ${facts}`),
+    missingBytes && line(coloured("blocked", `waits for ${formatBytes(missingBytes)} of free space`)),
   );
 }
 
@@ -253,13 +301,36 @@ function showMap() {
   );
 }
 
+const tableRow = (tag, ...cells) => element("tr", {}, cells.map((cell) => element(tag, {}, cell)));
+
+function showSizes() {
+  $("sizes").hidden = !hasSizes();
+  const { items } = documents.databases;
+  const databases = isPressed("sort-databases") ? largestFirst(items) : items;
+  show("databases", tableRow("th", "Name", "One copy", "All copies"), databases.map((database) => tableRow("td",
+    database.name,
+    formatTotal(database.sizeBytes, database.minSizeBytes),
+    formatTotal(database.allCopiesBytes, database.minAllCopiesBytes),
+  )));
+  show("largest", tableRow("th", "Shard", "Start", "One copy"), documents.largest.items.map((shard) => tableRow("td",
+    [shardLink(shard.shardId, shard.health), ` ${shard.database}.${shard.policy}`],
+    formatStart(shard.start),
+    formatBytes(shard.sizeBytes),
+  )));
+}
+
+function describeTotalSize() {
+  const { sizeBytes, minSizeBytes, allCopiesBytes, minAllCopiesBytes } = documents.largest.summary;
+  return `${formatTotal(sizeBytes, minSizeBytes)}, ${formatTotal(allCopiesBytes, minAllCopiesBytes)} in all copies`;
+}
+
 function showSummary() {
   const { summary, items, warnings } = documents.summary;
   const healths = Object.entries(summary.byHealth).filter(([, total]) => total);
   show("shard-counts", !healths.length && "none yet", healths.map(([health, total], position) => [
     position && " · ",
     coloured(health, `${HEALTH_MARKS[health]}\u00a0${number(total)}\u00a0${health}`),
-  ]));
+  ]), hasSizes() && ` · ${describeTotalSize()}`);
   show("problems",
     items.length && element("p", { className: "links" }, "Worst shards:", items.map((s) => shardLink(s.shardId, s.health))),
     summary.problems.map((text) => note(text)),
@@ -299,12 +370,26 @@ function commandBox(command) {
   return element("div", { className: "command" }, code, button);
 }
 
+function describeTransfer({ bytesDone, bytesTotal, isEstimate, bytesPerSecond, secondsLeft }) {
+  const total = bytesTotal && `${isEstimate ? "about " : ""}${formatBytes(bytesTotal)}`;
+  return joined(
+    total && (bytesDone === null ? `${total} to copy` : `${formatBytes(bytesDone)} of ${total}`),
+    bytesPerSecond && `${formatBytes(bytesPerSecond)}/s`,
+    secondsLeft && `about ${formatSeconds(Math.max(1, secondsLeft))} left`,
+  );
+}
+
 function showPlans() {
   const plans = documents.plans.items.map((plan) => {
     const { done = 0, ...others } = plan.moveStates;
+    const kind = plan.kind === "decommission" ? "drain" : plan.kind;
+    const bar = plan.bytesTotal && plan.bytesDone !== null
+      ? { max: plan.bytesTotal, value: plan.bytesDone }
+      : { max: plan.moves || 1, value: done + (others.void ?? 0) };
     return item(
-      line(bold(`Plan ${plan.id}`), ` ${plan.kind} · `, coloured(plan.obstacles.length ? "blocked" : plan.state)),
-      element("progress", { max: plan.moves || 1, value: done + (others.void ?? 0), ariaLabel: `Plan ${plan.id}` }),
+      line(bold(`Plan ${plan.id}`), ` ${kind} · `, coloured(plan.obstacles.length ? "blocked" : plan.state)),
+      element("progress", { ...bar, ariaLabel: `Plan ${plan.id}` }),
+      line(describeTransfer(plan)),
       note(joined(`${number(done)} of ${count(plan.moves, "move")} done`, counted(Object.entries(others)))),
       note(joined(plan.reason, plan.note)),
     );
@@ -324,7 +409,8 @@ function render() {
   showVerdict();
   if (!documents.plans) return; // it arrives last of the documents of a snapshot
   $("main").hidden = false;
-  for (const section of [showNodes, showMembers, showSummary, showMap, showPlans, showHistory, showStory]) section();
+  const sections = [showNodes, showMembers, showSummary, showMap, showSizes, showPlans, showHistory, showStory];
+  for (const section of sections) section();
 }
 
 // --- The story of a shard. Its id is in the address, so that it can be sent to a colleague.
@@ -412,7 +498,7 @@ function connect() {
     handle(JSON.parse(data));
   });
   expectEvent();
-  for (const name of ["summary", "nodes", "copies", "map", "plans", "history", "members", "disks"]) {
+  for (const name of EVENTS) {
     on(name, (received) => {
       documents[name] = received;
       if (name === "map") policies = readPolicies(received);
@@ -437,6 +523,12 @@ $("find").onsubmit = (event) => {
   event.preventDefault();
   selectShards([{ id: $("shard-id").value }]);
 };
+for (const button of document.querySelectorAll(".sort")) {
+  button.onclick = () => {
+    button.ariaPressed = !isPressed(button.id);
+    render();
+  };
+}
 $("close").onclick = () => $("dialog").close();
 $("dialog").onclose = () => {
   told = null;

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import suppress
 from importlib import resources
 
@@ -17,6 +17,7 @@ from aiohttp import web
 from etcdmeta import __version__
 from etcdmeta.agent import Agent
 from etcdmeta.agent.http.auth import Authenticator
+from etcdmeta.agent.http.refusal_page import adapt_to_browser
 from etcdmeta.agent.http.server import MAX_CONNECTIONS, Handler, error_response
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import EtcdMetaError, TooManyRequests
@@ -27,6 +28,7 @@ from etcdmeta.page.documents import (
     read_history,
     read_map,
     read_members,
+    read_sizes,
     read_state,
 )
 from etcdmeta.report.parse import parse_id
@@ -41,7 +43,8 @@ REFRESH_SECONDS = 10.0
 """The state is evaluated this often even without a change, because a copy stalls and data ages without one."""
 MEMBERS_SECONDS = 5.0
 SEND_TIMEOUT_SECONDS = 30.0
-_STATE_EVENTS = ("summary", "nodes", "copies", "map", "plans")  # a viewer that has the last one has all
+_SIZE_EVENTS = ("nodes", "databases", "largest")
+_STATE_EVENTS = ("summary", *_SIZE_EVENTS, "copies", "map", "plans")  # a viewer that has the last one has all
 _POLL_SECONDS = 0.2
 _MIN_REST_SECONDS = 0.5  # longer than the above, so that streams see a result before the next reading replaces it
 
@@ -67,8 +70,17 @@ def page_routes(agent: Agent, authenticator: Authenticator) -> list[web.RouteDef
 
         return respond
 
+    send_index = for_admins(_file("index.html", "text/html"))
+
+    async def send_page(request: web.Request) -> web.StreamResponse:
+        try:
+            return await send_index(request)
+        except EtcdMetaError as error:
+            # The visitor has not signed in, and so does not learn the addresses of etcd.
+            return adapt_to_browser(request, error_response(error), error, {"cluster": agent.config.cluster})
+
     return [
-        web.get("/", for_admins(_file("index.html", "text/html"))),
+        web.get("/", send_page),
         *(web.get(f"/page/{name}", _file(name, kind)) for name, kind in _FILES.items()),
         web.get(f"/api/v1/{{name:{'|'.join(_STATE_EVENTS)}|history|members|disks}}", for_admins(api.send_document)),
         web.get("/api/v1/shards/{id}", for_admins(api.send_explanation)),
@@ -102,6 +114,11 @@ class _SharedReading:
             self._task = asyncio.create_task(self._run())
         return self._task
 
+    def finished(self) -> dict[str, Document] | EtcdMetaError:
+        """The result of the `current` reading. It is empty while that runs."""
+        task = self.current()
+        return task.result() if task.done() else {}
+
     async def _run(self) -> dict[str, Document] | EtcdMetaError:
         self._throttle.begin_work()
         try:
@@ -131,6 +148,7 @@ class _Api:
             _make_throttle(4),
         )
         self._map = _SharedReading(lambda: read_map(agent.store), self._state_version, _make_throttle(4))
+        self._sizes = _SharedReading(lambda: read_sizes(agent.store), self._state_version, _make_throttle(4))
         # The history and each explanation read the whole ledger from etcd.
         self._history = _SharedReading(lambda: read_history(agent.store), self._history_version, _make_throttle(19))
         self._members = _SharedReading(
@@ -165,6 +183,7 @@ class _Api:
     async def send_document(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         readings = {"map": self._map, "history": self._history, "members": self._members, "disks": self._disks}
+        readings |= dict.fromkeys(_SIZE_EVENTS, self._sizes)
         if name == "summary" and self._agent.store.freshness().problem is None:
             await asyncio.shield(self._members.current())  # Otherwise it could say ok while etcd is full.
         result = await asyncio.shield(readings.get(name, self._state).current())
@@ -213,7 +232,7 @@ class _Api:
                     await self._authenticator.authenticate(request, admin=True)
                     next_ping = time.monotonic() + PING_SECONDS
                     yield "ping", json.dumps({"version": __version__}).encode()
-                for name, document in self._finished_documents().items():
+                for name, document in self._finished_documents(sent).items():
                     if sent.get(name) != document:
                         sent[name] = document
                         yield name, document.body
@@ -221,16 +240,19 @@ class _Api:
         except EtcdMetaError as error:
             yield "end", _error_document(error).body
 
-    def _finished_documents(self) -> dict[str, Document]:
+    def _finished_documents(self, sent: Collection[str]) -> dict[str, Document]:
         """Does not wait, so that the state is shown while the history waits for an etcd that does not answer."""
-        tasks = [reading.current() for reading in (self._state, self._map, self._history, self._members, self._disks)]
-        state, shard_map, history, members, disks = (task.result() if task.done() else {} for task in tasks)
-        if isinstance(state, EtcdMetaError):
-            raise state
-        if isinstance(shard_map, EtcdMetaError):
-            raise shard_map
-        state = {name: (state | shard_map)[name] for name in _STATE_EVENTS} if state and shard_map else {}
-        for name, result in (("history", history), ("members", members), ("disks", disks)):
+        parts: dict[str, Document] = {}
+        for reading in (self._state, self._sizes, self._map):
+            result = reading.finished()
+            if isinstance(result, EtcdMetaError):
+                raise result
+            parts |= result
+        # A new viewer gets all parts together. Later, no reading waits for another one.
+        has_all = {*parts, *sent}.issuperset(_STATE_EVENTS)
+        state = {name: parts[name] for name in _STATE_EVENTS if name in parts} if has_all else {}
+        for name, reading in (("history", self._history), ("members", self._members), ("disks", self._disks)):
+            result = reading.finished()
             state |= {name: _error_document(result)} if isinstance(result, EtcdMetaError) else result
         return state
 

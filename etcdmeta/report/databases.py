@@ -10,10 +10,16 @@ from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import Privilege
 from etcdmeta.report.items import GoDuration, Id, Item
 from etcdmeta.report.listing import Column, Listing
+from etcdmeta.report.size_text import format_size_cell
 
 
 class DatabaseItem(Item, kind="DatabaseList", plural="databases"):
-    """``defaultPolicy`` is null if there is none; points written without a policy are then rejected."""
+    """``defaultPolicy`` is null if there is none; points written without a policy are then rejected.
+
+    - ``sizeBytes``: its size with one copy of each shard. ``allCopiesBytes``: with the copies of all owners. Each is
+      null if any of its parts is unknown.
+    - ``minSizeBytes``, ``minAllCopiesBytes``: the sums of the parts that are known.
+    """
 
     id: Id
     name: str
@@ -22,9 +28,15 @@ class DatabaseItem(Item, kind="DatabaseList", plural="databases"):
     shard_groups: int
     continuous_queries: int
     granted_users: int
+    size_bytes: int | None = None
+    min_size_bytes: int = 0
+    all_copies_bytes: int | None = None
+    min_all_copies_bytes: int = 0
 
 
 def make_database_listing(views: Iterable[DatabaseView]) -> Listing[DatabaseItem]:
+    views = list(views)
+    lacks_sizes = not any(view.snapshot.tables.sizes for view in views)
     return Listing(
         DatabaseItem,
         [make_database_item(view) for view in views],
@@ -33,16 +45,27 @@ def make_database_listing(views: Iterable[DatabaseView]) -> Listing[DatabaseItem
             Column("DEFAULT POLICY", lambda item: item.default_policy),
             Column("POLICIES", lambda item: len(item.policies), right=True),
             Column("GROUPS", lambda item: item.shard_groups, right=True),
-            Column("QUERIES", lambda item: item.continuous_queries, right=True),
-            Column("USERS", lambda item: item.granted_users, right=True),
+            Column("QUERIES", lambda item: item.continuous_queries, right=True, drop_priority=0 if lacks_sizes else 1),
+            Column("USERS", lambda item: item.granted_users, right=True, drop_priority=0 if lacks_sizes else 1),
+            Column("SIZE", _format_one_copy, right=True, wide=lacks_sizes),
+            Column("ALL COPIES", _format_all_copies, right=True, wide=lacks_sizes),
             Column("ID", lambda item: item.id, wide=True, right=True),
             Column("ALL POLICIES", lambda item: ",".join(map(quote_name, item.policies)), wide=True),
         ),
     )
 
 
+def _format_one_copy(item: DatabaseItem) -> str:
+    return format_size_cell(item.size_bytes, item.min_size_bytes)
+
+
+def _format_all_copies(item: DatabaseItem) -> str:
+    return format_size_cell(item.all_copies_bytes, item.min_all_copies_bytes)
+
+
 def make_database_item(view: DatabaseView) -> DatabaseItem:
     default, policies = view.default_policy, view.policies()
+    size = view.snapshot.database_size(view.name)
     return DatabaseItem.of(
         view,
         default_policy=default.name if default else None,
@@ -50,6 +73,10 @@ def make_database_item(view: DatabaseView) -> DatabaseItem:
         shard_groups=sum(policy.group_count() for policy in policies),
         continuous_queries=len(view.queries()),
         granted_users=sum(grant.privilege != Privilege.NONE for grant in view.grants()),
+        size_bytes=size.one_copy.bytes,
+        min_size_bytes=size.one_copy.min_bytes,
+        all_copies_bytes=size.all_copies.bytes,
+        min_all_copies_bytes=size.all_copies.min_bytes,
     )
 
 

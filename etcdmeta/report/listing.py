@@ -88,19 +88,19 @@ class SnapshotInfo(NamedTuple):
 class LazyItems(Sequence[ItemT]):
     """Items that are made of ``sources`` when they are read, so that a long output needs no memory for them."""
 
-    def __init__(self, model: type[ItemT], sources: Sequence[object]) -> None:
-        self._model, self._sources = model, sources
+    def __init__(self, make: Callable[[Any], ItemT], sources: Sequence[object]) -> None:
+        self._make, self._sources = make, sources
 
     def __len__(self) -> int:
         return len(self._sources)
 
     def __iter__(self) -> Iterator[ItemT]:
-        return map(self._model.model_validate, self._sources)
+        return map(self._make, self._sources)
 
     def __getitem__(self, place: int | slice) -> Any:
         if isinstance(place, slice):
-            return LazyItems(self._model, self._sources[place])
-        return self._model.model_validate(self._sources[place])
+            return LazyItems(self._make, self._sources[place])
+        return self._make(self._sources[place])
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,12 +13,15 @@ from etcdmeta.model.entities import NEVER_CURRENT, Node
 from etcdmeta.model.epochs import generations_behind, is_report_pending
 from etcdmeta.model.health import NodeCondition, condition_of
 from etcdmeta.model.labels import show_label
+from etcdmeta.model.load import find_busy_nodes, is_busy
 from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
+from etcdmeta.report.busy_nodes import warn_of_busy_nodes
 from etcdmeta.report.disks import ABOVE_HIGH, ABOVE_LOW, HIGH, LOW, format_disk_cell, name_level, percent_used
 from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import MAGENTA, RED, Column, Listing
+from etcdmeta.report.size_text import format_size_cell
 from etcdmeta.report.storage_problems import StorageProblemItem, make_storage_problem_items
 from etcdmeta.report.text import format_size, format_time_to_second
 
@@ -50,6 +53,11 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``diskUsedPercent``: how full the disk with its shards is, rounded up. ``diskLevel``: below-low, above-low (the
       low watermark), or above-high. ``diskDatabaseBytes``: the part of ``diskUsedBytes`` that its database takes. Each
       is null if the node does not report it.
+    - ``sizeBytes``: the sum of the copies that it owns, as last reported; null if any of them is unknown.
+      ``minSizeBytes``: the sum of those that are known.
+    - ``pointsWrittenPerSecond``, ``pointsReadPerSecond``: its recent work for its clients. ``refusedFraction``: the
+      part of the writes, from 0 to 1, for which it was too busy. ``busy``: whether that is at least 1 %. Each is null
+      if the node does not report it.
 
     What only the node itself can report is null while its agent does not run. Without etcd, ``lag`` and
     ``cacheAgeSeconds`` are null.
@@ -86,6 +94,12 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     disk_used_bytes: int | None = None
     disk_free_bytes: int | None = None
     disk_database_bytes: int | None = None
+    size_bytes: int | None = None
+    min_size_bytes: int = 0
+    points_written_per_second: float | None = None
+    points_read_per_second: float | None = None
+    refused_fraction: float | None = None
+    busy: bool | None = None
 
 
 def list_nodes(*nodes: int | str) -> Callable[[Snapshot], Listing[NodeItem]]:
@@ -107,6 +121,10 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
     lag_priority = 0 if any(item.lag for item in items) else 1
     weight_priority = 0 if any(item.weight != 1 for item in items) else 5
     disk_priority = 0 if any(item.disk_level for item in items) else 4
+    lacks_sizes = not snapshot.tables.sizes
+    lacks_rates = all(item.points_written_per_second is None for item in items)
+    listed = {item.id for item in items}
+    busy = {node_id: load for node_id, load in find_busy_nodes(snapshot).items() if node_id in listed}
     return Listing(
         NodeItem,
         items if is_current else [NodeItem.of(item, lag=None, cache_age_seconds=None) for item in items],
@@ -127,9 +145,13 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
             Column("FLAPPING", _format_interruptions, wide=True),
             Column("RECORD", lambda item: item.state, wide=True),
             Column("FREE", lambda item: format_size(item.disk_free_bytes) or "?", right=True, wide=True),
+            Column("SIZE", _format_node_size, right=True, wide=lacks_sizes),
+            Column("WRITTEN/S", _format_written, right=True, wide=lacks_rates, drop_priority=1),
+            Column("READ/S", _format_read, right=True, wide=lacks_rates, drop_priority=2),
         ),
         name=lambda item: str(item.id),
         csv_cells={"storageProblems": lambda item: ",".join(found.kind for found in item.storage_problems or ())},
+        warnings=warn_of_busy_nodes(busy) if is_current else (),
     )
 
 
@@ -140,8 +162,11 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
     """
     live = snapshot.is_live(node.id)
     liveness = None if node.state == NodeState.REMOVED else snapshot.liveness(node.id)
+    size = snapshot.node_size(node.id)
     item = NodeItem.of(
         node,
+        size_bytes=size.bytes,
+        min_size_bytes=size.min_bytes,
         live=live,
         down_since=snapshot.down_since(node.id),
         owners=owners,
@@ -154,6 +179,14 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
     )
     if liveness is None:
         return item
+    if load := snapshot.node_load(node.id):
+        item = NodeItem.of(
+            item,
+            points_written_per_second=load.points_written_per_second,
+            points_read_per_second=load.points_read_per_second,
+            refused_fraction=load.refused_fraction,
+            busy=is_busy(load),
+        )
     if disk := snapshot.disk_usage(node.id):
         item = NodeItem.of(
             item,
@@ -184,6 +217,7 @@ def format_node_state(item: NodeItem) -> str:
     """``live``, ``down``, …; ``live (flapping)``, ``down (database)``, ``live (disk full)``."""
     remarks = ["database"] * bool(item.database_problem) + ["flapping"] * bool(item.flapping)
     remarks += [problem.summary for problem in item.storage_problems or ()]
+    remarks += ["busy"] * bool(item.busy)
     remarks += ["maintenance"] * bool(item.maintenance_until)
     remarks += [f"{item.damaged_shards:,} damaged"] * bool(item.damaged_shards)
     return f"{item.condition} ({', '.join(remarks)})" if remarks else item.condition
@@ -192,11 +226,35 @@ def format_node_state(item: NodeItem) -> str:
 def _state_colour(item: NodeItem) -> str:
     if item.condition == NodeCondition.DOWN or item.storage_problems:
         return RED
-    return MAGENTA if item.flapping or item.damaged_shards else ""
+    return MAGENTA if item.flapping or item.busy or item.damaged_shards else ""
 
 
 def _format_labels(item: NodeItem) -> str:
     return ",".join(starmap(show_label, item.labels.items())) or "-"
+
+
+def _format_node_size(item: NodeItem) -> str:
+    return format_size_cell(item.size_bytes, item.min_size_bytes)
+
+
+def _format_written(item: NodeItem) -> str:
+    return _format_points(item.points_written_per_second)
+
+
+def _format_read(item: NodeItem) -> str:
+    return _format_points(item.points_read_per_second)
+
+
+def _format_points(per_second: float | None) -> str:
+    """``12,400``. A node with few points must not look idle."""
+    if per_second is None:
+        return "?"
+    return "<1" if 0 < per_second < 1 else f"{per_second:,.0f}"
+
+
+def describe_rates(item: NodeItem) -> str:
+    """``12,400 points/s written, 300 read``."""
+    return f"{_format_written(item)} points/s written, {_format_read(item)} read"
 
 
 def _format_disk(item: NodeItem) -> str:

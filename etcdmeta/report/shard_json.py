@@ -10,6 +10,8 @@ from typing import Annotated, Any
 from pydantic import AliasPath, Field, PlainSerializer
 
 from etcdmeta.model.health import Health, HealthSummary, ShardStatus
+from etcdmeta.model.size_totals import DataSize
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
 from etcdmeta.records.codec import parse_group
 from etcdmeta.report.hold_notices import summarise_hold
@@ -23,7 +25,10 @@ Rounded = Annotated[float, PlainSerializer(lambda number: round(number, 3), retu
 
 
 class ProgressItem(Item):
-    """Progress of a copy. ``fraction`` is between 0 and 1. Values that the node did not report are null."""
+    """Progress of a copy. ``fraction`` is between 0 and 1. Values that the node did not report are null.
+
+    ``missingBytes``: if it is not 0, the copy waits until its node's disk has so much more free space.
+    """
 
     bytes_done: int | None
     bytes_total: int | None
@@ -31,6 +36,7 @@ class ProgressItem(Item):
     fraction: Rounded | None
     seconds_left: Rounded | None
     updated: OptionalTime
+    missing_bytes: int = 0
 
 
 class ShardOwnerItem(Item):
@@ -44,6 +50,7 @@ class ShardOwnerItem(Item):
       false for a damaged owner, whatever its status.
     - ``storageProblem``: null, or the worst that its node reports: missing, hangs, or full. Only with full may
       ``serves`` be true.
+    - ``sizeBytes``: what this copy takes on its node's disk; null if that is unknown.
     """
 
     node_id: Id
@@ -59,6 +66,7 @@ class ShardOwnerItem(Item):
     database_problem: OptionalText = None
     damage: OptionalText = Field(default=None, validation_alias=AliasPath("record", "damage"))
     storage_problem: str | None = Field(default=None, validation_alias=AliasPath("storage_problem", "kind"))
+    size_bytes: int | None = None
 
 
 class ShardStatusItem(Item, kind="ShardStatusList", plural="shards"):
@@ -68,6 +76,7 @@ class ShardStatusItem(Item, kind="ShardStatusList", plural="shards"):
     - ``wanted``: number of owners that the policy wants; 0 if the group is deleted.
     - ``expires``: null if the policy keeps data forever.
     - ``revision``: etcd revision of the last change of the shard's group.
+    - ``sizeBytes``: the size of one copy: the largest among the active and leaving owners; null if it is unknown.
     """
 
     shard_id: Id
@@ -87,6 +96,7 @@ class ShardStatusItem(Item, kind="ShardStatusList", plural="shards"):
     owners: list[ShardOwnerItem]
     last_attempt: int
     revision: int
+    size_bytes: int | None = None
 
 
 class ShardStatusChangeItem(Item, kind="ShardStatusChangeList"):
@@ -104,21 +114,34 @@ class ShardStatusChangeItem(Item, kind="ShardStatusChangeList"):
     shard: ShardStatusItem
 
 
+def make_status_item(snapshot: Snapshot, status: ShardStatus) -> ShardStatusItem:
+    """Return a shard of this snapshot, with its sizes."""
+    item = ShardStatusItem.model_validate(status)
+    if not snapshot.tables.sizes:
+        return item
+    owners = [
+        owner.model_copy(update={"size_bytes": snapshot.copy_size(status.shard_id, owner.node_id)})
+        for owner in item.owners
+    ]
+    return item.model_copy(update={"owners": owners, "size_bytes": snapshot.shard_size(status.shard_id)})
+
+
 def make_status_listing(view: StatusView, statuses: Sequence[ShardStatus] | None = None) -> Listing[ShardStatusItem]:
     """Return the listing for all formats except tables, which `etcdmeta.cli.display.shard_screen` draws.
 
-    With ``statuses``, it contains only these, and its summary has no overview of problems, plans and copies.
+    With ``statuses``, it contains only these, and its summary has no sizes and no overview of problems and moves.
     """
     shown = view.statuses if statuses is None else statuses
     owners = cache(lambda: {s.shard_id: s.owners for s in (view.statuses.outlines() if statuses is None else statuses)})
     hold = summarise_hold(view.snapshot) if view.snapshot.is_held or view.snapshot.tables.file_reports else {}
     alarms = {"etcdAlarms": list(view.alarms)} if view.alarms else {}
+    of_all = size_json(view.statuses.total_size()) | overview_json(view) if statuses is None else {}
     return Listing(
         ShardStatusItem,
-        LazyItems(ShardStatusItem, shown),
+        LazyItems(partial(make_status_item, view.snapshot), shown),
         name=lambda item: str(item.shard_id),
         csv_cells={"owners": lambda item: ",".join(map(format_owner_words, owners()[item.shard_id]))},
-        summary=summary_json(view.summary) | (overview_json(view) if statuses is None else {}) | hold | alarms,
+        summary=summary_json(view.summary) | of_all | hold | alarms,
         warnings=view.warnings,
         make_dicts=partial(_make_status_dicts, view) if statuses is None else None,
     )
@@ -131,6 +154,7 @@ def _make_status_dicts(view: StatusView) -> Iterator[JsonObject]:
     """
     to_time = lru_cache(256)(lambda time: None if time is None else format_time(time))
     templates: dict[tuple[int, int], JsonObject] = {}
+    sizes, copy_size = view.statuses.sizes(), view.snapshot.copy_size
     for group_id, (first, *others) in groupby(view.statuses.outlines(), lambda status: status.group_id):
         stored = {shard.id: shard for shard in parse_group(view.snapshot.tables.groups[group_id][0]).shards[:]}
         of_group = {
@@ -156,6 +180,7 @@ def _make_status_dicts(view: StatusView) -> Iterator[JsonObject]:
                     "source": str(owner.source) if owner.source else None,
                     "attempt": owner.attempt,
                     "since": to_time(owner.since) if owner.HasField("since") else None,
+                    "sizeBytes": copy_size(status.shard_id, owner.node_id),
                 }
                 for common, owner in zip(template["owners"], shard.owners[:], strict=True)
             ]
@@ -165,6 +190,7 @@ def _make_status_dicts(view: StatusView) -> Iterator[JsonObject]:
                 "shardId": str(shard.id),
                 "owners": owners,
                 "lastAttempt": shard.last_attempt,
+                "sizeBytes": sizes.get(status.shard_id),
             }
 
 
@@ -183,6 +209,16 @@ def summary_json(summary: HealthSummary) -> dict[str, Any]:
         "nodesDown": [str(node) for node in summary.down],
         "livenessNotReported": [str(node) for node in summary.unreported],
         "databasesDown": [str(node) for node in summary.databases_down],
+    }
+
+
+def size_json(size: DataSize) -> dict[str, Any]:
+    """Return the sums for a summary. The keys mean the same as in `DatabaseItem`."""
+    return {
+        "sizeBytes": size.one_copy.bytes,
+        "minSizeBytes": size.one_copy.min_bytes,
+        "allCopiesBytes": size.all_copies.bytes,
+        "minAllCopiesBytes": size.all_copies.min_bytes,
     }
 
 

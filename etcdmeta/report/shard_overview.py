@@ -14,7 +14,7 @@ from typing import Any
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.health import CATCHING_UP, DAMAGED, Health, ShardStatus, count_kinds
 from etcdmeta.model.names import pluralize, quote_name
-from etcdmeta.model.plans import MovePlan
+from etcdmeta.model.plans import MovePlan, name_kind
 from etcdmeta.model.shard_statuses import ShardStatuses
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, OwnerStatus, OwnerSymbol
@@ -46,6 +46,7 @@ PROBLEM_NAMES = {
     "unknown": "status unknown to this version",
     "no owners": "no owners",
     "stalled": "copy makes no progress",
+    "no space": "copy waits for disk space",
     "too few nodes": "too few nodes for the policy",
     "few": "fewer owners than wanted",
     "copying": "copy in progress",
@@ -54,6 +55,7 @@ PROBLEM_NAMES = {
 }
 """Kinds of problems, as they are shown. The keys are also in the JSON."""
 
+_HALTED_COPIES = frozenset({"stalled", "no space"})
 _MINOR_PROBLEMS = frozenset({"copying", "zone"})
 _OWNER_PROBLEMS = frozenset({"down", "gone", "failed", "unknown", CATCHING_UP, DAMAGED})
 _MAX_NAMES = 4
@@ -78,7 +80,7 @@ class ShardProblem:
 def find_problems(statuses: Iterable[ShardStatus]) -> list[ShardProblem]:
     """Find the problems of all shards, most frequent first, minor ones last.
 
-    Stalled copies come before all others, because nothing else on a full screen may show them.
+    Copies that do not advance come before all others, because nothing else on a full screen may show them.
 
     A shard can have several kinds of problems.
     """
@@ -94,7 +96,9 @@ def find_problems(statuses: Iterable[ShardStatus]) -> list[ShardProblem]:
                 problem.reasons[reason] += number
         for kind in kinds:
             found[kind].shards += number
-    return sorted(found.values(), key=lambda p: (p.kind != "stalled", p.kind in _MINOR_PROBLEMS, -p.shards, p.kind))
+    return sorted(
+        found.values(), key=lambda p: (p.kind not in _HALTED_COPIES, p.kind in _MINOR_PROBLEMS, -p.shards, p.kind)
+    )
 
 
 def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
@@ -104,6 +108,8 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
     for owner in status.owners:
         if owner.stalled and not status.is_deleted:
             yield "stalled", owner.node_id, ""
+        if owner.missing_bytes and not status.is_deleted:
+            yield "no space", owner.node_id, ""
         if (problem := owner.storage_problem) and not status.is_deleted:
             kind = str(problem.kind) if isinstance(problem.kind, StorageProblemKind) else "storage"
             yield kind, owner.node_id, problem.detail
@@ -118,6 +124,8 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
             yield "database down" if owner.database_problem else "down", owner.node_id, ""
         elif condition == DAMAGED:
             yield condition, owner.node_id, owner.record.damage
+        elif owner.gave_no_answer:
+            yield condition, owner.node_id, owner.record.reason
         elif condition != CATCHING_UP or not owner.storage_problem:  # otherwise it does not catch up yet
             yield condition, owner.node_id, owner.record.reason if condition == "failed" else owner.catch_up_failure
     staying = [owner for owner in status.owners if owner.status != OwnerStatus.LEAVING]
@@ -131,7 +139,7 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
         yield "too few nodes" if status.missing_nodes else "few", 0, ""
     elif status.health is not Health.UNKNOWN:
         for owner in status.owners:
-            if owner.status == OwnerStatus.COPYING and not owner.stalled:
+            if owner.status == OwnerStatus.COPYING and not owner.stalled and not owner.missing_bytes:
                 yield "copying", owner.node_id, ""
 
 
@@ -191,7 +199,7 @@ def active_plan_lines(snapshot: Snapshot, *, max_plans: int) -> list[str]:
     """Return lines with the progress of the active plans; none if there are no active plans."""
     plans = [plan for plan in snapshot.plans() if plan.is_active]
     lines = [
-        f"plan {plan.id} ({plan.kind}, {plan.state}): {PlanProgress(snapshot, plan).describe()}"
+        f"plan {plan.id} ({name_kind(plan.kind)}, {plan.state}): {PlanProgress(snapshot, plan).describe()}"
         for plan in plans[:max_plans]
     ]
     if more := len(plans) - len(lines):

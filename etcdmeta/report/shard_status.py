@@ -28,7 +28,7 @@ from etcdmeta.model.health import (
     summarise_health,
 )
 from etcdmeta.model.moves import find_active_moves
-from etcdmeta.model.plans import PlanState
+from etcdmeta.model.plans import PlanState, name_kind
 from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_statuses
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -351,7 +351,8 @@ def check_no_plan_adds_owner(snapshot: Snapshot, shard_id: int, node_id: int) ->
         would_copy_again = move.from_node == 0 or shard.owner(move.from_node) is not None
         if plan.state == PlanState.RUNNING and move.to_node == node_id and would_copy_again:
             raise PlanConflict(
-                f"plan {plan.id} ({plan.kind}) moves shard {shard_id} to node {node_id} and would copy it again",
+                f"plan {plan.id} ({name_kind(plan.kind)}) moves shard {shard_id} to node {node_id} "
+                "and would copy it again",
                 value=plan.id,
                 rule="an owner that a running plan adds is not removed by hand",
                 remedy=f"`etcdmeta plan pause {plan.id}`, or `etcdmeta plan abort {plan.id}`; or --force",

@@ -112,7 +112,7 @@ def make_verification_listing(result: VerificationResult, *, only_findings: bool
     ]
     return Listing(
         VerifiedShardItem,
-        LazyItems(VerifiedShardItem, sources),
+        LazyItems(VerifiedShardItem.model_validate, sources),
         columns=(
             Column("SHARD", lambda item: item.shard, right=True),
             Column("RESULT", _name_result, style=_choose_colour),

@@ -55,6 +55,7 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "startup": startup.run,
     "shards": shards.run,
     "scattered": shards.run_scattered,
+    "sized": shards.run_sizes,
     "reads": reads.run,
     "agents": agents.run,
     "many_agents": many_agents.run,
@@ -92,7 +93,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "--size",
         type=int,
         metavar="N",
-        help="number of groups; for shards and scattered, of shards; for catching_up, a tenth of the rows; "
+        help="number of groups; for shards, scattered and sized, of shards; for catching_up, a tenth of the rows; "
         "for ingest, queries and deletions, a twentieth of the points",
     )
     options = parser.parse_args(arguments)

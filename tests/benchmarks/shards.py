@@ -5,6 +5,7 @@ Everything is CPU time and peak memory of a whole process, on which other load h
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import pty
@@ -15,6 +16,7 @@ import sys
 import tempfile
 import time
 import urllib.request
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -22,6 +24,7 @@ from typing import NamedTuple
 
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.entities import Liveness
+from etcdmeta.model.size_record import page_of
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_id_counter, encode_record
 from etcdmeta.records.keys import Keyspace
@@ -30,7 +33,7 @@ from etcdmeta.store import MetaStore, new_operation_id
 from tests.benchmarks.dataset import FIRST, HOUR, put_all
 from tests.benchmarks.measure import Pair, Result, Scale, Spread, ratio
 
-_ROW, _ROW_OF_SCATTERED = 31, 45
+_ROW, _ROW_OF_SCATTERED, _ROW_OF_SIZES = 31, 45, 56
 _SMALL, _NODES, DATABASES, _SHARDS_PER_GROUP = 100, 30, 10, 10
 _REPLICAS = 3
 _GOALS_UP_TO = 100_000
@@ -51,6 +54,15 @@ _SCATTERED_CASES = (
     ("shard status -o json", False, None),
     ("health", False, None),
     ("node show 7", False, None),
+)
+_SIZE_CASES = (
+    # arguments, on a terminal, goal for the ratio, goal in MB
+    ("shard status", True, 1.3, 120),
+    ("shard status --sort size", True, 1.3, None),
+    ("shard status", False, 1.3, None),
+    ("shard status -o json", False, 1.3, 150),
+    ("db list", False, 1.3, 120),
+    ("node list", False, 1.3, 120),
 )
 # The peak that wait4 reports includes the memory of the parent.
 _COMMAND = """
@@ -110,6 +122,28 @@ def run_scattered(scale: Scale) -> Iterator[Result]:
             yield ratio(_ROW_OF_SCATTERED, what, setting, pairs, unit="s", goal=None)
 
 
+def run_sizes(scale: Scale) -> Iterator[Result]:
+    """The baseline here is the same cluster, whose nodes report no sizes."""
+    shards, rounds = scale.groups, min(scale.rounds, 3)
+    with Cluster(members=1, unsafe_no_fsync=True) as etcd:
+        sized = LargeCluster(etcd.endpoints[0], shards, down=True, sizes=True)
+        plain = LargeCluster(etcd.endpoints[0], shards, down=True)
+        setting = f"{shards:,} shards, n7 down"
+
+        def compare(what, costs, goal, megabytes) -> Iterator[Result]:
+            pairs = [Pair(ours.seconds, baseline.seconds) for ours, baseline in costs]
+            yield ratio(_ROW_OF_SIZES, f"{what}, with sizes ÷ without", setting, pairs, unit="s", goal=goal)
+            peaks = Spread.of([ours.megabytes for ours, _ in costs])
+            yield Result(_ROW_OF_SIZES, f"{what}, peak memory with sizes", setting, peaks, "MB", megabytes)
+
+        for arguments, terminal, *goals in _SIZE_CASES if shards > _SMALL else _SIZE_CASES[:1]:
+            costs = [(sized.run(arguments, terminal), plain.run(arguments, terminal)) for _ in range(rounds)]
+            yield from compare(f"`{arguments}` {'on a terminal' if terminal else 'into a pipe'}", costs, *goals)
+        for document in ("summary", "nodes") if shards > _SMALL else ():
+            _, *costs = zip(sized.ask_agent(rounds, document), plain.ask_agent(rounds, document), strict=True)
+            yield from compare(f"`/api/v1/{document}` after a commit", costs, None, 200)
+
+
 def _report(what, setting, costs, goal=None, megabytes=None) -> Iterator[Result]:
     """``costs``: for each round those of the clusters, the smallest first."""
     pairs = [Pair(each[-1].seconds, each[0].seconds) for each in costs]
@@ -121,10 +155,13 @@ class LargeCluster:
     """30 nodes and 10 databases, with daily groups of 10 shards that have 3 owners.
 
     The nodes take turns, as they do in new groups. With ``scattered``, each shard has three random owners instead.
+    With ``sizes``, each copy has a random size.
     """
 
-    def __init__(self, endpoint: str, shards: int, down: bool, *, scattered: bool = False) -> None:
-        self.endpoint, self.name = endpoint, f"shards-{shards}" + "-down" * down + "-scattered" * scattered
+    def __init__(self, endpoint: str, shards: int, down: bool, *, scattered: bool = False, sizes: bool = False) -> None:
+        self.endpoint = endpoint
+        self.name = f"shards-{shards}" + "-down" * down + "-scattered" * scattered + "-sizes" * sizes
+        self._unchanged_shards = itertools.count(11)
         self.flags = ["--endpoints", endpoint, "--cluster", self.name]
         with MetaStore.open([endpoint], cluster=self.name) as store:
             nodes = [store.add_node(f"node-{number}.example.com:8088") for number in range(_NODES)]
@@ -133,7 +170,10 @@ class LargeCluster:
             self._policies = [(db.id, db.default_policy.id) for db in store.snapshot().databases()]
         self._node_ids = [node.id for node in nodes]
         self._random = random.Random(1) if scattered else None
-        self._put(map(self._make_group, range(shards // _SHARDS_PER_GROUP)))
+        groups = dict(map(self._make_group, range(shards // _SHARDS_PER_GROUP)))
+        self._put(groups.items())
+        if sizes:
+            self._report_sizes(map(pb.ShardGroup.FromString, groups.values()))
         self._put((keys.id_counter(kind), encode_id_counter(shards)) for kind in ("group", "shard"))
         self._put((keys.node(n.id), encode_record(n.model_copy(update={"reports_liveness": True}))) for n in nodes)
         reports = [Liveness(node_id=n.id, instance=1, since=FIRST, host=n.host) for n in nodes if not down or n.id != 7]
@@ -141,6 +181,15 @@ class LargeCluster:
 
     def _put(self, records) -> None:
         put_all(self.endpoint, Keyspace(self.name), records)
+
+    def _report_sizes(self, groups) -> None:
+        pages, sizes = defaultdict(pb.SizeReport), random.Random(1)
+        for shard in (shard for group in groups for shard in group.shards):
+            for owner in shard.owners:
+                page = pages[keys.sizes(owner.node_id, page_of(shard.id))]
+                page.shards.append(shard.id)
+                page.sizes.append(sizes.randrange(2**32))
+        self._put((key, page.SerializeToString()) for key, page in pages.items())
 
     def _make_group(self, number: int) -> tuple[bytes, bytes]:
         day, database = divmod(number, DATABASES)
@@ -192,24 +241,24 @@ class LargeCluster:
             raise RuntimeError(f"{arguments}: exit code {code}: " + errors.partition("Name:")[0])
         return Cost(usage.ru_utime + usage.ru_stime, _peak_megabytes(errors))
 
-    def ask_agent(self, commits: int) -> list[Cost]:
-        """What the first summary costs an agent, and the one after each change of an owner."""
+    def ask_agent(self, commits: int, document: str = "summary") -> list[Cost]:
+        """What the first document costs an agent, and the one after each change of an owner."""
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]
         with (
             tempfile.TemporaryDirectory() as directory,
             MetaStore.open([self.endpoint], cluster=self.name, timeout=_TIMEOUT) as store,
         ):
-            options = f"--host agent.example.com:8088 --listen 127.0.0.1:0 --metrics {port} --services none -q"
+            options = f"--host {document}.example.com:8088 --listen 127.0.0.1:0 --metrics {port} --services none -q"
             program = Path(sys.executable).with_name("etcdmeta")
             with subprocess.Popen(
                 [program, *self.flags, "agent", "run", "--data-dir", directory, *options.split()]
             ) as agent:
                 try:
                     _measure_request(agent, f"http://127.0.0.1:{port}/ready")
-                    url = f"http://127.0.0.1:{port}/api/v1/summary"
+                    url = f"http://127.0.0.1:{port}/api/v1/{document}"
                     costs = [_measure_request(agent, url)]
-                    for shard in map(store.snapshot().shard, range(11, 11 + commits)):
+                    for shard in map(store.snapshot().shard, itertools.islice(self._unchanged_shards, commits)):
                         store.set_owner_status(shard.id, shard.owners[0].node_id, "leaving")
                         costs.append(_measure_request(agent, url, store.snapshot().generation))
                     return costs

@@ -59,6 +59,8 @@ def random_cluster(random):
         ending = random.choice([{}, {}, {}, {"deleted_at": NOW}, {"truncated_at": start + DAY}])
         cluster.group(group, path, start, shards, **ending)
         cluster.progress(path, 10 * group, random.randint(1, 4), attempt=1, done=group, total=16, rate=1, updated=NOW)
+    for node in random.sample(range(1, 6), random.randrange(6)):
+        cluster.sizes(node, {shard: random.randrange(9) for shard in random.sample(range(10, 130), 100)})
     return cluster.snapshot()
 
 

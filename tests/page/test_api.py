@@ -17,6 +17,7 @@ from etcdmeta.store import MetaStore
 from tests.cli.conftest import validate
 from tests.docs.pages import ROOT
 from tests.page.viewers import SECONDS, next_event, request, run
+from tests.report.reported_sizes import report_sizes
 from tests.store.worlds import wait_until
 
 Serve = Callable[..., Agent]
@@ -38,10 +39,11 @@ def test_documents_have_the_items_of_the_command_line(
     agent, spare = serve(), etcd_store.add_node("db-5:8088")
     run(agent, "etcdmeta plan rebalance")
     etcd_store.begin_copy(1, etcd_store.snapshot().shard(1).owners[0].node_id, spare.id)
+    report_sizes(etcd_store, 1, dict.fromkeys(range(1, 13), 1000))
     for node in nodes.values():  # their reports would change the items
         node.stop(SECONDS)
     agent.store.wait_for(lambda snapshot: not any(map(snapshot.is_live, nodes)))
-    assert len(DOCUMENTED) == 9
+    assert len(DOCUMENTED) == 11
     for path, command in DOCUMENTED:
         with request(agent, path) as response:
             document = json.load(response)
@@ -64,6 +66,24 @@ def test_refusals_and_headers(serve: Serve) -> None:
         policy = response.headers["Content-Security-Policy"]
     assert "default-src 'none'" in policy
     assert "unsafe" not in policy
+
+
+def test_a_browser_gets_each_refusal_as_a_page(serve: Serve, etcd_store: MetaStore) -> None:
+    def open_in_browser(path: str, expected: int, **headers: str) -> str:
+        with request(agent, path, Accept="text/html,*/*", **headers) as response:
+            assert "error" in json.load(response), "a program still gets JSON"
+        with request(agent, path, Accept="text/html,application/xhtml+xml,*/*;q=0.8", **headers) as response:
+            assert (response.status, response.headers.get_content_type()) == (expected, "text/html")
+            assert ("WWW-Authenticate" in response.headers) == (expected == 401)
+            return response.read().decode()
+
+    agent = serve(http_auth=True)
+    assert f"--cluster {agent.config.cluster} user create admin --admin</code>" in open_in_browser("/", 403)
+    agent.store.create_user("root", "secret", admin=True)
+    agent.store.create_user("bob", "secret")
+    assert "sign in as an admin" in open_in_browser("/", 401)
+    assert "bob is not authorized" in open_in_browser("/", 403, Authorization="Token bob:secret")
+    assert "/&lt;i&gt;" in open_in_browser("/%3Ci%3E", 404)
 
 
 def test_an_agent_without_etcd_suggests_its_own_address(serve: Serve) -> None:

@@ -18,6 +18,7 @@ from etcdmeta.model.entities import (
     ShardGroup,
     ShardOwner,
 )
+from etcdmeta.model.size_record import SizeReport, page_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import parse_time
@@ -140,6 +141,13 @@ class ClusterBuilder:
             updated=updated,
         )
         self.put(keys.progress(policy.database_id, policy.id, shard, node), record)
+
+    def sizes(self, node_id: int, sizes: dict[int, int]) -> None:
+        """``sizes``: the bytes of the node's copies, by shard id."""
+        for page in set(map(page_of, sizes)):
+            listed = {shard: size for shard, size in sorted(sizes.items()) if page_of(shard) == page}
+            report = SizeReport(node_id=node_id, page=page, shards=tuple(listed), sizes=tuple(listed.values()))
+            self.put(keys.sizes(node_id, page), report)
 
     def raw(self, key: bytes, value: bytes) -> None:
         self._kvs[key] = value

@@ -13,7 +13,7 @@ from etcdmeta.cli.display.shard_screen import status_screen, status_table
 from etcdmeta.cli.display.table import RenderOptions
 from etcdmeta.model.health import Health, ShardStatusBuilder
 from etcdmeta.report.listing import make_envelope
-from etcdmeta.report.shard_json import ShardStatusItem, make_status_listing
+from etcdmeta.report.shard_json import make_status_item, make_status_listing
 from etcdmeta.report.shard_overview import count_copies_by_node, find_problems
 from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
 from etcdmeta.report.shard_troubles import count_troubled_shards
@@ -33,17 +33,23 @@ FILTERS = [
 
 
 @settings(max_examples=examples(40), phases=[Phase.generate], deadline=None)
-@given(st.randoms(use_true_random=True), st.sampled_from(FILTERS), st.booleans(), st.booleans())
-def test_outputs_equal_those_of_the_plain_evaluation(random, selection, deleted, wide):
+@given(st.randoms(use_true_random=True), st.sampled_from(FILTERS), st.booleans(), st.booleans(), st.booleans())
+def test_outputs_equal_those_of_the_plain_evaluation(random, selection, deleted, wide, by_size):
     snapshot, (criteria, matches) = random_cluster(random), selection
     plain = list(filter(matches, evaluate_each(snapshot, ShardStatusBuilder.of(snapshot, NOW), deleted)))
     view = evaluate_shards(snapshot, SNAPSHOT_INFO, ShardFilter(deleted=deleted, **criteria), now=NOW)
-    assert list(make_status_listing(view).dicts()) == [ShardStatusItem.model_validate(s).to_dict() for s in plain]
     assert find_problems(view.statuses) == find_problems(plain)
     assert count_copies_by_node(view.statuses) == count_copies_by_node(plain)
     assert count_troubled_shards(view.statuses) == count_troubled_shards(plain)
+    sizes = {s.shard_id: size for s in plain if (size := snapshot.shard_size(s.shard_id)) is not None}
+    assert view.statuses.sizes() == view.statuses.where(bool).sizes() == sizes
+    if by_size:
+        plain.sort(key=lambda s: -sizes.get(s.shard_id, -1))
+        view = view._replace(statuses=view.statuses.largest_first())
+    assert (list(view.statuses), view.statuses[:3]) == (plain, plain[:3])
+    assert list(make_status_listing(view).dicts()) == [make_status_item(snapshot, s).to_dict() for s in plain]
     options = RenderOptions(quiet=True, wide=wide)
-    assert status_screen(view, options) == (list(status_table(plain, options)) if plain else [])
+    assert status_screen(view, options) == (list(status_table(plain, options, sizes)) if plain else [])
 
 
 @pytest.mark.parametrize(

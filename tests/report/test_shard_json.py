@@ -43,6 +43,10 @@ def test_json_matches_the_schema() -> None:
         "shards": 12,
         "byHealth": {"ok": 10, "surplus": 0, "orphan": 0, "degraded": 1, "unknown": 0, "unavailable": 1},
         "deleted": 0,
+        "sizeBytes": None,
+        "minSizeBytes": 0,
+        "allCopiesBytes": None,
+        "minAllCopiesBytes": 0,
         "copying": 1,
         "copyFraction": 0.43,
         "copyBytesPerSecond": 12582912,
@@ -110,7 +114,9 @@ def test_a_running_copy() -> None:
         "databaseProblem": None,
         "storageProblem": None,
         "damage": None,
+        "sizeBytes": None,
         "progress": {
+            "missingBytes": 0,
             "bytesDone": 2254438400,
             "bytesTotal": 5242880000,
             "bytesPerSecond": 12582912,
@@ -145,7 +151,6 @@ def test_name_format_has_ids_worst_first() -> None:
 
 def test_details_of_a_copy() -> None:
     shown = view(shards=(18,))
-    nodes = {node.id: node for node in contract_example().snapshot().nodes()}
-    text = "\n".join(format_shard_details(shown.statuses[0], nodes))
+    text = "\n".join(format_shard_details(shown.statuses[0], shown.snapshot))
     assert "n2 h2:8088  copying, 43 % of 4.9 GiB, 12 MiB/s, 4 min left, from n1, attempt 2" in text
     assert "degraded (n2 copies from n1)" in text

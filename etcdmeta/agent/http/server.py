@@ -30,6 +30,7 @@ from prometheus_client.exposition import choose_encoder
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.http.connection import follow_request
 from etcdmeta.agent.http.listener import Listener
+from etcdmeta.agent.http.refusal_page import adapt_to_browser
 from etcdmeta.agent.open_files import HTTP_PORT_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import (
@@ -161,11 +162,12 @@ def _explain_missing_route(request: web.Request, refusal: web.HTTPException) -> 
     """aiohttp's own answer has only the status."""
     methods = refusal.headers.get("Allow")
     problem = f"the agent does not serve {request.method} {request.path!r}"
-    response = error_response(NotFound(problem, remedy=_USAGE if methods is None else f"use {methods}"))
+    error = NotFound(problem, remedy=_USAGE if methods is None else f"use {methods}")
+    response = error_response(error)
     response.set_status(refusal.status)
     if methods is not None:
         response.headers["Allow"] = methods
-    return response
+    return adapt_to_browser(request, response, error, flags={})
 
 
 def error_response(error: EtcdMetaError) -> web.Response:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -18,6 +18,7 @@ from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.snapshot import DatabaseView
 from etcdmeta.report.databases import make_database_item, make_database_listing
 from etcdmeta.report.leftover_notices import describe_dropped_files
+from etcdmeta.report.size_text import describe_total, format_data_size, rank_by_size
 from etcdmeta.store.arguments import to_optional_duration
 
 app = command_group("db")
@@ -26,10 +27,19 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the database.
 
 
 @subcommand(app, "list")
-def list_(session: CliSession) -> None:
-    """List the databases in order of creation."""
+def list_(
+    session: CliSession,
+    sort: Annotated[Literal["created", "size"], typer.Option(help="The oldest first, or the largest.")] = "created",
+) -> None:
+    """List the databases, with their sizes if nodes report them.
+
+    SIZE counts one copy of each shard. ALL COPIES is what the database takes on the disks of all owners.
+    """
     snapshot, info = session.read_snapshot()
-    session.output.print_listing(make_database_listing(snapshot.databases()), info)
+    views = list(snapshot.databases())
+    if sort == "size":
+        views.sort(key=lambda view: rank_by_size(snapshot.database_size(view.name).one_copy))
+    session.output.print_listing(make_database_listing(views), info)
 
 
 @subcommand(app, "show")
@@ -95,11 +105,14 @@ def format_details(view: DatabaseView) -> list[str]:
     """Return the lines of ``etcdmeta db show``."""
     item, snapshot = make_database_item(view), view.snapshot
     users = {user.id: user.name for user in snapshot.users()}
+    size = snapshot.database_size(view.name)
     pairs: list[tuple[str, str | int]] = [
         ("Name", item.name),
         ("Id", item.id),
         ("Default policy", item.default_policy or "none"),
         ("Shard groups", item.shard_groups),
+        ("Size", describe_total(size.one_copy, "shard", "shards")),
+        ("All copies", describe_total(size.all_copies, "copy", "copies")),
     ]
     for policy in view.policies():
         kept = "forever" if policy.duration == 0 else policy.duration.influxql()
@@ -108,6 +121,9 @@ def format_details(view: DatabaseView) -> list[str]:
         if policy.shards_per_group:
             groups += f" with {pluralize(policy.shards_per_group, 'shard')}"
         pairs.append(("Policy", f"{quote_name(policy.name)}  keeps {kept}, {copies}, {groups}"))
+        of_policy = snapshot.policy_size(view.name, policy.name)
+        if len(item.policies) > 1 and of_policy.one_copy.min_bytes:
+            pairs.append(("", format_data_size(of_policy)))
     pairs.extend(("Query", f"{query.name}  {query.query}") for query in view.queries())
     pairs.extend(("User", f"{users.get(grant.user_id, '?')}  {grant.privilege}") for grant in view.grants())
     return format_fields(pairs)

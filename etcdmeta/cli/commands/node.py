@@ -9,7 +9,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from itertools import starmap
-from typing import Annotated, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 import typer
 
@@ -27,6 +27,7 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.health import shown_reason
 from etcdmeta.model.labels import find_label_warnings, parse_label_changes, parse_labels, show_label
 from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.plans import name_kind
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import UNKNOWN_STATUS, NodeState, OwnerStatus
@@ -37,6 +38,7 @@ from etcdmeta.report.node_advice import advise_on_lost_node
 from etcdmeta.report.nodes import (
     NodeItem,
     describe_disk,
+    describe_rates,
     format_node_state,
     format_since,
     is_waiting_to_report,
@@ -45,7 +47,8 @@ from etcdmeta.report.nodes import (
     or_unknown,
 )
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
-from etcdmeta.report.text import format_time_to_second
+from etcdmeta.report.size_text import describe_total
+from etcdmeta.report.text import format_size, format_time_to_second
 from etcdmeta.report.unchecked_databases import find_unchecked_databases
 
 app = command_group("node")
@@ -57,6 +60,7 @@ def list_(
     removed: Annotated[bool, typer.Option("--all", help="Include removed nodes.")] = False,
     exit_code: ExitCode = False,
     watch: Watch = False,
+    sort: Annotated[Literal["id", "size"], typer.Option(help="The oldest first, or the largest.")] = "id",
 ) -> int:
     """List the nodes, in the order in which they joined.
 
@@ -67,11 +71,12 @@ def list_(
     hangs)" and "(disk full)" are what a live node reports about its storage; node show has the ways out. DISK is how
     full the disk with its shards is, or ? if that is unknown. Above the low watermark (85 %, "> low"), a node gets new
     shards only if no other can take them. Above the high one (90 %, "> high"), plan rebalance moves shards away from
-    it.
+    it. SIZE is the sum of its copies. WRITTEN/S and READ/S are the points per second of its clients. "(busy)" means
+    that it refuses writes because of too much load.
 
     Exit code with --exit-code: 10 if a node is down, 11 if all nodes are down, 12 if the data is not current.
     """
-    screen = NodeListScreen(session, include_removed=removed)
+    screen = NodeListScreen(session, include_removed=removed, by_size=sort == "size")
     view = screen.watch() if watch else screen.print_once()
     return view.exit_code if exit_code else 0
 
@@ -104,6 +109,9 @@ def show(
         height = None if options.wide or options.height is None else options.height - options.count_rows(below)
         return [*format_node_details(snapshot, item, height, is_current=is_current), *below]
 
+    if session.output.is_table:
+        for warning in listing.warnings:
+            session.note(warning, level="warning")
     print_screens(session, map(draw, listing.items), listing, info)
 
 
@@ -211,6 +219,8 @@ def format_node_details(
         ("Disk", usage + remark if item.disk_level and not is_current else usage),
         *(("", line) for line in meaning),
     ]
+    if item.points_written_per_second is not None:
+        fields.append(("Rate", describe_rates(item) + remark))
     fields += _format_unusual_facts(snapshot, item)
     if item.instance is not None:
         fields += [
@@ -222,7 +232,7 @@ def format_node_details(
         ]
     for plan in snapshot.plans():
         if plan.is_active and item.id in plan.subjects:
-            fields.append(("Plan", f"{plan.id} ({plan.kind}, {plan.state}) moves all shards off this node"))
+            fields.append(("Plan", f"{plan.id} ({name_kind(plan.kind)}, {plan.state}) moves all shards off this node"))
     max_shard_lines = None if height is None else height - len(fields) - 2  # an empty line, and the shell's prompt
     fields += owned_shard_fields(snapshot, item.id, max_shard_lines)
     return format_fields(fields)
@@ -276,7 +286,10 @@ def owned_shard_fields(snapshot: Snapshot, node_id: int, max_lines: int | None =
     status, and only those that are not active are listed.
     """
     owned = list(_find_owned_shards(snapshot, node_id))
-    fields = [("Owns", pluralize(len(owned), "shard"))]
+    owns = pluralize(len(owned), "shard")
+    if owned:
+        owns += f", size {describe_total(snapshot.node_size(node_id), 'copy', 'copies')}"
+    fields = [("Owns", owns)]
     if max_lines is None or len(owned) + 1 <= max(max_lines, MIN_SHARD_LINES):
         return fields + [("Shard", shard.text) for shard in owned]
     available = max(max_lines, MIN_SHARD_LINES) - 2  # without the first line and the last one
@@ -294,6 +307,7 @@ def owned_shard_fields(snapshot: Snapshot, node_id: int, max_lines: int | None =
 
 def _find_owned_shards(snapshot: Snapshot, node_id: int) -> list[_OwnedShard]:
     found = []
+    sizes = snapshot.copy_sizes(node_id)
     for cohort in evaluate_node_shards(snapshot, node_id, time.time_ns()).cohorts:
         owner = next(owner for owner in cohort.first.owners if owner.node_id == node_id)
         status, reason = owner.shown_status, f" ({why})" if (why := shown_reason(owner.record)) else ""
@@ -301,6 +315,8 @@ def _find_owned_shards(snapshot: Snapshot, node_id: int) -> list[_OwnedShard]:
             policy = format_policy(*name)
             for _, group_id, shard_id in shards:
                 text = f"{shard_id}  {policy}  group {group_id}  {status}{reason}"
+                if shard_id in sizes:
+                    text += f"  {format_size(sizes[shard_id])}"
                 found.append(_OwnedShard(shard_id, policy, status, text))
     return sorted(found)
 

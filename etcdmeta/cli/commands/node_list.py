@@ -19,6 +19,7 @@ from etcdmeta.report.advice import CHECK_ETCD
 from etcdmeta.report.items import Item
 from etcdmeta.report.listing import Listing, SnapshotInfo
 from etcdmeta.report.nodes import NodeItem, make_node_listing
+from etcdmeta.report.size_text import rank_by_size
 
 
 class NodeChangeItem(Item, kind="NodeChangeList"):
@@ -66,14 +67,16 @@ class _NodeRow(NamedTuple):
 
 _REGULAR_REPORTS = {"generation", "lag", "cache_age_seconds"}
 _REGULAR_REPORTS |= {"disk_used_bytes", "disk_free_bytes", "disk_database_bytes"}
+_REGULAR_REPORTS |= {"points_written_per_second", "points_read_per_second", "refused_fraction"}
 
 
 class NodeListScreen(WatchedScreen[NodesView, _NodeRow]):
     """The table of the nodes."""
 
-    def __init__(self, session: CliSession, *, include_removed: bool) -> None:
+    def __init__(self, session: CliSession, *, include_removed: bool, by_size: bool) -> None:
         super().__init__(session)
         self._include_removed = include_removed
+        self._by_size = by_size
 
     def print_once(self) -> NodesView:
         """Print the nodes in the selected format, and return them."""
@@ -92,7 +95,9 @@ class NodeListScreen(WatchedScreen[NodesView, _NodeRow]):
         if freshness.state != "live":
             problem = self.session.outage or (freshness.problem.message if freshness.problem else "")
             old_data = describe_old_data(freshness.age, problem)
-        nodes = snapshot.nodes(include_removed=self._include_removed)
+        nodes = list(snapshot.nodes(include_removed=self._include_removed))
+        if self._by_size:
+            nodes.sort(key=lambda node: rank_by_size(snapshot.node_size(node.id)))
         listing = make_node_listing(snapshot, nodes, is_current=not old_data)
         return NodesView(listing, SnapshotInfo.of(snapshot, freshness.age), old_data, snapshot.has_unaccepted_restore)
 
@@ -102,7 +107,8 @@ class NodeListScreen(WatchedScreen[NodesView, _NodeRow]):
     def _draw(self, view: NodesView, warning: str) -> list[str]:
         options = self.session.output.render_options()
         title, *rows = render_table(view.listing.columns, view.listing.items, options)
-        lines = [*format_warning(self.session, warning), options.paint(title, "1"), *rows]
+        warnings = [line for text in (warning, *view.listing.warnings) for line in format_warning(self.session, text)]
+        lines = [*warnings, options.paint(title, "1"), *rows]
         if view.old_data and not options.quiet:
             lines += ["", *next_lines([CHECK_ETCD], options)]
         return lines

@@ -8,7 +8,7 @@ JSON are imported where they are used, so that the screen of `shard status` appe
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 import typer
 
@@ -22,7 +22,6 @@ from etcdmeta.cli.runtime.terminal import format_warning, print_screens, print_v
 from etcdmeta.cli.runtime.watching import Watch, WatchedScreen
 from etcdmeta.errors import GroupNotFound
 from etcdmeta.model.durations import parse_typed_duration
-from etcdmeta.model.entities import Node
 from etcdmeta.model.health import DAMAGED, Health, Heat, NodeAvailability, OwnerDetails, ShardStatus
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.outages import describe_old_data
@@ -52,6 +51,7 @@ def status(
         str, typer.Option(metavar="DURATION", help="If the data is older than this, the health is unknown.")
     ] = "30s",
     watch: Watch = False,
+    sort: Annotated[Literal["health", "size"], typer.Option(help="The worst first, or the largest.")] = "health",
 ) -> int:
     """Show the health of shards, problems first, and what to do."""
     output, max_age_seconds = session.output, int(parse_typed_duration(max_age, allow_forever=False)) / 1e9
@@ -59,6 +59,8 @@ def status(
 
     def make_view(snapshot: Snapshot | None = None) -> StatusView:
         view = make_status_view(session, shards, snapshot, max_age=max_age_seconds)
+        if sort == "size":
+            view = view._replace(statuses=view.statuses.largest_first())
         timeout = min(CONNECT_SECONDS, session.remaining_seconds(CONNECT_SECONDS))
         return alarm_check.complete(view, session.store(), timeout)
 
@@ -83,7 +85,17 @@ def status(
 # --- ``shard status --watch``
 
 
-class ShardStatusScreen(WatchedScreen[StatusView, ShardStatus]):
+class _ShardRow(NamedTuple):
+    """A shard, and the snapshot that has its sizes. A newer one may no longer have the shard."""
+
+    status: ShardStatus
+    snapshot: Snapshot
+
+    def copy_sizes(self) -> list[int | None]:
+        return [self.snapshot.copy_size(self.status.shard_id, owner.node_id) for owner in self.status.owners]
+
+
+class ShardStatusScreen(WatchedScreen[StatusView, _ShardRow]):
     """The screen of `shard status`."""
 
     def __init__(self, session: CliSession, make_view: Callable[[Snapshot], StatusView]) -> None:
@@ -103,16 +115,19 @@ class ShardStatusScreen(WatchedScreen[StatusView, ShardStatus]):
     def summarise(self, view: StatusView) -> object:
         return bool(view.problem), view.summary.verdict, view.summary.by_health
 
-    def find_rows(self, view: StatusView) -> Mapping[int, ShardStatus]:
-        return {status.shard_id: status for status in view.statuses}
+    def find_rows(self, view: StatusView) -> Mapping[int, _ShardRow]:
+        return {status.shard_id: _ShardRow(status, view.snapshot) for status in view.statuses}
 
-    def is_same_row(self, before: ShardStatus, after: ShardStatus) -> bool:
-        return _comparable_fields(before) == _comparable_fields(after)
+    def is_same_row(self, before: _ShardRow, after: _ShardRow) -> bool:
+        if _comparable_fields(before.status) != _comparable_fields(after.status):
+            return False
+        return before.snapshot.tables.sizes is after.snapshot.tables.sizes or before.copy_sizes() == after.copy_sizes()
 
-    def make_change_item(self, view: StatusView, action: str, row: ShardStatus) -> Item:
-        from etcdmeta.report.shard_json import ShardStatusChangeItem
+    def make_change_item(self, view: StatusView, action: str, row: _ShardRow) -> Item:
+        from etcdmeta.report.shard_json import ShardStatusChangeItem, make_status_item
 
-        return ShardStatusChangeItem.of(view.snapshot_info, action=action, verdict=view.summary.verdict, shard=row)
+        shard = make_status_item(row.snapshot, row.status)
+        return ShardStatusChangeItem.of(view.snapshot_info, action=action, verdict=view.summary.verdict, shard=shard)
 
 
 def _comparable_fields(status: ShardStatus) -> tuple[int, Health, Heat, int, tuple[OwnerDetails, ...]]:
@@ -130,13 +145,12 @@ def show(session: CliSession, ids: ShardIds) -> None:
 
     view = make_status_view(session, ShardFilter(shards=ids))
     statuses = view.select(ids)
-    nodes = {node.id: node for node in view.snapshot.nodes(include_removed=True)}
-    screens = (format_shard_details(status, nodes) for status in statuses)
+    screens = (format_shard_details(status, view.snapshot) for status in statuses)
     print_screens(session, screens, make_status_listing(view, statuses), view.snapshot_info)
 
 
-def format_shard_details(status: ShardStatus, nodes: Mapping[int, Node]) -> list[str]:
-    """Format all facts about a shard, one per line. ``nodes`` must include removed ones."""
+def format_shard_details(status: ShardStatus, snapshot: Snapshot) -> list[str]:
+    """Format all facts about a shard, one per line."""
     health = f"{status.health} ({status.reason})" if status.reason else str(status.health)
     fields = [
         ("Shard", str(status.shard_id)),
@@ -145,28 +159,35 @@ def format_shard_details(status: ShardStatus, nodes: Mapping[int, Node]) -> list
         ("Span", f"{format_optional_time(status.start)} to {format_optional_time(status.end)}"),
         ("Heat", str(status.heat)),
         ("Expires", format_optional_time(status.expires) or "never"),
+        ("Size", format_size(snapshot.shard_size(status.shard_id)) or "unknown"),
     ]
     if status.is_deleted:
         fields.append(("Deleted", format_optional_time(status.deleted_at)))
     if status.truncated_at is not None:
         fields.append(("Truncated", format_optional_time(status.truncated_at)))
     fields += [("Health", health), ("Ready", f"{status.ready} of {pluralize(status.wanted, 'owner')}")]
-    fields += [("Owner", _format_owner_details(owner, nodes)) for owner in status.owners] or [("Owner", "none")]
-    fields += [("Last attempt", str(status.last_attempt)), ("Revision", str(status.revision))]
+    owners = [_format_owner_details(status.shard_id, owner, snapshot) for owner in status.owners]
+    fields += [("Owner", text) for text in owners or ["none"]]
+    fields += [("Fencing token", str(status.last_attempt)), ("Revision", str(status.revision))]
     return format_fields(fields)
 
 
-def _format_owner_details(owner: OwnerDetails, nodes: Mapping[int, Node]) -> str:
-    host = nodes[owner.node_id].host if owner.node_id in nodes else "unknown node"
+def _format_owner_details(shard_id: int, owner: OwnerDetails, snapshot: Snapshot) -> str:
+    node = snapshot.find_node(owner.node_id)
+    host = "unknown node" if node is None else node.host
     record, progress = owner.record, owner.progress
     facts = [f"n{owner.node_id} {host}  {owner.shown_status}"]
     facts += describe_copy(progress)
     if progress is not None and progress.bytes_total:
         facts[1] += f" of {format_size(progress.bytes_total)}"
+    if owner.missing_bytes:
+        facts.append(f"waits for {format_size(owner.missing_bytes)} of free space")
+    if (size := snapshot.copy_size(shard_id, owner.node_id)) is not None:
+        facts.append(f"{format_size(size)} on disk")
     if record.source is not None:
         facts.append(f"from n{record.source}")
-    if record.attempt:
-        facts.append(f"attempt {record.attempt}")
+    if record.retries:
+        facts.append(f"attempt {record.retries + 1}")
     if record.since is not None:
         facts.append(f"since {format_optional_time(record.since)}")
     if owner.availability is not NodeAvailability.UNREPORTED:

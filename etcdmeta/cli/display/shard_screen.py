@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from itertools import chain
 from math import isfinite
@@ -42,6 +42,7 @@ from etcdmeta.report.shard_overview import (
     running_copy_lines,
 )
 from etcdmeta.report.shard_status import StatusView
+from etcdmeta.report.size_text import format_data_size, format_size_cell
 from etcdmeta.report.text import (
     describe_copy,
     format_age,
@@ -67,7 +68,8 @@ def status_screen(view: StatusView, options: RenderOptions) -> list[str]:
 def status_lines(view: StatusView, options: RenderOptions) -> Iterable[str]:
     """Like `status_screen`, but the lines of a long table are made when they are read."""
     advice = [] if options.quiet else view.advise(max_nodes=1 if _is_small_terminal(options) else 3)
-    stalled = view.statuses.of_kind(lambda s: any(owner.stalled for owner in s.owners))  # its shard may well be ok
+    # The shard of a copy that does not advance may well be ok.
+    stalled = view.statuses.of_kind(lambda s: any(owner.stalled or owner.missing_bytes for owner in s.owners))
     summary = _overview_lines(view, options) if stalled or _lists_all_shards(view, options) else _plan_lines(view)
     above = [] if options.quiet else [*_header(view, options), *_fit_labelled_lines(summary, options)]
     below = _footer((status for status, _ in view.statuses.kinds()), advice, options)
@@ -79,7 +81,7 @@ def status_lines(view: StatusView, options: RenderOptions) -> Iterable[str]:
         shown = _find_fitting_shards(view, options, len(above) + 1 + options.count_rows(below))
         table, below = _shortened_table(view, shown, options), _footer(shown, advice, options)
     elif view.statuses:
-        table = status_table(_table_rows(view, options), options)
+        table = status_table(_table_rows(view, options), options, view.statuses.sizes())
     elif options.quiet:
         table = []
     else:
@@ -115,7 +117,7 @@ def _header(view: StatusView, options: RenderOptions) -> list[str]:
             facts.append("showing what the agents know")
     return [
         *verdict_lines(summary.verdict, facts, options),
-        *join_to_width(_describe_counts(summary), " · ", 0, options),
+        *join_to_width(_describe_counts(view), " · ", 0, options),
     ]
 
 
@@ -132,13 +134,16 @@ def _describe_nodes(summary: HealthSummary) -> list[str]:
     return [text, "liveness not reported by " + ", ".join(f"n{node}" for node in summary.unreported)]
 
 
-def _describe_counts(summary: HealthSummary) -> list[str]:
-    """``12 shards: 10 ok, 2 degraded``, ``1 copying (43 %, 12 MiB/s, 4 min left)``."""
+def _describe_counts(view: StatusView) -> list[str]:
+    """``12 shards: 10 ok, 2 degraded``, their size, ``1 copying (43 %, 12 MiB/s, 4 min left)``."""
+    summary = view.summary
     text = pluralize(summary.shards, "shard")
     counts = [f"{n:,} {health}" for health in reversed(Health) if (n := summary.by_health.get(health))]
     if counts:
         text += f": {', '.join(counts)}"
     facts = [text]
+    if view.statuses.sizes():
+        facts.append(format_data_size(view.statuses.total_size()))
     if summary.copying:
         details = describe_copy(summary.copies)
         facts.append(f"{summary.copying} copying" + (f" ({', '.join(details)})" if details else ""))
@@ -203,8 +208,8 @@ def _table_rows(view: StatusView, options: RenderOptions) -> list[ShardStatus]:
     return [complete.get(status.shard_id, status) for status in view.statuses.outlines()]
 
 
-def status_table(statuses: Sequence[ShardStatus], options: RenderOptions) -> Iterator[str]:
-    """Return the lines of the table, the first with the column titles."""
+def status_table(statuses: Sequence[ShardStatus], options: RenderOptions, sizes: Mapping[int, int]) -> Iterator[str]:
+    """Return the lines of the table, the first with the column titles. ``sizes``: the known ones, by shard id."""
     separator = COLUMN_GAP if options.marks else ","
     format_owner, policy_name = _format_owner_mark if options.marks else format_owner_words, cache(format_policy)
     owner_texts: dict[int, str] = {}
@@ -215,11 +220,13 @@ def status_table(statuses: Sequence[ShardStatus], options: RenderOptions) -> Ite
             owner_texts[key] = separator.join(map(format_owner, status.owners)) or "-"
         return owner_texts[key]
 
+    # The sizes take their room from the start time, because moving the owners below the rows doubles the lines.
+    start = _START._replace(drop_priority=2) if sizes else _START
     columns: tuple[Column[ShardStatus], ...] = (
         Column("SHARD", attrgetter("shard_id"), right=True),
         Column("DB.POLICY", lambda s: policy_name(s.database, s.policy), can_shorten=True),
         Column("GROUP", attrgetter("group_id"), right=True, drop_priority=5),
-        Column("SPAN", lambda s: format_period(s.start, s.end), drop_priority=4, instead=_START),
+        Column("SPAN", lambda s: format_period(s.start, s.end), drop_priority=4, instead=start),
         Column("HEAT", lambda s: f"({s.heat})" if s.is_deleted else s.heat, drop_priority=3),
         Column("READY", lambda s: "-" if s.is_deleted else f"{s.ready}/{s.wanted}"),
         Column("OWNERS", format_owners, style=lambda _: MARK_COLOURS, drop_priority=2, below=format_owners),
@@ -228,9 +235,9 @@ def status_table(statuses: Sequence[ShardStatus], options: RenderOptions) -> Ite
         Column("END", lambda s: format_time(s.end), wide=True),
         Column("EXPIRES", lambda s: format_optional_time(s.expires) or "never", wide=True),
         Column("TRUNCATED", lambda s: s.truncated_at and format_time(s.truncated_at), wide=True),
-        _copy_column("SIZE", lambda owner: owner.progress and format_size(owner.progress.bytes_total)),
+        _size_column(sizes),
         _copy_column("SOURCE", lambda owner: owner.record.source and f"n{owner.record.source}"),
-        _copy_column("ATTEMPT", lambda owner: owner.record.attempt),
+        _copy_column("ATTEMPT", lambda owner: owner.record.attempt and owner.record.retries + 1),
         _copy_column("SINCE", lambda owner: format_optional_time(owner.record.since)),
         _copy_column("UPDATED", lambda owner: owner.progress and format_time(owner.progress.updated)),
         _copy_column("RATE", lambda owner: owner.progress and format_rate(owner.progress.bytes_per_second)),
@@ -244,6 +251,13 @@ def status_table(statuses: Sequence[ShardStatus], options: RenderOptions) -> Ite
 def _format_owner_mark(owner: OwnerDetails) -> str:
     """``● n1``, ``◐ n3 43 %``."""
     return " ".join([f"{OWNER_SYMBOLS[owner.condition].mark} n{owner.node_id}", *describe_copy(owner.progress)[:1]])
+
+
+def _size_column(sizes: Mapping[int, int]) -> Column[ShardStatus]:
+    """A node that reports no sizes may still say how large a running copy is."""
+    if not sizes:
+        return _copy_column("SIZE", lambda owner: owner.progress and format_size(owner.progress.bytes_total))
+    return Column("SIZE", lambda status: format_size_cell(sizes.get(status.shard_id)), right=True)
 
 
 def _copy_column(title: str, text: Callable[[OwnerDetails], object]) -> Column[ShardStatus]:
@@ -292,22 +306,22 @@ def _is_too_long(view: StatusView, options: RenderOptions, other_lines: int) -> 
 
 
 def _find_fitting_shards(view: StatusView, options: RenderOptions, other_lines: int) -> Sequence[ShardStatus]:
-    """Return as many of the worst shards as fit on the terminal."""
+    """Return as many of the first shards as fit on the terminal."""
     assert options.height is not None  # `_is_too_long` has checked this
     available = options.height - other_lines - 3  # an empty line, the line about the others, the shell's prompt
     least = MIN_ROWS_SMALL_TERMINAL if _is_small_terminal(options) else MIN_ROWS
     most = max(least, min(available - 1, len(view.statuses)))
-    worst = view.statuses[:most]
+    first, sizes = view.statuses[:most], view.statuses.sizes()
     # A row can take several lines, because of its reason. Search for the highest number of rows that still fits.
     fitting = bisect_right(
-        range(least, most + 1), available, key=lambda rows: len(list(status_table(worst[:rows], options)))
+        range(least, most + 1), available, key=lambda rows: len(list(status_table(first[:rows], options, sizes)))
     )
-    return worst[: least + max(0, fitting - 1)]
+    return first[: least + max(0, fitting - 1)]
 
 
 def _shortened_table(view: StatusView, shown: Sequence[ShardStatus], options: RenderOptions) -> list[str]:
     """Return a table of some shards, and a line that counts the others."""
-    table = list(status_table(shown, options))
+    table = list(status_table(shown, options, view.statuses.sizes()))
     hidden = Counter(view.summary.by_health) - Counter(status.health for status in shown)
     return [*table, "", _describe_hidden_shards(hidden, options)] if hidden else table
 

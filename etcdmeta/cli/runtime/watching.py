@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 Watch = Annotated[bool, typer.Option("--watch", "-w", help="Update the output after each change, until Ctrl-C.")]
 
+T = TypeVar("T")
 View = TypeVar("View")
 Row = TypeVar("Row")
 
@@ -114,8 +115,11 @@ class WatchedScreen(ABC, Generic[View, Row]):
         changes = self.session.watch_changes(snapshot)
         view = self.evaluate(snapshot)
         known = self._print_differences(snapshot, view, {}, new="present")
-        for change in changes:
-            if change is None:
+        for change, before_wait in self._with_earlier_snapshot(changes):
+            if change is None and before_wait.tables.sizes is not snapshot.tables.sizes:
+                snapshot = before_wait  # Listeners get no change for a report of sizes.
+                view = self.evaluate(snapshot)
+            elif change is None:
                 before, view = view, self.evaluate(snapshot)
                 if self.summarise(view) == self.summarise(before):
                     continue
@@ -126,6 +130,14 @@ class WatchedScreen(ABC, Generic[View, Row]):
                 view = self.evaluate(snapshot)
             known = self._print_differences(snapshot, view, known, new="appeared")
         return view
+
+    def _with_earlier_snapshot(self, changes: Iterator[T]) -> Iterator[tuple[T, Snapshot]]:
+        """Add the snapshot from before each wait. Unlike the latest one, it is not ahead of a stream that is empty."""
+        store = self.session.store()
+        before_wait = store.latest()
+        for change in changes:
+            yield change, before_wait
+            before_wait = store.latest()
 
     def _print_differences(
         self, snapshot: Snapshot, view: View, known: Mapping[int, Row], *, new: str

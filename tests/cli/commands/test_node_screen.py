@@ -19,12 +19,13 @@ from tests.report.snapshots import DAY, SNAPSHOT_INFO, ClusterBuilder, at, owner
 SINCE = at("2026-11-25T11:00:00Z")
 MINUTE = 60 * 10**9
 COLUMNS = ["NODE", "STATE", "SINCE", "HOST", "LABELS", "SHARDS", "GENERATION", "LAG", "VERSION", "WEIGHT", "DISK"]
-WIDE = ["ADDRESS", "INSTANCE", "FLAPPING", "RECORD", "FREE"]
+WIDE = ["ADDRESS", "INSTANCE", "FLAPPING", "RECORD", "FREE", "SIZE", "WRITTEN/S", "READ/S"]
 KEYS = [
     "id", "host", "state", "labels", "live", "liveSince", "version", "owners", "condition", "joinedAt", "generation",
     "lag", "cacheAgeSeconds", "agentAddress", "instance", "flapping", "interruptions", "schemaVersion", "downSince",
     "databaseProblem", "usesGate", "maintenanceUntil", "maintenanceReason", "damagedShards", "storageProblems",
-    "weight", "diskUsedPercent", "diskLevel", "diskUsedBytes", "diskFreeBytes", "diskDatabaseBytes",
+    "weight", "diskUsedPercent", "diskLevel", "diskUsedBytes", "diskFreeBytes", "diskDatabaseBytes", "sizeBytes",
+    "minSizeBytes", "pointsWrittenPerSecond", "pointsReadPerSecond", "refusedFraction", "busy",
 ]  # fmt: skip
 
 
@@ -102,10 +103,10 @@ def test_the_wide_table() -> None:
         "in",
         "10m)",
         "joined",
-        "?",
+        *"????",
     ]
     assert "yes (3 in 10m)" in lines[6]
-    assert lines[8].split()[-2] == "removed"
+    assert lines[8].split()[-6:] == ["removed", "?", "0", "B", "?", "?"]
 
 
 def test_the_json() -> None:
@@ -165,7 +166,7 @@ def test_a_node_with_many_shards_fits_the_terminal() -> None:
     lines = format_node_details(snapshot, item, 24)
     assert len(lines) <= 22
     assert lines[-7:] == [
-        "Owns:        420 shards",
+        "Owns:        420 shards, size unknown",
         "Of:          metrics.autogen: 378 active, 1 copying, 1 failed",
         "Of:          logs.autogen: 39 active, 1 copying",
         "Shard:       11  metrics.autogen  group 11  failed (disk full)",
