@@ -51,6 +51,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   │   ├── NodeRemoved
     │   │   └── NodeAlreadyRunning
     │   ├── PlanConflict
+    │   ├── PlanDoesNotFit
     │   ├── ImportConflict
     │   ├── MoveBlocked
     │   ├── HistoryCompacted
@@ -348,6 +349,15 @@ class NodeAlreadyRunning(NodeIdentityRefused):
 
 class PlanConflict(Refused):
     """The state of the plan does not allow this, or another plan moves the same owners."""
+
+
+class PlanDoesNotFit(Refused):
+    """The disks of some nodes lack the space for a plan's copies. ``wait_for_space=True`` starts it anyway."""
+
+    @property
+    def missing_bytes(self) -> dict[int, int]:
+        """By node id."""
+        return dict(self.value) if isinstance(self.value, dict) else {}
 
 
 class ImportConflict(Refused):

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from etcdmeta.admin.verification import verify_shards
     from etcdmeta.model.plans import PlanLimits
     from etcdmeta.report.plan_progress import PlanProgress
+    from etcdmeta.report.plan_transfer import PlanTransfer
     from etcdmeta.report.shard_status import ShardFilter
     from etcdmeta.report.stop_check import StopCheck
     from etcdmeta.report.verification import Difference, VerificationProgress, VerificationResult
@@ -52,6 +53,7 @@ __all__ = [
     "NodeChange",
     "PlanLimits",
     "PlanProgress",
+    "PlanTransfer",
     "PreparedChange",
     "Recovery",
     "Restore",
@@ -101,6 +103,7 @@ _MODULES = {
     "NodeChange": "admin.nodes",
     "PlanLimits": "model.plans",
     "PlanProgress": "report.plan_progress",
+    "PlanTransfer": "report.plan_transfer",
     "PreparedChange": "admin.prepared",
     "Recovery": "admin.recovery",
     "Restore": "admin.recovery",

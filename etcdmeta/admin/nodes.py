@@ -23,6 +23,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission, plan_replacement
 from etcdmeta.placement.layout import NO_TARGET, PlanDraft
+from etcdmeta.placement.plan_space import require_space
 from etcdmeta.report.advice import MAKE_ROOM
 from etcdmeta.report.hold_notices import describe_removed_files
 from etcdmeta.report.leftover_notices import describe_files_of_removed_node
@@ -89,6 +90,7 @@ class NodeChange:
         wait: bool = True,
         timeout: float | None = None,
         on_progress: OnProgress | None = None,
+        wait_for_space: bool = False,
     ) -> list[MovePlan]:
         """Make the change, and return its plans. With ``wait=False`` they are only started, for an agent to execute.
 
@@ -101,9 +103,11 @@ class NodeChange:
             operator.warn(warning)
         if self.draft is not None and self.needs_new_plan:
             require_not_held(store.latest(), "run a plan")
+            if not wait_for_space:
+                require_space(store.latest(), self.draft)
             plan = store.propose(self.draft, reason=self.reason, limits=limits, timeout=operator.seconds_left())
             with aborting_if_refused(store, plan.id, operator.seconds_left()):
-                store.start_plan(plan.id, timeout=operator.seconds_left())
+                store.start_plan(plan.id, timeout=operator.seconds_left(), wait_for_space=True)
         if plan is None and self.removes:
             remove_without_moves(operator, self)
             operator.note(describe_files_of_removed_node(self.snapshot.node(self.node_ids[0])))
@@ -112,7 +116,13 @@ class NodeChange:
             for node_id in self.node_ids:
                 store.drain_node(node_id, self.reason, timeout=operator.seconds_left())
             if rest := prepare_rest(self, operator.seconds_left()):
-                return rest.run(limits=limits, wait=wait, timeout=operator.seconds_left(), on_progress=on_progress)
+                return rest.run(
+                    limits=limits,
+                    wait=wait,
+                    timeout=operator.seconds_left(),
+                    on_progress=on_progress,
+                    wait_for_space=wait_for_space,
+                )
             require_drained(store.latest(), self.node_ids)
             return []
         run = PlanRun(operator, plan.id)
@@ -134,13 +144,15 @@ def drain(
     reason: str = "",
     timeout: float | None = None,
     on_progress: OnProgress | None = None,
+    wait_for_space: bool = False,
 ) -> list[MovePlan]:
     """Move all shards off some nodes, given by id or host. If this returns, they own none, and take no new ones.
 
     See `prepare_drain`, and `run_plan` for the errors.
     """
     left = Operator(store, timeout).seconds_left
-    return prepare_drain(store, *nodes, reason=reason, timeout=timeout).run(timeout=left(), on_progress=on_progress)
+    change = prepare_drain(store, *nodes, reason=reason, timeout=timeout)
+    return change.run(timeout=left(), on_progress=on_progress, wait_for_space=wait_for_space)
 
 
 def replace(
@@ -151,10 +163,12 @@ def replace(
     reason: str = "",
     timeout: float | None = None,
     on_progress: OnProgress | None = None,
+    wait_for_space: bool = False,
 ) -> list[MovePlan]:
     """Move the shards of ``old`` to ``new``, and remove ``old`` for good. See `prepare_replace` and `run_plan`."""
     left = Operator(store, timeout).seconds_left
-    return prepare_replace(store, old, new, reason=reason, timeout=timeout).run(timeout=left(), on_progress=on_progress)
+    change = prepare_replace(store, old, new, reason=reason, timeout=timeout)
+    return change.run(timeout=left(), on_progress=on_progress, wait_for_space=wait_for_space)
 
 
 def remove(
@@ -164,10 +178,12 @@ def remove(
     reason: str = "",
     timeout: float | None = None,
     on_progress: OnProgress | None = None,
+    wait_for_space: bool = False,
 ) -> list[MovePlan]:
     """Move the shards of a node to others, and remove it for good. See `prepare_remove` and `run_plan`."""
     left = Operator(store, timeout).seconds_left
-    return prepare_remove(store, node, reason=reason, timeout=timeout).run(timeout=left(), on_progress=on_progress)
+    change = prepare_remove(store, node, reason=reason, timeout=timeout)
+    return change.run(timeout=left(), on_progress=on_progress, wait_for_space=wait_for_space)
 
 
 def prepare_drain(

@@ -6,7 +6,6 @@ import time
 from collections import Counter
 
 from etcdmeta.admin.operator import Operator
-from etcdmeta.model.health import format_seconds
 from etcdmeta.model.moves import MoveState
 from etcdmeta.model.plans import MovePlan, PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -30,8 +29,6 @@ SECONDS_BEFORE_REASONS = 5.0
 _MAX_EXAMINED_MOVES = 1000
 _MAX_REASONS = 3
 _MAX_FAILED_MOVES = 5
-_MIN_MOVES_FOR_ESTIMATE = 3
-"""The remaining time is shown after this many moves are done."""
 
 
 class PlanReporter:
@@ -39,11 +36,10 @@ class PlanReporter:
 
     def __init__(self, operator: Operator) -> None:
         self._operator = operator
-        self._first: PlanProgress | None = None
         self._last: PlanProgress | None = None
         self._warned: set[str] = set()
         self._printed: dict[str, str] = {}
-        self._started_at = self._changed_at = time.monotonic()
+        self._changed_at = time.monotonic()
         self._counts = Throttle()  # a plan can have 200,000 moves
 
     @property
@@ -60,20 +56,18 @@ class PlanReporter:
             return
         started = time.monotonic()
         progress, previous = PlanProgress(snapshot, plan), self._last
-        self._first, self._last = self._first or progress, progress
+        self._last = progress
         if previous is not None and progress.states != previous.states:
             self._changed_at = started
             self._print_failures(snapshot, previous, progress)
-        is_hindered = self._warn_of_obstacles(snapshot, progress) or progress.has_failures
-        text = progress.describe() if is_hindered else self._describe_progress(self._first, progress)
-        self._operator.show_progress(progress, f"plan {plan.id}: {text}")
+        self._warn_of_obstacles(snapshot, progress)
+        self._operator.show_progress(progress, f"plan {plan.id}: {progress.describe_with_bytes()}")
         idle = started - self._changed_at >= SECONDS_BEFORE_REASONS
         if idle and not progress.counts[MoveState.COPYING] and plan.state in RUNNING_STATES:
             self._print_if_new("obstacles", self._describe_obstacles(snapshot, progress))
         self._counts.rest_after(time.monotonic() - started)
 
-    def _warn_of_obstacles(self, snapshot: Snapshot, progress: PlanProgress) -> bool:
-        """Return whether there are any."""
+    def _warn_of_obstacles(self, snapshot: Snapshot, progress: PlanProgress) -> None:
         copying = (progress.moves[number] for number in progress.moves_in_state(MoveState.COPYING))
         obstacles = find_plan_obstacles(snapshot, progress.plan) or describe_stalled_copy(
             snapshot, copying, time.time_ns()
@@ -82,24 +76,12 @@ class PlanReporter:
             if text not in self._warned:
                 self._warned.add(text)
                 self._operator.warn(text)
-        return bool(obstacles)
 
     def _print_if_new(self, topic: str, text: str) -> None:
         """Print the text, unless it was the last one about this topic."""
         if text and self._printed.get(topic) != text:
             self._operator.note(text)
         self._printed[topic] = text
-
-    def _describe_progress(self, first: PlanProgress, progress: PlanProgress) -> str:
-        """Estimate the remaining time from the moves that were done since the ``first`` count."""
-        text = progress.describe()
-        done = progress.settled_count - first.settled_count
-        if done < _MIN_MOVES_FOR_ESTIMATE:
-            return text
-        seconds = (len(progress.moves) - progress.settled_count) * (self._changed_at - self._started_at) / done
-        # An estimate that has run out without a change was wrong.
-        seconds = max(seconds - (time.monotonic() - self._changed_at), progress.copies.seconds_left or 0)
-        return f"{text}, about {format_seconds(seconds)} left" if seconds >= 1 else text
 
     def _print_failures(self, snapshot: Snapshot, previous: PlanProgress, progress: PlanProgress) -> None:
         """Print the copies that have failed since the ``previous`` count."""

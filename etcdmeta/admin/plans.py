@@ -32,20 +32,26 @@ _PAUSE_TIMEOUT = 10.0
 
 
 def run_plan(
-    store: MetaStore, plan_id: int, *, timeout: float | None = None, on_progress: OnProgress | None = None
+    store: MetaStore,
+    plan_id: int,
+    *,
+    timeout: float | None = None,
+    on_progress: OnProgress | None = None,
+    wait_for_space: bool = False,
 ) -> list[MovePlan]:
     """Start or continue a stored plan, and wait until it is done. Returns it and its follow-up plans.
 
     If no agent executes plans, this process does. ``on_progress`` is called whenever a plan gets on.
     Raises `PlanNotFound`; `PlanConflict` if it cannot start, or is paused or aborted; `NodeOwnsShards` if it could not
-    empty its nodes; `WaitTimedOut` after ``timeout`` seconds, which leaves the plan running.
+    empty its nodes; `WaitTimedOut` after ``timeout`` seconds, which leaves the plan running; `PlanDoesNotFit` if the
+    disks lack the space, unless ``wait_for_space`` lets the plan copy what fits and then wait.
     """
     operator = Operator(store, timeout, on_progress)
     snapshot = store.read_consistent(timeout)
     plan = snapshot.plan(plan_id)
     warnings = review_plan(snapshot, plan)[1] if plan.state == PlanState.PROPOSED else []
     run = PlanRun(operator, plan_id)
-    run.start()
+    run.start(wait_for_space=wait_for_space)
     for warning in dict.fromkeys([*warnings, *run.notices]):
         operator.warn(warning)
     run.wait()
@@ -72,13 +78,14 @@ class PlanRun:
         plan = self.plans[0]
         return plan.subjects if plan.kind == PlanKind.DECOMMISSION and plan.state == PlanState.DONE else ()
 
-    def start(self, zone_label: str = ZONE_LABEL) -> None:
+    def start(self, zone_label: str = ZONE_LABEL, *, wait_for_space: bool = False) -> None:
         """Start or continue the plan and its follow-ups. Leave this out to wait for an abort."""
         operator, store, plan = self._operator, self._store, self.plans[0]
         if plan.state in {PlanState.ABORTING, PlanState.DONE}:
             return
         if plan.state != PlanState.RUNNING:
-            self.notices = store.start_plan(plan.id, timeout=operator.seconds_left()).notices
+            started = store.start_plan(plan.id, timeout=operator.seconds_left(), wait_for_space=wait_for_space)
+            self.notices = started.notices
         for follow_up in find_follow_ups(store.latest(), plan):
             if follow_up.state == PlanState.PAUSED:
                 store.start_plan(follow_up.id, timeout=operator.seconds_left())

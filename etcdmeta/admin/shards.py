@@ -27,6 +27,7 @@ from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import choose_first_owners
 from etcdmeta.report.node_advice import part_to_start
+from etcdmeta.report.plan_disks import find_space_warnings
 from etcdmeta.report.plan_review import describe_missing_agents, describe_shard_data
 from etcdmeta.report.shard_status import check_no_plan_adds_owner
 from etcdmeta.report.text import describe_copy, format_time_to_second, list_some
@@ -52,7 +53,7 @@ def prepare_copy(store: MetaStore, shard: int, source: int | str, target: int | 
                 rule="a copy needs a source and a target that are up",
                 remedy=f"start its {part_to_start(snapshot, node.id)}, or choose another node: `etcdmeta node list`",
             )
-    warnings = _describe_ungated_copy(snapshot, shard, command.target)
+    warnings = _review_copy(snapshot, shard, command.target)
     return PreparedChange(store, [command], "", warnings + describe_missing_agents(snapshot, {command.target}))
 
 
@@ -280,7 +281,7 @@ def prepare_owner_status(
         )
     if status == OwnerStatus.COPYING:
         store.plan(command)  # its errors come first
-        warnings += _describe_ungated_copy(snapshot, shard, record.id)
+        warnings += _review_copy(snapshot, shard, record.id)
     if force and status == OwnerStatus.ACTIVE:
         question = _describe_forced_owner(snapshot, shard, record.id)
     if status == OwnerStatus.COPYING and snapshot.is_live(record.id) is False:
@@ -315,8 +316,9 @@ def _explain_no_first_owners(snapshot: Snapshot, only: set[int] | None, owner: i
     return [] if owner is None else [f"naming node {owner} as the owner has no effect: no shard gets a first owner"]
 
 
-def _describe_ungated_copy(snapshot: Snapshot, shard_id: int, target: int) -> list[str]:
-    return list(find_ungated_copies(snapshot, [Move(shard_id, to_node=target)], time.time_ns()).warnings)
+def _review_copy(snapshot: Snapshot, shard_id: int, target: int) -> list[str]:
+    moves = [Move(shard_id, to_node=target)]
+    return [*find_ungated_copies(snapshot, moves, time.time_ns()).warnings, *find_space_warnings(snapshot, moves)]
 
 
 def describe_owner_copy(snapshot: Snapshot, shard_id: int, owner: ShardOwner) -> str:

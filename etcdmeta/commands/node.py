@@ -419,7 +419,8 @@ class UndrainNode(Command):
         for plan in snapshot.plans():
             if plan.state in {PlanState.RUNNING, PlanState.PAUSED} and node.id in plan.subjects:
                 raise PlanConflict(
-                    f"plan {plan.id} ({name_kind(plan.kind)}) is {plan.state} and moves everything away from node {node.id}",
+                    f"plan {plan.id} ({name_kind(plan.kind)}) is {plan.state} "
+                    f"and moves everything away from node {node.id}",
                     value=plan.id,
                     rule="a node can be undrained when no active plan drains it",
                     remedy=f"`etcdmeta node undrain {node.id} --abort` aborts the plan first",

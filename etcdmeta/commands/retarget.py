@@ -22,7 +22,7 @@ from etcdmeta.records.codec import replace_moves
 
 
 class RetargetMoves(Command):
-    """Gives other targets to moves whose target leaves, is down or keeps failing: see `etcdmeta.model.retargeting`.
+    """Gives other targets to moves whose target leaves, is down, full or failing: see `etcdmeta.model.retargeting`.
 
     ``targets``: pairs of a move's number and its new target; `etcdmeta.placement.choose_new_targets` chooses them. The
     target 0 makes the move void. Moves that do not need a new target stay as they are. The caller decides how long

@@ -17,7 +17,7 @@ be drained.
 
 A damaged owner is never a source, and never counts as the copy for which another one is removed.
 
-The liveness of the nodes only decides whether a move waits. The safety of a step does not depend on it: the commands
+Liveness and disk space only decide whether a move waits. The safety of a step does not depend on them: the commands
 check the owners' statuses, and compare them in their transaction.
 """
 
@@ -28,8 +28,10 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from etcdmeta.model.copy_space import bytes_missing, bytes_needed
 from etcdmeta.model.entities import Node, Shard, ShardGroup, ShardOwner
 from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
+from etcdmeta.model.names import format_size
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.states import NodeState, OwnerStatus
 
@@ -51,6 +53,8 @@ class MoveState(StrEnum):
 
 SETTLED_MOVE_STATES: Final = frozenset({MoveState.DONE, MoveState.VOID})
 """The states in which nothing is left to do."""
+UNCOPIED_MOVE_STATES: Final = frozenset({MoveState.WAITING, MoveState.COPYING, MoveState.FAILED})
+"""The states in which the new owner, if the move has one, must still copy."""
 
 
 class MoveStep(StrEnum):
@@ -167,7 +171,7 @@ def find_silent_targets(snapshot: Snapshot, moves: Sequence[Move]) -> set[int]:
     waiting, working = set(), set()
     for move in (move for move in moves if move.to_node in silent):
         state, progress = move_state(snapshot, move), snapshot.progress(move.shard_id, move.to_node)
-        if state in {MoveState.WAITING, MoveState.COPYING, MoveState.FAILED}:
+        if state in UNCOPIED_MOVE_STATES:
             waiting.add(move.to_node)
         has_copied = state is MoveState.DONE or (progress is not None and progress.bytes_done)
         if has_copied and snapshot.is_live(move.to_node) is None:
@@ -344,7 +348,7 @@ def _copy_blocked_reason(snapshot: Snapshot, shard: Shard, move: Move) -> str:
     if new_owner is None and shard.id in find_discarded(snapshot, move.to_node):
         return describe_discarded(move.to_node, shard.id)
     if _source_owners(snapshot, shard, move.to_node):
-        return ""
+        return describe_lack_of_space(snapshot, move)
     serving = [owner.node_id for owner in shard.intact_owners() if owner.node_id != move.to_node]
     if not serving:
         return f"{_describe_no_intact_copy(shard)}, so there is nothing to copy from"
@@ -352,6 +356,12 @@ def _copy_blocked_reason(snapshot: Snapshot, shard: Shard, move: Move) -> str:
         return f"shard {shard.id} cannot be copied now: {', '.join(describe_down(snapshot, n) for n in serving)}"
     are = "is" if len(serving) == 1 else "are"
     return f"shard {shard.id} cannot be copied now: {_format_nodes(serving)}, which could be the source, {are} down"
+
+
+def describe_lack_of_space(snapshot: Snapshot, move: Move) -> str:
+    """For an unfinished copy. Empty unless it is known not to fit."""
+    missing = bytes_missing(snapshot, move)
+    return f"waits for {format_size(missing)} of space on node {move.to_node}" if missing else ""
 
 
 def _describe_no_intact_copy(shard: Shard) -> str:
@@ -542,13 +552,17 @@ class CopyLoad:
     """The number of running copies: in total, to each node and from each node.
 
     The limits of a plan apply to all of them, also to the copies of other plans and to those started manually.
-    A copy to a node that is down does not count: it would occupy the source that its own replacement needs.
+    A copy to a node that is down does not count: it would occupy the source that its own replacement needs. For the
+    same reason, one that waits for space counts only for its target.
+
+    ``reserved_bytes``: by target, what the running copies will still add to its disk.
     """
 
-    __slots__ = ("per_source", "per_target", "total")
+    __slots__ = ("per_source", "per_target", "reserved_bytes", "total")
 
     def __init__(self) -> None:
         self.total = 0
+        self.reserved_bytes: Counter[int] = Counter()
         self.per_target: Counter[int] = Counter()
         self.per_source: Counter[int] = Counter()
 
@@ -561,12 +575,16 @@ class CopyLoad:
             owner = None if shard is None else shard.owner(node_id)
             if owner is None or owner.status != OwnerStatus.COPYING:
                 continue
-            if snapshot.is_live(node_id) is not False:
-                load.add(owner.source or 0, node_id)
+            move = Move(shard_id, to_node=node_id)
+            if bytes_missing(snapshot, move):
+                load.per_target[node_id] += 1
+            elif snapshot.is_live(node_id) is not False:
+                load.add(owner.source or 0, node_id, bytes_needed(snapshot, move))
         return load
 
-    def add(self, source: int, target: int) -> None:
+    def add(self, source: int, target: int, needed_bytes: int = 0) -> None:
         """Count one more copy."""
+        self.reserved_bytes[target] += needed_bytes
         self.total += 1
         self.per_source[source] += 1
         self.per_target[target] += 1

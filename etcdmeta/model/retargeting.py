@@ -10,10 +10,11 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from etcdmeta.model.catch_up import is_unwanted_copy
+from etcdmeta.model.copy_space import bytes_missing, find_rooms, largest_copy
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import Shard
-from etcdmeta.model.moves import SETTLED_MOVE_STATES, assess_move, move_state, needs_new_target
+from etcdmeta.model.moves import SETTLED_MOVE_STATES, UNCOPIED_MOVE_STATES, assess_move, move_state, needs_new_target
 from etcdmeta.model.plans import Move, MovePlan, PlanKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
@@ -29,6 +30,7 @@ class RetargetCause(Enum):
     TARGET_LOST = auto()
     TARGET_FAILS = auto()
     OWNER_NEEDED = auto()  # the move only removes an owner, and too few others are left
+    TARGET_FULL = auto()
 
 
 class Retargeting(NamedTuple):
@@ -63,23 +65,29 @@ def find_doubtful_moves(snapshot: Snapshot, plan_id: int) -> Iterator[tuple[int,
     up = {node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is not False}
     targets = {node.id for node in snapshot.nodes() if node.takes_shards} & up
     damaged = find_shards_served_damaged(snapshot)
+    rooms = find_rooms(snapshot)
     group_id, shards = 0, {}
     for number, move in enumerate(snapshot.plan_moves(plan_id)):
         if (found := tables.shards.get(move.shard_id)) is None:
             continue
         if found != group_id:
             group_id, shards = found, dict(snapshot.decoder.group_placements(tables.groups[found][0]))
-        owners = shards.get(move.shard_id)
+        owners = shards.get(move.shard_id, {})
         all_serve = owners and up >= owners.keys() and {*owners.values()} <= SERVING_STATUSES
         if not all_serve or move.to_node not in targets or move.shard_id in damaged:
             yield number, move
+        elif move.to_node in rooms and move.to_node not in owners:
+            size = largest_copy(snapshot, move.shard_id, owners) or move.size or 0
+            if size > rooms[move.to_node]:
+                yield number, move
 
 
 def find_retargeting(snapshot: Snapshot, plan: MovePlan, move: Move, lost: Collection[int]) -> Retargeting | None:
     """None if the move needs no other target, or if none would help. ``lost``: see `find_lost_nodes`."""
     if needs_new_target(snapshot, move):
         return Retargeting(RetargetCause.TARGET_LEAVES, move.from_node)
-    if move_state(snapshot, move) in SETTLED_MOVE_STATES:
+    state = move_state(snapshot, move)
+    if state in SETTLED_MOVE_STATES:
         return None
     shard = snapshot.shard(move.shard_id)
     sources = {owner.node_id for owner in shard.intact_owners(snapshot)}
@@ -91,6 +99,8 @@ def find_retargeting(snapshot: Snapshot, plan: MovePlan, move: Move, lost: Colle
     old, new = shard.owner(move.from_node), shard.owner(move.to_node)
     if move.to_node in lost:
         cause = RetargetCause.TARGET_LOST
+    elif state in UNCOPIED_MOVE_STATES and bytes_missing(snapshot, move):
+        cause = RetargetCause.TARGET_FULL
     elif new is not None and new.keeps_failing_by_itself and new.source in sources:
         cause = RetargetCause.TARGET_FAILS
     else:
@@ -112,7 +122,8 @@ def may_still_succeed(snapshot: Snapshot, move: Move, now: int) -> bool:
     owner = snapshot.shard(move.shard_id).owner(move.to_node)
     if owner is None or snapshot.is_live(move.to_node) is False:
         return False
-    return owner.status == OwnerStatus.COPYING or snapshot.node(move.to_node).is_in_maintenance(now)
+    is_trying = owner.status == OwnerStatus.COPYING and not bytes_missing(snapshot, move)
+    return is_trying or snapshot.node(move.to_node).is_in_maintenance(now)
 
 
 def _lacks_others(snapshot: Snapshot, shard: Shard, move: Move, lost: Collection[int]) -> bool:

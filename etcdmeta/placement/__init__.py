@@ -6,6 +6,7 @@ Each function ``plan_…`` takes a snapshot and returns a `PlanDraft` with the m
 - `plan_rebalance` is in `etcdmeta.placement.rebalance`, the other planners in `etcdmeta.placement.planners`.
 - `etcdmeta.placement.layout` has what they share, such as the choice of a node for a new copy.
 - `etcdmeta.placement.ranking` has the order of the nodes, and `etcdmeta.placement.disk_forecast` their disks.
+- `etcdmeta.placement.plan_space` says whether the moves of a draft or a plan fit on the disks.
 - `etcdmeta.placement.past_reliefs` keeps a rebalance from undoing an earlier one that relieved a full disk.
 - `etcdmeta.placement.imbalance` tells the screens what a rebalance would help with.
 - `etcdmeta.placement.new_groups` chooses the owners of a new shard group.
@@ -15,6 +16,7 @@ Each function ``plan_…`` takes a snapshot and returns a `PlanDraft` with the m
 from etcdmeta.placement.imbalance import Relief, UnderusedNode, find_reliefs, find_underused_nodes
 from etcdmeta.placement.layout import Balance, LeftOutShard, PlanDraft, measure_balance
 from etcdmeta.placement.new_targets import choose_new_targets
+from etcdmeta.placement.plan_space import PlannedDisk, forecast_disks
 from etcdmeta.placement.planners import (
     choose_first_owners,
     plan_decommission,
@@ -29,12 +31,14 @@ __all__ = [
     "Balance",
     "LeftOutShard",
     "PlanDraft",
+    "PlannedDisk",
     "Relief",
     "UnderusedNode",
     "choose_first_owners",
     "choose_new_targets",
     "find_reliefs",
     "find_underused_nodes",
+    "forecast_disks",
     "measure_balance",
     "plan_decommission",
     "plan_rebalance",

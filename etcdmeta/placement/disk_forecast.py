@@ -1,7 +1,7 @@
-"""Estimates how full the disks will be after some moves.
+"""Works out for the planners how full the disks will be after some moves.
 
-The metadata has no sizes of shards. So the bytes of a node's database are divided evenly among the shards of which it
-has files, and a shard that still takes writes counts as far as its group's time has passed.
+A copy has the size that its node reports. The rest of a node's database is divided evenly among the copies without
+such a size, and one that still takes writes counts as far as its group's time has passed.
 """
 
 from __future__ import annotations
@@ -10,15 +10,17 @@ import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final, Protocol
 
-from etcdmeta.model.disks import DiskLevel, level_of, levelling_limit
+from etcdmeta.model.copy_space import bytes_on_target
+from etcdmeta.model.disks import DiskLevel, level_of, levelling_limit, room_for_copies
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.leftover_files_rules import DEFAULT_GRACE, can_hand_over, find_leftovers, find_listed_leftovers
-from etcdmeta.model.plans import MovePlan, PlanState
+from etcdmeta.model.plans import Move, MovePlan, PlanState
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.states import OwnerStatus, StoredOwnerStatus
+from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus, StoredOwnerStatus
 
 _TIME_TO_LIST: Final = 2 * MINUTE
 """A node has listed the files of a moved shard after this time, however busy it is."""
@@ -29,6 +31,7 @@ _MAX_GUESSED_PART: Final = 0.02
 class PlacedShard(Protocol):
     """What the forecast reads of a `ShardPlacement`."""
 
+    shard_id: int
     group: int
     owners: dict[int, StoredOwnerStatus]
     planned_nodes: set[int]
@@ -36,12 +39,16 @@ class PlacedShard(Protocol):
 
 @dataclass(slots=True)
 class _Disk:
-    """``shard_bytes``: the size of a complete shard. The other two are what planned changes add and free."""
+    """``shard_bytes``: the estimate for a complete shard. The others are what planned changes add and free.
+
+    ``reported_arriving_bytes`` leaves out the estimates.
+    """
 
     usage: DiskUsage
     shard_bytes: float
     arriving_bytes: float = 0.0
     leaving_bytes: float = 0.0
+    reported_arriving_bytes: int = 0
 
     @property
     def copy_bytes(self) -> float:
@@ -67,27 +74,36 @@ class DiskForecast:
     def __init__(
         self, snapshot: Snapshot, shards: Iterable[PlacedShard], filled_parts: Mapping[int, float], now: int | None
     ) -> None:
+        self._snapshot = snapshot
         self._filled_parts = filled_parts
         self._disks: dict[int, _Disk] = {}
         self._usual_bytes = 0.0
+        self._sizes = {node.id: sizes for node in snapshot.nodes() if (sizes := snapshot.copy_sizes(node.id))}
         usages = {node.id: usage for node in snapshot.nodes() if (usage := snapshot.disk_usage(node.id))}
         if not usages:
             return
-        stored: defaultdict[int, float] = defaultdict(float)
+        unreported: defaultdict[int, float] = defaultdict(float)
+        reported: Counter[int] = Counter()
         changing = []
         for shard in shards:
             complete = {node for node, status in shard.owners.items() if status != OwnerStatus.COPYING}
             for node in complete:
-                stored[node] += self._filled_part(shard)
+                size = self._copy_size(shard.shard_id, node)
+                if size is None:
+                    unreported[node] += self._filled_part(shard)
+                else:
+                    reported[node] += size
             if complete != shard.planned_nodes:
                 changing.append((shard, complete))
 
-        leftovers = count_leftover_shards(snapshot, usages, now)
-        for node, usage in usages.items():
-            shard_bytes = usage.bytes_counted_as_shards / (stored[node] + leftovers[node] or 1)
-            self._disks[node] = _Disk(usage, shard_bytes, leaving_bytes=leftovers[node] * shard_bytes)
-        sizes = [disk.copy_bytes for node, disk in self._disks.items() if stored[node] >= 1]
-        self._usual_bytes = statistics.median(sizes) if sizes else 0.0
+        for node, leftovers in _find_leftover_shards(snapshot, usages, now).items():
+            known = [size for shard_id in leftovers if (size := self._copy_size(shard_id, node)) is not None]
+            unknown = len(leftovers) - len(known)
+            rest = max(0, usages[node].bytes_counted_as_shards - reported[node] - sum(known))
+            shard_bytes = rest / (unreported[node] + unknown or 1)
+            self._disks[node] = _Disk(usages[node], shard_bytes, leaving_bytes=sum(known) + unknown * shard_bytes)
+        estimates = [disk.copy_bytes for node, disk in self._disks.items() if unreported[node] >= 1]
+        self._usual_bytes = statistics.median(estimates) if estimates else 0.0
         for shard, complete in changing:
             for node in shard.planned_nodes - complete:
                 self._change_arriving(shard, node, 1)
@@ -100,6 +116,14 @@ class DiskForecast:
         if disk is None:
             return DiskLevel.BELOW_LOW
         return DiskLevel.of_fraction(disk.fraction_with(shard_bytes))
+
+    def fits(self, shard: PlacedShard, node: int) -> bool:
+        """False if the node is known to lack the room for this copy, beside those that are planned already."""
+        disk = self._disks.get(node)
+        if disk is None:
+            return True
+        needed = self._growth(shard, node, self.reported_size(shard) or 0)
+        return disk.reported_arriving_bytes + needed <= room_for_copies(disk.usage)
 
     def has_room_to_level(self, node: int, shard_bytes: float, old_owner: int) -> bool:
         """Whether the node stays within the `levelling_limit` with a shard of that owner."""
@@ -116,17 +140,27 @@ class DiskForecast:
     def final_fraction_without(self, shard: PlacedShard, node: int) -> float:
         """The `final_fraction` if the node also gives up this shard."""
         disk = self._disks[node]
-        return self.final_fraction(node) - disk.shard_bytes * self._filled_part(shard) / disk.usage.total_bytes
+        return self.final_fraction(node) - self._size_on(shard, node) / disk.usage.total_bytes
 
     def least_fraction(self, node: int) -> float:
         """The used part of a disk that is known, if the node had no shards. 0 if the database's size is unknown."""
         usage = self._disks[node].usage
         return (usage.used_bytes - usage.bytes_counted_as_shards) / usage.total_bytes
 
+    def reported_size(self, shard: PlacedShard) -> int | None:
+        """Like `Snapshot.shard_size`, without building a model of the group."""
+        if not self._sizes:
+            return None
+        sources = (node for node, status in shard.owners.items() if status in SERVING_STATUSES)
+        sizes = (self._copy_size(shard.shard_id, node) for node in sources)
+        return max((size for size in sizes if size is not None), default=None)
+
     def size_of(self, shard: PlacedShard) -> float:
         """The bytes that another copy of the shard needs. If no owner tells, it is as large as those of other nodes."""
         if not self._disks:
             return 0.0
+        if (size := self.reported_size(shard)) is not None:
+            return size
         sources = [node for node, status in shard.owners.items() if status != OwnerStatus.COPYING]
         largest = max(
             (self._disks[node].copy_bytes for node in sources if node in self._disks), default=self._usual_bytes
@@ -142,15 +176,51 @@ class DiskForecast:
 
     def _change_arriving(self, shard: PlacedShard, node: int, difference: int) -> None:
         if node in self._disks:
-            self._disks[node].arriving_bytes += difference * self.size_of(shard)
+            disk = self._disks[node]
+            disk.arriving_bytes += difference * self.size_of(shard)
+            disk.reported_arriving_bytes += difference * self._growth(shard, node, self.reported_size(shard) or 0)
 
     def _change_leaving(self, shard: PlacedShard, node: int, difference: int) -> None:
         if node in self._disks:
-            disk = self._disks[node]
-            disk.leaving_bytes += difference * disk.shard_bytes * self._filled_part(shard)
+            self._disks[node].leaving_bytes += difference * self._size_on(shard, node)
+
+    def _growth(self, shard: PlacedShard, node: int, size: int) -> int:
+        return max(0, size - bytes_on_target(self._snapshot, Move(shard.shard_id, to_node=node))) if size else 0
+
+    def _size_on(self, shard: PlacedShard, node: int) -> float:
+        size = self._copy_size(shard.shard_id, node)
+        return self._disks[node].shard_bytes * self._filled_part(shard) if size is None else size
+
+    def _copy_size(self, shard_id: int, node: int) -> int | None:
+        return self._sizes[node].get(shard_id) if node in self._sizes else None
 
     def _filled_part(self, shard: PlacedShard) -> float:
         return self._filled_parts.get(shard.group, 1.0)
+
+
+class SizeEstimates:
+    """The estimate of `DiskForecast` for the screens, which cannot read all shards. Each shard counts as complete."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+
+    def size_of(self, shard_id: int) -> int | None:
+        """For a shard without a reported size. None if no owner reports its disk either."""
+        if not self._by_node:
+            return None
+        sources = (owner.node_id for owner in self._snapshot.shard(shard_id).serving_owners())
+        return max((self._by_node[node] for node in sources if node in self._by_node), default=None)
+
+    @cached_property
+    def _by_node(self) -> dict[int, int]:
+        snapshot, estimates = self._snapshot, {}
+        for node, owned in snapshot.owner_counts().items():
+            if usage := snapshot.disk_usage(node):
+                sizes = snapshot.copy_sizes(node)
+                unreported = owned + len(find_listed_leftovers(snapshot, node)) - len(sizes)
+                rest = max(0, usage.bytes_counted_as_shards - sum(sizes.values()))
+                estimates[node] = round(_Disk(usage, rest / max(1, unreported)).copy_bytes)
+        return estimates
 
 
 def has_room_for_mean_shard(snapshot: Snapshot, node: int, old_owner: int, owned_shards: int) -> bool:
@@ -159,16 +229,20 @@ def has_room_for_mean_shard(snapshot: Snapshot, node: int, old_owner: int, owned
     if usage is None:
         return True
     shard_bytes = 0.0
-    if old_usage is not None:
+    if sizes := snapshot.copy_sizes(old_owner):
+        shard_bytes = statistics.fmean(sizes.values())
+    elif old_usage is not None:
         shard_bytes = _Disk(old_usage, old_usage.bytes_counted_as_shards / owned_shards).copy_bytes
     return (usage.used_bytes + shard_bytes) / usage.total_bytes <= levelling_limit(old_usage)
 
 
 def count_leftover_shards(snapshot: Snapshot, node_ids: Iterable[int], now: int | None) -> Counter[int]:
-    """For how many shards each of these nodes has files that wait for their deletion.
+    """For how many shards each of these nodes has files that wait for their deletion."""
+    return Counter({node: len(shard_ids) for node, shard_ids in _find_leftover_shards(snapshot, node_ids, now).items()})
 
-    This includes the shards that a plan has moved away, and that the node has not listed yet.
-    """
+
+def _find_leftover_shards(snapshot: Snapshot, node_ids: Iterable[int], now: int | None) -> dict[int, set[int]]:
+    """Includes the shards that a plan has moved away, and that the node has not listed yet."""
     shards = {node: set(find_listed_leftovers(snapshot, node)) for node in node_ids}
     for plan in snapshot.plans():
         late_nodes = {node for node in shards if _may_have_unlisted_files(snapshot, node, plan, now)}
@@ -178,7 +252,7 @@ def count_leftover_shards(snapshot: Snapshot, node_ids: Iterable[int], now: int 
                 moved[move.from_node].add(move.shard_id)
         for node, shard_ids in moved.items():
             shards[node].update(find_leftovers(snapshot, node, shard_ids))
-    return Counter({node: len(shard_ids) for node, shard_ids in shards.items()})
+    return shards
 
 
 def _may_have_unlisted_files(snapshot: Snapshot, node: int, plan: MovePlan, now: int | None) -> bool:

@@ -37,6 +37,7 @@ from etcdmeta.placement.ranking import NodeLoads, Rank, Trouble
 NO_TARGET: Final = "no other node can take over"
 NO_SOURCE: Final = "no live node has a complete copy"
 """Why a shard is left out: there is nothing to copy from."""
+NO_ROOM: Final = "no free node has room for a copy"
 DAMAGED_SOURCE: Final = "the only serving copy is damaged"
 
 _NO_NODES: Final[frozenset[int]] = frozenset()
@@ -310,9 +311,8 @@ class ClusterLayout:
                 if node in excluded or not self.can_get_copy(placement, node):
                     continue
                 level = self.disks.level_with(node, size)
-                trouble = Trouble.ABOVE_HIGH_WATERMARK if level is DiskLevel.ABOVE_HIGH else Trouble.NONE
                 rank = Rank(
-                    trouble=Trouble.STORAGE_PROBLEM if node in self.troubled_nodes else trouble,
+                    trouble=self._find_trouble(placement, node, level),
                     owners_in_zone=owners_per_zone.get(zone, 0),
                     is_above_low_watermark=level is not DiskLevel.BELOW_LOW,
                     was_relieved=node in self.relieved_nodes,
@@ -329,14 +329,22 @@ class ClusterLayout:
                 has_sound_node = True
         return best
 
+    def _find_trouble(self, placement: ShardPlacement, node: int, level: DiskLevel) -> Trouble:
+        if node in self.troubled_nodes:
+            return Trouble.STORAGE_PROBLEM
+        if level is not DiskLevel.ABOVE_HIGH:
+            return Trouble.NONE
+        return Trouble.ABOVE_HIGH_WATERMARK if self.disks.fits(placement, node) else Trouble.NO_ROOM
+
     def choose_working_target(
         self, placement: ShardPlacement, removed: int = 0, excluded: Collection[int] = ()
     ) -> int | None:
-        """Like `choose_target`, but takes one of the ``failing_nodes`` only if no sound node is free."""
+        """Like `choose_target`, but takes one of the ``failing_nodes`` only if no sound node is free and has room."""
         target = self.choose_target(placement, removed, excluded)
         if target not in self.failing_nodes:
             return target
-        return self.choose_target(placement, removed, {*excluded, *self.failing_nodes, *self.troubled_nodes}) or target
+        sound = self.choose_target(placement, removed, {*excluded, *self.failing_nodes, *self.troubled_nodes})
+        return sound if sound and self.disks.fits(placement, sound) else target
 
     def can_get_copy(self, placement: ShardPlacement, node: int) -> bool:
         """Whether the node is free: not an owner, or one that this draft has removed, and whose copy is complete."""
@@ -397,8 +405,8 @@ class ClusterLayout:
 
     def record_move(self, placement: ShardPlacement, removed: int, added: int) -> None:
         """Records a move whose effect on the owners is already planned."""
-        size = None
-        for node in placement.owners:
+        size = self.disks.reported_size(placement)
+        for node in placement.owners if size is None else ():
             progress = self.snapshot.progress(placement.shard_id, node)
             if progress is not None and progress.bytes_total is not None:
                 size = progress.bytes_total

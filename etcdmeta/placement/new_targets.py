@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from etcdmeta.model.copy_space import bytes_missing, bytes_on_target, find_rooms, find_waiting_copies
 from etcdmeta.model.moves import SETTLED_MOVE_STATES, move_state, nodes_in_active_moves
-from etcdmeta.model.plans import MovePlan
+from etcdmeta.model.plans import Move, MovePlan
 from etcdmeta.model.retargeting import RetargetCause, Retargeting, find_doubtful_moves, find_retargeting
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.layout import ClusterLayout
@@ -48,6 +49,8 @@ def choose_targets_for(snapshot: Snapshot, plan: MovePlan, changes: Mapping[int,
     for number in changes:
         move = moves[number]
         layout.change_owners(layout.placements[move.shard_id], move.to_node, move.from_node)
+    rooms = find_rooms(snapshot)
+    full = layout.troubled_nodes | {node for _, node in find_waiting_copies(snapshot)}
     targets = {}
     for number, (cause, from_node, _) in changes.items():
         move = moves[number]
@@ -55,7 +58,11 @@ def choose_targets_for(snapshot: Snapshot, plan: MovePlan, changes: Mapping[int,
         excluded = {*placement.owners, *in_moves[move.shard_id]}
         if cause is RetargetCause.TARGET_FAILS:
             excluded |= given_up  # otherwise two full nodes would pass the move back and forth
+        if cause is RetargetCause.TARGET_FULL:
+            excluded |= full | _find_too_small(snapshot, move, rooms)
         target = layout.choose_working_target(placement, old, excluded)
+        if cause is RetargetCause.TARGET_FULL and target and not layout.disks.fits(placement, target):
+            target = None
         zones = layout.owners_per_zone(placement, old)
         old_owner = snapshot.shard(move.shard_id).owner(old)
         may_stay = old in layout.target_nodes and old_owner is not None and old_owner.has_intact_copy
@@ -67,3 +74,12 @@ def choose_targets_for(snapshot: Snapshot, plan: MovePlan, changes: Mapping[int,
             targets[number] = target
             layout.change_owners(placement, old, target)
     return targets
+
+
+def _find_too_small(snapshot: Snapshot, move: Move, rooms: Mapping[int, int]) -> set[int]:
+    """The nodes with less room than the present target would need in all.
+
+    The shard's size may be unknown or wrong. Without this, two nodes would pass its copy back and forth.
+    """
+    needed = bytes_on_target(snapshot, move) + rooms.get(move.to_node, 0) + bytes_missing(snapshot, move)
+    return {node for node, room in rooms.items() if room < needed}

@@ -7,17 +7,25 @@ down or is in maintenance, and a target for which another node is free. The plan
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from enum import StrEnum
 from typing import NamedTuple, assert_never
 
-from etcdmeta.model.moves import SETTLED_MOVE_STATES, assess_move, describe_down, move_state, nodes_in_active_moves
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.moves import (
+    SETTLED_MOVE_STATES,
+    UNCOPIED_MOVE_STATES,
+    assess_move,
+    describe_down,
+    move_state,
+    nodes_in_active_moves,
+)
+from etcdmeta.model.names import format_size, pluralize
 from etcdmeta.model.plans import Move, MovePlan, PlanState
 from etcdmeta.model.retargeting import RetargetCause, find_doubtful_moves, find_lost_nodes, find_nodes_in_maintenance
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.placement.new_targets import choose_targets_for, find_retargetings
+from etcdmeta.placement.plan_space import describe_ways_to_space, find_missing_bytes
 
 
 class ObstacleKind(StrEnum):
@@ -33,6 +41,7 @@ class ObstacleKind(StrEnum):
     OWNER_FAILED = "owner-failed"
     SHARDS_LEFT = "shards-left"
     SOURCE_FAILS = "source-fails"
+    TARGET_FULL = "target-full"
 
 
 class Obstacle(NamedTuple):
@@ -53,6 +62,7 @@ _KINDS = {
     RetargetCause.TARGET_LOST: ObstacleKind.TARGET_DOWN,
     RetargetCause.TARGET_LEAVES: ObstacleKind.TARGET_LEAVES,
     RetargetCause.OWNER_NEEDED: ObstacleKind.OWNER_NEEDED,
+    RetargetCause.TARGET_FULL: ObstacleKind.TARGET_FULL,
 }
 
 
@@ -80,6 +90,13 @@ def find_obstacles(snapshot: Snapshot, plan: MovePlan, now: int) -> list[Obstacl
         shards.pop((ObstacleKind.TARGET_FAILS, node_id), None)
         shards.pop((ObstacleKind.SOURCE_FAILS, node_id), None)
     moves = snapshot.plan_moves(plan.id)
+    for number, move in enumerate(moves) if changes else ():
+        # The other copies to a full node need the same space, and may queue behind those that wait.
+        waiting = shards.get((ObstacleKind.TARGET_FULL, move.to_node))
+        if waiting and number not in solved and move_state(snapshot, move) in UNCOPIED_MOVE_STATES:
+            waiting.append(move.shard_id)
+    is_any_full = any(kind is ObstacleKind.TARGET_FULL for kind, _ in shards)
+    missing = find_missing_bytes(snapshot, moves) if is_any_full else {}
     # From the end, because moves are carried out roughly in order.
     may_end = not changes and all(move_state(snapshot, move) in SETTLED_MOVE_STATES for move in reversed(moves))
     for node_id in plan.subjects if may_end and plan.will_remove_subjects else ():
@@ -89,7 +106,7 @@ def find_obstacles(snapshot: Snapshot, plan: MovePlan, now: int) -> list[Obstacl
         in_moves = nodes_in_active_moves(snapshot)
         for key in unplanned:
             shards[key] = [shard_id for shard_id in shards[key] if key[1] not in in_moves[shard_id]]
-    return [_describe(snapshot, *key, tuple(sorted({*ids}))) for key, ids in sorted(shards.items()) if ids]
+    return [_describe(snapshot, *key, tuple(sorted({*ids})), missing) for key, ids in sorted(shards.items()) if ids]
 
 
 def _find_missing_owner(
@@ -115,7 +132,9 @@ def _find_missing_owner(
     return None
 
 
-def _describe(snapshot: Snapshot, kind: ObstacleKind, node_id: int, shard_ids: tuple[int, ...]) -> Obstacle:
+def _describe(
+    snapshot: Snapshot, kind: ObstacleKind, node_id: int, shard_ids: tuple[int, ...], missing_bytes: Mapping[int, int]
+) -> Obstacle:
     first, node = shard_ids[0], f"n{node_id}"
     shards = f"shard {first}" if len(shard_ids) == 1 else pluralize(len(shard_ids), "shard")
     start = f"start its {'database' if snapshot.database_problem(node_id) else 'agent'}"
@@ -125,6 +144,9 @@ def _describe(snapshot: Snapshot, kind: ObstacleKind, node_id: int, shard_ids: t
             reason = next((f" ({owner.reason})" for owner in owners if owner and owner.reason), "")
             cause = f"{node} keeps failing to copy {shards}{reason}, and no other node can take over"
             way_out = f"check the disk of {node} and the log of its database, or add a node"
+        case ObstacleKind.TARGET_FULL:
+            cause = f"the plan waits for {format_size(missing_bytes[node_id])} of space on {node}, for {shards}"
+            way_out = describe_ways_to_space(snapshot, [node_id])
         case ObstacleKind.TARGET_DOWN:
             cause = f"{describe_down(snapshot, node_id)}, and no other node is free for {shards}"
             way_out = f"{start}, or add a node"

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import zip_longest
 
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.copy_space import bytes_missing
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.leftover_files_rules import describe_discarded
 from etcdmeta.model.moves import MoveState, move_state, node_states_after_undo
@@ -17,7 +18,7 @@ from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.retargeting import find_nodes_in_maintenance
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import REPLICA_STATUSES, SERVING_STATUSES, NodeState, OwnerStatus, StoredOwnerStatus
-from etcdmeta.placement.layout import NO_TARGET, ClusterLayout, OwnerChange, PlanDraft, ShardPlacement
+from etcdmeta.placement.layout import NO_ROOM, NO_TARGET, ClusterLayout, OwnerChange, PlanDraft, ShardPlacement
 
 # --- Drain or replace nodes
 
@@ -187,6 +188,7 @@ def plan_repair(
     zone_label: str = ZONE_LABEL,
     is_due: Callable[[int, int], bool] = lambda _shard, _node: True,
     now: int | None = None,
+    only_what_fits: bool = False,
 ) -> PlanDraft:
     """Replaces lost copies: those that have failed, and those on nodes that are down or removed.
 
@@ -196,6 +198,7 @@ def plan_repair(
 
     ``shards``: only these. ``is_due``: gets the ids of shard and node for each lost copy, with node 0 for missing
     owners. If it returns False, that is not repaired. ``now``: nodes that are in maintenance then keep their copies.
+    ``only_what_fits``: leave out the copies for which no node has room.
     """
     spared = frozenset() if now is None else find_nodes_in_maintenance(snapshot, now)
     layout = ClusterLayout(snapshot, zone_label)
@@ -224,9 +227,9 @@ def plan_repair(
             continue
         restored: set[int] = set()
         for node in lost:
-            restored |= _restore_owner(layout, placement, node, wanted, restored)
+            restored |= _restore_owner(layout, placement, node, wanted, restored, only_what_fits)
         if lacks_owners and placement.shard_id not in layout.active_plans.busy_shards:
-            _add_owners(layout, placement, wanted)
+            _add_owners(layout, placement, wanted, only_what_fits)
     return layout.to_draft(PlanKind.REPAIR)
 
 
@@ -241,7 +244,12 @@ def _waits_for_repair(layout: ClusterLayout, placement: ShardPlacement, lost: Co
 
 
 def _restore_owner(
-    layout: ClusterLayout, placement: ShardPlacement, node: int, wanted: int, restored: Collection[int]
+    layout: ClusterLayout,
+    placement: ShardPlacement,
+    node: int,
+    wanted: int,
+    restored: Collection[int],
+    only_what_fits: bool,
 ) -> set[int]:
     """Replaces one lost owner, or removes it if there are enough others.
 
@@ -260,18 +268,24 @@ def _restore_owner(
         target = None if target in layout.troubled_nodes else target
     if len(good) >= wanted:
         layout.add_move(placement, node, 0)
-    elif owner is not None and not (owner.keeps_failing_by_itself and (target or owner.is_catching_up)):
-        layout.add_move(placement, 0, node)  # the node is fine, only its copy has failed
-        return {node}
-    elif target is not None:
-        layout.add_move(placement, node, target)
-        return {target}
-    else:
+        return set()
+    has_other_room = target is not None and layout.disks.fits(placement, target)
+    if owner is not None and not (owner.keeps_failing_by_itself and (target or owner.is_catching_up)):
+        has_room = not bytes_missing(layout.snapshot, Move(placement.shard_id, to_node=node))
+        if has_room or not (has_other_room or only_what_fits):
+            layout.add_move(placement, 0, node)  # the node is fine, only its copy has failed
+            return {node}
+    elif target is None:
         layout.leave_out(placement, f"{NO_TARGET} from node {node}")
-    return set()
+        return set()
+    if target is None or (only_what_fits and not has_other_room):
+        layout.leave_out(placement, NO_ROOM)
+        return set()
+    layout.add_move(placement, node, target)
+    return {target}
 
 
-def _add_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int) -> None:
+def _add_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int, only_what_fits: bool = False) -> None:
     while (count := len(placement.planned_nodes)) < wanted:
         target = layout.choose_working_target(placement)
         if target is None:
@@ -279,6 +293,9 @@ def _add_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int) -
             if barred := layout.target_nodes.intersection(layout.nodes_with_discarded.get(placement.shard_id, ())):
                 why = describe_discarded(min(barred), placement.shard_id)
             layout.leave_out(placement, why)
+            return
+        if only_what_fits and not layout.disks.fits(placement, target):
+            layout.leave_out(placement, NO_ROOM)
             return
         layout.add_move(placement, 0, target)
 

@@ -17,7 +17,8 @@ class Trouble(IntEnum):
 
     NONE = 0
     ABOVE_HIGH_WATERMARK = 1
-    STORAGE_PROBLEM = 2
+    NO_ROOM = 2
+    STORAGE_PROBLEM = 3
 
 
 class Rank(NamedTuple):

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
+from functools import cached_property
 
 from etcdmeta.model.health import TotalCopyProgress
 from etcdmeta.model.moves import MoveState, move_state
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.placement.obstacles import find_obstacles
+from etcdmeta.report.plan_transfer import PlanTransfer, measure_transfer
 from etcdmeta.report.text import describe_copy
 
 MOVE_STATE_ORDER = (
@@ -27,6 +31,7 @@ class PlanProgress:
     """How far a plan is: the state of each of its moves in one snapshot."""
 
     def __init__(self, snapshot: Snapshot, plan: MovePlan) -> None:
+        self._snapshot = snapshot
         self.plan = plan
         self.moves = snapshot.plan_moves(plan.id)
         self.states = [move_state(snapshot, move) for move in self.moves]
@@ -42,16 +47,40 @@ class PlanProgress:
         """Number of moves that are done or void."""
         return self.counts[MoveState.DONE] + self.counts[MoveState.VOID]
 
+    @cached_property
+    def transfer(self) -> PlanTransfer:
+        """The plan's bytes, its rate, and the time left."""
+        now, moves = time.time_ns(), zip(self.moves, self.states, strict=True)
+        is_blocked = bool(find_obstacles(self._snapshot, self.plan, now))
+        return measure_transfer(self._snapshot, self.plan, moves, now, is_blocked=is_blocked)
+
     def moves_in_state(self, *states: MoveState) -> list[int]:
         """Return the numbers of the moves that are in one of these states."""
         return [number for number, state in enumerate(self.states) if state in states]
 
     def describe(self) -> str:
         """``12 of 40 moves done, 4 copying (43 %, 12 MiB/s), 24 waiting``."""
-        parts = [f"{self.counts[MoveState.DONE]:,} of {pluralize(len(self.moves), 'move')} done"]
+        parts = [self._describe_done()]
         for state in MOVE_STATE_ORDER[1:]:
             if self.counts[state]:
                 parts.append(f"{self.counts[state]:,} {state}")
                 if state is MoveState.COPYING and (details := describe_copy(self.copies._replace(seconds_left=None))):
                     parts[-1] += f" ({', '.join(details)})"
         return ", ".join(parts)
+
+    def describe_with_bytes(self) -> str:
+        """``12 of 40 moves done, 1.2 GiB of 4.0 GiB, 12 MiB/s, about 4 min left``.
+
+        The line has no room for both the pace and the counts, so it has the counts only while the pace is unknown.
+        """
+        transfer = self.transfer
+        if not transfer.bytes_total:
+            parts = [self.describe(), PlanTransfer(seconds_left=transfer.seconds_left).describe()]
+        elif transfer.seconds_left is None:
+            parts = [self.describe(), transfer.describe()]
+        else:
+            parts = [self._describe_done(), transfer.describe()]
+        return ", ".join(filter(None, parts))
+
+    def _describe_done(self) -> str:
+        return f"{self.counts[MoveState.DONE]:,} of {pluralize(len(self.moves), 'move')} done"

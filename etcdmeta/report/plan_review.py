@@ -22,6 +22,8 @@ from etcdmeta.report.disks import find_disks_above, name_disks
 from etcdmeta.report.hold_notices import describe_removed_files
 from etcdmeta.report.node_advice import part_to_start
 from etcdmeta.report.plan_balance import count_hot_changes
+from etcdmeta.report.plan_disks import find_space_warnings
+from etcdmeta.report.plan_troubles import describe_giving_up
 from etcdmeta.report.text import format_period, format_size, list_some
 
 SHORT_DOWNTIME = HOUR
@@ -33,6 +35,7 @@ def review_plan(snapshot: Snapshot, plan: PlanDraft | MovePlan, question: str = 
     now, moves = time.time_ns(), plan.moves if isinstance(plan, PlanDraft) else snapshot.plan_moves(plan.id)
     warnings = describe_short_downtimes(snapshot, {move.from_node for move in moves}, now)
     warnings += find_ungated_copies(snapshot, moves, now).warnings
+    warnings += find_space_warnings(snapshot, moves)
     if removal_question(snapshot, plan):
         warnings += describe_removed_files(snapshot, plan.subjects)
     sentences = [question]
@@ -166,14 +169,15 @@ def find_plan_obstacles(snapshot: Snapshot, plan: MovePlan) -> list[str]:
     obstacles = find_obstacles(snapshot, plan, time.time_ns())
     silent = find_silent_targets(snapshot, snapshot.plan_moves(plan.id)) - {obstacle.node_id for obstacle in obstacles}
     texts = [*map(str, obstacles), *describe_missing_agents(snapshot, silent)]
-    return [f"{text}; to give up instead: `etcdmeta plan abort {plan.id}`" for text in texts]
+    giving_up = describe_giving_up(snapshot, plan) if texts else ""
+    return [f"{text}; {giving_up}" for text in texts]
 
 
 def describe_stalled_copy(snapshot: Snapshot, moves: Iterable[Move], now: int) -> list[str]:
     """Return one sentence about the first of these moves whose copy makes no progress; none if all do."""
     for move in moves:
         progress = snapshot.progress(move.shard_id, move.to_node)
-        if progress is not None and now - progress.updated > COPY_STALL_TIMEOUT:
+        if progress is not None and not progress.missing_bytes and now - progress.updated > COPY_STALL_TIMEOUT:
             return [
                 f"n{move.to_node} reports no progress with shard {move.shard_id}: check that its database runs; see "
                 f"`etcdmeta shard explain {move.shard_id}`"

@@ -8,10 +8,11 @@ from typing import NamedTuple
 
 from etcdmeta.model.moves import MoveState, move_state
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import MovePlan, PlanState
+from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.retargeting import find_doubtful_moves
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.placement.obstacles import ObstacleKind, find_obstacles
+from etcdmeta.placement.obstacles import Obstacle, ObstacleKind, find_obstacles
+from etcdmeta.placement.plan_space import describe_missing_bytes, describe_ways_to_space, find_missing_bytes
 from etcdmeta.report.advice import Advice
 
 _EXPLAINED_BY_SHARD = (ObstacleKind.NO_SOURCE, ObstacleKind.SOURCE_DAMAGED, ObstacleKind.SHARDS_LEFT)
@@ -35,6 +36,29 @@ class PlanTrouble(NamedTuple):
         return Advice(remark=f"{self.headline.capitalize()}: {self.text}.")
 
 
+class LackOfSpace(PlanTrouble):
+    """All full targets of one plan. ``missing`` names them with their bytes, and ``text`` has the ways out."""
+
+    missing = ""
+
+    @property
+    def headline(self) -> str:
+        return f"plan {self.plan_id} waits for space ({self.missing})"
+
+    @property
+    def advice(self) -> Advice:
+        return Advice(remark=f"Plan {self.plan_id} waits for space ({self.missing}): {self.text}.")
+
+
+def describe_giving_up(snapshot: Snapshot, plan: MovePlan) -> str:
+    """Names `plan undo` only if there is something to undo. Nobody wants lost copies back, so not for a repair."""
+    text = f"to give up instead: `etcdmeta plan abort {plan.id}`"
+    has_moved = any(move_state(snapshot, move) is MoveState.DONE for move in snapshot.plan_moves(plan.id))
+    if has_moved and plan.kind != PlanKind.REPAIR:
+        text += f", and then `etcdmeta plan undo {plan.id} --apply` to move shards back"
+    return text
+
+
 def find_plan_troubles(snapshot: Snapshot, now: int) -> list[PlanTrouble]:
     """Those of all running plans, obstacles first. ``now`` is in nanoseconds."""
     running = [plan for plan in snapshot.plans() if plan.state == PlanState.RUNNING and not snapshot.is_held]
@@ -44,8 +68,13 @@ def find_plan_troubles(snapshot: Snapshot, now: int) -> list[PlanTrouble]:
 
 def _find_troubles(snapshot: Snapshot, plan: MovePlan, now: int) -> Iterator[PlanTrouble]:
     blocked: set[int] = set()
-    for obstacle in find_obstacles(snapshot, plan, now):
+    obstacles = find_obstacles(snapshot, plan, now)
+    if full := [obstacle for obstacle in obstacles if obstacle.kind is ObstacleKind.TARGET_FULL]:
+        yield _join_full_targets(snapshot, plan, full)
+    for obstacle in obstacles:
         blocked.update(obstacle.shard_ids)
+        if obstacle.kind is ObstacleKind.TARGET_FULL:
+            continue
         helped = () if obstacle.kind in _EXPLAINED_BY_SHARD else obstacle.shard_ids
         yield PlanTrouble(plan.id, True, helped, str(obstacle))
     failed: defaultdict[tuple[int, int], dict[int, str]] = defaultdict(dict)  # by target and blamed source, or 0
@@ -56,6 +85,15 @@ def _find_troubles(snapshot: Snapshot, plan: MovePlan, now: int) -> Iterator[Pla
                 failed[move.to_node, owner.blamed_source or 0][move.shard_id] = owner.reason
     for (target, source), reasons in sorted(failed.items()):
         yield PlanTrouble(plan.id, False, reasons.keys(), _describe_failures(target, source, reasons.values()))
+
+
+def _join_full_targets(snapshot: Snapshot, plan: MovePlan, obstacles: Collection[Obstacle]) -> LackOfSpace:
+    missing = find_missing_bytes(snapshot, snapshot.plan_moves(plan.id))
+    shard_ids = {shard_id for obstacle in obstacles for shard_id in obstacle.shard_ids}
+    ways_out = f"{describe_ways_to_space(snapshot, missing)}; {describe_giving_up(snapshot, plan)}"
+    trouble = LackOfSpace(plan.id, True, shard_ids, ways_out)
+    trouble.missing = describe_missing_bytes(missing)
+    return trouble
 
 
 def _describe_failures(target: int, blamed_source: int, reasons: Collection[str]) -> str:

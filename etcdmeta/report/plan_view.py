@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict
 from enum import StrEnum
 from typing import Any
 
@@ -21,6 +22,7 @@ from etcdmeta.model.moves import (
     MoveAssessment,
     MoveState,
     assess_move,
+    describe_lack_of_space,
     find_live_shard,
     limit_reason,
     move_state,
@@ -33,8 +35,10 @@ from etcdmeta.placement.obstacles import find_obstacles
 from etcdmeta.report.items import Id, Item, OptionalId, OptionalTime
 from etcdmeta.report.listing import Column, Listing, SnapshotInfo
 from etcdmeta.report.plan_balance import BalanceItem, describe_balance
+from etcdmeta.report.plan_disks import PlanDiskItem, describe_disks
 from etcdmeta.report.plan_progress import MOVE_STATE_ORDER
-from etcdmeta.report.text import format_time_to_second
+from etcdmeta.report.plan_transfer import PlanTransfer, format_time_left, measure_ended_plan, measure_transfer
+from etcdmeta.report.text import format_rate, format_size, format_time_to_second
 
 
 class MoveItem(Item, kind="MoveList", plural="moves"):
@@ -101,6 +105,11 @@ class MovePlanItem(Item, kind="MovePlanList", plural="plans"):
     - ``leftOut``: shards that the planner could not move; null for a stored plan.
     - ``moveList``: all moves; null in a list.
     - ``obstacles``: what blocks a running plan, each with the way out. It continues by itself when they are gone.
+    - ``bytesTotal``: what the plan copies. Null if that is unknown, and in a list if the plan has ended.
+      ``isEstimate``: it includes shards whose size no node has reported.
+    - ``bytesDone``: null unless the plan is active, and its bytes are known.
+    - ``bytesPerSecond``, ``secondsLeft``: null if they are unknown, as while the plan is paused or waits.
+    - ``disks``: each disk before and after the remaining moves. Null in a list, and after an abort or the end.
     """
 
     id: OptionalId
@@ -123,6 +132,18 @@ class MovePlanItem(Item, kind="MovePlanList", plural="plans"):
     left_out: list[LeftOutItem] | None
     move_list: list[MoveItem] | None
     obstacles: tuple[str, ...] = ()
+    bytes_total: int | None = None
+    bytes_done: int | None = None
+    bytes_per_second: int | None = None
+    seconds_left: float | None = None
+    is_estimate: bool = False
+    disks: list[PlanDiskItem] | None = None
+
+    @property
+    def transfer(self) -> PlanTransfer:
+        return PlanTransfer(
+            self.bytes_total, self.bytes_done, self.bytes_per_second, self.seconds_left, self.is_estimate
+        )
 
 
 # --- Listings
@@ -132,6 +153,7 @@ def make_plan_listing(
     plans: Sequence[MovePlanItem], summary: Mapping[str, Any] | None = None, warnings: Sequence[str] = ()
 ) -> Listing[MovePlanItem]:
     """Return a listing of plans, for all formats. `plan show` draws its own screen instead of the table."""
+    has_bytes = any(plan.bytes_total or plan.seconds_left for plan in plans)
     return Listing(
         MovePlanItem,
         plans,
@@ -141,8 +163,9 @@ def make_plan_listing(
             Column("STATE", lambda plan: "blocked" if plan.obstacles else plan.state),
             Column("MOVES", lambda plan: plan.moves, right=True),
             Column("DONE", _count_done, right=True),
-            Column("CREATED", lambda plan: plan.created_at and format_time_to_second(plan.created_at), drop_priority=1),
-            Column("AUTHOR", lambda plan: plan.author or "-"),
+            *(_TRANSFER_COLUMNS if has_bytes else ()),
+            Column("CREATED", lambda plan: plan.created_at and format_time_to_second(plan.created_at), drop_priority=3),
+            Column("AUTHOR", lambda plan: plan.author or "-", drop_priority=2 if has_bytes else 0),
             Column("REASON", lambda plan: plan.reason or "-"),
             Column("CHANGED", lambda plan: plan.changed_at and format_time_to_second(plan.changed_at), wide=True),
             Column("NODES", lambda plan: ",".join(f"n{node_id}" for node_id in plan.subjects) or "-", wide=True),
@@ -152,6 +175,7 @@ def make_plan_listing(
         name=lambda plan: str(plan.id or "-"),
         csv_cells={
             "balance": _format_balance,
+            "disks": lambda _: "",
             "moveList": lambda _: "",
             "leftOut": lambda plan: ",".join(str(left.shard_id) for left in plan.left_out or ()),
         },
@@ -178,6 +202,18 @@ def format_limits(limits: LimitsItem) -> str:
 
 def _count_done(plan: MovePlanItem) -> int | None:
     return None if plan.move_states is None else plan.move_states.get(MoveState.DONE, 0)
+
+
+def _format_total(plan: MovePlanItem) -> str | None:
+    return ("~" if plan.is_estimate else "") + format_size(plan.bytes_total) or None
+
+
+_TRANSFER_COLUMNS: tuple[Column[MovePlanItem], ...] = (
+    Column("SIZE", _format_total, right=True),
+    Column("COPIED", lambda plan: format_size(plan.bytes_done) or None, right=True),
+    Column("RATE", lambda plan: format_rate(plan.bytes_per_second) or None, right=True, drop_priority=1),
+    Column("ETA", lambda plan: None if plan.seconds_left is None else format_time_left(plan.seconds_left), right=True),
+)
 
 
 def _format_balance(plan: MovePlanItem) -> str:
@@ -274,6 +310,8 @@ def _evaluate_move(
     if plan.has_ended or state is MoveState.VOID:
         return MoveCondition.DRIFTED, _describe_drift(snapshot, shard, move)
     if state is MoveState.COPYING:
+        if lack_of_space := describe_lack_of_space(snapshot, move):
+            return MoveCondition.BLOCKED, lack_of_space
         is_down = snapshot.is_live(move.to_node) is False
         return (
             MoveCondition.MOVING,
@@ -333,14 +371,24 @@ def describe_plan(
     Without ``moves``, as for `plan list`, they are counted only for plans that have not ended. Afterwards, the owners
     may have changed for other reasons.
     """
-    counts: Counter[str] | None = None
-    planned: Iterable[Move] = ()
+    now = time.time_ns()
+    obstacles = find_obstacles(snapshot, plan, now)
+    planned: Sequence[Move] = ()
+    states: list[MoveState] | None = None
     if moves is not None:
-        planned = map(_to_move, moves)
-        counts = Counter(move.state for move in moves)
+        planned = [_to_move(move) for move in moves]
+        states = [MoveState(move.state) for move in moves]
     elif not plan.has_ended:
         planned = snapshot.plan_moves(plan.id)
-        counts = Counter(move_state(snapshot, move) for move in planned)
+        states = [move_state(snapshot, move) for move in planned]
+    if states is None:
+        transfer = PlanTransfer()
+    elif plan.has_ended:
+        transfer = measure_ended_plan(planned)
+    else:
+        transfer = measure_transfer(snapshot, plan, zip(planned, states, strict=True), now, is_blocked=bool(obstacles))
+    counts = None if states is None else Counter(states)
+    will_move = not plan.has_ended and plan.state != PlanState.ABORTING
     return MovePlanItem.of(
         plan,
         state=plan.state if plan.id else "draft",
@@ -348,12 +396,14 @@ def describe_plan(
         balance=describe_balance(snapshot, plan, planned, zone_label),
         left_out=left_out,
         move_list=moves,
-        obstacles=tuple(map(str, find_obstacles(snapshot, plan, time.time_ns()))),
+        obstacles=tuple(map(str, obstacles)),
+        disks=describe_disks(snapshot, planned) if moves is not None and will_move else None,
+        **asdict(transfer),
     )
 
 
 def _to_move(item: MoveItem) -> Move:
-    return Move(item.shard_id, from_node=item.from_node or 0, to_node=item.to_node or 0)
+    return Move(item.shard_id, from_node=item.from_node or 0, to_node=item.to_node or 0, size=item.size_bytes)
 
 
 def describe_stored_plan(

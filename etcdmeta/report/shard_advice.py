@@ -32,6 +32,7 @@ from etcdmeta.report.data_loss_advice import (
     is_served_only_damaged,
 )
 from etcdmeta.report.node_advice import advise_on_down_nodes
+from etcdmeta.report.repair_advice import advise_on_space_for_repair
 from etcdmeta.report.storage_advice import advise_on_storage_problems
 
 
@@ -66,7 +67,7 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         advice += _continue_plans(unsettled)
         advice += wait_for_copies(status)
     else:
-        advice += _correct_owners(snapshot, status, targets)
+        advice += _correct_owners(snapshot, status, targets, now)
         advice += wait_for_copies(status)
         advice += _advise_on_draining_owners(snapshot, status, targets)
 
@@ -90,7 +91,7 @@ def _continue_plans(states: Mapping[int, PlanState | str]) -> Iterator[Advice]:
             yield Advice(f"etcdmeta plan apply {plan_id}", "waits for the plan")
 
 
-def _correct_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int]) -> list[Advice]:
+def _correct_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int], now: int) -> list[Advice]:
     """For a shard that no plan moves: remove a surplus owner, or else repair, or else copy to the failed owners."""
     shard, sources = status.shard_id, list_serving_owners(status)
     if status.health is Health.SURPLUS:
@@ -98,6 +99,8 @@ def _correct_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int]) 
         unwanted = next(filter(snapshot.storage_problem, sources), sources[-1])
         return [Advice(f"etcdmeta shard remove-owner {shard} {unwanted}")]
     if is_repairable(status, targets):
+        if lack_of_space := advise_on_space_for_repair(snapshot, now, {shard}):
+            return lack_of_space
         down = list_down_owners(status)
         return [Advice(f"etcdmeta shard repair {shard}", f"only if n{down[0]} is gone for good" if down else "")]
     if not sources:

@@ -20,6 +20,7 @@ from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import CHECK_ETCD, WATCH_COPIES, Advice, find_target_nodes
 from etcdmeta.report.copy_advice import advise_on_catching_up, cancel_copy
 from etcdmeta.report.node_advice import advise_on_down_nodes
+from etcdmeta.report.repair_advice import advise_on_space_for_repair, is_repair_left_to_plans
 from etcdmeta.report.shard_advice import (
     add_node_or_lower_replicas,
     is_repairable,
@@ -59,8 +60,7 @@ def advise_on_shards(
     advice += _advise_on_first_lack_of_nodes(unhealthy)
     advice += advise_on_catching_up(snapshot, unhealthy, max_nodes)
     advice += _choose_next_screen(samples)
-    if not down:  # a repair of everything would also replace the nodes that only need to be started
-        advice += _repair_all_at_once(snapshot, unhealthy)
+    advice += _advise_on_repair(snapshot, unhealthy, now, is_any_down=bool(down))
     if advice and not filtered:
         advice += _resume_first_paused_plan(snapshot)
     return advice
@@ -127,11 +127,17 @@ def _find_shard_to_explain(samples: Sequence[ShardStatus]) -> ShardStatus | None
     return None
 
 
-def _repair_all_at_once(snapshot: Snapshot, unhealthy: _CountedShards) -> list[Advice]:
+def _advise_on_repair(snapshot: Snapshot, unhealthy: _CountedShards, now: int, *, is_any_down: bool) -> list[Advice]:
     """Offer it for two or more shards. For a single one, `shard explain` has the exact command."""
     targets = find_target_nodes(snapshot)
     repairable = sum(number for status, number in unhealthy if is_repairable(status, targets))
-    return [Advice("etcdmeta shard repair", "all at once")] if repairable > 1 else []
+    if repairable and (lack_of_space := advise_on_space_for_repair(snapshot, now)):
+        return lack_of_space
+    if is_any_down or repairable < 2:
+        return []  # A repair of everything would also replace the nodes that only need to be started.
+    if all(status.owners for status, _ in unhealthy) and is_repair_left_to_plans(snapshot, now):
+        return []
+    return [Advice("etcdmeta shard repair", "all at once")]
 
 
 def _resume_first_paused_plan(snapshot: Snapshot) -> list[Advice]:

@@ -33,6 +33,7 @@ from etcdmeta.errors import (
     Refused,
     StoreClosed,
 )
+from etcdmeta.model.copy_space import find_rooms, find_waiting_copies
 from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, MovePlan, PlanState
 from etcdmeta.model.retargeting import find_lost_nodes, may_still_succeed
 from etcdmeta.model.snapshot import Snapshot
@@ -98,6 +99,8 @@ class PlanApplier:
         self._down: frozenset[int] = frozenset()
         self._unusable: frozenset[int] = frozenset()
         self._lost: frozenset[int] = frozenset()
+        self._space: tuple[object, ...] = ()
+        """All that decides whether a copy fits. It is only compared."""
         self._target_checks = Throttle(clock=self._monotonic)  # each one reads the whole plan
         self._next_target_check = 0.0
         self._in_flight = 0
@@ -175,6 +178,9 @@ class PlanApplier:
             unusable = frozenset(node.id for node in snapshot.nodes() if snapshot.is_storage_unusable(node.id))
             changes.nodes |= (down, lost, unusable) != (self._down, self._lost, self._unusable)
             self._down, self._lost, self._unusable = down, lost, unusable
+            space = find_rooms(snapshot), find_waiting_copies(snapshot), snapshot.tables.sizes
+            changes.nodes |= space != self._space
+            self._space = space
         for scheduler in self._schedulers.values():
             scheduler.groups_changed(snapshot, changes.groups, now)
             if changes.nodes:

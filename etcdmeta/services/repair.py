@@ -6,6 +6,7 @@ Moving data automatically can make an outage worse, so the service is careful:
   for each failed copy, and for each shard with too few owners. Nodes in maintenance keep their copies.
 - There is one repair plan at a time, with a limited number of shards. Like any plan, it can be paused, aborted and
   undone. A plan that is blocked does not keep other shards from being repaired.
+- It makes only the copies that fit on the disks. The others follow when there is room.
 - If more than a third of the nodes are down, nothing is repaired. The cause is probably a lost rack or network, not a
   lost disk, and an operator should decide.
 
@@ -19,6 +20,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from etcdmeta.commands.plan import StartPlan
+from etcdmeta.model.copy_space import find_rooms
 from etcdmeta.model.durations import DAY, SECOND
 from etcdmeta.model.moves import is_settled
 from etcdmeta.model.names import pluralize
@@ -26,7 +28,9 @@ from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.retargeting import LOST_AFTER
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_repair
+from etcdmeta.placement.layout import NO_ROOM
 from etcdmeta.placement.obstacles import find_obstacles
+from etcdmeta.placement.plan_space import describe_missing_bytes, describe_ways_to_space, find_missing_bytes
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
 from etcdmeta.store.command_methods import proposal_command
 
@@ -72,7 +76,10 @@ class RepairService(ClusterService):
             self._first_seen, self._lock_revision = {}, lock_revision  # another process was the leader in between
         snapshot, now = context.store.latest(), context.clock.now()
         is_due = self._measure_losses(snapshot)
-        due = _select_shards(snapshot, plan_repair(snapshot, is_due=is_due, now=now).moves, now)
+        possible = plan_repair(snapshot, is_due=is_due, now=now, only_what_fits=True)
+        if without_room := sum(why == NO_ROOM for _, why in possible.left_out):
+            _note_lack_of_space(context, snapshot, plan_repair(snapshot, is_due=is_due, now=now).moves, without_room)
+        due = _select_shards(snapshot, possible.moves, now)
         if not due:
             return ""
         owners = snapshot.owner_counts()  # a dead node that was repaired long ago says nothing about this outage
@@ -92,7 +99,7 @@ class RepairService(ClusterService):
             log.warning("%s", text)
             return ""
         due = due[: self._max_shards]
-        draft = plan_repair(snapshot, shards=due, is_due=is_due, now=now)
+        draft = plan_repair(snapshot, shards=due, is_due=is_due, now=now, only_what_fits=True)
         if not draft.moves:
             return ""
         create = proposal_command(draft, context.store.actor, reason="lost owners (automatic repair)")
@@ -115,6 +122,17 @@ class RepairService(ClusterService):
             return now - self._first_seen.setdefault(key, before.get(key, now)) >= self._delay
 
         return is_due
+
+
+def _note_lack_of_space(context: PassContext, snapshot: Snapshot, all_moves: Sequence[Move], shards: int) -> None:
+    missing, rooms = find_missing_bytes(snapshot, all_moves), find_rooms(snapshot)
+    if not missing:
+        return
+    text = (
+        f"the repair of {pluralize(shards, 'shard')} waits for space: {describe_missing_bytes(missing)}; "
+        f"{describe_ways_to_space(snapshot, missing)}"
+    )
+    context.notes.append(ServiceNote(text, shards, lambda: find_rooms(context.store.latest()) != rooms))
 
 
 def _select_shards(snapshot: Snapshot, moves: Sequence[Move], now: int) -> list[int]:

@@ -18,6 +18,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.copy_space import bytes_missing, bytes_needed
 from etcdmeta.model.entities import MAX_FAILED_COPIES
 from etcdmeta.model.moves import (
     SETTLED_MOVE_STATES,
@@ -179,12 +180,15 @@ class PlanScheduler:
                 if self._queue_of_move.get(number) is _MoveQueue.WAITING_FOR_TARGET:
                     return None  # it is at the end of the queue again
                 continue
+            if bytes_missing(snapshot, move, reserved=load.reserved_bytes[target]):
+                queue.appendleft(number)  # It fits only without the running copies, so their end decides.
+                return None
             source = self._choose_free_source(snapshot, move, best, load)
             if not source:
                 self._queue_of_move[number] = _MoveQueue.WAITING_FOR_SOURCE
                 self._waiting_for_source[best].append(number)
                 continue
-            load.add(source, target)
+            load.add(source, target, bytes_needed(snapshot, move))
             return self._start_step(number, source)
         return None
 
@@ -239,7 +243,7 @@ class PlanScheduler:
         self._assessed.clear()
 
     def nodes_changed(self, snapshot: Snapshot, now: float) -> None:
-        """A node or a retention policy was changed, or a node went up or down. Blocked moves may continue now."""
+        """A node, its disk or a policy has changed, or a node went up or down. Blocked moves may continue now."""
         self.must_check_targets = True
         stopped = {_MoveQueue.BLOCKED, _MoveQueue.RETRY_LATER}
         for number in [number for number, queue in self._queue_of_move.items() if queue in stopped]:
@@ -313,5 +317,5 @@ def count_copies(snapshot: Snapshot, schedulers: Iterable[PlanScheduler]) -> Cop
             shard = snapshot.find_shard(move.shard_id)
             owner = None if shard is None else shard.owner(move.to_node)
             if owner is None or owner.status != OwnerStatus.COPYING:
-                load.add(step.source, move.to_node)
+                load.add(step.source, move.to_node, 0 if shard is None else bytes_needed(snapshot, move))
     return load

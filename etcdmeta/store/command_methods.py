@@ -29,7 +29,7 @@ from etcdmeta.errors import (
     UserExists,
 )
 from etcdmeta.model.entities import ClusterRecord, ContinuousQuery, Node, Record, Shard, ShardGroup, Subscription, User
-from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, Move, MovePlan, PlanLimits
+from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, Move, MovePlan, PlanLimits, PlanState
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import NodeState, Privilege, StoredOwnerStatus, SubscriptionMode
 from etcdmeta.model.times import AnyTime, to_time
@@ -65,6 +65,9 @@ class CommandMethods(ABC):
 
     @abstractmethod
     def snapshot(self) -> Snapshot: ...
+
+    @abstractmethod
+    def read_consistent(self, timeout: float | None = None) -> Snapshot: ...
 
     @abstractmethod
     def _deadline(self, timeout: float | None) -> float:
@@ -562,8 +565,21 @@ class CommandMethods(ABC):
             )
         return self.snapshot().plan(plan_id)
 
-    def start_plan(self, plan_id: int, *, timeout: float | None = None) -> MovePlan:
-        """Start a proposed plan, or resume a paused one. The service "plans" carries it out. Raises `PlanConflict`."""
+    def start_plan(self, plan_id: int, *, timeout: float | None = None, wait_for_space: bool = False) -> MovePlan:
+        """Start a proposed plan, or resume a paused one. The service "plans" carries it out. Raises `PlanConflict`.
+
+        Raises `PlanDoesNotFit` if the disks lack the space for a proposed plan. With ``wait_for_space`` it starts
+        anyway, and the copies that do not fit wait.
+        """
+        from etcdmeta.placement.plan_space import require_space  # noqa: PLC0415 - the planners load slowly
+
+        # `StartPlan` cannot check this, because an agent of an older release would refuse a field that overrides it.
+        snapshot = self._wait_for_snapshot(self._deadline(timeout))
+        if snapshot.find_plan(plan_id) is None:
+            snapshot = self.read_consistent(timeout)  # Another process may just have stored the plan.
+        plan = snapshot.find_plan(plan_id)
+        if plan is not None and plan.state == PlanState.PROPOSED and not wait_for_space:
+            require_space(snapshot, plan)
         outcome = self.execute(commands.StartPlan(plan_id=plan_id), timeout=timeout)
         return _with_notices(self.snapshot().plan(plan_id), outcome)
 

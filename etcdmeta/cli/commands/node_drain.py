@@ -27,6 +27,7 @@ from etcdmeta.cli.commands.node import app
 from etcdmeta.cli.commands.plan_run import (
     ImmediatePlanOptions,
     PlanOptions,
+    WaitForSpace,
     process_draft,
     resume_plan,
 )
@@ -58,12 +59,14 @@ from etcdmeta.report.plan_review import describe_left_out
     DRY_RUN,
     epilog="The work is done by a plan; plan show, plan pause, plan abort and plan undo accept it. "
     "Ctrl-C: the plan continues on an agent; if this command did the work, the plan is paused. The same command "
-    "continues it.\n\nExit code: 0 the nodes own no shards any more, 8 some shards could not be moved.",
+    "continues it.\n\nExit code: 0 the nodes own no shards any more, 4 they do not fit on the other disks, "
+    "8 some shards could not be moved.",
 )
 def drain(
     session: CliSession,
     nodes: Annotated[list[str], typer.Argument(metavar="NODE...", help="Nodes, by id or host.")],
     options: ImmediatePlanOptions,
+    force: WaitForSpace = False,
 ) -> int:
     """Move all shards from some nodes to others.
 
@@ -75,7 +78,7 @@ def drain(
         change = prepare_drain(
             store, *nodes, reason=options.reason, zone_label=options.zone_label, timeout=session.remaining_seconds()
         )
-    code = _run_change(session, change, options)
+    code = _run_change(session, change, options, wait_for_space=force)
     if code or options.detach or session.dry_run:
         return code
     return _report_drained(session, change.node_ids)
@@ -151,6 +154,7 @@ def replace(
     old: Annotated[str, typer.Argument(metavar="OLD", help="The node to remove, by id or host.")],
     new: Annotated[str, typer.Argument(metavar="NEW", help="The node that takes its shards; it must be up.")],
     options: ImmediatePlanOptions,
+    force: WaitForSpace = False,
 ) -> int:
     """Replace a node by another one, and remove it for good.
 
@@ -161,7 +165,7 @@ def replace(
         change = prepare_replace(
             store, old, new, reason=options.reason, zone_label=options.zone_label, timeout=session.remaining_seconds()
         )
-    return _run_change(session, change, options)
+    return _run_change(session, change, options, wait_for_space=force)
 
 
 # --- ``node remove``
@@ -247,7 +251,7 @@ def leave(
 # --- Shared by these commands
 
 
-def _run_change(session: CliSession, change: NodeChange, options: PlanOptions) -> int:
+def _run_change(session: CliSession, change: NodeChange, options: PlanOptions, *, wait_for_space: bool = False) -> int:
     """`NodeChange.run` with questions, ``--dry-run`` and output. Returns the exit code."""
     node = change.snapshot.node(change.node_ids[0])
     if change.is_removed:
@@ -259,7 +263,7 @@ def _run_change(session: CliSession, change: NodeChange, options: PlanOptions) -
         _remove_without_moves(session, change, node)
         return 0
     if change.needs_new_plan:
-        return process_draft(session, change.draft, options, question=change.question)
+        return process_draft(session, change.draft, options, question=change.question, wait_for_space=wait_for_space)
     commands = [DrainNode(node_id=node_id, reason=change.reason) for node_id in change.node_ids]
     execute(session, *commands, show=list_nodes(*change.node_ids), question=change.question)
     if session.dry_run:
@@ -268,7 +272,7 @@ def _run_change(session: CliSession, change: NodeChange, options: PlanOptions) -
         return 0
     if rest := prepare_rest(change, session.remaining_seconds()):
         if session.output.is_table:  # other formats are one document, which is printed already
-            return _run_change(session, rest, options)
+            return _run_change(session, rest, options, wait_for_space=wait_for_space)
         session.note("shards were created meanwhile; run the command again to move them", level="warning")
     for error in find_undrained(session.store().latest(), change.node_ids) if change.draft.left_out else ():
         session.note(str(error), level="warning")

@@ -9,16 +9,19 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Annotated
 
 import typer
 
+from etcdmeta.admin.nodes import check_force
 from etcdmeta.cli.commands.plan_run import (
     Detach,
     PauseOnInterrupt,
     PlanOptions,
+    WaitForSpace,
     ZoneLabel,
     confirm_plan,
     process_draft,
@@ -34,18 +37,21 @@ from etcdmeta.cli.runtime.execute import execute, note_remaining_data
 from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.cli.runtime.terminal import print_screens
-from etcdmeta.commands.plan import AbortPlan, PausePlan, StartPlan
+from etcdmeta.commands.base import check_reason
+from etcdmeta.commands.plan import AbortPlan, NotePlan, PausePlan, StartPlan
 from etcdmeta.errors import PlanConflict
 from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.health import Health, format_seconds
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import PlanState, name_kind
+from etcdmeta.model.plans import MovePlan, PlanState, name_kind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_replication, plan_undo
+from etcdmeta.placement.plan_space import require_space
 from etcdmeta.report.leftover_notices import describe_cancelled_files
 from etcdmeta.report.listing import Listing, SnapshotInfo
 from etcdmeta.report.parse import parse_id, parse_policy
+from etcdmeta.report.plan_disks import find_space_warnings
 from etcdmeta.report.plan_review import abort_question, find_plan_obstacles, removal_question
 from etcdmeta.report.plan_view import (
     FINISHED_CONDITIONS,
@@ -76,7 +82,7 @@ def list_(
     """List the plans, in the order in which they were created.
 
     The list contains all plans that have not ended, and the last 50 that have. DONE is the number of completed moves;
-    it is not shown for plans that have ended.
+    it is not shown for plans that have ended. Nor are SIZE, COPIED, RATE and ETA, which appear if sizes are known.
     """
     snapshot, info = session.read_snapshot()
     plans = [describe_plan(snapshot, plan) for plan in snapshot.plans() if not (active and plan.has_ended)]
@@ -90,7 +96,7 @@ def show(
     moves: Annotated[bool, typer.Option("--moves", help="Show all moves; with -o json, print only the moves.")] = False,
     zone_label: ZoneLabel = ZONE_LABEL,
 ) -> None:
-    """Show plans: state, balance before and after, and moves.
+    """Show plans: state, bytes, time left, balance, disks, and moves.
 
     Of a large plan, 20 moves are shown, those with problems first. If the weights of the nodes differ, SHARE is the
     number of owners that a node should have. HOT is the part of CHANGE that concerns hot shards.
@@ -107,6 +113,7 @@ def show(
     else:
         options = output.render_options()
         obstacles = [text for record in records for text in find_plan_obstacles(snapshot, record)]
+        obstacles += [text for record in records for text in _review_proposed(snapshot, record)]
         screens = (plan_lines(plan, options, show_all=show_all) for plan in plans)
         print_screens(session, screens, make_plan_listing(plans, warnings=obstacles), info)
         for obstacle in obstacles if output.is_table else ():
@@ -117,12 +124,13 @@ def show(
 
 _DRAFT_EPILOG = (
     "The plan is stored with an id. No shard moves before the plan is started: by --apply, by --detach, or later by "
-    "etcdmeta plan apply ID.\n\nExit code with --apply: 0 done, 8 paused or aborted before the end, 130 interrupted."
+    "etcdmeta plan apply ID.\n\nExit code with --apply: 0 done, 4 it does not fit, 8 paused or aborted before the end, "
+    "130 interrupted."
 )
 
 
 @subcommand(app, "rebalance", YES, DRY_RUN, epilog=_DRAFT_EPILOG)
-def rebalance(session: CliSession, options: PlanOptions) -> int:
+def rebalance(session: CliSession, options: PlanOptions, force: WaitForSpace = False) -> int:
     """Create a plan that gives each node its share of the shards.
 
     The shares follow the weights of the nodes. The plan also moves owners of the same shard to different zones, moves
@@ -133,7 +141,7 @@ def rebalance(session: CliSession, options: PlanOptions) -> int:
     snapshot = read_current_snapshot(session)
     with session.show_progress("planning"):
         draft = plan_rebalance(snapshot, zone_label=options.zone_label, now=time.time_ns())
-    return process_draft(session, draft, options)
+    return process_draft(session, draft, options, wait_for_space=force)
 
 
 @subcommand(app, "decommission", YES, DRY_RUN, epilog=_DRAFT_EPILOG)
@@ -144,6 +152,7 @@ def decommission(
     remove: Annotated[
         bool, typer.Option("--remove", help="Remove the nodes for good at the end. Asks for confirmation.")
     ] = False,
+    force: WaitForSpace = False,
 ) -> int:
     """Create a plan that moves all shards off some nodes.
 
@@ -153,7 +162,7 @@ def decommission(
     node_ids = [snapshot.node(id_or_host).id for id_or_host in nodes]
     with session.show_progress("planning"):
         draft = plan_decommission(snapshot, node_ids, remove=remove, zone_label=options.zone_label)
-    return process_draft(session, draft, options)
+    return process_draft(session, draft, options, wait_for_space=force)
 
 
 @subcommand(app, "replication", YES, DRY_RUN, epilog=_DRAFT_EPILOG)
@@ -163,6 +172,7 @@ def replication(
     policy: Annotated[
         str | None, typer.Argument(metavar="[DB[.POLICY]]", help="Only shards of this database or policy.")
     ] = None,
+    force: WaitForSpace = False,
 ) -> int:
     """Create a plan that adds or removes copies of shards.
 
@@ -172,7 +182,7 @@ def replication(
     snapshot = read_current_snapshot(session)
     with session.show_progress("planning"):
         draft = plan_replication(snapshot, database=database, policy=name or None, zone_label=options.zone_label)
-    return process_draft(session, draft, options)
+    return process_draft(session, draft, options, wait_for_space=force)
 
 
 # --- ``plan apply``, ``plan pause``, ``plan abort`` and ``plan undo``
@@ -185,34 +195,58 @@ def replication(
     DRY_RUN,
     epilog="If an agent carries out plans, this command only watches; otherwise it does the work itself. Ctrl-C: the "
     "plan continues on the agent; if this command did the work, the plan is paused. The same command continues it, "
-    "from any machine.\n\nExit code: 0 done, 8 paused or aborted before the end, 124 not done before --timeout, 130 "
-    "interrupted.",
+    "from any machine.\n\nExit code: 0 done, 4 it does not fit, 8 paused or aborted before the end, 124 not done "
+    "before --timeout, 130 interrupted.",
 )
 def apply(
     session: CliSession,
     plan: PlanId,
     detach: Detach = False,
     pause_on_interrupt: PauseOnInterrupt = False,
+    force: WaitForSpace = False,
+    reason: Reason = "",
 ) -> int:
     """Start or continue a plan, and wait until it is done.
 
     A plan that is running already is only watched. Asks for confirmation before a plan starts. If a
     plan moves all shards off a node, and the node got new shards after the plan was created, another plan moves those.
     """
+    check_force(force, reason)
     snapshot, _ = session.read_snapshot()
     record, command = snapshot.plan(plan), StartPlan(plan_id=plan)
+    if record.state == PlanState.PROPOSED:
+        session.store().plan(command)  # raises errors before the user is asked
+        if not force:
+            require_space(snapshot, record)
     if session.dry_run:
+        for warning in _review_proposed(snapshot, record):
+            session.note(warning, level="warning")
         execute(session, command, show=_plan_listing(plan))
         return 0
     if record.state == PlanState.PROPOSED:
-        session.store().plan(command)  # raises errors before the user is asked
         confirm_plan(session, snapshot, record)
+        if force:
+            _force_start(session, plan, reason)
     elif record.state == PlanState.PAUSED:
         session.store().plan(command)  # raises errors before the user is asked
         warn_of_ungated_copies(session, snapshot, snapshot.plan_moves(plan))
         if question := removal_question(snapshot, record):
             confirm(session, question)
     return run_plan(session, plan, PlanOptions(detach=detach, pause_on_interrupt=pause_on_interrupt))
+
+
+def _review_proposed(snapshot: Snapshot, plan: MovePlan) -> list[str]:
+    """The warnings about space. A plan that has started has obstacles instead."""
+    return find_space_warnings(snapshot, snapshot.plan_moves(plan.id)) if plan.state == PlanState.PROPOSED else []
+
+
+def _force_start(session: CliSession, plan_id: int, reason: str) -> None:
+    """The plan has its own reason already, so this one reaches the history as a note."""
+    store, note = session.store(), f"forced: {reason}"
+    check_reason(note)
+    store.start_plan(plan_id, timeout=session.remaining_seconds(), wait_for_space=True)
+    with suppress(PlanConflict):  # An agent may have ended the plan already.
+        store.execute(NotePlan(plan_id=plan_id, note=note), timeout=session.remaining_seconds())
 
 
 @subcommand(app, "pause", DRY_RUN, epilog="To continue it: etcdmeta plan apply ID.")
@@ -268,7 +302,7 @@ def abort(
     DRY_RUN,
     epilog="The new plan is stored with an id. It is not started, unless you use --apply or --detach.",
 )
-def undo(session: CliSession, plan: PlanId, options: PlanOptions) -> int:
+def undo(session: CliSession, plan: PlanId, options: PlanOptions, force: WaitForSpace = False) -> int:
     """Create a plan that moves the shards of another plan back.
 
     That plan must have ended. Its nodes return to the state that they had before it. Shards that cannot move back,
@@ -285,7 +319,7 @@ def undo(session: CliSession, plan: PlanId, options: PlanOptions) -> int:
             remedy=None if record.has_ended else f"`etcdmeta plan abort {plan}`, then undo it",
         )
     options = replace(options, reason=options.reason or f"undoes plan {plan}")
-    return process_draft(session, plan_undo(snapshot, plan), options)
+    return process_draft(session, plan_undo(snapshot, plan), options, wait_for_space=force)
 
 
 def _plan_listing(plan_id: int) -> Callable[[Snapshot], Listing[MovePlanItem]]:

@@ -14,6 +14,7 @@ from typing import Annotated
 
 import typer
 
+from etcdmeta.admin.nodes import check_force
 from etcdmeta.admin.plan_reporter import RUNNING_STATES
 from etcdmeta.admin.plans import PlanRun, find_undrained
 from etcdmeta.cli.display.plan_screen import plan_lines
@@ -23,7 +24,7 @@ from etcdmeta.cli.runtime.execute import format_dry_run, make_item
 from etcdmeta.cli.runtime.operator import CliOperator
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.commands.hold import require_not_held
-from etcdmeta.errors import InvalidInput
+from etcdmeta.errors import InvalidInput, PlanDoesNotFit
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.moves import move_state
 from etcdmeta.model.names import pluralize
@@ -31,7 +32,9 @@ from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import PlanDraft
+from etcdmeta.placement.plan_space import require_space
 from etcdmeta.report.disk_advice import find_rebalance_warnings
+from etcdmeta.report.plan_disks import find_space_warnings
 from etcdmeta.report.plan_review import (
     removal_question,
     review_plan,
@@ -53,6 +56,10 @@ ZoneLabel = Annotated[
     str, typer.Option("--zone-label", metavar="LABEL", help="The label that names a node's failure zone.")
 ]
 Detach = Annotated[bool, typer.Option("--detach", help="Start now, but do not wait; an agent does the work.")]
+WaitForSpace = Annotated[
+    bool, typer.Option("--force", help="Start even if it does not fit, and wait for space; requires --reason.")
+]
+"""It is not one of the `PlanOptions`, because the ``--force`` of `node remove` gives up copies."""
 PauseOnInterrupt = Annotated[
     bool, typer.Option("--pause-on-interrupt", help="Ctrl-C pauses the plan, even if an agent runs it.")
 ]
@@ -122,22 +129,44 @@ def read_current_snapshot(session: CliSession) -> Snapshot:
     return session.store().read_consistent(session.remaining_seconds())
 
 
-def process_draft(session: CliSession, draft: PlanDraft, options: PlanOptions, *, question: str = "") -> int:
+def process_draft(
+    session: CliSession, draft: PlanDraft, options: PlanOptions, *, question: str = "", wait_for_space: bool = False
+) -> int:
     """Show a draft, store it as a plan, and run it if the options say so; returns the exit code.
 
     Before it starts a plan, it asks for confirmation; see `confirm_plan`. A plan that cannot start is aborted,
-    so that it is not left behind.
+    so that it is not left behind. Raises `PlanDoesNotFit`, also in a dry run, unless ``wait_for_space``.
     """
+    check_force(wait_for_space, options.reason)
     if options.starts:
         if draft.moves or draft.subjects:
             require_not_held(session.store().latest(), "run a plan")
+        if not wait_for_space:
+            _require_space(session, draft, options)
         confirm_plan(session, session.store().latest(), draft, question)
     plan_id = _store_draft(session, draft, options)
     if plan_id is None or not options.starts:
         return 0
     with aborting_if_refused(session.store(), plan_id, session.remaining_seconds()):
-        session.store().start_plan(plan_id, timeout=session.remaining_seconds())
+        session.store().start_plan(plan_id, timeout=session.remaining_seconds(), wait_for_space=True)
     return run_plan(session, plan_id, options, is_new=True)
+
+
+def _require_space(session: CliSession, draft: PlanDraft, options: PlanOptions) -> None:
+    """Shows a draft that is refused, because its disks explain why. A dry run shows it in every format."""
+    snapshot, output = session.store().latest(), session.output
+    try:
+        require_space(snapshot, draft)
+    except PlanDoesNotFit:
+        item = describe_draft(
+            snapshot, draft, reason=options.reason, limits=options.limits, zone_label=options.zone_label
+        )
+        if output.is_table:
+            output.print_lines(plan_lines(item, output.render_options(), show_all=output.format == "wide"))
+        elif session.dry_run:
+            output.print_listing(make_plan_listing([item]), session.read_snapshot()[1])
+        output.stream.flush()
+        raise
 
 
 def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) -> int | None:
@@ -161,6 +190,8 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
     )
     notices = describe_other_plans(snapshot, draft)
     warnings = find_rebalance_warnings(snapshot, time.time_ns()) if draft.kind == PlanKind.REBALANCE else []
+    if not (options.starts and output.is_table):  # Otherwise `confirm_plan` has shown them.
+        warnings += find_space_warnings(snapshot, draft.moves)
     will_run = plan is not None and options.starts
     if output.is_table:
         if is_empty:
@@ -246,9 +277,8 @@ def _print_result(session: CliSession, plans: Sequence[MovePlan], *, count_moves
             counts: Counter[str] = Counter(move_state(snapshot, move) for move in snapshot.plan_moves(plan.id))
             facts += describe_move_counts(plan, counts)
         note = f": {plan.note}" if plan.note else ""
-        session.output.print_message(
-            f"plan {plan.id} ({name_kind(plan.kind)}) is {plan.state}{note}; {', '.join(facts)} (generation {snapshot.generation})"
-        )
+        state = f"plan {plan.id} ({name_kind(plan.kind)}) is {plan.state}{note}"
+        session.output.print_message(f"{state}; {', '.join(facts)} (generation {snapshot.generation})")
         if plan.state not in RUNNING_STATES and not plan.has_ended:
             session.note(f"to continue it: `{resume_command(plan)}`")
 

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from etcdmeta.admin.nodes import check_force
 from etcdmeta.admin.prepared import PreparedChange
 from etcdmeta.admin.shards import (
     describe_owner_copy,
@@ -23,6 +24,7 @@ from etcdmeta.admin.shards import (
 )
 from etcdmeta.cli.commands.plan_run import (
     ImmediatePlanOptions,
+    WaitForSpace,
     process_draft,
     read_current_snapshot,
     resume_plan,
@@ -35,7 +37,7 @@ from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.session import CliSession, Declined, confirm
 from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.commands.shard import AssignOwner
-from etcdmeta.errors import CopyCancelled, MoveBlocked, Refused
+from etcdmeta.errors import CopyCancelled, MoveBlocked, PlanDoesNotFit, Refused
 from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
@@ -176,7 +178,7 @@ def cancel(
     "repeated on the same node. An owner whose node is down or removed is replaced on another node. A shard that no "
     "owner serves cannot be copied: start one of its nodes. A shard without owners gets a new, empty one. If "
     "the only serving copy is damaged, its damaged parts are given up, and all copies are merged."
-    "\n\nExit code: 0 repaired, or nothing to repair; 4 no "
+    "\n\nExit code: 0 repaired, or nothing to repair; 4 the copies do not fit, or no "
     "shard can be repaired; 8 some shards could not be repaired or merged, or the plan was paused or aborted.",
 )
 def repair(
@@ -186,11 +188,13 @@ def repair(
     owner: Annotated[
         str | None, typer.Option(metavar="NODE", help="For shards without owners: the node that has their files.")
     ] = None,
+    force: WaitForSpace = False,
 ) -> int:
     """Make new copies for shards that have too few working ones.
 
     Asks for confirmation on a terminal. Elsewhere, shards that would lose data are left out unless you add --yes.
     """
+    check_force(force, options.reason)
     read_current_snapshot(session)
     shards = set(ids) if ids else None
     assigned = _assign_owners(session, shards, owner)
@@ -201,11 +205,18 @@ def repair(
             raise
         return _stop_before_copies(session, ids)
     is_merged = session.dry_run or not accepted or _merge_copies(session, accepted)
-    code = _make_copies(session, options, ids, assigned | accepted)
+    code = _make_copies(session, options, ids, assigned | accepted, wait_for_space=force)
     return code or (0 if is_merged else exit_codes.PARTLY_DONE)
 
 
-def _make_copies(session: CliSession, options: ImmediatePlanOptions, ids: list[int] | None, revived: set[int]) -> int:
+def _make_copies(
+    session: CliSession,
+    options: ImmediatePlanOptions,
+    ids: list[int] | None,
+    revived: set[int],
+    *,
+    wait_for_space: bool,
+) -> int:
     """The usual repair. ``revived``: the shards that have just got a source, or would without ``--dry-run``."""
     shards = set(ids) if ids else None
     snapshot = session.store().latest()
@@ -224,7 +235,12 @@ def _make_copies(session: CliSession, options: ImmediatePlanOptions, ids: list[i
             session.output.print_message("no shard can be repaired" if draft.left_out else "nothing to repair")
     else:
         try:
-            code = process_draft(session, draft, options)
+            code = process_draft(session, draft, options, wait_for_space=wait_for_space)
+        except PlanDoesNotFit as error:
+            if not revived or session.dry_run:
+                raise
+            session.note(str(error), level="warning")
+            return _stop_before_copies(session, ids)
         except Declined:
             if not revived:
                 raise

@@ -17,6 +17,7 @@ from etcdmeta.model.plans import ENDED_PLAN_STATES, PlanKind, PlanState, name_ki
 from etcdmeta.report.disks import ABOVE_HIGH, HIGH, format_disk_cell
 from etcdmeta.report.listing import MIN_REASON_WIDTH, Column
 from etcdmeta.report.plan_balance import BalanceItem, NodeBalanceItem, ZoneBalanceItem
+from etcdmeta.report.plan_disks import PlanDiskItem
 from etcdmeta.report.plan_view import (
     LeftOutItem,
     MoveCondition,
@@ -52,6 +53,8 @@ def plan_lines(
     """
     lines = [] if options.quiet else [*_header(plan, options), ""]
     lines += balance_lines(plan, options, show_all=show_all)
+    if plan.disks and any(disk.total_bytes for disk in plan.disks):
+        lines += ["", *_disk_lines(plan.disks, options, show_all=show_all)]
     if plan.move_list:
         lines += ["", *move_lines(plan.move_list, options, show_all=show_all)]
     if plan.left_out:
@@ -66,6 +69,8 @@ def suggest_next_command(plan: MovePlanItem) -> str:
     """Return the command to type next; "" if there is nothing to do."""
     if plan.id is None or plan.state in ENDED_PLAN_STATES:
         return ""
+    if plan.state == PlanState.PROPOSED and any(disk.missing_bytes for disk in plan.disks or ()):
+        return ""  # It would be refused. A warning has the ways out.
     blocked = next((move for move in plan.move_list or () if move.agreement == MoveCondition.BLOCKED), None)
     if blocked is not None and plan.state == PlanState.RUNNING:
         return f"etcdmeta shard explain {blocked.shard_id}"
@@ -101,6 +106,8 @@ def _header(plan: MovePlanItem, options: RenderOptions) -> list[str]:
         facts.append(("by", f"{plan.author}{created}{changed}"))
     if plan.moves:
         facts.append(("limits", format_limits(plan.limits)))
+    if size := _describe_size(plan):
+        facts.append(("size", size))
     if plan.subjects:
         facts.append(("nodes", _describe_subjects(plan)))
     if plan.undoes:
@@ -114,6 +121,20 @@ def _header(plan: MovePlanItem, options: RenderOptions) -> list[str]:
         first, *rest = wrap_text(escape_unprintable(text), None if options.width is None else options.width - 10)
         lines += [f"{name:<8}  {first}", *(" " * 10 + line for line in rest)]
     return lines
+
+
+def _describe_size(plan: MovePlanItem) -> str:
+    """The bytes and the pace, and what keeps the plan from knowing whether it fits."""
+    targets = {move.to_node for move in plan.move_list or () if move.to_node}
+    if not targets:
+        return ""
+    text = plan.transfer.describe()
+    if plan.state in ENDED_PLAN_STATES:
+        return text
+    if plan.bytes_total is None:
+        return "; ".join(filter(None, ["unknown, so the plan may not fit on the disks", text]))
+    unknown = [f"n{disk.node_id}" for disk in plan.disks or () if disk.node_id in targets and not disk.total_bytes]
+    return f"{text}; the free space on {list_some(unknown)} is unknown" if unknown else text
 
 
 def _describe_subjects(plan: MovePlanItem) -> str:
@@ -270,6 +291,30 @@ _ZONE_COLUMNS: tuple[Column[ZoneBalanceItem], ...] = (
 
 def _format_range(least: int, most: int) -> str:
     return f"{least:,}" if least == most else f"{least:,} to {most:,}"
+
+
+# --- The disks
+
+_DISK_COLUMNS: tuple[Column[PlanDiskItem], ...] = (
+    Column("NODE", lambda disk: f"n{disk.node_id}", right=True),
+    Column("DISK", lambda disk: format_size(disk.total_bytes) or "?", right=True, drop_priority=1),
+    Column("NOW", lambda disk: disk.format_percent(disk.used_bytes_before), right=True),
+    Column("AFTER", lambda disk: disk.format_percent(disk.used_bytes_after), right=True),
+    Column("LATER", lambda disk: disk.format_percent(disk.used_bytes_later), right=True),
+    Column("MISSING", lambda disk: format_size(disk.missing_bytes or None), right=True),
+)
+
+
+def _disk_lines(disks: Sequence[PlanDiskItem], options: RenderOptions, *, show_all: bool) -> list[str]:
+    """Of many disks, those that end fullest are shown."""
+    shown = disks
+    if not show_all and len(disks) > MAX_ROWS:
+        shown = sorted(disks, key=lambda disk: -(disk.used_bytes_after or 0) / (disk.total_bytes or 1))[:MAX_ROWS]
+    lines = wrap_text("disks now, after the plan, and later without the files of the moved shards:", options.width)
+    lines += render_table(_DISK_COLUMNS, shown, options)
+    if hidden := len(disks) - len(shown):
+        lines.append(f"{pluralize(hidden, 'more disk')} (-o wide lists all)")
+    return lines
 
 
 # --- The moves

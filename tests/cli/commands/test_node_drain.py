@@ -26,7 +26,7 @@ def test_all_shards_move_to_other_nodes(cluster: SmallCluster) -> None:
     (plan,) = cluster.plans()
     assert (plan.kind, plan.state, plan.reason, plan.subjects) == ("decommission", "done", "new disks", (1,))
     assert plan.moves == len(moved)
-    assert f"plan {plan.id} (decommission) is done" in result.lines[-2]
+    assert f"plan {plan.id} (drain) is done" in result.lines[-2]
     assert result.lines[-1] == "node 1 (db-1:1) owns no shards any more"
     assert (cluster.state(1), cluster.owned(1)) == ("draining", set())
     cluster.check_owners()
@@ -60,10 +60,7 @@ def test_detach_only_starts_the_plan_and_the_same_command_continues_it(cluster: 
     (plan,) = cluster.plans()
     assert (plan.state, cluster.state(1)) == ("running", "draining")
     assert f"etcdmeta plan apply {plan.id}" in result.err
-    assert (
-        f"Plan:    {plan.id} (decommission, running) moves all shards off this node"
-        in cluster.cli("node", "show", "1").out
-    )
+    assert f"Plan:    {plan.id} (drain, running) moves all shards off this node" in cluster.cli("node", "show", "1").out
     with simulated_copies(cluster):
         again = cluster.cli("node", "drain", "1")
     assert again.code == 0, again.err

@@ -74,7 +74,7 @@ def test_refused_while_a_plan_drains_the_node(cluster: DrainedCluster) -> None:
     cluster.store.drain_node(3)
     result = cluster.cli("node", "undrain", "3", "1")
     assert (result.code, result.out) == (4, "")
-    assert f"plan {plan} (decommission) is running and moves everything away from node 1" in result.messages
+    assert f"plan {plan} (drain) is running and moves everything away from node 1" in result.messages
     assert "etcdmeta node undrain 1 --abort" in result.messages
     assert cluster.states() == ["draining", "draining", "draining", "joined"], "no node was undrained"
 
@@ -85,13 +85,13 @@ def test_abort_option_aborts_the_plan(cluster: DrainedCluster) -> None:
     asked = cluster.cli(*undrain)
     assert (asked.code, "add --yes" in asked.messages) == (2, True)
     total = cluster.store.snapshot().plan(plan).moves
-    text = f"this aborts plan {plan} (decommission of nodes 1, 2): 0 of {total} moves done"
+    text = f"this aborts plan {plan} (drain of nodes 1, 2): 0 of {total} moves done"
     declined = cluster.cli(*undrain, terminal=True, stdin="n\n")
     assert (declined.code, text in declined.err) == (130, True)
     assert cluster.store.read_consistent().plan(plan).state == "running"
     result = cluster.cli(*undrain, "--yes")
     assert result.code == 0
-    assert f"plan {plan} (decommission) is aborting; it was running: it works again" in result.out
+    assert f"plan {plan} (drain) is aborting; it was running: it works again" in result.out
     assert f"`etcdmeta plan show {plan}`" in result.messages
     assert ("nothing changed" in result.out, result.out.count("takes new shards again")) == (False, 2)
     assert cluster.store.read_consistent().plan(plan).state == "aborting"

@@ -31,6 +31,7 @@ CODES = {
     "TooManyStreams": 5, "TooManyRequests": 5,
     "AccessRefused": 6, "Unauthenticated": 6, "PermissionDenied": 6,
     "CopyCancelled": 4, "HistoryCompacted": 4, "MoveBlocked": 4, "PlanConflict": 4, "PlanNotFound": 3,
+    "PlanDoesNotFit": 4,
     "ImportConflict": 4, "ImportNotFound": 3, "OldAgentsRunning": 4,
     "ClusterHeld": 4, "LeaseHeld": 4,
     "PointsRefused": 2, "StaleRoute": 4, "GateFileLost": 4, "ShardUnavailable": 5, "NotAcknowledged": 8,
