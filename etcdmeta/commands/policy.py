@@ -195,11 +195,10 @@ def _describe_long_groups(policy: PolicyView, altered: RetentionPolicy, now: int
     if len(groups) > 1:
         subject = f"{pluralize(len(groups), 'shard group')} still take"
     end = format_time(max(group.effective_end for group in groups))
-    arguments = quote_arguments(format_policy(policy.database.name, altered.name), options="--at now")
-    notices = [
-        f"{subject} points until {end}; to begin groups of {altered.group_duration.influxql()} now: "
-        f"`etcdmeta group truncate {arguments}`"
-    ]
+    command = "etcdmeta group truncate " + quote_arguments(
+        format_policy(policy.database.name, altered.name), options="--at now"
+    )
+    notices = [f"{subject} points until {end}; to begin groups of {altered.group_duration.influxql()} now: `{command}`"]
     if altered.duration != FOREVER:
         # Retention goes by the original end, because a truncated group may already have points up to there.
         expiry = format_time(min(groups[0].end + altered.duration, MAX_TIME))

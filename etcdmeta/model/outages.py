@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 
@@ -42,16 +43,21 @@ def name_endpoint(endpoint: str) -> str:
 
 def describe_failure(endpoint: str, error: EtcdMetaError) -> str:
     """The error's message, with the endpoint in front unless the message names it."""
-    return error.message if endpoint in error.message else f"{endpoint}: {error.message}"
+    return error.message if _mentions(error.message, endpoint) else f"{endpoint}: {error.message}"
 
 
 def describe_unreachable(server: str, endpoints: Sequence[str], problem: EtcdMetaError | None) -> str:
     """``cannot reach etcd: db-1:2379 refused the connection``. The endpoints are listed if the problem names none."""
     addresses = [endpoint for endpoint in endpoints if endpoint != PEERS_ENDPOINT]
     cause = f": {problem.message}" if problem else ""
-    if any(address in cause for address in addresses):
+    if any(_mentions(cause, address) for address in addresses):
         return f"cannot reach {server}{cause}"
     return f"cannot reach {server} at {', '.join(addresses)}{cause}"
+
+
+def _mentions(text: str, endpoint: str) -> bool:
+    """One address can be a part of another, as ``db:2379`` is of ``my-db:23790``."""
+    return re.search(rf"(?<![\w.-]){re.escape(endpoint)}(?!\w)", text) is not None
 
 
 def timed_out(message: str, endpoint: str) -> Unavailable:

@@ -30,7 +30,7 @@ from etcdmeta.model.health import (
 )
 from etcdmeta.model.moves import MoveState, PlannedMove, find_active_moves
 from etcdmeta.model.names import format_policy, format_size, pluralize
-from etcdmeta.model.plans import PlanState
+from etcdmeta.model.plans import PlanState, name_kind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.verification_results import last_verified
@@ -345,7 +345,9 @@ def _describe_status(owner: ShardOwner, status: str = "") -> str:
     text = status or shown_status(owner)
     if owner.status == OwnerStatus.COPYING:
         text += ", heals" if owner.damage else ""
-        text += f" from n{owner.source}, attempt {owner.attempt}" if owner.source else f", attempt {owner.attempt}"
+        text += f" from n{owner.source}" if owner.source else ""
+        # The field ``attempt`` counts the copies to all owners of the shard, so a first try can have any number.
+        text += f", attempt {owner.retries + 1}" if owner.retries else ""
     reason = owner.reason if owner.reason not in ("", DAMAGED) else shown_reason(owner)
     return f"{text} ({reason})" if reason else text
 
@@ -411,7 +413,7 @@ def _describe_planned_move(planned: PlannedMove) -> str:
             progress = f"the plan is paused{note}, and this move is {planned.state}"
         case _:
             progress = f"the plan is being aborted, and this move is {planned.state}"
-    return f"Plan {plan.id} ({plan.kind}, {plan.state}) {action}; {progress}."
+    return f"Plan {plan.id} ({name_kind(plan.kind)}, {plan.state}) {action}; {progress}."
 
 
 def _describe_next_step(planned: PlannedMove) -> str:

@@ -174,7 +174,7 @@ def contract_example() -> ClusterBuilder:
     cluster.policy(*autogen)
     failed = owner(4, "failed", reason="disk full", since=at("2026-11-25T09:00:00Z"), attempt=1)
     cluster.group(12, week, "2026-11-09", {21: [failed, owner(3)]})
-    copying = owner(2, "copying", source=1, attempt=2, since=at("2026-11-25T11:55:00Z"))
+    copying = owner(2, "copying", source=1, attempt=2, retries=1, since=at("2026-11-25T11:55:00Z"))
     cluster.group(10, autogen, "2026-11-23", {18: [owner(1), copying]})
     cluster.progress(
         autogen, 18, 2, attempt=2, done=2150 * MIB, total=5000 * MIB, rate=12 * MIB, updated=NOW - 2 * 10**9

@@ -166,7 +166,7 @@ def test_explain_and_timeline_of_a_copy(cluster: ThreeNodes) -> None:
     (item,) = cluster.cli("shard", "explain", "1", "-o", "json").items
     history = next(owner for owner in item["owners"] if owner["nodeId"] == str(cluster.spare))["history"]
     changes = [change["what"] for change in history]
-    assert changes == [f"added, copying from n{cluster.first}, attempt 1", "copying → failed (disk full)"]
+    assert changes == [f"added, copying from n{cluster.first}", "copying → failed (disk full)"]
     assert item["next"][0] == f"etcdmeta shard copy 1 --from {cluster.first} --to {cluster.spare}"
     result = cluster.cli(*item["next"][0].split()[1:])
     assert result.code == 0, "the suggested command works"

@@ -130,7 +130,7 @@ def example_history() -> ShardHistory:
             NOW - 300 * 10**9,
             "begin copy",
             "node 2 copies shard 18 from node 1, attempt 2",
-            (owner(1), owner(2, "copying", source=1, attempt=2)),
+            (owner(1), owner(2, "copying", source=1, attempt=2, retries=1)),
         ),
     ]
     return ShardHistory(events, "the owners after 1 of 5 changes are not known, because etcd has compacted them")
