@@ -76,7 +76,8 @@ class ShardTransfer(ABC):
         Any exception marks this owner as failed. Raise `SourceFailed` if the source is at fault. The text is stored as
         the reason, so it must not contain secrets.
 
-        If the copy is cancelled, this method is cancelled, too (`asyncio.CancelledError`).
+        If the copy is cancelled, this method is cancelled, too (`asyncio.CancelledError`). That also happens before
+        it fills the disk. The same attempt then starts again when there is room, so keep what has arrived.
         """
 
     @abstractmethod
@@ -119,7 +120,8 @@ class ShardTransfer(ABC):
         """By id, the bytes of each shard that has files on this node. None for a size that is unknown.
 
         This method is optional. With it, screens and plans know the sizes. It is called about once a second while they
-        change, and less often if they do not, or if it is slow. After an exception, the last sizes stay.
+        change, and less often if they do not, or if it is slow. Calls can overlap. After an exception, the last sizes
+        stay.
         """
         raise NotImplementedError
 

@@ -38,14 +38,14 @@ class HistoryFilter(NamedTuple):
     actors: Collection[str] | None = None
     """Authors, with or without the " via AGENT" and " as USER" that follow their names."""
     commands: Sequence[str] = ()
-    """Names of commands, or their beginnings. Without any, the nodes' reports of sizes are left out."""
+    """Names of commands, or their beginnings."""
     since: int | None = None
     """Nanoseconds since 1970, inclusive, by the clock of the operation's author; ``until`` likewise."""
     until: int | None = None
     touching: Sequence[TouchedKey] = ()
     """An entry matches if it touched any of these. See `touched_keys`."""
-    with_sizes: bool = False
-    """Whether the reports of sizes match without ``commands``."""
+    with_sizes: bool = True
+    """False leaves out the nodes' frequent reports of sizes, unless ``commands`` selects them."""
 
     def matches(self, entry: HistoryEntry) -> bool:
         return (

@@ -63,11 +63,3 @@ def test_the_pages_of_a_removed_node_are_deleted(store, monkeypatch, by_older_re
     if by_older_release:
         report(store, 1, {1: 11})
     assert set(store.snapshot().tables.sizes) == {(1, 0)}
-
-
-def test_the_history_shows_reports_only_on_request(store):
-    before = store.history()
-    (outcome,) = report(store, 1, {1: 10})
-    assert store.history() == before
-    assert len(store.history(commands=["report sizes"])) == 1
-    assert len(store.history(operation_id=outcome.operation_id)) == 1

@@ -62,6 +62,11 @@ def test_the_reference_storages_report_their_files_through_a_shards_life(etcd_cl
         rig.store.drop_database(shard.database)
         rig.wait_for(lambda snapshot: not snapshot.tables.sizes)
 
+        report = next(entry for entry in rig.store.history() if entry.command == "report sizes")
+        assert "sizes" not in rig.do("history")
+        for options in ("--command 'report sizes'", "--command ''", f"--operation {report.operation_id}"):
+            assert "report sizes" in rig.do(f"history -o json {options}")
+
 
 @pytest.mark.parametrize(
     "member",

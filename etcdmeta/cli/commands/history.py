@@ -113,7 +113,7 @@ def history(
     Times are by the clock of the machine that issued the operation. An operation is shown as void if its result was
     unknown at first, and it is proven that it did not happen.
 
-    The nodes' reports of sizes are shown only with --command 'report sizes'.
+    The nodes' reports of sizes are shown only with --command 'report sizes', or --command '' for all operations.
     """
     actors = frozenset(actor) if actor else None
     commands = tuple(command or ())
@@ -134,6 +134,7 @@ def history(
         until=until,
         touching=touching,
         timeout=session.remaining_seconds(),
+        with_sizes=operation is not None,
     )
     if not follow:
         session.output.print_listing(make_history_listing(entries[::-1]), info)
@@ -144,6 +145,7 @@ def history(
         commands=commands,
         until=until,
         touching=touching,
+        with_sizes=False,
     )
     session.note("following the history; press Ctrl-C to stop")
     for entry in chain(entries, new_entries):

@@ -22,8 +22,6 @@ T = TypeVar("T")
 
 _UNCHANGED_SHARDS_PER_LOOK = 50
 """A storage may compact by itself, so all shards are measured in turn. An idle node with many must stay idle."""
-_MAX_THREADS = 2
-"""One is for `measure`, which must not wait for the first look at all shards."""
 
 
 class LocalSizes:
@@ -37,7 +35,9 @@ class LocalSizes:
         self._checked = checked
         self._require_disk = require_disk
         self._times = times
-        self._threads = StorageThreads(_MAX_THREADS)
+        self._thread_for_all = StorageThreads(1)
+        self._thread_for_one = StorageThreads(1)
+        """`measure` must not wait for the first look at all shards."""
         self._is_closed = False
         self._is_slow = False
         """A call for `measure` has run out of time, and has not returned yet."""
@@ -54,18 +54,20 @@ class LocalSizes:
 
     def close(self) -> None:
         self._is_closed = True
-        self._threads.close()
+        self._thread_for_all.close()
+        self._thread_for_one.close()
 
     def join(self) -> None:
         """Blocks until no call is running. Any thread may call this after `close`."""
-        self._threads.join()
+        self._thread_for_all.join()
+        self._thread_for_one.join()
 
     async def measure(self, shard_id: int) -> int | None:
         """The bytes of one shard at this moment. None if that is unknown, for whatever reason."""
         if not self.can_measure or self._is_slow:
             return None
         try:
-            result = self._submit(partial(self._ask_storage, shard_id))
+            result = self._submit(self._thread_for_one, partial(self._ask_storage, shard_id))
         except ShardUnavailable:
             return None
         await asyncio.wait([result], timeout=self._times.hang)
@@ -76,13 +78,13 @@ class LocalSizes:
         return None if result.cancelled() else result.result()
 
     async def measure_all(self) -> Mapping[int, int | None]:
-        """See `ShardTransfer.measure_shards`. Calls must not overlap. Raises `ShardUnavailable`."""
-        return await self._submit(self._look)
+        """See `ShardTransfer.measure_shards`. Raises `ShardUnavailable`."""
+        return await self._submit(self._thread_for_all, self._look)
 
-    def _submit(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def _submit(self, thread: StorageThreads, work: Callable[[], T]) -> asyncio.Future[T]:
         if self._is_closed:
             raise make_stopping_refusal()
-        return submit_call(self._threads, work)
+        return submit_call(thread, work)
 
     def _on_late_return(self, _result: object) -> None:
         self._is_slow = False
