@@ -1,6 +1,7 @@
 # Prometheus alert rules for the metrics of `etcdmeta agent run --metrics`.
 # Give each cluster a job of its own, with only its agents in it, and a name that begins with "etcdmeta".
 # One cause gives one alert: each `unless` leaves out what another alert, or a maintenance period, explains.
+# A summary looks the node of an agent up, because a label that came and went would restart the alert.
 # To check them: promtool check rules alerts.yml
 groups:
   - name: etcdmeta
@@ -111,13 +112,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.reason }}"
           description: "`etcdmeta agent status` explains the problem, and `etcdmeta health` shows the next step."
+      # The second part is for older agents, which only count the nodes. The same goes for EtcdmetaDatabaseDown.
       - alert: EtcdmetaNodeDown
-        expr: job:etcdmeta_nodes_without_agent unless on (job) job:etcdmeta_unsettled
+        expr: >-
+          (max by (job, node) (etcdmeta_node_down unless etcdmeta_maintenance_end_timestamp_seconds)
+          or on (job) job:etcdmeta_nodes_without_agent)
+          unless on (job) job:etcdmeta_unsettled
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "database nodes are down: {{ $value }}"
+          summary: "{{ if $labels.node }}node {{ $labels.node }} is down{{ else }}database nodes are down: {{ $value }}{{ end }}"
           description: "`etcdmeta node list` shows the nodes, `etcdmeta shard status` the affected shards."
       - alert: EtcdmetaNotLive
         expr: >-
@@ -127,7 +132,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} does not hold its node's lease"
+          summary: "{{ $labels.instance }}{{ with printf `instance:etcdmeta_node_id{job=%q,instance=%q} > 0` $labels.job $labels.instance | query }} (node {{ . | first | value | printf `%.0f` }}){{ end }} does not hold its node's lease"
           description: "Other nodes consider its node down."
       # A node that flaps is often down for a moment, so only an alert that fires takes this one's place.
       - alert: EtcdmetaFlapping
@@ -140,7 +145,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} lost its lease about {{ $value }} times in ten minutes"
+          summary: "{{ $labels.instance }}{{ with printf `instance:etcdmeta_node_id{job=%q,instance=%q} > 0` $labels.job $labels.instance | query }} (node {{ . | first | value | printf `%.0f` }}){{ end }} lost its lease about {{ $value }} times in ten minutes"
           description: "The machine may be paused or overloaded, or its connection to etcd unreliable."
       - alert: EtcdmetaClockWrong
         expr: max by (job, node) (last_over_time(etcdmeta_clock_offset_seconds[90s]))
@@ -270,19 +275,25 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Prometheus cannot read the metrics of {{ $labels.instance }}"
+          summary: "Prometheus cannot read the metrics of {{ $labels.instance }}{{ with printf `instance:etcdmeta_node_id{job=%q,instance=%q} > 0` $labels.job $labels.instance | query }} (node {{ . | first | value | printf `%.0f` }}){{ end }}"
           description: "The agent is down, a firewall blocks its HTTP port, or it refuses the name in the URL with status 421. See `etcdmeta agent status`. If its node was removed, take it out of prometheus.yml."
       - alert: EtcdmetaDatabaseDown
-        expr: max by (job) (etcdmeta_nodes_down{cause="database"}) > 0
+        expr: >-
+          max by (job, node) (etcdmeta_database_down unless etcdmeta_maintenance_end_timestamp_seconds)
+          or on (job) max by (job) (etcdmeta_nodes_down{cause="database"}) > 0
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "databases are down although their agents run: {{ $value }}"
+          summary: "{{ if $labels.node }}the database of node {{ $labels.node }} is down although its agent runs{{ else }}databases are down although their agents run: {{ $value }}{{ end }}"
           description: "`etcdmeta node list` shows the nodes, and `etcdmeta node show` why the check fails."
+      # The value is the share of the writes. It is 0 in the second part, which is for older nodes and other requests.
       - alert: EtcdmetaNodeBusy
         expr: >-
-          increase(etcdmeta_busy_answers_total[2m]) > 0
+          (sum without (operation, reason) (rate(etcdmeta_refused_requests_total{operation="write", reason="busy"}[2m]))
+          / (sum without (operation, reason) (rate(etcdmeta_refused_requests_total{operation="write"}[2m]))
+          + sum without (operation) (rate(etcdmeta_request_seconds_count{operation="write"}[2m]))) > 0
+          or 0 * (rate(etcdmeta_busy_answers_total[2m]) > 0))
           unless on (job, instance) (count_values by (job, instance) ("node", instance:etcdmeta_node_id)
           and on (job, node) last_over_time(etcdmeta_storage_hangs[90s]))
           unless on (job, instance) instance:etcdmeta_cut_off
@@ -290,8 +301,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} keeps refusing writes, because the cluster has too much load"
-          description: "Clients must send them again. Add a node, or send less: `etcdmeta help stress`."
+          summary: "{{ $labels.instance }}{{ with printf `instance:etcdmeta_node_id{job=%q,instance=%q} > 0` $labels.job $labels.instance | query }} (node {{ . | first | value | printf `%.0f` }}){{ end }} keeps refusing {{ if $value }}{{ $value | humanizePercentage }} of its {{ end }}writes, because the cluster has too much load"
+          description: "Clients must send them again. `etcdmeta health` names the owners for which writes wait. Check their disks, add a node, or send less: `etcdmeta help stress`."
       # Both problems can end for a moment and return, so a gap of one scrape does not restart the wait.
       - alert: EtcdmetaStorageHangs
         expr: max by (job, node) (last_over_time(etcdmeta_storage_hangs[90s]))

@@ -65,7 +65,7 @@ from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.errors import Defect, EtcdMetaError, NodeAlreadyRunning, StoreClosed, Unavailable, WaitTimedOut
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.clocks import is_clock_suspect
-from etcdmeta.model.entities import StorageProblem, StorageProblemKind
+from etcdmeta.model.entities import NodeLoad, StorageProblem, StorageProblemKind
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.store import Fence, MetaStore
@@ -545,6 +545,7 @@ class Agent:
                 database_unchecked=self._is_database_unchecked,
                 cluster_clock=self._clock,
                 other_etcd=lambda: self._info.other_etcd_report,
+                load=self._measure_load,
             )
             heartbeat.start()
             self._create_task(self._stay_member(membership))
@@ -563,6 +564,10 @@ class Agent:
         monitor = DiskMonitor(self._disk, self.node_id, self.store.latest, self._wake_heartbeat)
         self._info.disk_monitor = self._disk_watch.monitor = monitor
         await asyncio.wait([self._create_task(self._disk_watch.look())], timeout=self._times.first_look)
+
+    def _measure_load(self) -> NodeLoad | None:
+        """Called by the heartbeat, in its thread. Only a subclass through which the points pass can count them."""
+        return None
 
     def _certificate_expiries(self) -> dict[str, float]:
         served = (None, None) if self._certificates is None else self._certificates.expiries()

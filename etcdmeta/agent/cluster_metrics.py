@@ -41,6 +41,8 @@ def trouble_metrics(view: StatusView) -> Iterator[Metric]:
     yield gauge("troubled_shards", text, count_shard_troubles(snapshot, view.statuses, now), "trouble")
     yield gauge("nodes_down", "Nodes that are down.", count_down_nodes(snapshot, now), "cause")
     yield gauge("node_down", "1: the node is down, because its agent has no lease.", _down_nodes(snapshot), "node")
+    databases_down = {str(node.id): 1 for node in snapshot.nodes() if snapshot.database_problem(node.id)}
+    yield gauge("database_down", "1: the node is down, because its database fails its check.", databases_down, "node")
     unusable = _nodes_with(snapshot, StorageProblemKind.HANGS) | _nodes_with(snapshot, StorageProblemKind.MISSING)
     yield gauge("storage_hangs", "1: the node's storage hangs, or its disk is missing.", unusable, "node")
     yield gauge("disk_full", "1: the node's disk is full.", _nodes_with(snapshot, StorageProblemKind.FULL), "node")

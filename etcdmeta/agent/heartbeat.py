@@ -44,7 +44,7 @@ from etcdmeta.errors import (
 )
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import NEVER_CURRENT, DiskUsage, Liveness, OtherEtcdReport, StorageProblem
+from etcdmeta.model.entities import NEVER_CURRENT, DiskUsage, Liveness, NodeLoad, OtherEtcdReport, StorageProblem
 from etcdmeta.model.liveness_reports import Urgency, agents_take_turns, time_until_turn, urgency_of_change
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
@@ -99,6 +99,7 @@ class Heartbeat:
         database_unchecked: bool = False,
         cluster_clock: ClusterClock | None = None,
         other_etcd: Callable[[], OtherEtcdReport | None] = lambda: None,
+        load: Callable[[], NodeLoad | None] = lambda: None,
     ) -> None:
         """Arguments:
 
@@ -113,6 +114,7 @@ class Heartbeat:
         - ``metrics_address``, ``database_unchecked``: see `Liveness`.
         - ``cluster_clock``: it compares the clocks of the nodes through this heartbeat's record.
         - ``other_etcd``: like ``database``, for the nodes that run the cluster on another etcd.
+        - ``load``: returns the node's recent work, at each renewal of the lease. Each new result costs a write.
 
         Raises `ConfigurationInvalid` if ``ttl`` is out of range.
         """
@@ -155,6 +157,7 @@ class Heartbeat:
         self._database_unchecked = database_unchecked
         self._cluster_clock = cluster_clock
         self._other_etcd = other_etcd
+        self._load = load
 
         self._live_since = 0  # nanoseconds since 1970; 0 while this process does not hold the key
         self._stored_record: Liveness | None = None  # value of the key; None: not known
@@ -445,6 +448,7 @@ class Heartbeat:
             database_unchecked=self._database_unchecked,
             clock_report=clock_report,
             other_etcd=self._other_etcd(),
+            load=self._load(),
         )
 
 

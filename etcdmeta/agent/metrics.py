@@ -24,6 +24,7 @@ from etcdmeta.agent.etcd_usage import EtcdUsageProbe
 from etcdmeta.agent.metric_families import counter, gauge
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.cache.state import FollowerState
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS
 from etcdmeta.report.shard_status import ShardFilter, evaluate_current_shards
 from etcdmeta.rpc.pb import agent_pb2 as pb
@@ -33,6 +34,9 @@ from etcdmeta.store.operations import Operation
 
 DURATION_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Seconds. A transaction on one fast etcd member takes about 1 ms; during a leader election it can take seconds."""
+
+MAX_LABELLED_DATABASES = 100
+"""It bounds the series of ``etcdmeta_stored_bytes``."""
 
 RECONNECT_REASONS = {"silences": "silence", "stalls": "stall", "cut_offs": "cut_off", "older": "older"}
 """Counter of the follower → label ``reason`` of ``etcdmeta_reconnects``. All other reconnects are a ``failure``."""
@@ -203,6 +207,27 @@ def _own_node_metrics(info: AgentInfo) -> Iterator[Metric]:
     yield own_gauge("disk_size_bytes", text, disk.total_bytes if disk else None)
     text = "The part of the used space that the database's files take."
     yield own_gauge("disk_database_bytes", text, disk.database_bytes if disk else None)
+    text = "Size of the node's copies of shards, as far as it has reported them."
+    stored = GaugeMetricFamily("etcdmeta_stored_bytes", text, labels=("node", "database_id"))
+    if snapshot is not None:
+        for database_id, size in _sum_sizes_by_database(snapshot, info.node_id).items():
+            stored.add_metric((str(info.node_id), database_id), size)
+    yield stored
+
+
+def _sum_sizes_by_database(snapshot: Snapshot, node_id: int) -> Counter[str]:
+    """By id, because the metrics need no password, and the names of databases do."""
+    tables = snapshot.tables
+    labels = {database_id: str(database_id) for database_id in sorted(tables.databases)[:MAX_LABELLED_DATABASES]}
+    sums: Counter[str] = Counter()
+    for shard_id, size in snapshot.copy_sizes(node_id).items():
+        group_id = tables.shards.get(shard_id)
+        if group_id is None:  # These are leftover files of a shard that was dropped.
+            sums["other"] += size
+        else:
+            *_, database_id, _policy_id = tables.groups[group_id]
+            sums[labels.get(database_id, "other")] += size
+    return sums
 
 
 def _service_metrics(services: Sequence[pb.ServiceStatus]) -> Iterator[Metric]:

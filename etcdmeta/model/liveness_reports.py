@@ -15,6 +15,7 @@ from typing import Final
 from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import DiskUsage, Liveness
+from etcdmeta.model.load import is_busy
 
 ROUTINE_REPORTS_PER_SECOND: Final = 4
 MAX_AGENTS_WITHOUT_TURNS: Final = 20
@@ -45,7 +46,14 @@ def urgency_of_change(stored: Liveness, new: Liveness) -> Urgency:
         return Urgency.SOON  # etcd was restored
     if _is_notable_age_change(stored.cache_age, new.cache_age):
         return Urgency.SOON
-    routine_fields = {"generation": stored.generation, "cache_age": stored.cache_age, "clock": stored.clock}
+    if is_busy(new.load) != is_busy(stored.load):
+        return Urgency.SOON
+    routine_fields = {
+        "generation": stored.generation,
+        "cache_age": stored.cache_age,
+        "clock": stored.clock,
+        "load": stored.load,
+    }
     return Urgency.ROUTINE if new.model_copy(update=routine_fields) == stored else Urgency.SOON
 
 

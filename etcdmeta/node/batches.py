@@ -161,6 +161,15 @@ def key_at(batch: Batch, index: int) -> RowKey:
     return RowKey(*(batch[name][index].as_py() for name in KEY_COLUMNS))
 
 
+def count_points(batch: Batch, after: RowKey | None) -> int:
+    """How many points begin in a sorted batch that is not empty. ``after``: the key of the row before it."""
+    times, series = batch["time"], batch["series"]
+    numbers = series.indices
+    begins_point = pc.or_(pc.not_equal(times[1:], times[:-1]), pc.not_equal(numbers[1:], numbers[:-1]))
+    continues_point = after is not None and after[:2] == (times[0].as_py(), series[0].as_py())
+    return int(begins_point.true_count) + (0 if continues_point else 1)
+
+
 def last_key(batch: Batch) -> RowKey:
     return key_at(batch, len(batch) - 1)
 

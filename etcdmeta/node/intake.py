@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import ContextVar
 from itertools import islice
 
 from etcdmeta.errors import NodeBusy, Unavailable
@@ -26,6 +27,17 @@ _STUCK_SECONDS = 1.0
 """If no request ends for so long, further ones get a turn. A shard that hangs must not stop all the others."""
 _MAX_RUNNING_BYTES = 20_000_000
 """Of a lane, with its stuck requests. Parsed points need up to five times the memory of their lines."""
+
+_admitted: ContextVar[AdmittedWrite | None] = ContextVar("admitted", default=None)
+
+
+def take_admission_time() -> float | None:
+    """Since when the calling task's request is in the intake with its body, by ``time.monotonic()``.
+
+    None outside of `Intake.admit`, and after the first call: only the first write of a request has waited so long.
+    """
+    write = _admitted.get()
+    return None if write is None else write._take_admission_time()  # noqa: SLF001 - routes must not see it
 
 
 class Intake:
@@ -55,6 +67,7 @@ class AdmittedWrite:
         self._intake = intake
         self._node_id = node_id
         self._entry: Entry
+        self._is_time_taken = False
 
     def require_room(self, more_bytes: int) -> None:
         """Raises `NodeBusy`. Small requests are bounded by their number, so that large ones cannot keep them out."""
@@ -70,6 +83,7 @@ class AdmittedWrite:
         """Counts the request during the block, and ends its turn afterwards."""
         self._entry, is_finished = self._intake.backlog.add(), False
         self._count(size)
+        _admitted.set(self)
         try:
             yield self
             is_finished = True
@@ -77,6 +91,7 @@ class AdmittedWrite:
             self._intake.backlog.remove(self._entry, is_finished=is_finished)
             self._intake.find_lane(self.size).leave(self)
             self._count(-self.size)
+            _admitted.set(None)
 
     @contextmanager
     def arriving(self) -> Iterator[None]:
@@ -115,6 +130,10 @@ class AdmittedWrite:
             is_overdue = time.monotonic() - self._entry.since >= MAX_WAIT_SECONDS
             if is_overdue and lane.is_far_from_turn(self):
                 raise self._refusal(f"this write has waited {MAX_WAIT_SECONDS:g} s for earlier ones")
+
+    def _take_admission_time(self) -> float | None:
+        was_taken, self._is_time_taken = self._is_time_taken, True
+        return None if was_taken else self._entry.since
 
     def _count(self, more_bytes: int) -> None:
         self.size += more_bytes

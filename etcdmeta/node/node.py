@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, AsyncExitStack, aclosing, closing, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, aclosing, closing, contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple, Self
 
@@ -20,6 +20,7 @@ from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS, DROP_INTERVAL_SECONDS, Copying
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
 from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
+from etcdmeta.model.entities import NodeLoad
 from etcdmeta.model.names import is_loopback
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
 from etcdmeta.node.batches import NO_ROWS, Batch, to_rows
@@ -28,6 +29,8 @@ from etcdmeta.node.deletion.request import DeletionRequest
 from etcdmeta.node.deletion.results import DeletionResult
 from etcdmeta.node.deletion.run import Deletion
 from etcdmeta.node.intake import AdmittedWrite, Intake
+from etcdmeta.node.load_meter import LoadMeter
+from etcdmeta.node.metrics import NodeMetrics
 from etcdmeta.node.owner import GuardedShards, Pages
 from etcdmeta.node.pages import split_batch
 from etcdmeta.node.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
@@ -46,7 +49,6 @@ from etcdmeta.node.transfer import RowTransfer
 from etcdmeta.node.versions import Versions
 from etcdmeta.node.wide import TableLayout
 from etcdmeta.node.wire.access import PortAccess, check_own_certificate
-from etcdmeta.node.wire.busy_answers import BusyAnswers
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.node.wire.server import NodeServer
 from etcdmeta.node.writing import PointWriter, WriteOptions
@@ -132,6 +134,8 @@ class DatabaseNode(Agent):
         self._is_stopping = False
         self._has_started = asyncio.Event()
         self._intake = Intake()
+        self._load_meter = LoadMeter(times.load_window)
+        self._node_metrics = NodeMetrics(self._metrics.registry, self._load_meter)
 
     async def __aenter__(self) -> Self:
         try:
@@ -152,7 +156,13 @@ class DatabaseNode(Agent):
         Raises `NodeBusy` if the node has more such requests than it can finish within some seconds. So it spends no
         time on parsing what it would have to refuse later. Call this only on the node's event loop.
         """
-        return self._intake.admit(self.node_id, size)
+        with self._node_metrics.admitting():
+            return self._count_refusals(self._intake.admit(self.node_id, size))
+
+    @contextmanager
+    def _count_refusals(self, admission: AbstractContextManager[AdmittedWrite]) -> Iterator[AdmittedWrite]:
+        with self._node_metrics.admitting(), admission as write:
+            yield write
 
     def write(
         self,
@@ -175,7 +185,8 @@ class DatabaseNode(Agent):
         """
         serving = self._require_serving()
         options = WriteOptions(database, policy, min_copies, timeout)
-        serving.calls.call(serving.writer.write_points(list(points), options))
+        with self._node_metrics.writing():
+            serving.calls.call(serving.writer.write_points(list(points), options))
 
     async def write_async(
         self,
@@ -189,7 +200,8 @@ class DatabaseNode(Agent):
         """`write` for asyncio. If the task is cancelled, none of its points are acknowledged."""
         serving = self._require_serving()
         options = WriteOptions(database, policy, min_copies, timeout)
-        await serving.calls.call_async(serving.writer.write_points(list(points), options))
+        with self._node_metrics.writing():
+            await serving.calls.call_async(serving.writer.write_points(list(points), options))
 
     def write_columns(
         self,
@@ -211,7 +223,8 @@ class DatabaseNode(Agent):
         """
         serving = self._require_serving()
         options = WriteOptions(database, policy, min_copies, timeout)
-        serving.calls.call(serving.writer.write(open_table(table, layout), options))
+        with self._node_metrics.writing():
+            serving.calls.call(serving.writer.write(open_table(table, layout), options))
 
     async def write_columns_async(
         self,
@@ -226,7 +239,8 @@ class DatabaseNode(Agent):
         """`write_columns` for asyncio."""
         serving = self._require_serving()
         options = WriteOptions(database, policy, min_copies, timeout)
-        await serving.calls.call_async(serving.writer.write(open_table(table, layout), options))
+        with self._node_metrics.writing():
+            await serving.calls.call_async(serving.writer.write(open_table(table, layout), options))
 
     def read(
         self,
@@ -346,7 +360,8 @@ class DatabaseNode(Agent):
         """
         wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
         serving = self._require_serving()
-        return serving.calls.call(serving.make_query(wanted, request).run(timeout))
+        with self._node_metrics.querying():
+            return serving.calls.call(serving.make_query(wanted, request).run(timeout))
 
     async def query_async(
         self,
@@ -363,7 +378,8 @@ class DatabaseNode(Agent):
         """`query` for asyncio. Cancelling the task ends the query on all owners."""
         wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
         serving = self._require_serving()
-        return await serving.calls.call_async(serving.make_query(wanted, request).run(timeout))
+        with self._node_metrics.querying():
+            return await serving.calls.call_async(serving.make_query(wanted, request).run(timeout))
 
     def delete(
         self,
@@ -420,14 +436,14 @@ class DatabaseNode(Agent):
 
     def _read_pages(self, wanted: WantedRows) -> Generator[Batch, None, None]:
         serving = self._require_serving()
-        pages = serving.reader.read(wanted)
+        pages = self._node_metrics.reading(serving.reader.read(wanted))
         with serving.calls.closing(pages):
             while page := serving.calls.call(_next_page(pages)):
                 yield page
 
     async def _read_pages_async(self, wanted: WantedRows) -> Pages:
         serving = self._require_serving()
-        pages = serving.reader.read(wanted)
+        pages = self._node_metrics.reading(serving.reader.read(wanted))
         with serving.calls.closing(pages):
             while page := await serving.calls.call_async(_next_page(pages)):
                 yield page
@@ -458,6 +474,7 @@ class DatabaseNode(Agent):
             reports=self,
             on_failure=disk.note_failure,
             require_disk=self._missing_disk.require_disk,
+            on_duration=self._node_metrics.time_storage_call,
             times=self._times,
         )
         self._parts.push_async_callback(self._close_storage, shards)
@@ -486,7 +503,7 @@ class DatabaseNode(Agent):
         elif not is_loopback(host):
             log.warning("INSECURE: everybody who can connect to %s can read and write all points", config.host)
         routes = () if self._own_routes is None else self._own_routes(self)
-        server = NodeServer(self._wait_for_shards, routes, certificates, access, BusyAnswers(self._metrics.registry))
+        server = NodeServer(self._wait_for_shards, routes, certificates, access, self._node_metrics)
         await server.start(host, port)
         self._parts.push_async_callback(server.stop)
         return certificates
@@ -518,13 +535,14 @@ class DatabaseNode(Agent):
         parts.callback(asyncio.ensure_future(shards.watch_files()).cancel)
 
         async def send(to: Destination, parts: Sequence[RoutedRows]) -> None:
-            await peers.write(to, join_parts(parts), partial(router.note_progress, to))
+            with self._load_meter.waiting_for(to.node_id):
+                await peers.write(to, join_parts(parts), partial(router.note_progress, to))
 
         router: AsyncRouter[RoutedRows] = AsyncRouter(
             AsyncMetaStore(store), send, local_node=node_id, send_timeout=self._times.send_timeout
         )
         versions = Versions(self._clock.version_time)
-        writer = PointWriter(store, router, versions, peers.may_meet_rows)
+        writer = PointWriter(store, router, versions, peers.may_meet_rows, self._node_metrics.count_written)
         parts.callback(writer.close)
         calls = LoopCalls()
         parts.push_async_callback(calls.close, self._times.drain)
@@ -533,6 +551,9 @@ class DatabaseNode(Agent):
         make_deletion = partial(Deletion, AsyncMetaStore(store), peers.deletions, versions, self._times)
         self._serving = _Serving(guarded, writer, reader, make_query, make_deletion, calls)
         self._has_started.set()
+
+    def _measure_load(self) -> NodeLoad:
+        return self._load_meter.measure()
 
     def _look_at_disk(self, full_disk: FullDiskCheck) -> None:
         self._missing_disk.look()

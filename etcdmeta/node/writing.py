@@ -79,6 +79,10 @@ class _Outcome:
             self._failed_in_piece |= new
             self.failures.append((array("q", sorted(new)), cause))
 
+    def count_acknowledged(self, piece: Piece) -> int:
+        """Call this before the next piece begins."""
+        return piece.end - piece.start - len(self._failed_in_piece)
+
     def make_error(self, total: int) -> NotAcknowledged:
         failures = sorted(self.failures, key=_first_position)
         if self.stopped_by is not None and self.read_points < total:
@@ -99,7 +103,10 @@ def _first_position(failure: tuple[Sequence[int], EtcdMetaError]) -> int:
 
 
 class PointWriter:
-    """Belongs to one event loop. ``may_meet_rows``: whether an owner may need Python code for each row."""
+    """Belongs to one event loop. ``may_meet_rows``: whether an owner may need Python code for each row.
+
+    ``on_acknowledged`` gets the number of points whenever some are safe, also in a write that fails for others.
+    """
 
     def __init__(
         self,
@@ -107,7 +114,9 @@ class PointWriter:
         router: AsyncRouter[RoutedRows],
         versions: Versions,
         may_meet_rows: Callable[[], bool],
+        on_acknowledged: Callable[[int], None],
     ) -> None:
+        self._on_acknowledged = on_acknowledged
         self._store = store
         self._router = router
         self._versions = versions
@@ -174,8 +183,10 @@ class PointWriter:
             batch = await self._run_in_thread(partial(piece.take_batch, policy, as_rows=self._may_meet_rows()))
             await self._write_batch(piece, batch, policy, options, outcome)
             if not piece.unsent:
-                return
-        outcome.add_failure(piece.unsent, outcome.stopped_by)
+                break
+        if outcome.stopped_by is not None:
+            outcome.add_failure(piece.unsent, outcome.stopped_by)
+        self._on_acknowledged(outcome.count_acknowledged(piece))
 
     async def _write_batch(
         self, piece: Piece, batch: list[RoutedRows], policy: PolicyView | None, options: WriteOptions, outcome: _Outcome

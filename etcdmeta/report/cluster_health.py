@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.clocks import ClockOffset, find_clock_offsets
 from etcdmeta.model.health import NodeCondition, condition_of
+from etcdmeta.model.load import find_busy_nodes
 from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.disks import find_filling_disks
 from etcdmeta.report.text import list_some
 from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_of_unchecked_databases
 
 if TYPE_CHECKING:
-    from etcdmeta.model.entities import DiskUsage, StorageProblem
+    from etcdmeta.model.entities import DiskUsage, NodeLoad, StorageProblem
     from etcdmeta.model.snapshot import Snapshot
     from etcdmeta.store import Freshness, MemberStatus
 
@@ -37,6 +38,7 @@ class NodeCounts:
     ``filling_disks``: the disks of the other nodes that are above the high watermark, by node id.
     ``unchecked_databases``: the live nodes whose agents do not check whether a database runs there.
     ``clock_offsets``: the clocks that differ from those of the other nodes.
+    ``busy``: the load of the nodes that refuse writes, by node id.
     """
 
     total: int = 0
@@ -49,6 +51,7 @@ class NodeCounts:
     filling_disks: Mapping[int, DiskUsage] = field(default_factory=dict)
     unchecked_databases: Sequence[int] = ()
     clock_offsets: Sequence[ClockOffset] = ()
+    busy: Mapping[int, NodeLoad] = field(default_factory=dict)
 
     def unplanned(self, node_ids: Sequence[int]) -> list[int]:
         """Those that are not in maintenance."""
@@ -161,8 +164,9 @@ def count_nodes(snapshot: Snapshot, now: int) -> NodeCounts:
     databases_down = tuple(filter(snapshot.database_problem, down))
     storage_problems, filling_disks = snapshot.all_storage_problems(), find_filling_disks(snapshot)
     unchecked, clocks = find_unchecked_databases(snapshot), tuple(find_clock_offsets(snapshot))
+    busy = find_busy_nodes(snapshot)
     return NodeCounts(
-        total, live, down, flapping, databases_down, planned, storage_problems, filling_disks, unchecked, clocks
+        total, live, down, flapping, databases_down, planned, storage_problems, filling_disks, unchecked, clocks, busy
     )
 
 

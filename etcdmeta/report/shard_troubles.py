@@ -10,10 +10,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
-from etcdmeta.model.health import NodeAvailability, OwnerDetails, ShardStatus, count_kinds
+from etcdmeta.model.health import NodeAvailability, OwnerDetails, ShardStatus, ShardStatusBuilder, count_kinds
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.retargeting import find_nodes_in_maintenance
+from etcdmeta.model.shard_statuses import evaluate_statuses
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.leftover_notices import name_nodes
+from etcdmeta.report.silent_nodes import find_silent_nodes
 
 
 class ShardTrouble(StrEnum):
@@ -22,7 +25,7 @@ class ShardTrouble(StrEnum):
     TOO_FEW_COPIES = "too-few-copies"  # fewer owners serve it than the policy wants, and nothing else explains that
     TOO_FEW_NODES = "too-few-nodes"  # the cluster cannot have that many owners
     FAILED_COPY = "failed-copy"
-    STALLED_COPY = "stalled-copy"
+    STALLED_COPY = "stalled-copy"  # also one that waits for disk space
     CATCHING_UP = "catching-up"  # on a node that is not down, and has no storage problem
     DAMAGED_COPY = "damaged-copy"  # on a node that is not down, while the shard is served from an intact one
 
@@ -79,6 +82,17 @@ def describe_shard_troubles(counts: Mapping[str, int]) -> list[str]:
     return [f"{pluralize(counts[name], 'shard')} {words}" for name, words in _WORDS.items() if counts.get(name)]
 
 
+def describe_causes(snapshot: Snapshot, counts: Mapping[str, int], now: int) -> Iterator[str]:
+    """Name the nodes behind the counted troubles, if those nodes look healthy themselves."""
+    if not counts.get(ShardTrouble.CATCHING_UP) and not counts.get(ShardTrouble.STALLED_COPY):
+        return
+    samples = [status for status, _ in evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, now)).kinds()]
+    if silent := find_silent_nodes(snapshot, samples):
+        yield f"no answer to writes: {name_nodes(silent)}"
+    if crowded := {owner.node_id for status in samples for owner in status.owners if owner.missing_bytes}:
+        yield f"copies wait for disk space: {name_nodes(crowded)}"
+
+
 def is_catching_up_now(owner: OwnerDetails) -> bool:
     """An owner whose node is down, or cannot store, has missed writes too. But it does nothing about that yet."""
     return owner.catching_up and owner.availability is not NodeAvailability.DOWN and not owner.storage_problem
@@ -112,7 +126,7 @@ def _find_owner_troubles(
     lacks_a_node = owner.node_id in down or record.source in down or owner.storage_problem is not None
     if has_failed and not (record.failed_copies and lacks_a_node):
         yield ShardTrouble.FAILED_COPY
-    elif owner.stalled and not lacks_a_node:
+    elif (owner.stalled or owner.missing_bytes) and not lacks_a_node:
         yield ShardTrouble.STALLED_COPY
     elif is_catching_up_now(owner) and owner.node_id not in planned:
         yield ShardTrouble.CATCHING_UP

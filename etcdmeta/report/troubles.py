@@ -13,12 +13,14 @@ from typing import NamedTuple
 
 from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored
-from etcdmeta.model.health import Health, ShardStatus
+from etcdmeta.model.health import Health, NodeCondition, ShardStatus, condition_of
+from etcdmeta.model.load import find_busy_nodes
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import find_underused_nodes
 from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice
+from etcdmeta.report.busy_nodes import RELIEVE_BUSY_NODES, name_busy_nodes, warn_of_busy_nodes
 from etcdmeta.report.clocks import describe_clock
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth, name_node_ids
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
@@ -29,7 +31,7 @@ from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.leftover_notices import name_nodes
 from etcdmeta.report.node_advice import advise_on_down_nodes, advise_on_flapping
 from etcdmeta.report.plan_troubles import PlanTrouble
-from etcdmeta.report.shard_troubles import describe_shard_troubles
+from etcdmeta.report.shard_troubles import describe_causes, describe_shard_troubles
 from etcdmeta.report.status_advice import advise_on_shards
 from etcdmeta.report.storage_problems import name_storage_problems
 from etcdmeta.report.verdicts import Screen, Trouble, TroubleKind
@@ -154,6 +156,20 @@ def _down_nodes(facts: Facts) -> Iterator[Trouble]:
         yield Trouble(TroubleKind.NODE_DOWN, Health.DEGRADED, f"database down: {name_node_ids(databases_down)}", steps)
 
 
+def _all_nodes_down(facts: Facts) -> Iterator[Trouble]:
+    """The shards usually show this. But there may be none, or the filter may select none."""
+    shards, snapshot, now = facts.shards, facts.snapshot, facts.now
+    if shards is None or shards.is_too_old or shards.worst is not Health.OK:
+        return
+    nodes = list(snapshot.nodes())
+    if any(condition_of(node, snapshot.is_live(node.id), now) is NodeCondition.JOINING for node in nodes):
+        return
+    if nodes and all(snapshot.is_live(node.id) is False for node in nodes):
+        steps = partial(advise_on_down_nodes, snapshot, [node.id for node in nodes], now, shards.max_nodes)
+        words = "all nodes are down"
+        yield Trouble(TroubleKind.NODE_DOWN, Health.UNAVAILABLE, words, steps, Screen.SHARD_STATUS, blocks=True)
+
+
 def _disks(facts: Facts) -> Iterator[Trouble]:
     """`shard status` only names these. What they do to shards is in the health of those shards."""
     snapshot, now = facts.snapshot, facts.now
@@ -178,6 +194,16 @@ def _flapping_nodes(facts: Facts) -> Iterator[Trouble]:
     if facts.health and (flapping := facts.health.nodes.unplanned(facts.health.nodes.flapping)):
         steps = partial(advise_on_flapping, facts.snapshot, flapping)
         yield Trouble(TroubleKind.FLAPPING, Health.DEGRADED, f"flapping: {name_node_ids(flapping)}", steps)
+
+
+def _busy_nodes(facts: Facts) -> Iterator[Trouble]:
+    """Only a warning: no point is lost, and a script that restarts degraded nodes would add to the load."""
+    if facts.shards and facts.shards.is_too_old:
+        return
+    busy, steps = find_busy_nodes(facts.snapshot), _just(RELIEVE_BUSY_NODES)
+    for warning in warn_of_busy_nodes(busy):
+        yield Trouble(TroubleKind.BUSY, Health.OK, warning, steps)
+        yield Trouble(TroubleKind.BUSY, Health.OK, name_busy_nodes(busy), steps, Screen.SHARD_STATUS)
 
 
 def _clocks(facts: Facts) -> Iterator[Trouble]:
@@ -256,7 +282,8 @@ _SEE_SHARDS = Advice("etcdmeta shard status", "shows why, and whether to wait or
 
 
 def _copies(facts: Facts) -> Iterator[Trouble]:
-    for words in describe_shard_troubles(facts.health.shard_troubles) if facts.health else ():
+    counts = facts.health.shard_troubles if facts.health else {}
+    for words in (*describe_causes(facts.snapshot, counts, facts.now), *describe_shard_troubles(counts)):
         yield Trouble(TroubleKind.COPIES, Health.DEGRADED, words, _just(_SEE_SHARDS))
 
 
@@ -291,10 +318,12 @@ _FINDERS = (
     _endpoints,
     _alarms,
     _cache,
+    _all_nodes_down,
     _shown_shards,
     _down_nodes,
     _disks,
     _flapping_nodes,
+    _busy_nodes,
     _clocks,
     _other_etcd,
     _unavailable_shards,

@@ -28,6 +28,7 @@ class TroubleKind(Enum):
     CACHE = auto()  # the data that the screen shows
     NODE_DOWN = auto()
     FLAPPING = auto()
+    BUSY = auto()
     CLOCK = auto()
     OTHER_ETCD = auto()
     STORAGE = auto()

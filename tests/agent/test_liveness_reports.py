@@ -11,7 +11,7 @@ import pytest
 from etcdmeta.agent.heartbeat import MAX_UPDATE_INTERVAL_SECONDS, Heartbeat
 from etcdmeta.cli.commands.node import format_node_details
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import NEVER_CURRENT, DiskUsage, Liveness, StorageProblem
+from etcdmeta.model.entities import NEVER_CURRENT, DiskUsage, Liveness, NodeLoad, StorageProblem
 from etcdmeta.model.epochs import generations_behind
 from etcdmeta.model.liveness_reports import Urgency, time_until_turn, urgency_of_change
 from etcdmeta.report.nodes import make_node_listing
@@ -40,6 +40,10 @@ def disk(percent: int, revision: int = 1) -> DiskUsage:
         ({"cache_age": 10}, {}, Urgency.SOON),
         ({"cache_age": NEVER_CURRENT}, {"cache_age": 10}, Urgency.SOON),
         ({"interruptions": (1,)}, {}, Urgency.SOON),
+        ({"load": NodeLoad()}, {"load": NodeLoad(points_written_per_second=9)}, Urgency.ROUTINE),
+        ({"load": NodeLoad()}, {"load": NodeLoad(refused_fraction=0.001)}, Urgency.ROUTINE),
+        ({"load": NodeLoad()}, {"load": NodeLoad(refused_fraction=0.5)}, Urgency.SOON),
+        ({"load": NodeLoad(refused_fraction=0.5)}, {"load": NodeLoad()}, Urgency.SOON),
         ({}, {"database_problem": "refused"}, Urgency.AT_ONCE),
         ({"storage_problems": (StorageProblem(kind="full"),)}, {}, Urgency.AT_ONCE),
         ({}, {"disk": disk(10)}, Urgency.AT_ONCE),

@@ -20,7 +20,9 @@ from etcdmeta.agent.status import AgentInfo
 from etcdmeta.commands.damage import CountStart
 from etcdmeta.consensus.local import LocalStrategy
 from etcdmeta.errors import DatabaseNotFound, EtcdMetaError
-from etcdmeta.node.wire.busy_answers import BusyAnswers
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.node.load_meter import LoadMeter
+from etcdmeta.node.metrics import NodeMetrics
 from etcdmeta.services.base import ServiceNote
 from etcdmeta.services.runner import ServiceStatus
 from etcdmeta.store import MetaStore
@@ -109,6 +111,21 @@ def test_metrics_without_a_store_and_with_a_closed_one(measured_store: tuple[Met
     assert ("etcdmeta_generation", "") not in samples(metrics)
 
 
+def test_sizes_are_summed_for_a_bounded_number_of_databases(measured_store, monkeypatch) -> None:
+    store, _ = measured_store
+    first, second = store.create_database("first"), store.create_database("second")
+    shards = [
+        store.create_shard_group(database.name, "", at).shards[0].id
+        for database, at in [(first, 0), (first, 10**18), (second, 0)]
+    ]
+    sizes = dict(zip([*shards, 99_999], [1, 20, 300, 4000], strict=True))
+    monkeypatch.setattr(Snapshot, "copy_sizes", lambda _snapshot, _node_id: sizes)
+    monkeypatch.setattr("etcdmeta.agent.metrics.MAX_LABELLED_DATABASES", 1)
+    found = samples(AgentMetrics(AgentInfo(store=store, node_id=1)))
+    stored = {labels: size for (name, labels), size in found.items() if name == "etcdmeta_stored_bytes"}
+    assert stored == {f"{first.id},1": 21, "other,1": 4300}
+
+
 def error_classes() -> Iterator[type[EtcdMetaError]]:
     found = [EtcdMetaError]
     for kind in found:
@@ -143,15 +160,14 @@ def test_alert_rules_and_dashboard_use_existing_metrics(measured_store: tuple[Me
     store, metrics = measured_store
     store.create_database("metrics")
     store.execute(CountStart(node_id=store.add_node("db-9:8088").id, starts=1))  # only such a node has repaired rows
-    BusyAnswers(metrics.registry)  # as a database node does
+    NodeMetrics(metrics.registry, LoadMeter(30)).time_storage_call("merge", 0.1)  # as a database node does
     existing = {name for name, _ in samples(metrics)}
     existing |= {family.name for family in metrics.registry.collect() if not family.samples}
     used = [(where, name) for where, expression in expressions() for name in names_in(expression)]
     assert len(used) > 30
     assert [(where, name) for where, name in used if name not in existing] == []
     own_metrics = {name for name in existing if name.startswith("etcdmeta_")}
-    derived = {"etcdmeta_command_seconds_sum", "etcdmeta_command_seconds_created", "etcdmeta_commands_created"}
-    derived.add("etcdmeta_busy_answers_created")
+    derived = {name for name in own_metrics if name.endswith(("_created", "_seconds_sum", "_seconds_count"))}
     unused = own_metrics - {name for _, name in used} - derived - {"etcdmeta_revision", "etcdmeta_generation"}
     assert unused == set(), "every metric should be in the dashboard or in a rule"
 

@@ -59,9 +59,9 @@ def parse(case, minutes, job):
     return series
 
 
-def evaluate(series, expectations):
+def evaluate(series, expectations, alerts=()):
     inputs = [{"series": key, "values": values} for key, values in series.items()]
-    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": expectations}
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": expectations, "alert_rule_test": alerts}
     with tempfile.NamedTemporaryFile("w", suffix=".yml") as file:
         json.dump({"rule_files": [str(RULES_FILE)], "tests": [test]}, file)
         file.flush()

@@ -23,6 +23,7 @@ DISK = "disk_size_bytes node=2: 10000; disk_used_bytes node=2"
 GONE = "up: 1 1 0x30; node_id: 2 2 stale; up instance=b: 1"
 ETCD_IS_WELL = "cache_age_seconds instance=b: 1"
 NO_LEADER = "service_leads: 0; service_has_leader: 0"
+REFUSING = "refused_requests_total operation=write reason={}: 0+3x12; request_seconds_count operation=write: 0+1x12"
 
 
 def lasting(series, minutes, *quiet):
@@ -123,7 +124,11 @@ CASES = {
     ),
     "DatabaseDown": lasting("nodes_down cause=database", 1, "nodes_down cause=maintenance: 1"),
     "StorageHangs": (4, *returning("storage_hangs node=2")),
-    "NodeBusy": (12, ["busy_answers_total: 0+5x12"], ["busy_answers_total: 0 50 99x10"]),
+    "NodeBusy": (
+        12,
+        ["busy_answers_total: 0+5x12", REFUSING.format("busy")],
+        ["busy_answers_total: 0 50 99x10", REFUSING.format("invalid")],
+    ),
     "ClockWrong": (4, *returning("clock_offset_seconds node=2")),
     "DiskFull": (4, *returning("disk_full node=2")),
     "DiskNearlyFull": (
@@ -253,6 +258,44 @@ def test_a_cluster_that_was_never_read_has_one_alert():
         alerts = {"expr": "count by (job) (ALERTS)", "eval_time": "5m", "exp_samples": samples}
         firing = alerts | {"expr": 'count by (job) (ALERTS{alertname="EtcdmetaNoMetrics", alertstate="firing"})'}
         evaluate(series, [alerts, firing])
+
+
+def test_alerts_about_nodes_name_them():
+    down = "{0}_down node=2: 1; {0}_down node=3: 1; maintenance_end_timestamp_seconds node=3: 9999"
+    down += "; nodes_down cause={1}: 1"
+    why = "writes, because the cluster has too much load"
+    cases = [
+        ("NodeDown", down.format("node", "agent"), {"node": "2"}, "node 2 is down"),
+        ("NodeDown", "nodes liveness=down: 2", {}, "database nodes are down: 2"),
+        (
+            "DatabaseDown",
+            down.format("database", "database"),
+            {"node": "2"},
+            "the database of node 2 is down although its agent runs",
+        ),
+        ("NotLive", "live: 0; node_id: 2", {"instance": "a"}, "a (node 2) does not hold its node's lease"),
+        ("AgentDown", GONE, {"instance": "a"}, "Prometheus cannot read the metrics of a (node 2)"),
+        ("NodeBusy", "busy_answers_total: 0+3x12", {"instance": "a"}, f"a keeps refusing {why}"),
+        (
+            "NodeBusy",
+            f"{REFUSING.format('busy')}; busy_answers_total: 0+3x12; node_id: 2",
+            {"instance": "a"},
+            f"a (node 2) keeps refusing 75% of its {why}",
+        ),
+    ]
+    rules = {rule.get("alert"): rule for rule in yaml.safe_load(RULES)["groups"][0]["rules"]}
+    series, expected = {}, {}
+    for number, (name, case, labels, summary) in enumerate(cases):
+        rule = rules[f"Etcdmeta{name}"]
+        series |= parse(case, 12, f"{number}-")
+        alert = {
+            "exp_labels": {"job": f"{number}-prod", **rule["labels"], **labels},
+            "exp_annotations": rule["annotations"] | {"summary": summary},
+        }
+        expected.setdefault(rule["alert"], []).append(alert)
+    evaluate(
+        series, [], [{"alertname": name, "eval_time": "12m", "exp_alerts": each} for name, each in expected.items()]
+    )
 
 
 def test_no_summary_shows_an_estimate_with_its_fractions():

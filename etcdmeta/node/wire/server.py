@@ -16,6 +16,7 @@ from aiohttp.typedefs import Handler
 from etcdmeta.agent.http.connection import find_connection, follow_request
 from etcdmeta.agent.http.listener import Listener
 from etcdmeta.agent.http.server import ServerLog
+from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH
 from etcdmeta.agent.open_files import NODE_PORT_PART, count_files
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.tls import ServerCertificates
@@ -23,6 +24,7 @@ from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, N
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import row_arrow, row_json
 from etcdmeta.node.batches import Batch
+from etcdmeta.node.metrics import NodeMetrics, RequestKind
 from etcdmeta.node.owner import Differences, GuardedShards, Pages
 from etcdmeta.node.owner_deletions import TicketUse
 from etcdmeta.node.pages import split_batch
@@ -31,7 +33,6 @@ from etcdmeta.node.selection import Selection
 from etcdmeta.node.tombstones import decode_tombstones, encode_tombstones
 from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.access import PortAccess
-from etcdmeta.node.wire.busy_answers import BusyAnswers
 from etcdmeta.node.write_queue import LOOK_SECONDS, Reports, WriteQueue
 from etcdmeta.replication import Ticket
 
@@ -65,9 +66,9 @@ class NodeServer:
         routes: Iterable[web.AbstractRouteDef],
         certificates: ServerCertificates | None,
         access: PortAccess | None,
-        busy_answers: BusyAnswers,
+        metrics: NodeMetrics,
     ) -> None:
-        self._busy_answers = busy_answers
+        self._metrics = metrics
         self._wait_for_shards = wait_for_shards
         self._certificates = certificates
         self._access = access
@@ -132,11 +133,12 @@ class NodeServer:
         try:
             self._check_access(request)
         except EtcdMetaError as error:
+            self._count_error(request, error)
             return encoding.encode_error(error, HTTPStatus.FORBIDDEN if isinstance(error, PermissionDenied) else None)
         if _is_for_nodes(request):
             self._listener.note_peer(request)
         elif not self._listener.admit_client(request):
-            return self._refuse_client()
+            return self._refuse_client(request)
         try:
             self._shards = await self._wait_for_shards()
             return await handler(request)
@@ -144,8 +146,7 @@ class NodeServer:
             if _has_begun_answer(request):  # a second answer would become a part of the first one
                 log.warning("the answer to %s is cut off: %s", request.rel_url.raw_path, error.message)
                 _reset_connection(request)
-            if encoding.is_busy(error) and not _is_for_nodes(request):
-                self._busy_answers.count(error)
+            self._count_error(request, error)
             return encoding.encode_error(error)
         except BaseException:  # also a cancellation, when the node stops
             if _has_begun_answer(request):
@@ -161,13 +162,19 @@ class NodeServer:
             has_columns = self._shards is not None and self._shards.has_columns(_get_ticket(request))
         response.headers[encoding.KEEPS_HEADER] = encoding.KEEPS_COLUMNS if has_columns else encoding.KEEPS_ROWS
 
-    def _refuse_client(self) -> web.Response:
+    def _count_error(self, request: web.Request, error: EtcdMetaError) -> None:
+        """The port knows nothing of the author's routes, so it recognises only InfluxDB's paths for writes."""
+        if not _is_for_nodes(request):
+            is_write = request.path in (WRITE_PATH, WRITE_V2_PATH)
+            self._metrics.count_error_answer(RequestKind.WRITE if is_write else RequestKind.OTHER, error)
+
+    def _refuse_client(self, request: web.Request) -> web.Response:
         refusal = NodeBusy(
             "the node is busy: too many requests are in progress",
             rule=f"its limit of open files allows {self._listener.max_client_requests:,} at a time",
             remedy="send the request again in a second, or raise LimitNOFILE= or ulimit -n for the node",
         )
-        self._busy_answers.count(refusal)
+        self._count_error(request, refusal)
         response = encoding.encode_error(refusal)
         response.force_close()  # otherwise it might be dropped just as the client sends its request again
         return response
@@ -294,7 +301,7 @@ async def _stream_reports(request: web.Request, first: int, reports: Reports) ->
                     await response.write(encoding.WriteReport(progress=progress).encode())
             result = encoding.WriteReport(is_stored=True)
         except EtcdMetaError as error:
-            result = encoding.WriteReport(reason=error.reason, error=str(error))
+            result = encoding.WriteReport(reason=error.reason, error=encoding.format_error(error))
         await response.write_eof(result.encode())
     return response
 

@@ -1,0 +1,126 @@
+"""`LoadMeter`: turns a node's recent work into the load in its liveness record."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from etcdmeta.model.entities import NodeLoad
+from etcdmeta.model.load import is_busy
+
+_MAX_PERIODS = 30
+"""Of one window. The heartbeat can ask at any moment, and a very short period would give a wild rate."""
+_TOLERANCE = 0.1
+"""A smaller change is not worth a write to etcd, which every cache would receive."""
+_MAX_NAMED_OWNERS = 5
+_MIN_PART_OF_REFUSALS = 0.25
+"""An owner is named if writes were waiting for it at this part of the refusals. Any owner has a write now and then."""
+
+
+@dataclass(slots=True)
+class _Period:
+    """The work between two measurements. ``awaited``: by owner, at how many refusals writes were waiting for it."""
+
+    began: float
+    points_written: int = 0
+    points_read: int = 0
+    writes: int = 0
+    refusals: int = 0
+    awaited: Counter[int] = field(default_factory=Counter)
+
+    @property
+    def is_idle(self) -> bool:
+        return not (self.points_written or self.points_read or self.writes)
+
+
+class LoadMeter:
+    """Averages over the last ``window`` seconds, or since the node was last idle for so long. Any thread may use it."""
+
+    def __init__(self, window: float, monotonic: Callable[[], float] = time.monotonic) -> None:
+        self._window = window
+        self._monotonic = monotonic
+        self._lock = threading.Lock()
+        self._current = _Period(monotonic())
+        self._periods: deque[_Period] = deque()
+        self._open_sends: Counter[int] = Counter()
+        self._reported = NodeLoad()
+
+    def count_points(self, *, written: int = 0, read: int = 0) -> None:
+        with self._lock:
+            self._current.points_written += written
+            self._current.points_read += read
+
+    def count_write(self, *, is_refused: bool) -> None:
+        """``is_refused``: because of too much load."""
+        with self._lock:
+            self._current.writes += 1
+            if is_refused:
+                self._current.refusals += 1
+                self._current.awaited.update(self._find_awaited_owners())
+
+    @contextmanager
+    def waiting_for(self, owner_id: int) -> Iterator[None]:
+        """Around each send to an owner."""
+        with self._lock:
+            self._open_sends[owner_id] += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._open_sends[owner_id] -= 1
+
+    def _find_awaited_owners(self) -> list[int]:
+        """The sends pile up at the owners that set the pace."""
+        most = max(self._open_sends.values(), default=0)
+        return [owner_id for owner_id, sends in self._open_sends.items() if sends > most / 2]
+
+    def measure(self) -> NodeLoad:
+        """Call this regularly. It repeats its last result until the load has changed notably."""
+        with self._lock:
+            now = self._monotonic()
+            if now - self._current.began >= self._window / _MAX_PERIODS:
+                self._end_period(now)
+                load = self._average(now)
+                if not _is_similar(load, self._reported):
+                    self._reported = load
+            return self._reported
+
+    def _end_period(self, now: float) -> None:
+        periods = self._periods
+        periods.append(self._current)
+        self._current = _Period(now)
+        while len(periods) > 1 and now - periods[1].began >= self._window:
+            periods.popleft()
+        if all(period.is_idle for period in periods):
+            periods.clear()  # When work begins, its rate need not climb for a whole window.
+
+    def _average(self, now: float) -> NodeLoad:
+        periods = self._periods
+        if not periods:
+            return NodeLoad()
+        seconds = now - periods[0].began
+        writes = sum(period.writes for period in periods)
+        refusals = sum(period.refusals for period in periods)
+        awaited = sum((period.awaited for period in periods), Counter[int]()).most_common(_MAX_NAMED_OWNERS)
+        owner_ids = [owner_id for owner_id, count in awaited if count >= _MIN_PART_OF_REFUSALS * refusals]
+        return NodeLoad(
+            points_written_per_second=sum(period.points_written for period in periods) / seconds,
+            points_read_per_second=sum(period.points_read for period in periods) / seconds,
+            refused_fraction=refusals / writes if writes else 0.0,
+            waits_for=tuple(sorted(owner_ids)),
+        )
+
+
+def _is_similar(one: NodeLoad, other: NodeLoad) -> bool:
+    return (
+        is_busy(one) == is_busy(other)
+        and one.waits_for == other.waits_for
+        and math.isclose(one.points_written_per_second, other.points_written_per_second, rel_tol=_TOLERANCE)
+        and math.isclose(one.points_read_per_second, other.points_read_per_second, rel_tol=_TOLERANCE)
+        and math.isclose(one.refused_fraction, other.refused_fraction, rel_tol=_TOLERANCE)
+    )
