@@ -9,6 +9,7 @@ from etcdmeta.admin.operator import Operator
 from etcdmeta.model.moves import MoveState
 from etcdmeta.model.plans import MovePlan, PlanState
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.placement.obstacles import ObstacleKind
 from etcdmeta.report.plan_progress import PlanProgress
 from etcdmeta.report.plan_review import (
     describe_stalled_copy,
@@ -38,6 +39,7 @@ class PlanReporter:
         self._operator = operator
         self._last: PlanProgress | None = None
         self._warned: set[str] = set()
+        self._blockers: set[tuple[ObstacleKind, int]] = set()
         self._printed: dict[str, str] = {}
         self._changed_at = time.monotonic()
         self._counts = Throttle()  # a plan can have 200,000 moves
@@ -60,12 +62,20 @@ class PlanReporter:
         if previous is not None and progress.states != previous.states:
             self._changed_at = started
             self._print_failures(snapshot, previous, progress)
-        self._warn_of_obstacles(snapshot, progress)
-        self._operator.show_progress(progress, f"plan {plan.id}: {progress.describe_with_bytes()}")
         idle = started - self._changed_at >= SECONDS_BEFORE_REASONS
+        if self._has_news(progress) or (idle and not progress.copies.bytes_per_second):
+            self._warn_of_obstacles(snapshot, progress)
+        self._operator.show_progress(progress, f"plan {plan.id}: {progress.describe_with_bytes()}")
         if idle and not progress.counts[MoveState.COPYING] and plan.state in RUNNING_STATES:
             self._print_if_new("obstacles", self._describe_obstacles(snapshot, progress))
         self._counts.rest_after(time.monotonic() - started)
+
+    def _has_news(self, progress: PlanProgress) -> bool:
+        """The space that a node lacks changes with each copy. That alone is no reason for another warning."""
+        before = self._blockers
+        self._blockers = {(obstacle.kind, obstacle.node_id) for obstacle in progress.obstacles}
+        lacks_space = any(kind is ObstacleKind.TARGET_FULL for kind, _ in self._blockers)
+        return not lacks_space or self._blockers != before
 
     def _warn_of_obstacles(self, snapshot: Snapshot, progress: PlanProgress) -> None:
         copying = (progress.moves[number] for number in progress.moves_in_state(MoveState.COPYING))

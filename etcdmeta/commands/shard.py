@@ -263,12 +263,17 @@ def remove_owner(edit: ShardEdit, owner: ShardOwner) -> PreparedTransaction:
 def check_attempt(edit: ShardEdit, owner: ShardOwner, attempt: int) -> None:
     """Raises `StaleAttempt` if the owner is at another attempt."""
     if owner.attempt != attempt:
-        raise _stale_attempt(edit, owner.node_id, attempt, f"the current attempt is {owner.attempt}")
+        raise _stale_attempt(
+            edit,
+            owner.node_id,
+            attempt,
+            "a newer one has begun" if owner.attempt > attempt else "it is not the current one",
+        )
 
 
 def _stale_attempt(edit: ShardEdit, node_id: int, attempt: int, why: str) -> StaleAttempt:
     return StaleAttempt(
-        f"attempt {attempt} of node {node_id} to copy shard {edit.shard.id} is over: {why}",
+        f"this attempt of node {node_id} to copy shard {edit.shard.id} is over: {why}",
         value=attempt,
         rule="only the latest attempt can finish or fail",
         remedy="delete what this attempt has copied, and read the shard's owners again",

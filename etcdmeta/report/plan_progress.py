@@ -11,7 +11,7 @@ from etcdmeta.model.moves import MoveState, move_state
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.placement.obstacles import find_obstacles
+from etcdmeta.placement.obstacles import Obstacle, find_obstacles
 from etcdmeta.report.plan_transfer import PlanTransfer, measure_transfer
 from etcdmeta.report.text import describe_copy
 
@@ -48,11 +48,15 @@ class PlanProgress:
         return self.counts[MoveState.DONE] + self.counts[MoveState.VOID]
 
     @cached_property
+    def obstacles(self) -> list[Obstacle]:
+        """What blocks the plan, each with the way out."""
+        return find_obstacles(self._snapshot, self.plan, time.time_ns())
+
+    @cached_property
     def transfer(self) -> PlanTransfer:
         """The plan's bytes, its rate, and the time left."""
         now, moves = time.time_ns(), zip(self.moves, self.states, strict=True)
-        is_blocked = bool(find_obstacles(self._snapshot, self.plan, now))
-        return measure_transfer(self._snapshot, self.plan, moves, now, is_blocked=is_blocked)
+        return measure_transfer(self._snapshot, self.plan, moves, now, is_blocked=bool(self.obstacles))
 
     def moves_in_state(self, *states: MoveState) -> list[int]:
         """Return the numbers of the moves that are in one of these states."""

@@ -18,6 +18,8 @@ from etcdmeta.report.text import format_rate, format_size
 
 _RECENT: Final = MINUTE
 """Copies that ended earlier do not count for the rate, so that it recovers after a wait."""
+_MAX_GAP: Final = 10 * SECOND
+"""If no copy has run for so long, nothing seems to carry the plan out."""
 _MIN_COPIES_WITHOUT_SIZES: Final = 3
 """Fewer say too little about how long the others take."""
 
@@ -126,8 +128,8 @@ def _add_pace(transfer: PlanTransfer, copies: Sequence[_Copy], started_at: int, 
     """Long copies report their rates. Short ones end before they report, so the times of their ends are used."""
     running = [copy.progress for copy in copies if copy.progress is not None]
     ends = [copy.since for copy in copies if copy.is_complete]
-    if not running and max(ends, default=0) < now - _RECENT:
-        return transfer  # Nothing carries the plan out.
+    if not running and max(ends, default=0) < now - _MAX_GAP:
+        return transfer
     begin = max([started_at, *(end for end in ends if end < now - _RECENT)])
     recent = [copy for copy in copies if copy.since > begin]
     seconds = (now - begin) / SECOND

@@ -30,7 +30,7 @@ from etcdmeta.report.etcd_troubles import find_cache_troubles, find_endpoint_tro
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.leftover_notices import name_nodes
 from etcdmeta.report.node_advice import advise_on_down_nodes, advise_on_flapping
-from etcdmeta.report.plan_troubles import PlanTrouble
+from etcdmeta.report.plan_troubles import LackOfSpace, PlanTrouble, find_plan_troubles
 from etcdmeta.report.shard_troubles import describe_causes, describe_shard_troubles
 from etcdmeta.report.status_advice import advise_on_shards
 from etcdmeta.report.storage_problems import name_storage_problems
@@ -288,11 +288,16 @@ def _copies(facts: Facts) -> Iterator[Trouble]:
 
 
 def _plans(facts: Facts) -> Iterator[Trouble]:
+    def steps_for_health() -> Iterator[Advice]:
+        troubles = find_plan_troubles(facts.snapshot, facts.now)
+        yield from (trouble.advice for trouble in troubles if isinstance(trouble, LackOfSpace))
+        yield _SEE_SHARDS
+
     for words in facts.health.plan_troubles if facts.health else ():
-        yield Trouble(TroubleKind.PLAN, Health.DEGRADED, words, _just(_SEE_SHARDS))
+        yield Trouble(TroubleKind.PLAN, Health.DEGRADED, words, steps_for_health)
     if facts.shards and facts.shards.plan_troubles:
         first = facts.shards.plan_troubles[0]
-        if facts.shards.worst is Health.OK:
+        if facts.shards.worst is Health.OK or isinstance(first, LackOfSpace):
             steps = _just(first.advice, _show_plan(first))
         else:  # The steps for the shards need the lines of the screen.
             steps = _just(_show_plan(first)._replace(remark=first.headline))

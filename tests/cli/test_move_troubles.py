@@ -10,7 +10,7 @@ import pytest
 
 from etcdmeta.admin.plan_reporter import PlanReporter
 from etcdmeta.errors import NodeNotFound, NodeRemoved
-from etcdmeta.model.durations import DAY, HOUR
+from etcdmeta.model.durations import DAY, HOUR, SECOND
 from etcdmeta.model.entities import MAX_FAILED_COPIES
 from etcdmeta.report.plan_review import describe_short_downtimes, describe_stalled_copy
 from tests.cli.sites import TIMEOUT, OperatedSite, SecuredSite, _nodes_are_not_new, secure, secured, site
@@ -136,12 +136,15 @@ def test_the_copy_of_a_drain_fails(site, monkeypatch):
     store.add_node("db-2:8088")
     site.run("etcdmeta node drain 1 --detach")
     monkeypatch.setattr("etcdmeta.admin.plan_reporter.time", clock)
+    monkeypatch.setattr("etcdmeta.report.plan_progress.time", clock)
     clock.monotonic.return_value = 0
     reporter = PlanReporter(operator)
 
     def has_estimate(after):
         clock.monotonic.return_value += after
         snapshot = store.read_consistent()
+        last_change = max(owner.since or 0 for _, _, owner in snapshot.shards_of(None))
+        clock.time_ns.return_value = last_change + after * SECOND
         reporter.update(snapshot, snapshot.plan(1))
         return operator.show_progress.call_args.args[1].endswith(" left")
 
@@ -150,7 +153,7 @@ def test_the_copy_of_a_drain_fails(site, monkeypatch):
         store.begin_copy(shard, 1, 2)
         store.finish_copy(shard, 2, store.snapshot().shard(shard).last_attempt)
         store.remove_owner(shard, 1)
-    assert [has_estimate(after=30), has_estimate(after=30)] == [True, False]
+    assert [has_estimate(after=1), has_estimate(after=30)] == [True, False]
     for failures in range(1, MAX_FAILED_COPIES + 1):
         store.begin_copy(1, 1, 2)
         assert has_estimate(after=1) == (failures == 1)

@@ -125,7 +125,7 @@ def test_the_json() -> None:
     }  # fmt: skip
     once = dict.fromkeys(("copying", "failed", "copied", "leaving"), 1)
     assert item["moveStates"] == once | {"done": 2, "waiting": 3, "void": 2}
-    assert item | {"moveList": None} == describe_plan(snapshot, snapshot.plan(3)).to_dict()
+    assert item | {"moveList": None, "disks": None} == describe_plan(snapshot, snapshot.plan(3)).to_dict()
     removing = item["moveList"][10]
     assert (removing["planId"], removing["fromNode"], removing["toNode"]) == ("3", "2", None)
 

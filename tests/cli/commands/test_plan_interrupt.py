@@ -217,8 +217,8 @@ def test_apply_only_watches_if_connected_through_agents(cluster: PlanCluster, no
 def test_the_result_is_the_same_if_the_agent_is_faster(cluster: PlanCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     start_plan = MetaStore.start_plan
 
-    def return_late(store: MetaStore, plan_id: int, timeout: float | None) -> object:
-        plan = start_plan(store, plan_id, timeout=timeout)
+    def return_late(store: MetaStore, plan_id: int, **options: object) -> object:
+        plan = start_plan(store, plan_id, **options)
         store.wait_for(lambda snapshot: snapshot.plan(plan_id).has_ended, SECONDS)
         return plan
 

@@ -89,13 +89,13 @@ def test_wait_for_a_copy(cluster: ThreeNodes) -> None:
 def test_wait_for_a_copy_that_fails(cluster: ThreeNodes) -> None:
     with while_waiting(lambda: cluster.store.fail_owner(1, cluster.spare, "no room")):
         result = cluster.cli(*copy_command(cluster), "--wait")
-    assert (result.code, "attempt 1" in result.out, "failed: no room" in result.err) == (4, True, True)
+    assert (result.code, "copies shard 1" in result.out, "failed: no room" in result.err) == (4, True, True)
 
 
 def test_ctrl_c_does_not_cancel_the_copy(cluster: ThreeNodes) -> None:
     with while_waiting(press_ctrl_c):
         result = cluster.cli(*copy_command(cluster), "--wait")
-    assert (result.code, "attempt 1" in result.out) == (130, True)
+    assert (result.code, "copies shard 1" in result.out) == (130, True)
     check_status(cluster, cluster.spare, "copying")
 
 
@@ -119,7 +119,7 @@ def test_cancel_does_not_affect_a_new_attempt(cluster: ThreeNodes, monkeypatch: 
 
     monkeypatch.setattr("etcdmeta.cli.runtime.execute.confirm", copy_again)
     result = cluster.cli("shard", "cancel", "1", str(cluster.spare))
-    assert (result.code, "attempt 1 of node" in result.err) == (4, True)
+    assert (result.code, "a newer one has begun" in result.err) == (4, True)
     check_status(cluster, cluster.spare, "copying")
     monkeypatch.undo()
     assert cluster.cli("shard", "cancel", "1", str(cluster.spare), "--yes").code == 0
