@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import builtins
 import os
 import re
 import subprocess
@@ -288,6 +289,7 @@ def test_named_parts_of_the_library_exist() -> None:
             assert hasattr(plugin, name) or hasattr(testing, name), name
         for name in re.findall(r"`([A-Z][a-z]\w+)`", text):
             places = (
+                builtins,
                 errors,
                 etcdmeta,
                 agent,
