@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from heapq import merge, nsmallest
+from heapq import merge, nlargest, nsmallest
 from itertools import chain, filterfalse, groupby, islice, repeat
 from operator import itemgetter
 from typing import Any, NamedTuple, overload
@@ -71,9 +71,16 @@ class ShardStatuses(CountedStatuses):
     """
 
     def __init__(
-        self, snapshot: Snapshot, builder: ShardStatusBuilder, policies: _Policies, cohorts: Iterable[Cohort | _Kind]
+        self,
+        snapshot: Snapshot,
+        builder: ShardStatusBuilder,
+        policies: _Policies,
+        cohorts: Iterable[Cohort | _Kind],
+        *,
+        is_whole: bool = False,
     ) -> None:
-        """Use `evaluate_statuses`."""
+        """Use `evaluate_statuses`. ``is_whole``: these are all shards of the snapshot, except the deleted ones."""
+        self._is_whole = is_whole
         self._snapshot, self._builder, self._policies = snapshot, builder, policies
         kinds = (_Kind.of(cohort) if isinstance(cohort, Cohort) else cohort for cohort in cohorts)
         self._kinds = sorted(kinds, key=lambda kind: rank_by_health(kind.first))
@@ -122,7 +129,9 @@ class ShardStatuses(CountedStatuses):
 
     def of_kind(self, matches: Callable[[ShardStatus], object]) -> ShardStatuses:
         """The shards that match. The function may look only at what shards of one kind have in common."""
-        kinds = (kind for kind in self._kinds if matches(kind.first))
+        kinds = [kind for kind in self._kinds if matches(kind.first)]
+        if len(kinds) == len(self._kinds):
+            return self
         return ShardStatuses(self._snapshot, self._builder, self._policies, kinds)
 
     @cached_property
@@ -174,10 +183,12 @@ class ShardStatuses(CountedStatuses):
 
     def largest_first(self) -> ShardStatuses:
         """The same shards in order of their `sizes`, and unknown ones last. Their `kinds` are still worst first."""
-        return _LargestFirst(self._snapshot, self._builder, self._policies, self._kinds)
+        return _LargestFirst(self._snapshot, self._builder, self._policies, self._kinds, is_whole=self._is_whole)
 
     @cached_property
     def _size_sums(self) -> SizeSums:
+        if self._is_whole:
+            return self._snapshot.size_sums()
         parts = (patterns for kind in self._kinds for patterns in kind.members.values())
         return add_up_sizes(self._snapshot, dict(enumerate(parts)))
 
@@ -229,7 +240,20 @@ class _LargestFirst(ShardStatuses):
         return iter(sorted(super()._in_order(describe), key=find_size, reverse=True))
 
     def _head(self, limit: int) -> Iterator[_Entry]:
-        return islice(self._in_order(lambda first, _: first), limit)
+        """Only the shards that are large enough are sorted."""
+        sizes = self.sizes()
+        if not 0 < limit <= len(sizes):
+            return self._in_order(lambda first, _: first)
+        least = nlargest(limit, sizes.values())[-1]
+        large = {shard_id for shard_id, size in sizes.items() if size >= least}
+        ranked = [
+            (-sizes[shard_id], _level(kind), (age, group_id, shard_id), kind.first)
+            for kind in self._kinds
+            for patterns in kind.members.values()
+            for age, group_id, shard_id in chain.from_iterable(patterns.values())
+            if shard_id in large
+        ]
+        return ((ref, first) for _, _, ref, first in nsmallest(limit, ranked))
 
 
 def _level(kind: _Kind) -> tuple[bool, int]:
@@ -276,7 +300,9 @@ def evaluate_statuses(
             selected = _on_nodes(snapshot, selected, frozenset(node_ids))
         for kind, of_kind in shard_kinds.split(selected).items():
             members[policy.replicas, is_deleted, kind][database.name, policy.name] = of_kind
-    return ShardStatuses(snapshot, builder, policies, _evaluate_kinds(snapshot, builder, policies, members.values()))
+    kinds = _evaluate_kinds(snapshot, builder, policies, members.values())
+    is_whole = group_ids is None and not (shard_ids or node_ids or include_deleted)
+    return ShardStatuses(snapshot, builder, policies, kinds, is_whole=is_whole)
 
 
 def _with_ids(patterns: ShardsByPattern, shard_ids: Collection[int]) -> ShardsByPattern:

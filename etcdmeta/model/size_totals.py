@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from etcdmeta.model.entities import ShardGroup
-from etcdmeta.model.shard_index import ShardRef, ShardsByPattern
+from etcdmeta.model.entities import Shard
+from etcdmeta.model.shard_index import ShardsByPattern
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,11 +47,14 @@ class SizeLookup(Protocol):
 
     def copy_sizes(self, node_id: int) -> Mapping[int, int]: ...
 
-    def part_of_group(self, group_id: int, shard_ids: Collection[int] = ()) -> ShardGroup: ...
+    def shard(self, shard_id: int) -> Shard: ...
 
 
 class SizeSums(NamedTuple):
-    """The result of `add_up_sizes`. ``by_shard`` has each `Snapshot.shard_size` that is known."""
+    """``by_shard`` has each `Snapshot.shard_size` that is known.
+
+    In `Snapshot.size_sums`, the parts are the policies, by the ids of their database and of themselves.
+    """
 
     by_shard: Mapping[int, int]
     by_part: Mapping[Hashable, DataSize]
@@ -63,7 +66,7 @@ class _Copies(NamedTuple):
 
     part: Hashable
     serve: bool
-    shards: Sequence[ShardRef]
+    shard_ids: Sequence[int]
 
 
 def add_up_sizes(snapshot: SizeLookup, parts: Mapping[Hashable, ShardsByPattern]) -> SizeSums:
@@ -74,26 +77,28 @@ def add_up_sizes(snapshot: SizeLookup, parts: Mapping[Hashable, ShardsByPattern]
     for node_id, owned in _sort_by_node(snapshot, parts).items():
         reported = snapshot.copy_sizes(node_id)
         for copies in owned:
-            shard_ids = [shard_id for _, _, shard_id in copies.shards]
-            sizes = list(map(reported.get, shard_ids))
-            total = _add_up(sizes)
+            total = _add_up(reported, copies.shard_ids)
             all_copies[copies.part] += total
             by_node[node_id] += total
             if copies.serve and reported:
-                _keep_largest(by_shard, zip(shard_ids, sizes, strict=True))
+                _keep_largest(by_shard, reported, copies.shard_ids)
     by_part = {}
     for part, patterns in parts.items():
-        one_copy = _add_up([by_shard.get(shard_id) for shards in patterns.values() for _, _, shard_id in shards])
+        one_copy = _add_up(by_shard, [shard_id for shards in patterns.values() for _, _, shard_id in shards])
         by_part[part] = DataSize(one_copy, all_copies[part])
     return SizeSums(by_shard, by_part, dict(by_node))
 
 
-def _add_up(sizes: Sequence[int | None]) -> SizeTotal:
+def _add_up(known: Mapping[int, int], shard_ids: Sequence[int]) -> SizeTotal:
+    if not known:
+        return SizeTotal(unknown=len(shard_ids))
+    sizes = list(map(known.get, shard_ids))
     return SizeTotal(min_bytes=sum(filter(None, sizes)), unknown=sizes.count(None))
 
 
-def _keep_largest(by_shard: dict[int, int], copies: Iterable[tuple[int, int | None]]) -> None:
-    for shard_id, size in copies:
+def _keep_largest(by_shard: dict[int, int], reported: Mapping[int, int], shard_ids: Iterable[int]) -> None:
+    for shard_id in shard_ids:
+        size = reported.get(shard_id)
         if size is not None and size >= by_shard.get(shard_id, 0):
             by_shard[shard_id] = size
 
@@ -101,20 +106,19 @@ def _keep_largest(by_shard: dict[int, int], copies: Iterable[tuple[int, int | No
 def _sort_by_node(snapshot: SizeLookup, parts: Mapping[Hashable, ShardsByPattern]) -> dict[int, list[_Copies]]:
     by_node = defaultdict[int, list[_Copies]](list)
     for part, patterns in parts.items():
-        by_owner = defaultdict[int | tuple[int, Hashable], list[ShardRef]](list)
+        by_owner = defaultdict[int | tuple[int, Hashable], list[int]](list)
         for pattern, shards in patterns.items():
+            shard_ids = [shard_id for _, _, shard_id in shards]
             for owner in pattern:
-                by_owner[owner] += shards
-        for owner, shards in by_owner.items():
+                by_owner[owner] += shard_ids
+        for owner, shard_ids in by_owner.items():
             if isinstance(owner, int):  # Such an owner is simply active.
-                by_node[owner].append(_Copies(part, serve=True, shards=shards))
+                by_node[owner].append(_Copies(part, serve=True, shard_ids=shard_ids))
             else:
                 node_id, _ = owner
-                by_node[node_id].append(_Copies(part, _serves(snapshot, node_id, shards[0]), shards))
+                by_node[node_id].append(_Copies(part, _serves(snapshot, node_id, shard_ids[0]), shard_ids))
     return by_node
 
 
-def _serves(snapshot: SizeLookup, node_id: int, ref: ShardRef) -> bool:
-    _, group_id, shard_id = ref
-    (shard,) = snapshot.part_of_group(group_id, {shard_id}).shards
-    return any(owner.node_id == node_id for owner in shard.serving_owners())
+def _serves(snapshot: SizeLookup, node_id: int, shard_id: int) -> bool:
+    return any(owner.node_id == node_id for owner in snapshot.shard(shard_id).serving_owners())

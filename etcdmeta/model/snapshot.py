@@ -66,6 +66,7 @@ from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
 from etcdmeta.model.retention import group_window
 from etcdmeta.model.routing import AnySeries, MissingGroup, Point, Route, TimedPoint, to_series_hash, to_series_hashes
 from etcdmeta.model.shard_index import ShardIndex, ShardsByPattern
+from etcdmeta.model.size_page import SizePage
 from etcdmeta.model.size_record import SizeReport, page_of
 from etcdmeta.model.size_totals import DataSize, SizeSums, SizeTotal, add_up_sizes
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege
@@ -142,6 +143,9 @@ class Snapshot:
         """The snapshot that follows this one in the same history. It shares the decoder and the cache."""
         new = Snapshot(tables, revision, self.decoder, cache=self._cache, restores=self.restores)
         new.cached_owner_counts = owner_counts
+        old = self.tables
+        if tables.groups is old.groups and tables.sizes is old.sizes and tables.databases is old.databases:
+            new._size_sums = self._size_sums
         return new
 
     # --- The cluster
@@ -654,14 +658,16 @@ class Snapshot:
 
     def copy_size(self, shard_id: int, node_id: int) -> int | None:
         """The bytes of a shard on a node's disk, as the node has last reported them. None if that is unknown."""
-        return self._size_page(node_id, page_of(shard_id)).get(shard_id)
+        page = page_of(shard_id)
+        row = self.tables.sizes.get((node_id, page))
+        return None if row is None else self._size_page(row, node_id, page).get(shard_id)
 
     def copy_sizes(self, node_id: int) -> dict[int, int]:
         """Each known `copy_size` of a node, by shard id. That includes its leftover files."""
         sizes: dict[int, int] = {}
         for reporter, page in self.tables.sizes:
             if reporter == node_id:
-                sizes.update(self._size_page(node_id, page))
+                sizes.update(self._size_page(self.tables.sizes[node_id, page], node_id, page).items())
         return sizes
 
     def shard_size(self, shard_id: int) -> int | None:
@@ -671,7 +677,7 @@ class Snapshot:
 
     def node_size(self, node_id: int) -> SizeTotal:
         """The sum of the copies that a node owns, with any status. Deleted groups and leftover files do not count."""
-        return self._add_up_sizes().by_node.get(node_id, SizeTotal())
+        return self.size_sums().by_node.get(node_id, SizeTotal())
 
     def policy_size(self, database: str, policy: str = "") -> DataSize:
         """How large the shards of a `policy` are, except in deleted groups. Raises `NotFound`."""
@@ -684,9 +690,13 @@ class Snapshot:
     def _size_of(self, policy: PolicyView) -> DataSize:
         if not policy.group_count():  # This spares a new database the scan of all others.
             return DataSize()
-        return self._add_up_sizes().by_part.get((policy.database.id, policy.id), DataSize())
+        return self.size_sums().by_part.get((policy.database.id, policy.id), DataSize())
 
-    def _add_up_sizes(self) -> SizeSums:
+    def size_sums(self) -> SizeSums:
+        """The sizes of all shards, policies and nodes at once, except in deleted groups.
+
+        The first call visits every copy. Following snapshots keep the result until a database or a size changes.
+        """
         if self._size_sums is None:
             policies: dict[Hashable, ShardsByPattern] = {
                 (database_id, policy_id): patterns
@@ -696,15 +706,11 @@ class Snapshot:
             self._size_sums = add_up_sizes(self, policies)
         return self._size_sums
 
-    def _size_page(self, node_id: int, page: int) -> Mapping[int, int]:
-        row = self.tables.sizes.get((node_id, page))
-        if row is None:
-            return {}
+    def _size_page(self, row: Row, node_id: int, page: int) -> SizePage:
         return self._cache.get(("sizes", node_id, page), row, self._decode_size_page, row, node_id, page)
 
-    def _decode_size_page(self, row: Row, node_id: int, page: int) -> Mapping[int, int]:
-        report = self.decoder.record(SizeReport, row, (node_id, page))
-        return dict(zip(report.shards, report.sizes, strict=False))
+    def _decode_size_page(self, row: Row, node_id: int, page: int) -> SizePage:
+        return SizePage(self.decoder.record(SizeReport, row, (node_id, page)))
 
     # --- Imports
 

@@ -178,7 +178,8 @@ def read_members(store: MetaStore, *, are_agents: bool) -> tuple[dict[str, Docum
 def read_history(store: MetaStore) -> dict[str, Document]:
     """Return the document ``history``: the last operations, newest first. Raises `Unavailable`."""
     info = SnapshotInfo.of(store.snapshot(), store.freshness().age)
-    return {"history": Document.of(make_history_listing(store.history(limit=MAX_LISTED)[::-1]), info)}
+    operations = store.history(limit=MAX_LISTED, with_sizes=False)
+    return {"history": Document.of(make_history_listing(operations[::-1]), info)}
 
 
 def read_explanation(store: MetaStore, shard_id: int, flags: Mapping[str, str]) -> Document:

@@ -11,11 +11,12 @@ import pytest
 from etcdmeta import admin
 from etcdmeta.agent import Agent
 from etcdmeta.agent.times import AgentTimes
+from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.copies.copying import Copying, CopyJob
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.embedded import Cluster
-from etcdmeta.model.entities import StorageProblemKind
+from etcdmeta.model.entities import NodeLoad, StorageProblemKind
 from etcdmeta.model.times import format_time
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.proxy import Proxy
@@ -23,6 +24,7 @@ from etcdmeta.testing.transfers import DirectoryTransfer
 from tests.agent.disks import Disk
 from tests.docs.pages import CommandLine
 from tests.page.viewers import SECONDS, Page, create_groups, request, run
+from tests.report.reported_sizes import report_sizes
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("chromium")]
 
@@ -80,6 +82,35 @@ def test_the_map_shows_proportions_and_can_be_narrowed(page, serve, nodes, etcd_
     page.wait_for("#map", "0 of 6 ok")
     page.find("#scope button").click()
     page.wait_for("#map", "66 of 132 ok")
+
+
+def test_sizes_rates_and_damage(page, serve, etcd_store, tmp_path, monkeypatch):
+    load = NodeLoad(points_written_per_second=12_400, refused_fraction=0.875)
+    monkeypatch.setattr(Agent, "_measure_load", lambda _: load)
+    agent = serve(data_dir=tmp_path, host="db-1:8088", ttl=SECONDS)
+    etcd_store.add_node("db-2:8088")
+    for database in ("logs", "metrics"):
+        create_groups(etcd_store, database, 1)
+    page.open(agent)
+    page.wait_for("#n1[data-state=busy]", "12,400 points/s written")
+    page.wait_for("#advice", "busy: n1 refuses 87 %")
+
+    report_sizes(etcd_store, 2, {2: 3 * 2**30})
+    page.wait_for("#n2", "≥3.0\xa0GiB")
+    page.wait_for("#n1", "size unknown")
+    page.wait_for("#largest", "2 metrics.autogen")
+    page.wait_for("#databases tr:nth-child(2)", "metrics\t3.0\xa0GiB\t≥3.0\xa0GiB")
+    page.check_layout("sizes")
+    page.find("#sort-databases").click()
+    page.wait_for("#databases tr:nth-child(2)", "logs\t?\t?")
+    page.script("scrollTo(0, 0)")
+    page.find("#sort-nodes").click()
+    page.wait_for("#nodes li", "n2")
+
+    etcd_store.fail_owner(1, 2, "disk lost")
+    etcd_store.execute(ReportDamage(shard_id=1, node_id=1, reason="its file is empty"))
+    page.wait_for("#n1[data-state=damaged]", "1 shard damaged")
+    page.wait_for("#advice", "1 damaged copy on n1")
 
 
 def test_etcd_loses_its_majority(page, serve, etcd_cluster_factory, monkeypatch):
@@ -171,6 +202,7 @@ def test_a_copy_progresses(page: Page, serve: Serve, etcd_store: MetaStore, node
                 await asyncio.sleep(0.1)
 
     percent, agent = 29, serve(services=("plans",))
+    report_sizes(etcd_store, 4, dict.fromkeys(range(1, 13), 100))
     page.open(agent)
     copying = Copying(etcd_store, 2, Transfer(tmp_path, lambda _: tmp_path), times=CopyTimes(progress=0.1))
     copying.start()
@@ -178,6 +210,7 @@ def test_a_copy_progresses(page: Page, serve: Serve, etcd_store: MetaStore, node
         run(agent, "etcdmeta node drain n4 --yes --detach")
         page.wait_for("#n2", "29\xa0%")
         page.wait_for("#plans", "0 of 6 moves done")
+        page.wait_for("#plans", "58\xa0B of 600\xa0B")
         percent = 80
         page.wait_for("#n2", "80\xa0%")
         page.check_layout("copying")

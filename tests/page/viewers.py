@@ -72,7 +72,7 @@ class Page:
         self.script = browser.execute_script
 
     def open(self, agent: Agent, path: str = "/", login: str = "") -> None:
-        self._emulate(1280, 800, "light")
+        self.emulate(1280, 800, "light")
         self.browser.get(f"http://{login}127.0.0.1:{agent.metrics_port}{path}")
         self.wait_for("#advice li", "")
 
@@ -133,7 +133,7 @@ class Page:
         folder = os.environ.get("ETCDMETA_SCREENSHOTS")
         for width, height in ((390, 1600), (2560, 1440), (1280, 800)):
             for scheme in ("dark", "light") if folder else ("light",):
-                self._emulate(width, height, scheme)
+                self.emulate(width, height, scheme)
                 self.browser.execute_async_script("requestAnimationFrame(arguments[0])")
                 assert self.script("return document.documentElement.scrollWidth") <= width
                 assert self.find("#todo").rect["y"] <= self.find("#state").rect["y"], "advice follows the verdict"
@@ -141,7 +141,7 @@ class Page:
                     Path(folder).mkdir(exist_ok=True)
                     self.browser.save_screenshot(f"{folder}/{name}-{width}-{scheme}.png")
 
-    def _emulate(self, width: int, height: int, scheme: str) -> None:
+    def emulate(self, width: int, height: int, scheme: str) -> None:
         screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
         media = {"features": [{"name": "prefers-color-scheme", "value": scheme}]}

@@ -16,6 +16,7 @@ from functools import cache
 from itertools import chain
 from math import isfinite
 from operator import attrgetter
+from sys import intern
 
 from etcdmeta.cli.display.next_steps import next_lines
 from etcdmeta.cli.display.table import (
@@ -257,7 +258,8 @@ def _size_column(sizes: Mapping[int, int]) -> Column[ShardStatus]:
     """A node that reports no sizes may still say how large a running copy is."""
     if not sizes:
         return _copy_column("SIZE", lambda owner: owner.progress and format_size(owner.progress.bytes_total))
-    return Column("SIZE", lambda status: format_size_cell(sizes.get(status.shard_id)), right=True)
+    # Rounded sizes repeat, so a long table needs each text only once.
+    return Column("SIZE", lambda status: intern(format_size_cell(sizes.get(status.shard_id))), right=True)
 
 
 def _copy_column(title: str, text: Callable[[OwnerDetails], object]) -> Column[ShardStatus]:

@@ -66,7 +66,9 @@ def test_databases(run):
 def test_nodes(run, etcd_store):
     _, first, second = run("node list --sort size").lines
     assert (first[-7:], second[-7:]) == ("≥40 MiB", "≥30 MiB")
+    assert etcd_store.snapshot().node_size(1).bytes is None
     etcd_store.drop_database("unknown")
+    assert etcd_store.snapshot().node_size(1).bytes == 30 * MIB
     assert [item["sizeBytes"] for item in run("node list -o json").items] == [30 * MIB, None]
     details = words(run("node show 1").out)
     assert "Owns: 3 shards, size 30 MiB" in details
