@@ -261,6 +261,7 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
         "inMaintenance": [],
         "aboveHighWatermark": [],
         "clockOffsets": [],
+        "busy": [],
     }
     table = etcd_cli("health")
     assert table.lines[0].startswith("OK         cluster ")
