@@ -24,6 +24,8 @@ VARIABLE_PARTS = (
     (r"(?s)etcd [\d.]+ is running; .*?stop\s+it", "etcd is running"),
     (r"generation \d+", "generation N"),
     (r'"temperature", \d+, "-3", \d+', '"temperature", VERSION, "-3", CHECKSUM'),
+    (r" +[\d.]+ (?:Ki)?B\b", " BYTES"),
+    (r" +SIZE$", " SIZE"),
     (r"passed +\d+\.\d s", "passed"),
     (r"(?<=cpu,host=h0 a=-1i )\d+", "TIME"),
     (r"down for [\w ]+", "down for a while"),
