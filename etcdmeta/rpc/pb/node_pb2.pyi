@@ -188,7 +188,7 @@ class CreateFloorRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., host: _Optional[str] = ..., shard_files: _Optional[_Union[CreateFloorRequest.ShardFiles, str]] = ...) -> None: ...
 
 class WatchTasksRequest(_message.Message):
-    __slots__ = ("cluster", "floor", "copies_at_once", "grace_seconds", "can_salvage", "can_share", "damaged", "verify_every_seconds")
+    __slots__ = ("cluster", "floor", "copies_at_once", "grace_seconds", "can_salvage", "can_share", "damaged", "verify_every_seconds", "can_measure")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     FLOOR_FIELD_NUMBER: _ClassVar[int]
     COPIES_AT_ONCE_FIELD_NUMBER: _ClassVar[int]
@@ -197,6 +197,7 @@ class WatchTasksRequest(_message.Message):
     CAN_SHARE_FIELD_NUMBER: _ClassVar[int]
     DAMAGED_FIELD_NUMBER: _ClassVar[int]
     VERIFY_EVERY_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    CAN_MEASURE_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     floor: Floor
     copies_at_once: int
@@ -205,7 +206,8 @@ class WatchTasksRequest(_message.Message):
     can_share: bool
     damaged: _containers.RepeatedCompositeFieldContainer[Damage]
     verify_every_seconds: float
-    def __init__(self, cluster: _Optional[str] = ..., floor: _Optional[_Union[Floor, _Mapping]] = ..., copies_at_once: _Optional[int] = ..., grace_seconds: _Optional[float] = ..., can_salvage: bool = ..., can_share: bool = ..., damaged: _Optional[_Iterable[_Union[Damage, _Mapping]]] = ..., verify_every_seconds: _Optional[float] = ...) -> None: ...
+    can_measure: bool
+    def __init__(self, cluster: _Optional[str] = ..., floor: _Optional[_Union[Floor, _Mapping]] = ..., copies_at_once: _Optional[int] = ..., grace_seconds: _Optional[float] = ..., can_salvage: bool = ..., can_share: bool = ..., damaged: _Optional[_Iterable[_Union[Damage, _Mapping]]] = ..., verify_every_seconds: _Optional[float] = ..., can_measure: bool = ...) -> None: ...
 
 class Damage(_message.Message):
     __slots__ = ("shard_id", "reason")
@@ -216,7 +218,7 @@ class Damage(_message.Message):
     def __init__(self, shard_id: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("id", "copy", "drop", "list_shards", "cancel", "salvage", "share")
+    __slots__ = ("id", "copy", "drop", "list_shards", "cancel", "salvage", "share", "measure_shards")
     class Copy(_message.Message):
         __slots__ = ("shard_id", "source_id", "source_host", "ticket")
         SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -236,6 +238,9 @@ class Task(_message.Message):
         ticket: str
         def __init__(self, shard_id: _Optional[int] = ..., ticket: _Optional[str] = ...) -> None: ...
     class ListShards(_message.Message):
+        __slots__ = ()
+        def __init__(self) -> None: ...
+    class MeasureShards(_message.Message):
         __slots__ = ()
         def __init__(self) -> None: ...
     class Cancel(_message.Message):
@@ -275,6 +280,7 @@ class Task(_message.Message):
     CANCEL_FIELD_NUMBER: _ClassVar[int]
     SALVAGE_FIELD_NUMBER: _ClassVar[int]
     SHARE_FIELD_NUMBER: _ClassVar[int]
+    MEASURE_SHARDS_FIELD_NUMBER: _ClassVar[int]
     id: int
     copy: Task.Copy
     drop: Task.Drop
@@ -282,7 +288,8 @@ class Task(_message.Message):
     cancel: Task.Cancel
     salvage: Task.Salvage
     share: Task.Share
-    def __init__(self, id: _Optional[int] = ..., copy: _Optional[_Union[Task.Copy, _Mapping]] = ..., drop: _Optional[_Union[Task.Drop, _Mapping]] = ..., list_shards: _Optional[_Union[Task.ListShards, _Mapping]] = ..., cancel: _Optional[_Union[Task.Cancel, _Mapping]] = ..., salvage: _Optional[_Union[Task.Salvage, _Mapping]] = ..., share: _Optional[_Union[Task.Share, _Mapping]] = ...) -> None: ...
+    measure_shards: Task.MeasureShards
+    def __init__(self, id: _Optional[int] = ..., copy: _Optional[_Union[Task.Copy, _Mapping]] = ..., drop: _Optional[_Union[Task.Drop, _Mapping]] = ..., list_shards: _Optional[_Union[Task.ListShards, _Mapping]] = ..., cancel: _Optional[_Union[Task.Cancel, _Mapping]] = ..., salvage: _Optional[_Union[Task.Salvage, _Mapping]] = ..., share: _Optional[_Union[Task.Share, _Mapping]] = ..., measure_shards: _Optional[_Union[Task.MeasureShards, _Mapping]] = ...) -> None: ...
 
 class ReportProgressRequest(_message.Message):
     __slots__ = ("cluster", "task_id", "bytes_done", "bytes_total", "rows_done")
@@ -303,7 +310,7 @@ class ReportProgressResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class FinishTaskRequest(_message.Message):
-    __slots__ = ("cluster", "task_id", "succeeded", "error", "shard_ids", "differences")
+    __slots__ = ("cluster", "task_id", "succeeded", "error", "shard_ids", "differences", "shard_bytes")
     class Difference(_message.Message):
         __slots__ = ("node_id", "sent_rows", "withheld_rows")
         NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -319,13 +326,15 @@ class FinishTaskRequest(_message.Message):
     ERROR_FIELD_NUMBER: _ClassVar[int]
     SHARD_IDS_FIELD_NUMBER: _ClassVar[int]
     DIFFERENCES_FIELD_NUMBER: _ClassVar[int]
+    SHARD_BYTES_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     task_id: int
     succeeded: bool
     error: str
     shard_ids: _containers.RepeatedScalarFieldContainer[int]
     differences: _containers.RepeatedCompositeFieldContainer[FinishTaskRequest.Difference]
-    def __init__(self, cluster: _Optional[str] = ..., task_id: _Optional[int] = ..., succeeded: bool = ..., error: _Optional[str] = ..., shard_ids: _Optional[_Iterable[int]] = ..., differences: _Optional[_Iterable[_Union[FinishTaskRequest.Difference, _Mapping]]] = ...) -> None: ...
+    shard_bytes: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, cluster: _Optional[str] = ..., task_id: _Optional[int] = ..., succeeded: bool = ..., error: _Optional[str] = ..., shard_ids: _Optional[_Iterable[int]] = ..., differences: _Optional[_Iterable[_Union[FinishTaskRequest.Difference, _Mapping]]] = ..., shard_bytes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class FinishTaskResponse(_message.Message):
     __slots__ = ()
