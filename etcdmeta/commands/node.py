@@ -530,6 +530,8 @@ def delete_node_reports(builder: TransactionBuilder, snapshot: Snapshot, node_id
         builder.delete(keys.leftovers(node_id))
     if node_id in snapshot.tables.verifications:
         builder.delete(keys.verification(node_id))
+    if any(reporter == node_id for reporter, _ in snapshot.tables.sizes):
+        builder.delete_range(*keys.sizes_range(node_id))
 
 
 def owned_shards(snapshot: Snapshot, node_id: int) -> list[int]:
