@@ -18,7 +18,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import CHECK_ETCD, WATCH_COPIES, Advice, find_target_nodes
-from etcdmeta.report.copy_advice import advise_on_catching_up, cancel_copy
+from etcdmeta.report.copy_advice import advise_on_catching_up, advise_on_missing_space, cancel_copy
 from etcdmeta.report.node_advice import advise_on_down_nodes
 from etcdmeta.report.repair_advice import advise_on_space_for_repair, is_repair_left_to_plans
 from etcdmeta.report.shard_advice import (
@@ -56,6 +56,7 @@ def advise_on_shards(
     advice += advise_on_storage_problems(snapshot, _all_troubled_nodes(samples), now, max_nodes)
     if not down and not filtered:
         advice += islice(_show_stuck_plans(snapshot), 1)
+    advice += advise_on_missing_space(snapshot, samples, max_nodes)
     advice += _cancel_first_stalled_copy(snapshot, samples)
     advice += _advise_on_first_lack_of_nodes(unhealthy)
     advice += advise_on_catching_up(snapshot, unhealthy, max_nodes)
