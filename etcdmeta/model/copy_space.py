@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from etcdmeta.model.disks import room_for_copies
 from etcdmeta.model.plans import Move
+from etcdmeta.model.states import SERVING_STATUSES, StoredOwnerStatus
+from etcdmeta.model.tables import ShardOwners
 
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Snapshot
@@ -20,8 +23,8 @@ def largest_copy(snapshot: Snapshot, shard_id: int, node_ids: Iterable[int]) -> 
 
 def size_of_move(snapshot: Snapshot, move: Move) -> int | None:
     """The bytes of the shard. It may have grown since the plan was made, so `Move.size` is the last choice."""
-    if snapshot.tables.sizes and move.shard_id in snapshot.tables.shards:
-        size = snapshot.shard_size(move.shard_id)
+    if snapshot.tables.sizes:
+        size = largest_copy(snapshot, move.shard_id, list_serving_nodes(snapshot, move.shard_id))
         if size is not None:
             return size
     progress = snapshot.progress(move.shard_id, move.to_node)
@@ -39,7 +42,7 @@ def bytes_on_target(snapshot: Snapshot, move: Move) -> int:
 
 def bytes_needed(snapshot: Snapshot, move: Move) -> int:
     """The further bytes that an unfinished copy is known to need."""
-    is_owner = snapshot.shard(move.shard_id).owner(move.to_node) is not None
+    is_owner = move.to_node in _read_owners(snapshot, move.shard_id)
     has_progress = snapshot.progress(move.shard_id, move.to_node) is not None
     if is_owner and not has_progress and snapshot.copy_size(move.shard_id, move.to_node) is None:
         return 0  # Only the node knows how much a failed copy has left there.
@@ -68,3 +71,20 @@ def find_rooms(snapshot: Snapshot) -> dict[int, int]:
 def find_waiting_copies(snapshot: Snapshot) -> set[tuple[int, int]]:
     """Shard and node of each copy that has begun, and that its node has stopped for lack of space."""
     return {key for key in snapshot.tables.progress if (copy := snapshot.progress(*key)) and copy.missing_bytes}
+
+
+def list_serving_nodes(snapshot: Snapshot, shard_id: int) -> list[int]:
+    return [node_id for node_id, status in _read_owners(snapshot, shard_id).items() if status in SERVING_STATUSES]
+
+
+def _read_owners(snapshot: Snapshot, shard_id: int) -> Mapping[int, StoredOwnerStatus]:
+    """Builds no model of the group, because a plan can have more groups than the snapshot keeps decoded."""
+    row = snapshot.tables.groups.get(snapshot.tables.shards.get(shard_id, 0))
+    return {} if row is None else _decode_group(snapshot.decoder.group_placements, row[0]).get(shard_id, {})
+
+
+@lru_cache(maxsize=256)
+def _decode_group(
+    decode: Callable[[bytes], Iterable[ShardOwners]], value: bytes
+) -> Mapping[int, Mapping[int, StoredOwnerStatus]]:
+    return dict(decode(value))

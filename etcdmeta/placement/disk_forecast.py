@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, Protocol
 
-from etcdmeta.model.copy_space import bytes_on_target
+from etcdmeta.model.copy_space import bytes_on_target, list_serving_nodes
 from etcdmeta.model.disks import DiskLevel, level_of, levelling_limit, room_for_copies
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import DiskUsage
@@ -208,7 +208,7 @@ class SizeEstimates:
         """For a shard without a reported size. None if no owner reports its disk either."""
         if not self._by_node:
             return None
-        sources = (owner.node_id for owner in self._snapshot.shard(shard_id).serving_owners())
+        sources = list_serving_nodes(self._snapshot, shard_id)
         return max((self._by_node[node] for node in sources if node in self._by_node), default=None)
 
     @cached_property

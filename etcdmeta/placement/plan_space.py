@@ -12,7 +12,14 @@ from dataclasses import dataclass
 from typing import Final
 
 from etcdmeta.errors import PlanDoesNotFit
-from etcdmeta.model.copy_space import bytes_missing, bytes_needed, bytes_on_target, size_of_move
+from etcdmeta.model.copy_space import (
+    bytes_missing,
+    bytes_needed,
+    bytes_on_target,
+    find_rooms,
+    find_waiting_copies,
+    size_of_move,
+)
 from etcdmeta.model.disks import COPY_LIMIT, room_for_copies
 from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.leftover_files_rules import find_listed_leftovers
@@ -107,6 +114,8 @@ def _add_leaving(snapshot: Snapshot, disk: PlannedDisk, moves: Iterable[Move], e
 
 def find_missing_bytes(snapshot: Snapshot, moves: Iterable[Move]) -> dict[int, int]:
     """By node id, the space that the targets of these moves are known to lack."""
+    if not find_rooms(snapshot) and not find_waiting_copies(snapshot):
+        return {}  # This saves reading the shards.
     disks = forecast_disks(snapshot, moves)
     return {node_id: disk.missing_bytes for node_id, disk in disks.items() if disk.missing_bytes}
 
