@@ -375,7 +375,7 @@ function describeTransfer({ bytesDone, bytesTotal, isEstimate, bytesPerSecond, s
   return joined(
     total && (bytesDone === null ? `${total} to copy` : `${formatBytes(bytesDone)} of ${total}`),
     bytesPerSecond && `${formatBytes(bytesPerSecond)}/s`,
-    secondsLeft && `about ${formatSeconds(Math.max(1, secondsLeft))} left`,
+    secondsLeft && `${formatSeconds(Math.max(1, secondsLeft))} left`,
   );
 }
 

@@ -198,13 +198,15 @@ _MAX_SOURCES = 3
 def active_plan_lines(snapshot: Snapshot, *, max_plans: int) -> list[str]:
     """Return lines with the progress of the active plans; none if there are no active plans."""
     plans = [plan for plan in snapshot.plans() if plan.is_active]
-    lines = [
-        f"plan {plan.id} ({name_kind(plan.kind)}, {plan.state}): {PlanProgress(snapshot, plan).describe()}"
-        for plan in plans[:max_plans]
-    ]
-    if more := len(plans) - len(lines):
+    shown, lines = plans[:max_plans], []
+    for plan in shown:
+        progress = PlanProgress(snapshot, plan)
+        lines.append(f"plan {plan.id} ({name_kind(plan.kind)}, {plan.state}): {progress.describe()}")
+        if progress.transfer.bytes_total:
+            lines.append(f"  {progress.transfer.describe()}")
+    if more := len(plans) - len(shown):
         hint = f"{pluralize(more, 'more plan')} (`etcdmeta plan list --active`)"
-        lines = [*lines, hint] if max_plans > 1 else [f"{lines[0]}; {hint}"]
+        lines = [*lines, hint] if max_plans > 1 else [f"{lines[0]}; {hint}", *lines[1:]]
     return add_label("moving:", lines)
 
 

@@ -51,8 +51,11 @@ class SlowTransfer(ShardTransfer):
             await job.report(done, size)
             await asyncio.sleep(0.1)
 
-    async def drop(self, *_):
+    async def drop(self, shard_id):
         pass
+
+    async def shards(self):
+        return ()
 
 
 def size_of(shard_id):
@@ -106,7 +109,7 @@ def main(path):
         report_all_sizes(store)
         time.sleep(10)  # The copies advance meanwhile.
         page.wait_for("#plans", "left")
-        page.emulate(1280, 1130, "light")
+        page.emulate(1280, 1245, "light")
         page.browser.execute_cdp_cmd("Emulation.setScrollbarsHidden", {"hidden": True})
         page.wait_for("#n5", "down")
         page.wait_for("#members", "leader")

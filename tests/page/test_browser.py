@@ -16,7 +16,7 @@ from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.copies.copying import Copying, CopyJob
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.embedded import Cluster
-from etcdmeta.model.entities import NodeLoad, StorageProblemKind
+from etcdmeta.model.entities import CopyProgress, NodeLoad, StorageProblemKind
 from etcdmeta.model.times import format_time
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.proxy import Proxy
@@ -217,6 +217,15 @@ def test_a_copy_progresses(page: Page, serve: Serve, etcd_store: MetaStore, node
         percent = 100
         page.wait_for("#n4", "0 shards")
         page.wait_for("#plans", "No plan is running")
+
+        # No plan makes this copy, because a plan would choose another target.
+        percent, lack = 0, {"missing_bytes": 2048}
+        shard = next(shard for _, shard, _ in etcd_store.snapshot().shards_of(1))
+        etcd_store.fail_owner(shard.id, 2, "disk lost")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("etcdmeta.copies.copy_progress.CopyProgress", lambda **fields: CopyProgress(**fields | lack))
+            etcd_store.begin_copy(shard.id, 1, 2)
+            page.wait_for("#n2", "waits for 2.0\xa0KiB of free space")
     finally:
         copying.stop(SECONDS)
 

@@ -52,6 +52,13 @@ def test_shards(run):
         assert text in details
 
 
+def test_shard_status_has_the_bytes_of_a_plan(run, etcd_store):
+    etcd_store.add_node("c:8088")
+    report_sizes(etcd_store, 2, dict.fromkeys(range(1, 5), 40 * MIB))
+    assert run("node drain 2 --yes --detach").code == 0
+    assert "0 B of 160 MiB" in run("shard status").out
+
+
 def test_databases(run):
     assert [words(line) for line in run("db list --sort size").lines[1:]] == [
         "large autogen 1 1 0 0 40 MiB 60 MiB",
