@@ -78,13 +78,15 @@ def _relieve(snapshot: Snapshot, reliefs: Sequence[Relief], *, offer_rebalance: 
     movable = [relief for relief in reliefs if _is_helped_by_rebalance(relief)] if offer_rebalance else []
     moving = [relief.node_id for relief in reliefs if relief.active_plan or relief in movable]
 
-    yield from _delete_waiting_files(reliefs, waiting)
+    emptied = {*undrained, *moving}
+
+    yield from _delete_waiting_files(reliefs, waiting, emptied)
     yield from _continue_plans(snapshot, reliefs)
     for node_id in undrained[:_MAX_NODES]:
         yield Advice(f"etcdmeta node drain {node_id}", "it is draining, but no plan moves its shards")
     if movable:
         yield _rebalance(snapshot, movable)
-    yield from _delete_moved_files({*undrained, *moving}, waiting)
+    yield from _delete_moved_files(emptied, waiting)
     yield from _make_room([relief for relief in reliefs if _stays_full(relief) and relief.node_id not in undrained])
 
 
@@ -96,11 +98,16 @@ def _stays_full(relief: Relief) -> bool:
     return not (relief.is_enough or relief.is_measuring)
 
 
-def _delete_waiting_files(reliefs: Sequence[Relief], waiting: Mapping[int, int]) -> Iterator[Advice]:
-    """``waiting``: the result of `_count_waiting_files`."""
+def _delete_waiting_files(
+    reliefs: Sequence[Relief], waiting: Mapping[int, int], emptied: Collection[int]
+) -> Iterator[Advice]:
+    """``waiting``: the result of `_count_waiting_files`.
+
+    The command also names the nodes that are ``emptied`` next, so that the same one serves after the moves.
+    """
     if waiting:
         shards = pluralize(sum(waiting.values()), "former shard")
-        yield Advice(format_delete_on_nodes(waiting), f"frees the files of {shards}")
+        yield Advice(format_delete_on_nodes({*waiting, *emptied}), f"frees the files of {shards}")
     yield from _describe_other_files([relief for relief in reliefs if relief.node_id not in waiting])
 
 
@@ -109,11 +116,10 @@ def _delete_moved_files(node_ids: Collection[int], waiting: Mapping[int, int]) -
     if not node_ids:
         return
     why = "moved files stay, and only this frees the space"
-    command = format_delete_on_nodes(node_ids)
-    if waiting and command == format_delete_on_nodes(waiting):
+    if waiting:
         yield Advice(remark=f"Afterwards, delete the files again: {why}.")
     else:
-        yield Advice(command, f"afterwards; {why}")
+        yield Advice(format_delete_on_nodes(node_ids), f"afterwards; {why}")
 
 
 def _count_waiting_files(snapshot: Snapshot, reliefs: Sequence[Relief]) -> dict[int, int]:

@@ -18,6 +18,7 @@ from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import CHECK_ETCD, MAKE_ROOM, Advice, find_target_nodes
 from etcdmeta.report.copy_advice import (
     advise_on_catching_up,
+    advise_on_missing_space,
     find_unsettled_plans,
     list_serving_owners,
     restart_blocked_copies,
@@ -51,6 +52,7 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     advice = advise_on_down_nodes(snapshot, list_down_owners(status), now)
     advice += advise_on_storage_problems(snapshot, list_troubled_owners(status), now)
     advice += advise_on_catching_up(snapshot, [(status, 1)], len(status.owners))
+    advice += advise_on_missing_space(snapshot, [status], len(status.owners))
     advice += restart_blocked_copies(status, plans, targets)
     if lacks_nodes(status):
         advice += add_node_or_lower_replicas(status)
