@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from array import array
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain, compress
 from typing import NamedTuple, Protocol
 
 from etcdmeta.model.entities import Shard
@@ -61,64 +63,83 @@ class SizeSums(NamedTuple):
     by_node: Mapping[int, SizeTotal]
 
 
+class _Part:
+    """The sizes of some shards, while they are added up node by node.
+
+    Shards are known by their places in arrays. With a dict of all shards, most of the time is spent waiting for memory.
+    """
+
+    def __init__(self, patterns: ShardsByPattern) -> None:
+        self.shard_ids = array("Q", [shard_id for shards in patterns.values() for _, _, shard_id in shards])
+        self._largest = array("Q", [0]) * len(self.shard_ids)
+        self._is_known = bytearray(len(self.shard_ids))
+        self._all_copies = SizeTotal()
+
+    def add_copies(self, places: Sequence[range], reported: Mapping[int, int], *, serve: bool) -> SizeTotal:
+        """Adds copies of one node, and returns their sum."""
+        shard_ids, largest, is_known = self.shard_ids, self._largest, self._is_known
+        known_bytes, unknown = 0, sum(map(len, places))
+        for place in chain.from_iterable(places) if reported else ():
+            size = reported.get(shard_ids[place])
+            if size is None:
+                continue
+            known_bytes += size
+            unknown -= 1
+            if serve and size >= largest[place]:
+                largest[place] = size
+                is_known[place] = True
+        total = SizeTotal(known_bytes, unknown)
+        self._all_copies += total
+        return total
+
+    def known_sizes(self) -> Iterator[tuple[int, int]]:
+        return compress(zip(self.shard_ids, self._largest, strict=True), self._is_known)
+
+    def total(self) -> DataSize:
+        return DataSize(SizeTotal(sum(self._largest), unknown=self._is_known.count(False)), self._all_copies)
+
+
 class _Copies(NamedTuple):
     """Copies on one node that belong to the same part, and whose owners have the same status."""
 
-    part: Hashable
+    part: _Part
+    places: Sequence[range]
     serve: bool
-    shard_ids: Sequence[int]
 
 
-def add_up_sizes(snapshot: SizeLookup, parts: Mapping[Hashable, ShardsByPattern]) -> SizeSums:
-    """The sizes of the shards in ``parts``, which must not overlap."""
-    by_shard: dict[int, int] = {}
-    all_copies = defaultdict[Hashable, SizeTotal](SizeTotal)
-    by_node = defaultdict[int, SizeTotal](SizeTotal)
-    for node_id, owned in _sort_by_node(snapshot, parts).items():
+def add_up_sizes(snapshot: SizeLookup, shards: Mapping[Hashable, ShardsByPattern]) -> SizeSums:
+    """The sizes of ``shards``, which are divided into parts that do not overlap."""
+    parts = {name: _Part(patterns) for name, patterns in shards.items()}
+    owned = defaultdict[int, list[_Copies]](list)
+    for name, part in parts.items():
+        for node_id, copies in _find_copies(snapshot, part, shards[name]):
+            owned[node_id].append(copies)
+    by_node = {}
+    for node_id, of_node in owned.items():
         reported = snapshot.copy_sizes(node_id)
-        for copies in owned:
-            total = _add_up(reported, copies.shard_ids)
-            all_copies[copies.part] += total
-            by_node[node_id] += total
-            if copies.serve and reported:
-                _keep_largest(by_shard, reported, copies.shard_ids)
-    by_part = {}
-    for part, patterns in parts.items():
-        one_copy = _add_up(by_shard, [shard_id for shards in patterns.values() for _, _, shard_id in shards])
-        by_part[part] = DataSize(one_copy, all_copies[part])
-    return SizeSums(by_shard, by_part, dict(by_node))
+        by_node[node_id] = SizeTotal()
+        for copies in of_node:
+            by_node[node_id] += copies.part.add_copies(copies.places, reported, serve=copies.serve)
+    return SizeSums(
+        by_shard=dict(chain.from_iterable(part.known_sizes() for part in parts.values())),
+        by_part={name: part.total() for name, part in parts.items()},
+        by_node=by_node,
+    )
 
 
-def _add_up(known: Mapping[int, int], shard_ids: Sequence[int]) -> SizeTotal:
-    if not known:
-        return SizeTotal(unknown=len(shard_ids))
-    sizes = list(map(known.get, shard_ids))
-    return SizeTotal(min_bytes=sum(filter(None, sizes)), unknown=sizes.count(None))
-
-
-def _keep_largest(by_shard: dict[int, int], reported: Mapping[int, int], shard_ids: Iterable[int]) -> None:
-    for shard_id in shard_ids:
-        size = reported.get(shard_id)
-        if size is not None and size >= by_shard.get(shard_id, 0):
-            by_shard[shard_id] = size
-
-
-def _sort_by_node(snapshot: SizeLookup, parts: Mapping[Hashable, ShardsByPattern]) -> dict[int, list[_Copies]]:
-    by_node = defaultdict[int, list[_Copies]](list)
-    for part, patterns in parts.items():
-        by_owner = defaultdict[int | tuple[int, Hashable], list[int]](list)
-        for pattern, shards in patterns.items():
-            shard_ids = [shard_id for _, _, shard_id in shards]
-            for owner in pattern:
-                by_owner[owner] += shard_ids
-        for owner, shard_ids in by_owner.items():
-            if isinstance(owner, int):  # Such an owner is simply active.
-                by_node[owner].append(_Copies(part, serve=True, shard_ids=shard_ids))
-            else:
-                node_id, _ = owner
-                by_node[node_id].append(_Copies(part, _serves(snapshot, node_id, shard_ids[0]), shard_ids))
-    return by_node
-
-
-def _serves(snapshot: SizeLookup, node_id: int, shard_id: int) -> bool:
-    return any(owner.node_id == node_id for owner in snapshot.shard(shard_id).serving_owners())
+def _find_copies(snapshot: SizeLookup, part: _Part, patterns: ShardsByPattern) -> Iterator[tuple[int, _Copies]]:
+    """The copies of the part that was made of ``patterns``, with the id of their node."""
+    by_owner = defaultdict[int | tuple[int, Hashable], list[range]](list)
+    of_pattern = range(0)
+    for pattern, shards in patterns.items():
+        of_pattern = range(of_pattern.stop, of_pattern.stop + len(shards))
+        for owner in pattern:
+            by_owner[owner].append(of_pattern)
+    for owner, places in by_owner.items():
+        if isinstance(owner, int):  # Such an owner is simply active.
+            yield owner, _Copies(part, places, serve=True)
+        else:
+            node_id, _ = owner
+            sample = snapshot.shard(part.shard_ids[places[0].start])
+            serve = any(serving.node_id == node_id for serving in sample.serving_owners())
+            yield node_id, _Copies(part, places, serve)

@@ -59,7 +59,7 @@ _SIZE_CASES = (
     # arguments, on a terminal, goal for the ratio, goal in MB
     ("shard status", True, 1.3, 120),
     ("shard status --sort size", True, 1.3, None),
-    ("shard status", False, 1.3, None),
+    ("shard status", False, 1.3, 150),
     ("shard status -o json", False, 1.3, 150),
     ("db list", False, 1.3, 120),
     ("node list", False, 1.3, 120),

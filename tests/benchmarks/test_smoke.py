@@ -23,6 +23,7 @@ ROWS = {row: (1 if row in {3, 4, 7, 8} else 2) for row in range(2, 11)} | {9: 3,
 ROWS[32] = 1  # the time of a catch-up, row 33, needs the history of the repository
 ROWS |= {34: 8, 35: 4, 36: 1, 40: 5, 41: 15, 42: 4, 43: 8, 44: 2}
 ROWS[50] = 3
+ROWS[56] = 2
 ROWS[70] = 9
 ROWS[45] = 1  # `shards_between`, row 46, needs the history too
 
