@@ -89,6 +89,27 @@ class Transcript:
         if done.returncode not in expect:
             raise Defect(f"{line!r} ended with exit code {done.returncode}")
 
+    def run_with_progress(self, line: str) -> None:
+        """Like `run`. Its messages go through a pipe, because on a terminal it overwrites each line of progress."""
+        self.show_command(line)
+        command = _etcdmeta(["--timeout", f"{COMMAND_TIMEOUT_SECONDS:.0f}s", *shlex.split(line)[1:]])
+        with subprocess.Popen(
+            command,
+            env=self._environment,
+            stdin=subprocess.DEVNULL,
+            stdout=self._out,
+            stderr=subprocess.PIPE,
+            text=True,
+        ) as process:
+            try:
+                for message in process.stderr or ():
+                    self.show(message.rstrip())
+                code = process.wait()
+            finally:
+                process.kill()
+        if code != 0:
+            raise Defect(f"{line!r} ended with exit code {code}")
+
     def start(self, line: str) -> BackgroundProcess:
         """Print an etcdmeta command, and start it in the background."""
         self.show_command(f"{line} &")

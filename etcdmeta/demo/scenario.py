@@ -137,12 +137,25 @@ class Demo:
         transcript.explain("A fourth node joins. It reaches etcd only through the other agents.")
         self._start_node(self._nodes[3], "--join", self._nodes[0].agent, "--ttl", VICTIM_TTL)
         self._wait_until_all_serve()
+        self._show_sizes()
         old = self._show_hot_shard()[-1]
         transcript.explain(f"Move all shards off n{old}, the hot one too, while they take writes.")
-        transcript.run(f"etcdmeta node drain n{old} --wait --yes")
+        transcript.run_with_progress(f"etcdmeta node drain n{old} --at-once 1 --wait --yes")
         transcript.show(f"[watch] {watcher.read_until('copying → active')[-1]}")
         self._show_hot_shard()
         self._show_more_writes()
+
+    def _show_sizes(self) -> None:
+        now = time.time_ns()  # A group that was created in advance is still empty.
+
+        def are_reported(snapshot: Snapshot) -> bool:
+            started = ((shard, owner) for group, shard, owner in snapshot.shards_of(None) if group.start <= now)
+            return all(snapshot.copy_size(shard.id, owner.node_id) for shard, owner in started)
+
+        self._store.wait_for(are_reported, WAIT_TIMEOUT_SECONDS)
+        self._transcript.explain("The nodes report the sizes of their copies, and their points per second.")
+        self._transcript.run("etcdmeta db list")
+        self._transcript.run("etcdmeta node list")
 
     def _crash_node(self) -> None:
         transcript, store, victim = self._transcript, self._store, self._nodes[3]

@@ -150,7 +150,9 @@ def check_output(run: Demo) -> None:
     assert [verdict == "OK" for verdict in verdicts] == [False, True], "a dead node, and the end"
     check_healing(run.text.partition("\n$ rm ")[2].partition("etcd loses its leader")[0])
     assert re.findall(r"^(\w+) .* of 3 endpoints answer", run.text, re.MULTILINE) == ["DEGRADED", "OK"]
-    assert re.search(r"^plan 1 \(decommission\) is done", run.text, re.MULTILINE)
+    assert re.search(r"^plan 1 \(drain\) is done", run.text, re.MULTILINE)
+    assert re.search(r"^plan 1: .*B of .* KiB, .*B/s, about .* left", run.text, re.MULTILINE), run.text
+    assert re.search(r"db list\n.*SIZE.*\nmetrics .* KiB", run.text), run.text
     before, after = re.findall(r"^the hot shard 1 is on (.*)", run.text, re.MULTILINE)
     assert before != after
     watched = "\n".join(line for line in run.text.splitlines() if line.startswith("[watch]"))
