@@ -25,9 +25,10 @@ from etcdmeta.copies.copy_requests import (
 from etcdmeta.copies.copy_room import Claim, CopyRoom, Report
 from etcdmeta.copies.file_inventory import FileInventory
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
-from etcdmeta.copies.retries import Retries, Retry
+from etcdmeta.copies.retries import Retries
 from etcdmeta.copies.transfer_calls import copy_shard
 from etcdmeta.errors import CopyCancelled, InvalidInput, StoreClosed
+from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.names import format_size
 from etcdmeta.model.returning import find_returning_nodes
 from etcdmeta.model.snapshot import Snapshot
@@ -53,10 +54,11 @@ class Copier(NodeJob):
         self._reporting_result: set[CopyKey] = set()
         """Copies whose result is being committed. They are not cancelled when the metadata shows that result."""
         self._retries: Retries[CopyKey] = Retries(context.times.first_retry, context.times.longest_retry)
-        """Copies that are still requested after their task has ended: it found no room, or its result was refused."""
+        """Copies that are still requested after their task has ended: it found no room, or its result was refused.
+
+        The circumstances are the node's report of its disk when the task began. A newer report ends the pause.
+        """
         self._room = CopyRoom(context)
-        self._free_bytes = 0
-        """As reported at the last step. If they rise, copies that have found no room try again at once."""
         context.reservations.on_release(self.wake)
 
     def notice(self, publication: Publication) -> Urgency:
@@ -71,8 +73,7 @@ class Copier(NodeJob):
             requested = {}  # the gates of the sources would refuse
         self._last_reports = {key: at for key, at in self._last_reports.items() if key in requested}
         disk = snapshot.disk_usage(self._context.node_id)
-        self._free_bytes = 0 if disk is None else disk.free_bytes
-        self._retries.keep_only(lambda key, retry: key in requested and not _has_more_room(retry, self._free_bytes))
+        self._retries.keep_only(lambda key, retry: key in requested and retry.circumstances == disk)
         for key, task in self._running.items():
             if key not in requested and key not in self._reporting_result:
                 cancel_once(task)
@@ -80,7 +81,7 @@ class Copier(NodeJob):
             if key in self._running:
                 self._restart_if_outdated(snapshot, copy, self._running[key])
             elif len(self._running) < self._at_once and not self._retries.is_pausing(key, now):
-                self._start_if_free(copy)
+                self._start_if_free(copy, disk)
         if self._running:
             # The time in which a source may return to etcd ends without any change of the metadata.
             return Sleep(self._context.times.check)
@@ -89,20 +90,20 @@ class Copier(NodeJob):
     async def close(self) -> None:
         await cancel_all([*self._running.values(), *self._source_checks.values()])
 
-    def _start_if_free(self, copy: RequestedCopy) -> None:
+    def _start_if_free(self, copy: RequestedCopy, disk: DiskUsage | None) -> None:
         """An earlier attempt may not have ended yet, or another job may be working on the shard."""
         if self._context.reservations.take(copy.shard.id):
             task = self._running[copy.key] = asyncio.ensure_future(self._run_copy(copy))
-            task.add_done_callback(partial(self._on_copy_ended, copy))
+            task.add_done_callback(partial(self._on_copy_ended, copy, disk))
 
-    def _on_copy_ended(self, copy: RequestedCopy, task: asyncio.Task[None]) -> None:
+    def _on_copy_ended(self, copy: RequestedCopy, disk: DiskUsage | None, task: asyncio.Task[None]) -> None:
         del self._running[copy.key]
         self._reporting_result.discard(copy.key)
         self._context.reservations.release(copy.shard.id)
         if task.cancelled():
             return
         # The next step forgets it if the request has ended.
-        self._retries.note_failure(copy.key, time.monotonic(), circumstances=self._free_bytes)
+        self._retries.note_failure(copy.key, time.monotonic(), circumstances=disk)
         error = task.exception()
         if error is not None and not isinstance(error, StoreClosed):
             log.error("copying shard %d ended with an unexpected error", copy.shard.id, exc_info=error)
@@ -229,8 +230,8 @@ class Copier(NodeJob):
         self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter, claim: Claim
     ) -> None:
         async def transfer(report: Report) -> None:
-            log.info("copying shard %d from node %d, attempt %d", copy.shard.id, copy.source, copy.attempt)
-            await reporter.report_wait(claim.done, claim.expected, missing_bytes=0)
+            log.info("copying shard %d from node %d, token %d", copy.shard.id, copy.source, copy.attempt)
+            await reporter.report_wait(claim.done, claim.total, missing_bytes=0)
             await copy_shard(self._context, snapshot, copy, report)
 
         if copy.owner(self._context.node_id).damage:
@@ -242,7 +243,7 @@ class Copier(NodeJob):
     async def _report_wait(self, copy: RequestedCopy, reporter: ProgressReporter, claim: Claim) -> None:
         """The attempt goes on after a pause. Meanwhile its place is free for a smaller copy."""
         with suppress(CopyCancelled):
-            if await reporter.report_wait(claim.done, claim.expected, claim.missing):
+            if await reporter.report_wait(claim.done, claim.total, claim.missing):
                 log.warning("the copy of shard %d waits for %s of space", copy.shard.id, format_size(claim.missing))
 
     async def _commit_damage(self, copy: RequestedCopy, damage: str) -> None:
@@ -257,7 +258,7 @@ class Copier(NodeJob):
     async def _commit_failure(self, copy: RequestedCopy, failure: BaseException) -> None:
         """Plans and screens must name the node that is at fault."""
         reason = describe_failure(copy, failure)
-        log.warning("copying shard %d, attempt %d, failed: %s", copy.shard.id, copy.attempt, reason)
+        log.warning("copying shard %d, token %d, failed: %s", copy.shard.id, copy.attempt, reason)
         await self._fail_attempt(copy, reason, by_source=isinstance(failure, SourceFailed))
 
     async def _fail_attempt(self, copy: RequestedCopy, reason: str, *then: BeginCopy, by_source: bool = False) -> None:
@@ -274,10 +275,6 @@ class Copier(NodeJob):
                 await context.commits.commit(fail, *then)
                 return
         await context.commits.commit(plain, *then)
-
-
-def _has_more_room(retry: Retry, free_bytes: int) -> bool:
-    return isinstance(retry.circumstances, int) and free_bytes > retry.circumstances
 
 
 def _describe_unusable_source(snapshot: Snapshot, copy: RequestedCopy) -> str:

@@ -64,9 +64,13 @@ class Claim:
     def remaining(self) -> int:
         return max(0, (self.expected or 0) - (self.done or 0))
 
-    def find_margin(self, disk: DiskUsage) -> int:
+    @property
+    def total(self) -> int | None:
+        """The expected size, unless it has turned out to be too small."""
+        return self.expected if self.remaining else None
+
+    def find_margin(self, step: int) -> int:
         """Room for the next step, as far as the expected size does not cover it."""
-        step = min(_MAX_STEP_BYTES, int((1 - COPY_LIMIT) * disk.total_bytes))
         if self.expected is None:
             return step
         excess = max(0, (self.done or 0) - self.expected)
@@ -146,9 +150,11 @@ class CopyRoom:
         # Older copies come first, because one complete copy is worth more than two halves.
         older = takewhile(lambda other: other is not claim, self._running)
         claims = [claim, *(other for other in older if other.is_new and not other.missing)]
-        needed = sum(each.find_margin(disk) for each in claims)
+        step = min(_MAX_STEP_BYTES, int((1 - COPY_LIMIT) * disk.total_bytes))
+        # Only one copy goes on near the limit. The steps of several could fill the rest of a small disk.
+        needed = claim.find_margin(step) if len(claims) == 1 else len(claims) * step
         if is_start:
-            needed += sum(each.remaining for each in claims)
+            needed = max(needed, sum(each.remaining for each in claims))
         return needed - room_for_copies(disk)
 
     async def _look(self) -> DiskUsage | None:

@@ -138,8 +138,10 @@ class RowTransfer(ShardTransfer):
         stored = None if has_most else await self._shards.measure(job.shard.id)
         if stored is None:
             await job.report(text_bytes, None)
-        else:
-            await job.report(stored, self._store.latest().copy_size(job.shard.id, job.source.node_id))
+            return
+        expected = self._store.latest().copy_size(job.shard.id, job.source.node_id)
+        is_plausible = expected is not None and stored <= expected
+        await job.report(stored, expected if is_plausible else None)
 
     async def _fetch(self, job: CopyJob, source: Destination, *, has_tombstones: bool) -> Pages:
         """The rows of the ranges in which the source differs. Empty pages show that the comparison makes progress."""

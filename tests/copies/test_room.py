@@ -20,7 +20,7 @@ from tests.rigs.waiting import TIMEOUT
 from tests.store.conftest import runs_on
 
 STEP = 20
-# Only more free space can end a pause of this length.
+# Only a new report of the disk can end a pause of this length.
 TIMES = CopyTimes(check=0.01, first_retry=10 * TIMEOUT, longest_retry=10 * TIMEOUT)
 
 
@@ -47,10 +47,8 @@ class Target(ShardTransfer):
         self.report_disk()
 
     def wait_until_waiting(self, shard_id=1):
-        """Returns the missing bytes."""
         store = self.place.store
         store.wait_for(lambda now: (found := now.progress(shard_id, 2)) and found.missing_bytes, TIMEOUT)
-        return store.latest().progress(shard_id, 2).missing_bytes
 
     async def copy(self, job):
         while (done := self.stored.get(job.shard.id, 0)) < self.sizes[job.shard.id]:
@@ -92,8 +90,8 @@ def test_a_copy_that_cannot_fit_takes_neither_space_nor_the_place_of_a_smaller_o
     place, sizes = rig_with_files(world, tmp_path, shards=2), {1: 400, 2: 20}
     target = Target(place, sizes, reported=sizes)
     with copying_node(place, 2, target, at_once=1, times=TIMES):
-        assert target.wait_until_waiting() == 150
         place.wait_status(2, OwnerStatus.ACTIVE, 2)
+        place.store.wait_for(lambda now: now.progress(1, 2).missing_bytes == 720 + 400 - 950, TIMEOUT)
         assert target.stored == {2: 20}
         target.enlarge()
         place.wait_status(2, OwnerStatus.ACTIVE, 1)

@@ -89,6 +89,7 @@ class SmallDisk:
         self.enter = ["nsenter", "--target", str(pid), "--user", "--mount", "--preserve-credentials"]
         self.view = Path(f"/proc/{pid}/root{folder}")
         """The way to its files from outside."""
+        self._folder = folder
         self._names = itertools.count()
 
     def usage(self):
@@ -99,11 +100,14 @@ class SmallDisk:
         usage = self.usage()
         return usage.used / usage.total
 
-    def launch(self, node, *options):
+    def launch(self, node, *options, program=("-m", "etcdmeta.reference")):
         """Starts a reference node whose folder is this disk. Does not wait."""
         place = ["--data-dir", str(node.folder), "--host", node.host, "--listen", node.agent]
-        command = [*self.enter, sys.executable, "-m", "etcdmeta.reference", *place, *options]
+        command = [*self.enter, sys.executable, *program, *place, *options]
         node.launch(command, **{DISK_REPORT_VARIABLE: "on"})
+
+    def resize(self, megabytes):
+        subprocess.run([*self.enter, "mount", "-o", f"remount,size={megabytes}m", "small", self._folder], check=True)
 
     def fill(self):
         """Takes every free block and inode."""
