@@ -14,6 +14,7 @@ from weakref import WeakSet
 from prometheus_client import CollectorRegistry, Counter, Histogram
 
 from etcdmeta import errors
+from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH
 from etcdmeta.agent.metrics import DURATION_BUCKETS
 from etcdmeta.node.batches import count_points, last_key
 from etcdmeta.node.intake import take_admission_time
@@ -111,10 +112,11 @@ class NodeMetrics:
                     asked_at = time.monotonic()
                     page = await anext(pages, None)
                     seconds += time.monotonic() - asked_at
-                    if not page:
+                    if page is None:
                         break
-                    self._count_read(count_points(page, after=reached))
-                    reached = last_key(page)
+                    if page.num_rows:
+                        self._count_read(count_points(page, after=reached))
+                        reached = last_key(page)
                     try:
                         yield page
                     except GeneratorExit:  # The client has all that it wants.
@@ -140,8 +142,10 @@ class NodeMetrics:
                 self._count_refusal(RequestKind.WRITE, error)
             raise
 
-    def count_error_answer(self, kind: RequestKind, error: errors.EtcdMetaError) -> None:
+    def count_error_answer(self, path: str, error: errors.EtcdMetaError) -> None:
         """For each error that the port sends to a client. Call this only on the node's event loop."""
+        # The node knows nothing of the author's routes, so it recognises only InfluxDB's paths for writes.
+        kind = RequestKind.WRITE if path in (WRITE_PATH, WRITE_V2_PATH) else RequestKind.OTHER
         if is_busy(error):
             self._busy_answers.count(error)
         if not self._is_counted(error):

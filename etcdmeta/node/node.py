@@ -503,7 +503,7 @@ class DatabaseNode(Agent):
         elif not is_loopback(host):
             log.warning("INSECURE: everybody who can connect to %s can read and write all points", config.host)
         routes = () if self._own_routes is None else self._own_routes(self)
-        server = NodeServer(self._wait_for_shards, routes, certificates, access, self._node_metrics)
+        server = NodeServer(self._wait_for_shards, routes, certificates, access, self._node_metrics.count_error_answer)
         await server.start(host, port)
         self._parts.push_async_callback(server.stop)
         return certificates

@@ -16,7 +16,6 @@ from aiohttp.typedefs import Handler
 from etcdmeta.agent.http.connection import find_connection, follow_request
 from etcdmeta.agent.http.listener import Listener
 from etcdmeta.agent.http.server import ServerLog
-from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH
 from etcdmeta.agent.open_files import NODE_PORT_PART, count_files
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.tls import ServerCertificates
@@ -24,7 +23,6 @@ from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, N
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import row_arrow, row_json
 from etcdmeta.node.batches import Batch
-from etcdmeta.node.metrics import NodeMetrics, RequestKind
 from etcdmeta.node.owner import Differences, GuardedShards, Pages
 from etcdmeta.node.owner_deletions import TicketUse
 from etcdmeta.node.pages import split_batch
@@ -66,9 +64,9 @@ class NodeServer:
         routes: Iterable[web.AbstractRouteDef],
         certificates: ServerCertificates | None,
         access: PortAccess | None,
-        metrics: NodeMetrics,
+        count_error_answer: Callable[[str, EtcdMetaError], None],
     ) -> None:
-        self._metrics = metrics
+        self._count_error_answer = count_error_answer
         self._wait_for_shards = wait_for_shards
         self._certificates = certificates
         self._access = access
@@ -163,10 +161,8 @@ class NodeServer:
         response.headers[encoding.KEEPS_HEADER] = encoding.KEEPS_COLUMNS if has_columns else encoding.KEEPS_ROWS
 
     def _count_error(self, request: web.Request, error: EtcdMetaError) -> None:
-        """The port knows nothing of the author's routes, so it recognises only InfluxDB's paths for writes."""
         if not _is_for_nodes(request):
-            is_write = request.path in (WRITE_PATH, WRITE_V2_PATH)
-            self._metrics.count_error_answer(RequestKind.WRITE if is_write else RequestKind.OTHER, error)
+            self._count_error_answer(request.path, error)
 
     def _refuse_client(self, request: web.Request) -> web.Response:
         refusal = NodeBusy(
