@@ -155,6 +155,9 @@ def test_screen_in_the_readme() -> None:
     cluster.group(4, logs, "2026-11-16", {4: [owner(2), owner(3), owner(1, "copying", source=2, attempt=2)]})
     cluster.group(5, logs, "2026-11-23", {5: [owner(2), owner(1)]})
     cluster.progress(logs, 4, 1, attempt=2, done=610 << 20, total=1000 << 20, rate=12 << 20, updated=NOW)
+    mebibytes = {1: 3280, 2: 3470, 3: 1230, 4: 1000, 5: 370}
+    for node_id, shard_ids in {1: (1, 3, 5), 2: (1, 2, 4, 5), 3: (2, 3, 4)}.items():
+        cluster.sizes(node_id, {shard_id: mebibytes[shard_id] << 20 for shard_id in shard_ids})
     view = evaluate_shards(cluster.snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW)
     drawn = "\n".join(status_screen(view, TERMINALS["utf8-80"])) + "\n"
     path = Path(__file__).parents[3] / "README.md"
