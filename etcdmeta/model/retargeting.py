@@ -65,9 +65,10 @@ def find_doubtful_moves(snapshot: Snapshot, plan_id: int) -> Iterator[tuple[int,
     up = {node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is not False}
     targets = {node.id for node in snapshot.nodes() if node.takes_shards} & up
     damaged = find_shards_served_damaged(snapshot)
-    rooms = find_rooms(snapshot)
+    moves = snapshot.plan_moves(plan_id)
+    rooms = _find_tight_rooms(snapshot, moves)
     group_id, shards = 0, {}
-    for number, move in enumerate(snapshot.plan_moves(plan_id)):
+    for number, move in enumerate(moves):
         if (found := tables.shards.get(move.shard_id)) is None:
             continue
         if found != group_id:
@@ -80,6 +81,13 @@ def find_doubtful_moves(snapshot: Snapshot, plan_id: int) -> Iterator[tuple[int,
             size = largest_copy(snapshot, move.shard_id, owners) or move.size or 0
             if size > rooms[move.to_node]:
                 yield number, move
+
+
+def _find_tight_rooms(snapshot: Snapshot, moves: Collection[Move]) -> dict[int, int]:
+    """Leaves out the disks that have room for any shard, so that the sizes of their moves need not be looked up."""
+    largest_planned = max((move.size or 0 for move in moves), default=0)
+    largest = max(largest_planned, snapshot.largest_copy_size())
+    return {node_id: room for node_id, room in find_rooms(snapshot).items() if room < largest}
 
 
 def find_retargeting(snapshot: Snapshot, plan: MovePlan, move: Move, lost: Collection[int]) -> Retargeting | None:

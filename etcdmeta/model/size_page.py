@@ -12,11 +12,12 @@ from etcdmeta.model.size_record import SizeReport
 class SizePage:
     """The bytes by shard id. Arrays take 16 bytes for each copy, and a dict would take about 100."""
 
-    __slots__ = ("_shards", "_sizes")
+    __slots__ = ("_shards", "_sizes", "largest")
 
     def __init__(self, report: SizeReport) -> None:
         self._shards = array("Q", report.shards[: len(report.sizes)])
         self._sizes = array("Q", report.sizes)
+        self.largest = max(report.sizes, default=0)
 
     def get(self, shard_id: int) -> int | None:
         place = bisect_left(self._shards, shard_id)

@@ -670,6 +670,10 @@ class Snapshot:
                 sizes.update(self._size_page(self.tables.sizes[node_id, page], node_id, page).items())
         return sizes
 
+    def largest_copy_size(self) -> int:
+        """No known `copy_size` is greater."""
+        return max((self._size_page(row, *ids).largest for ids, row in self.tables.sizes.items()), default=0)
+
     def shard_size(self, shard_id: int) -> int | None:
         """The bytes of the largest copy among the owners that serve. None if unknown. Raises `ShardNotFound`."""
         sizes = (self.copy_size(shard_id, owner.node_id) for owner in self.shard(shard_id).serving_owners())
