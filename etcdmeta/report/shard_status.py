@@ -41,7 +41,7 @@ from etcdmeta.report.listing import SnapshotInfo
 from etcdmeta.report.parse import check_time_range, parse_policy
 from etcdmeta.report.plan_troubles import PlanTrouble, find_plan_troubles
 from etcdmeta.report.troubles import Facts, ShownShards, find_troubles
-from etcdmeta.report.verdicts import Screen, Trouble, judge, list_steps
+from etcdmeta.report.verdicts import Screen, Trouble, TroubleKind, judge, list_steps
 
 if TYPE_CHECKING:
     from etcdmeta.store import MetaStore
@@ -86,6 +86,13 @@ class StatusView(NamedTuple):
     def describe_causes(self) -> list[str]:
         """Return what is wrong, although all shards may be ok."""
         return [trouble.words for trouble in find_status_troubles(self) if trouble.words]
+
+    @property
+    def is_ok_without_nodes(self) -> bool:
+        """Whether all nodes are down, and the verdict is ok only because no shard that needs one is selected."""
+        if self.summary.verdict is not Health.OK or not self.summary.down:
+            return False
+        return any(trouble.kind is TroubleKind.NODE_DOWN for trouble in find_status_troubles(self))
 
     def select(self, shard_ids: Iterable[int]) -> list[ShardStatus]:
         """Return the statuses of these shards in this order, each once."""

@@ -157,7 +157,10 @@ def _down_nodes(facts: Facts) -> Iterator[Trouble]:
 
 
 def _all_nodes_down(facts: Facts) -> Iterator[Trouble]:
-    """The shards usually show this. But there may be none, or the filter may select none."""
+    """The shards usually show this. But there may be none, or the filter may select none.
+
+    That is only a warning, because scripts rely on the exit code of an empty list.
+    """
     shards, snapshot, now = facts.shards, facts.snapshot, facts.now
     if shards is None or shards.is_too_old or shards.worst is not Health.OK:
         return
@@ -167,7 +170,7 @@ def _all_nodes_down(facts: Facts) -> Iterator[Trouble]:
     if nodes and all(snapshot.is_live(node.id) is False for node in nodes):
         steps = partial(advise_on_down_nodes, snapshot, [node.id for node in nodes], now, shards.max_nodes)
         words = "all nodes are down"
-        yield Trouble(TroubleKind.NODE_DOWN, Health.UNAVAILABLE, words, steps, Screen.SHARD_STATUS, blocks=True)
+        yield Trouble(TroubleKind.NODE_DOWN, Health.OK, words, steps, Screen.SHARD_STATUS, blocks=True)
 
 
 def _disks(facts: Facts) -> Iterator[Trouble]:

@@ -10,7 +10,7 @@ from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.model.durations import HOUR
-from etcdmeta.model.entities import ClockReport, DiskUsage, Liveness, OtherEtcdReport, StorageProblem
+from etcdmeta.model.entities import ClockReport, DiskUsage, Liveness, NodeLoad, OtherEtcdReport, StorageProblem
 from etcdmeta.placement import plan_decommission
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -111,6 +111,8 @@ STATES = {
     "held": State(lambda c: c.store.accept_restore(), 10, 10),
     "quarantined": State(lambda c: c.commit({keys.node(9): b"\xff"}), 10, 10),
     "all-nodes-down": State(lambda c: c.reports.clear(), 11, 11),
+    "all-down-no-shards": State(lambda c: (c.store.drop_database("d"), c.reports.clear()), 11, 11),
+    "busy": State(lambda c: c.report(2, load=NodeLoad(refused_fraction=0.87)), 0, 0),
 }
 UNSEEN_BY_0_2 = ("all-storage-hangs", "all-copies-damaged")
 """That release counts an unavailable shard, but cannot read the fields that say so here. Its verdict is wrong."""

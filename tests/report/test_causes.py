@@ -4,6 +4,8 @@ import pytest
 
 from etcdmeta.cache.diff import diff_snapshots
 from etcdmeta.cli.commands.watch import _is_shown
+from etcdmeta.cli.display.shard_screen import status_screen
+from etcdmeta.cli.display.table import RenderOptions
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.catch_up import NO_ANSWER
 from etcdmeta.model.durations import SECOND
@@ -163,10 +165,10 @@ def with_one_shard(**fields):
 @pytest.mark.parametrize(
     ("cluster", "options", "verdict"),
     [
-        (without_shards(False, False), {}, "unavailable"),
+        (without_shards(False, False), {}, "all down"),
         (with_one_shard(), {}, "unavailable"),
-        (with_one_shard(), {"copying": True}, "unavailable"),
-        (with_one_shard(deleted_at=NOW), {"deleted": True}, "unavailable"),
+        (with_one_shard(), {"copying": True}, "all down"),
+        (with_one_shard(deleted_at=NOW), {"deleted": True}, "all down"),
         (without_shards(False, False), {"max_age": 0}, "unknown"),
         (without_shards(False, True), {}, "ok"),
         (without_shards(False, None), {}, "ok"),
@@ -176,8 +178,10 @@ def with_one_shard(**fields):
 )
 def test_the_verdict_while_nodes_are_down(cluster, options, verdict):
     view = view_of(cluster, **options)
-    assert view.summary.verdict == verdict
-    assert ("start its agent" in view.advise()[0].remark) == (verdict == "unavailable")
+    screen = "\n".join(status_screen(view, RenderOptions()))
+    assert screen.startswith(verdict.upper())
+    assert view.summary.verdict == verdict.replace("all down", "ok"), "the exit code is that of the releases"
+    assert ("start its agent" in screen) == (verdict in {"unavailable", "all down"})
 
 
 # --- Why files stay

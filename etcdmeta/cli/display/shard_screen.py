@@ -116,10 +116,11 @@ def _header(view: StatusView, options: RenderOptions) -> list[str]:
         facts.append(view.problem)
         if view.is_from_agents:
             facts.append("showing what the agents know")
-    return [
-        *verdict_lines(summary.verdict, facts, options),
-        *join_to_width(_describe_counts(view), " · ", 0, options),
-    ]
+    if view.is_ok_without_nodes:
+        first_lines = verdict_lines(Health.UNAVAILABLE, facts, options, word="ALL DOWN")
+    else:
+        first_lines = verdict_lines(summary.verdict, facts, options)
+    return [*first_lines, *join_to_width(_describe_counts(view), " · ", 0, options)]
 
 
 def _describe_nodes(summary: HealthSummary) -> list[str]:
