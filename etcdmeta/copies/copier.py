@@ -25,7 +25,7 @@ from etcdmeta.copies.copy_requests import (
 from etcdmeta.copies.copy_room import Claim, CopyRoom, Report
 from etcdmeta.copies.file_inventory import FileInventory
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
-from etcdmeta.copies.retries import Retries
+from etcdmeta.copies.retries import Retries, Retry
 from etcdmeta.copies.transfer_calls import copy_shard
 from etcdmeta.errors import CopyCancelled, InvalidInput, StoreClosed
 from etcdmeta.model.entities import DiskUsage
@@ -56,7 +56,7 @@ class Copier(NodeJob):
         self._retries: Retries[CopyKey] = Retries(context.times.first_retry, context.times.longest_retry)
         """Copies that are still requested after their task has ended: it found no room, or its result was refused.
 
-        The circumstances are the node's report of its disk when the task began. A newer report ends the pause.
+        The circumstances are the node's report of its disk when the task began. More room than then ends the pause.
         """
         self._room = CopyRoom(context)
         context.reservations.on_release(self.wake)
@@ -73,7 +73,7 @@ class Copier(NodeJob):
             requested = {}  # the gates of the sources would refuse
         self._last_reports = {key: at for key, at in self._last_reports.items() if key in requested}
         disk = snapshot.disk_usage(self._context.node_id)
-        self._retries.keep_only(lambda key, retry: key in requested and retry.circumstances == disk)
+        self._retries.keep_only(lambda key, retry: key in requested and not _has_more_room(disk, retry))
         for key, task in self._running.items():
             if key not in requested and key not in self._reporting_result:
                 cancel_once(task)
@@ -234,11 +234,7 @@ class Copier(NodeJob):
             await reporter.report_wait(claim.done, claim.total, missing_bytes=0)
             await copy_shard(self._context, snapshot, copy, report)
 
-        if copy.owner(self._context.node_id).damage:
-            # Healing takes the place of the damaged files, which the transfer may delete only when it needs the space.
-            await transfer(reporter.report)
-        else:
-            await self._room.run(claim, transfer, reporter.report)
+        await self._room.run(claim, transfer, reporter.report)
 
     async def _report_wait(self, copy: RequestedCopy, reporter: ProgressReporter, claim: Claim) -> None:
         """The attempt goes on after a pause. Meanwhile its place is free for a smaller copy."""
@@ -275,6 +271,12 @@ class Copier(NodeJob):
                 await context.commits.commit(fail, *then)
                 return
         await context.commits.commit(plain, *then)
+
+
+def _has_more_room(disk: DiskUsage | None, retry: Retry) -> bool:
+    """A transfer may delete its files when it is stopped. That gives no more room than it had at its start."""
+    at_start = retry.circumstances
+    return disk is not None and isinstance(at_start, DiskUsage) and disk.free_bytes > at_start.free_bytes
 
 
 def _describe_unusable_source(snapshot: Snapshot, copy: RequestedCopy) -> str:

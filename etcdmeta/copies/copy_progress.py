@@ -145,7 +145,7 @@ class ProgressReporter:
         copy = find_requested_copy(snapshot, self._node_id, self._copy.shard.id)
         if copy is None or copy.key != self._copy.key:
             self.cancelled = CopyCancelled(
-                f"attempt {self._copy.attempt} to copy shard {self._copy.shard.id} was cancelled",
+                f"the copy of shard {self._copy.shard.id} was cancelled",
                 value=self._copy.shard.id,
                 rule="a copy continues while its owner has the status copying and the same attempt",
             )

@@ -1,7 +1,10 @@
 """`CopyRoom`: stops a copy before it fills the node's disk, because writes come first.
 
-A copy begins only if its expected size fits. That size may be unknown or wrong, so the disk is also watched while the
-copy runs. A copy that is stopped keeps its files, and holds nothing at its source while it waits.
+The expected size of a copy may be unknown or too small, so the disk is watched while the copy runs. It may also be far
+too large, if the source keeps the shard in another format. So a copy that is not expected to fit may still try, as long
+as it is the only one and the disk is below the low watermark.
+
+A copy that is stopped keeps its files, and holds nothing at its source while it waits.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from itertools import takewhile
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_requests import RequestedCopy
 from etcdmeta.errors import CopyCancelled
-from etcdmeta.model.disks import COPY_LIMIT, room_for_copies, room_for_missed_writes
+from etcdmeta.model.disks import COPY_LIMIT, LOW_WATERMARK, room_for_copies, room_for_missed_writes
 from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.names import format_size
 from etcdmeta.model.snapshot import Snapshot
@@ -32,7 +35,8 @@ class Claim:
     """What one copy needs of the disk.
 
     - ``expected``: the bytes of the complete copy, None if unknown. ``done``: those that the node has.
-    - ``is_new``: False if the node only fetches writes that it has missed.
+    - ``is_new``: False if the node only fetches what it has missed or lost.
+    - ``may_not_fit``: the remaining bytes have not fitted at the last look that knew them.
     - ``missing``: not 0 after the copy was stopped.
     """
 
@@ -40,12 +44,13 @@ class Claim:
     is_new: bool
     expected: int | None = None
     done: int | None = None
+    may_not_fit: bool = False
     missing: int = 0
 
     @classmethod
     def of(cls, snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> Claim:
         """A copy that was stopped continues with the numbers in its progress record."""
-        if copy.has_served:
+        if copy.has_served or copy.owner(node_id).damage:
             return cls(copy.shard.id, is_new=False)
         claim = cls(copy.shard.id, is_new=True, expected=snapshot.copy_size(copy.shard.id, copy.source))
         progress = snapshot.progress(copy.shard.id, node_id)
@@ -95,11 +100,12 @@ class CopyRoom:
         async def report_and_check(done: int | None, total: int | None) -> None:
             await report(done, total)
             claim.advance(done, total)
-            await self._check(claim)
+            await self._check(claim, knows_remaining=done is not None)
 
         self._running = (*self._running, claim)
         try:
-            await self._check_start(claim)
+            await self._count_earlier_files(claim)
+            await self._check(claim, knows_remaining=True)
             await self._run_watched(claim, work(report_and_check))
         except Exception:
             if not claim.missing:
@@ -116,7 +122,7 @@ class CopyRoom:
             with suppress(CopyCancelled):
                 while True:
                     await asyncio.sleep(self._context.times.check)
-                    await self._check(claim)
+                    await self._check(claim, knows_remaining=False)
             deadline.reschedule(asyncio.get_running_loop().time())
 
         async with asyncio.timeout(None) as deadline:
@@ -126,36 +132,44 @@ class CopyRoom:
             finally:
                 watching.cancel()
 
-    async def _check_start(self, claim: Claim) -> None:
-        disk = await self._look()
-        if disk is None or self._count_missing(claim, disk, is_start=True) <= 0:
+    async def _count_earlier_files(self, claim: Claim) -> None:
+        """An earlier attempt or time as an owner may have left most files. Measuring takes long with many shards."""
+        if not (claim.remaining and self._context.can_measure):
             return
-        if claim.remaining and self._context.can_measure:
-            # An earlier attempt, or an earlier time as an owner, may have left most of the files.
+        disk = await self._look()
+        if disk is not None and claim.remaining > room_for_copies(disk):
             with suppress(Exception):  # The job that reports the sizes logs it.
                 sizes = await self._context.transfer.measure_shards()
                 claim.advance(sizes.get(claim.shard_id, 0), None)
-        claim.missing = max(0, self._count_missing(claim, disk, is_start=True))
-        _require_room(claim)
 
-    async def _check(self, claim: Claim) -> None:
+    async def _check(self, claim: Claim, *, knows_remaining: bool) -> None:
+        """Between two reports, the disk has bytes that still count as remaining."""
         disk = await self._look()
         if disk is not None and not claim.missing:
-            claim.missing = max(0, self._count_missing(claim, disk, is_start=False))
+            if knows_remaining:
+                claim.may_not_fit = self._count_remaining(claim) > room_for_copies(disk)
+            claim.missing = max(0, self._count_missing(claim, disk))
         _require_room(claim)
 
-    def _count_missing(self, claim: Claim, disk: DiskUsage, *, is_start: bool) -> int:
+    def _count_missing(self, claim: Claim, disk: DiskUsage) -> int:
         if not claim.is_new:
             return -room_for_missed_writes(disk)
-        # Older copies come first, because one complete copy is worth more than two halves.
-        older = takewhile(lambda other: other is not claim, self._running)
-        claims = [claim, *(other for other in older if other.is_new and not other.missing)]
         step = min(_MAX_STEP_BYTES, int((1 - COPY_LIMIT) * disk.total_bytes))
         # Only one copy goes on near the limit. The steps of several could fill the rest of a small disk.
-        needed = claim.find_margin(step) if len(claims) == 1 else len(claims) * step
-        if is_start:
-            needed = max(needed, sum(each.remaining for each in claims))
+        older = self._list_older(claim)
+        needed = (len(older) + 1) * step if older else claim.find_margin(step)
+        may_try = self._running == (claim,) and disk.fraction < LOW_WATERMARK
+        if claim.may_not_fit and not may_try:
+            needed = max(needed, self._count_remaining(claim))
         return needed - room_for_copies(disk)
+
+    def _count_remaining(self, claim: Claim) -> int:
+        return claim.remaining + sum(other.remaining for other in self._list_older(claim))
+
+    def _list_older(self, claim: Claim) -> list[Claim]:
+        """These come first, because one complete copy is worth more than two halves."""
+        older = takewhile(lambda other: other is not claim, self._running)
+        return [other for other in older if other.is_new and not (other.missing or other.may_not_fit)]
 
     async def _look(self) -> DiskUsage | None:
         """The node's report is too coarse for a fast copy. So this measures where the gate has its file, if it can."""

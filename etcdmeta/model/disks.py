@@ -15,7 +15,8 @@ COPY_LIMIT: Final = 0.95
 """Copies fill a disk up to this part. The rest is for writes."""
 AMPLE_ROOM_UP_TO: Final = 0.75
 """Up to this part, a disk has room for shards that are much larger than a plan has estimated."""
-_LAST_RESERVE_BYTES: Final = 128 << 20
+LAST_RESERVE_BYTES: Final = 128 << 20
+"""Even an owner that heals or catches up leaves this much of a large disk free, for writes."""
 _AS_FULL_WITHIN: Final = 0.05
 """Disks that differ by less count as equally full. Nodes that share a disk must be able to exchange shards."""
 
@@ -46,7 +47,7 @@ def room_for_copies(disk: DiskUsage) -> int:
 
 def room_for_missed_writes(disk: DiskUsage) -> int:
     """`room_for_copies` for an owner that catches up. On a large disk it may use most of the part for writes."""
-    return max(room_for_copies(disk), disk.free_bytes - _LAST_RESERVE_BYTES)
+    return max(room_for_copies(disk), disk.free_bytes - LAST_RESERVE_BYTES)
 
 
 def levelling_limit(old_owner: DiskUsage | None) -> float:

@@ -127,7 +127,7 @@ def test_report_interval(local: World, tmp_path: Path) -> None:
     assert progress.bytes_per_second == 10
     assert place.store.read_consistent().generation == generation  # the generation does not count progress records
     place.store.cancel_copy(1, 2)
-    with pytest.raises(CopyCancelled, match="attempt 1 to copy shard 1 was cancelled"):
+    with pytest.raises(CopyCancelled, match="the copy of shard 1 was cancelled"):
         reporter.write(70, 100)
     place.store.begin_copy(1, 1, 2)  # a new attempt with a new record
     with pytest.raises(CopyCancelled):

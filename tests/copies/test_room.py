@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import pytest
 
+from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.copies.copying import ShardTransfer
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.errors import CopyCancelled
@@ -20,7 +21,7 @@ from tests.rigs.waiting import TIMEOUT
 from tests.store.conftest import runs_on
 
 STEP = 20
-# Only a new report of the disk can end a pause of this length.
+# Only more free space can end a pause of this length.
 TIMES = CopyTimes(check=0.01, first_retry=10 * TIMEOUT, longest_retry=10 * TIMEOUT)
 
 
@@ -80,19 +81,34 @@ class Swallowing(Target):
             await super().copy(job)
 
 
+class Tidy(Target):
+    """Deletes its files when it is stopped."""
+
+    starts = 0
+
+    async def copy(self, job):
+        self.starts += 1
+        try:
+            await super().copy(job)
+        except BaseException:
+            await self.drop(job.shard.id)
+            self.report_disk()
+            raise
+
+
 class Measuring(Target):
     async def measure_shards(self):
         return dict(self.stored)
 
 
 @runs_on("agent")
-def test_a_copy_that_cannot_fit_takes_neither_space_nor_the_place_of_a_smaller_one(world, tmp_path):
+def test_a_copy_that_cannot_fit_stops_at_the_low_watermark_and_lets_a_smaller_one_pass(world, tmp_path):
     place, sizes = rig_with_files(world, tmp_path, shards=2), {1: 400, 2: 20}
     target = Target(place, sizes, reported=sizes)
     with copying_node(place, 2, target, at_once=1, times=TIMES):
         place.wait_status(2, OwnerStatus.ACTIVE, 2)
-        place.store.wait_for(lambda now: now.progress(1, 2).missing_bytes == 720 + 400 - 950, TIMEOUT)
-        assert target.stored == {2: 20}
+        assert place.store.read_consistent().progress(1, 2).missing_bytes == 700 + 400 - 950
+        assert target.stored == {1: 160, 2: 20}
         target.enlarge()
         place.wait_status(2, OwnerStatus.ACTIVE, 1)
 
@@ -118,6 +134,31 @@ def test_of_two_copies_that_fit_only_alone_the_older_one_is_completed(local, tmp
         target.wait_until_waiting(2)
         place.wait_status(2, OwnerStatus.ACTIVE, 1)
     assert target.stored == {1: 240}
+
+
+def test_a_copy_that_is_far_smaller_than_its_source_is_completed(local, tmp_path):
+    place = rig_with_files(local, tmp_path)
+    target = Target(place, {1: 100}, reported={1: 5000})
+    with copying_node(place, 2, target, times=TIMES):
+        place.wait_status(2, OwnerStatus.ACTIVE, 1)
+    assert target.stored == {1: 100}
+
+
+def test_the_space_that_a_stopped_copy_gives_back_does_not_start_it_again(local, tmp_path):
+    place = rig_with_files(local, tmp_path, shards=3)
+    target = Tidy(place, {1: 400, 2: 20, 3: 20}, reported={})
+    with copying_node(place, 2, target, at_once=1, times=TIMES):
+        place.wait_status(2, OwnerStatus.ACTIVE, 3)
+    assert target.starts == 3
+
+
+def test_healing_stops_before_the_disk_is_full(local, tmp_path):
+    place = rig_with_files(local, tmp_path, replicas=2)
+    place.store.execute(ReportDamage(shard_id=1, node_id=2, reason="its files are missing"))
+    target = Target(place, {1: 300}, reported={1: 300})
+    with copying_node(place, 2, target, times=TIMES):
+        target.wait_until_waiting()
+    assert target.stored == {1: 260}
 
 
 def test_files_of_an_earlier_attempt_need_no_new_room(local, tmp_path):

@@ -22,7 +22,7 @@ from etcdmeta.node.selection import EVERYTHING, Selection
 from etcdmeta.node.storage.base import AnyStorage, BaseStorage, ColumnStorage
 from etcdmeta.node.storage.forms import ColumnShard, RowShard, ValidRows, out_of_order
 from etcdmeta.node.storage.full_disk import is_full
-from etcdmeta.node.storage.room import has_ample_room
+from etcdmeta.node.storage.room import has_ample_room, has_room
 from etcdmeta.node.storage.tombstone_file import TombstoneFile
 from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.markers import MarkerFolder
@@ -348,7 +348,8 @@ class CheckedStorage:
 
     def discard(self, shard_id: int) -> None:
         """Removes a damaged shard without saving any row."""
-        if is_full(self.storage.folder):  # even the marker for files that are set aside needs space
+        # The new copy would wait for the space of these files. On a full disk, even their marker finds none.
+        if is_full(self.storage.folder) or not has_room(self.storage.folder):
             self.forget(shard_id)
             self._drop_rows(shard_id)
         else:

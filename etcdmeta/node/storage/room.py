@@ -6,10 +6,7 @@ from pathlib import Path
 
 from etcdmeta.agent.disk_space import read_space
 from etcdmeta.errors import ShardUnavailable
-from etcdmeta.model.disks import AMPLE_ROOM_UP_TO, HIGH_WATERMARK
-
-_RESERVE_BYTES = 128 << 20
-"""Healing leaves this much free, so that writes do not find the disk full. On a small disk, the watermark decides."""
+from etcdmeta.model.disks import AMPLE_ROOM_UP_TO, HIGH_WATERMARK, LAST_RESERVE_BYTES
 
 
 class NoRoom(ShardUnavailable):
@@ -17,14 +14,19 @@ class NoRoom(ShardUnavailable):
 
 
 def require_room(folder: Path, more_bytes: int = 0) -> None:
-    """Raises `NoRoom` unless the reserve is free, and ``more_bytes``. A disk that has no numbers passes."""
-    disk = read_space(folder)
-    if disk is None:
-        return
-    reserve = min(_RESERVE_BYTES, (1 - HIGH_WATERMARK) * (disk.used_bytes + disk.free_bytes))
-    if disk.free_bytes < reserve + more_bytes:
+    """Raises `NoRoom` unless the disk `has_room`."""
+    if not has_room(folder, more_bytes):
         # The screens show only the message.
         raise NoRoom("its disk has too little free space to heal: free some, or enlarge the disk")
+
+
+def has_room(folder: Path, more_bytes: int = 0) -> bool:
+    """Whether the reserve is free, and ``more_bytes``. On a small disk, the watermark decides. True without numbers."""
+    disk = read_space(folder)
+    if disk is None:
+        return True
+    reserve = min(LAST_RESERVE_BYTES, (1 - HIGH_WATERMARK) * (disk.used_bytes + disk.free_bytes))
+    return disk.free_bytes >= reserve + more_bytes
 
 
 def has_ample_room(folder: Path) -> bool:
