@@ -605,7 +605,8 @@ class AdvanceMove(Command):
     - ``number``: the number of the move in the plan, counted from 0.
     - ``source``: the node to copy from. 0 lets the command choose.
 
-    This command does not check how many copies run at once. The service that applies plans does.
+    This command does not check how many copies run at once, or whether a copy that may not fit is the last resort. The
+    service that applies plans does.
 
     Compares: ``mod(plan/I)``, ``mod(group)``; to begin a copy also ``mod(node/N)`` of both nodes and
     ``create(progress/…)=0``; to set an owner to leaving or to remove it also ``mod(rp/P/info)``.
@@ -640,7 +641,7 @@ class AdvanceMove(Command):
                 value=self.number,
                 rule=f"its moves are numbered from 0 to {plan.moves - 1}",
             )
-        state, step, blocked_reason = assess_move(snapshot, plan, move)
+        state, step, blocked_reason = assess_move(snapshot, plan, move, as_last_resort=True)
         result: dict[str, Any] = {"plan_id": plan.id, "number": self.number, "state": str(state)}
         if blocked_reason:
             raise MoveBlocked(

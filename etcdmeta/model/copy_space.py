@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from etcdmeta.model.disks import room_for_copies
+from etcdmeta.model.disks import LOW_WATERMARK, room_for_copies
 from etcdmeta.model.plans import Move
 from etcdmeta.model.states import SERVING_STATUSES, StoredOwnerStatus
 from etcdmeta.model.tables import ShardOwners
@@ -61,6 +61,23 @@ def bytes_missing(snapshot: Snapshot, move: Move, reserved: int = 0) -> int:
     if disk is None:
         return 0
     return max(0, bytes_needed(snapshot, move) + reserved - room_for_copies(disk))
+
+
+def is_known_to_fit(snapshot: Snapshot, move: Move) -> bool:
+    is_known = snapshot.disk_usage(move.to_node) is not None and size_of_move(snapshot, move) is not None
+    return is_known and not bytes_missing(snapshot, move)
+
+
+def has_room_to_try(snapshot: Snapshot, node_id: int) -> bool:
+    """Whether the node would begin a copy that is not expected to fit. A copy can be far smaller than its source."""
+    disk = snapshot.disk_usage(node_id)
+    return disk is not None and disk.fraction < LOW_WATERMARK
+
+
+def is_copy_running(snapshot: Snapshot, shard_id: int, node_id: int) -> bool:
+    """Whether the copy has begun, and does not wait for space."""
+    progress = snapshot.progress(shard_id, node_id)
+    return progress is not None and not progress.missing_bytes
 
 
 def find_rooms(snapshot: Snapshot) -> dict[int, int]:

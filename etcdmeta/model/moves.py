@@ -28,7 +28,7 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from etcdmeta.model.copy_space import bytes_missing, bytes_needed
+from etcdmeta.model.copy_space import bytes_missing, bytes_needed, has_room_to_try, is_known_to_fit
 from etcdmeta.model.entities import Node, Shard, ShardGroup, ShardOwner
 from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
 from etcdmeta.model.names import format_size
@@ -105,11 +105,13 @@ def move_state(snapshot: Snapshot, move: Move) -> MoveState:
     return MoveState.LEAVING if old_owner.status == OwnerStatus.LEAVING else MoveState.COPIED
 
 
-def assess_move(snapshot: Snapshot, plan: MovePlan, move: Move) -> MoveAssessment:
+def assess_move(snapshot: Snapshot, plan: MovePlan, move: Move, *, as_last_resort: bool = False) -> MoveAssessment:
     """The state and the next step of a move of this plan.
 
     While the plan is running, the move continues. While it is aborting, a started move is finished or cancelled. In any
     other state of the plan, the move waits.
+
+    ``as_last_resort``: a copy that is not expected to fit may begin if its target `has_room_to_try`.
     """
     state = move_state(snapshot, move)
     if state in SETTLED_MOVE_STATES:
@@ -123,6 +125,10 @@ def assess_move(snapshot: Snapshot, plan: MovePlan, move: Move) -> MoveAssessmen
         assessment = MoveAssessment(state, _next_step_while_aborting(snapshot, *found, plan, move, state))
     else:
         return MoveAssessment(state, None, f"plan {plan.id} is {plan.state}")
+    if assessment.next_step is MoveStep.BEGIN_COPY:
+        may_try = as_last_resort and has_room_to_try(snapshot, move.to_node)
+        if not may_try and (lack_of_space := describe_lack_of_space(snapshot, move)):
+            return MoveAssessment(state, None, lack_of_space)
     drops_copy = assessment.next_step in {MoveStep.CANCEL_COPY, MoveStep.REMOVE_INCOMPLETE}
     if drops_copy and not found[1].intact_owners():
         # Even a failed copy may be the only one whose data can still be saved. Only an operator may remove it.
@@ -136,7 +142,8 @@ def limit_reason(snapshot: Snapshot, plan: MovePlan, move: Move, load: CopyLoad 
     if assess_move(snapshot, plan, move).next_step is not MoveStep.BEGIN_COPY:
         return ""
     load = CopyLoad.from_snapshot(snapshot) if load is None else load
-    return load.limit_reason(plan.limits, source=choose_source(snapshot, move, load) or 0, target=move.to_node)
+    source = choose_source(snapshot, move, load) or 0
+    return load.limit_reason(plan.limits, source=source, target=move.to_node, fits=is_known_to_fit(snapshot, move))
 
 
 def is_settled(snapshot: Snapshot, plan: MovePlan, move: Move) -> bool:
@@ -336,7 +343,7 @@ def _next_step_while_aborting(
 
 
 def _copy_blocked_reason(snapshot: Snapshot, shard: Shard, move: Move) -> str:
-    """Why the shard cannot be copied to the new node now. Empty if it can."""
+    """Why the shard cannot be copied to the new node now, apart from its space. Empty if it can."""
     new_owner = shard.owner(move.to_node)
     if new_owner is not None and new_owner.status != OwnerStatus.FAILED:
         return _unknown_status(new_owner)
@@ -348,7 +355,7 @@ def _copy_blocked_reason(snapshot: Snapshot, shard: Shard, move: Move) -> str:
     if new_owner is None and shard.id in find_discarded(snapshot, move.to_node):
         return describe_discarded(move.to_node, shard.id)
     if _source_owners(snapshot, shard, move.to_node):
-        return describe_lack_of_space(snapshot, move)
+        return ""
     serving = [owner.node_id for owner in shard.intact_owners() if owner.node_id != move.to_node]
     if not serving:
         return f"{_describe_no_intact_copy(shard)}, so there is nothing to copy from"
@@ -556,12 +563,14 @@ class CopyLoad:
     same reason, one that waits for space counts only for its target.
 
     ``reserved_bytes``: by target, what the running copies will still add to its disk.
+    ``waiting``: by target, how many of its copies wait for space.
     """
 
-    __slots__ = ("per_source", "per_target", "reserved_bytes", "total")
+    __slots__ = ("per_source", "per_target", "reserved_bytes", "total", "waiting")
 
     def __init__(self) -> None:
         self.total = 0
+        self.waiting: Counter[int] = Counter()
         self.reserved_bytes: Counter[int] = Counter()
         self.per_target: Counter[int] = Counter()
         self.per_source: Counter[int] = Counter()
@@ -578,6 +587,7 @@ class CopyLoad:
             move = Move(shard_id, to_node=node_id)
             if bytes_missing(snapshot, move):
                 load.per_target[node_id] += 1
+                load.waiting[node_id] += 1
             elif snapshot.is_live(node_id) is not False:
                 load.add(owner.source or 0, node_id, bytes_needed(snapshot, move))
         return load
@@ -589,14 +599,17 @@ class CopyLoad:
         self.per_source[source] += 1
         self.per_target[target] += 1
 
-    def limit_reason(self, limits: PlanLimits, *, source: int = 0, target: int = 0) -> str:
+    def limit_reason(self, limits: PlanLimits, *, source: int = 0, target: int = 0, fits: bool = False) -> str:
         """Why the limits do not allow another copy from ``source`` to ``target`` now. Empty if they do.
 
-        0 stands for any node.
+        0 stands for any node. ``fits``: the copy is known to fit, so it may pass if all others to its target wait.
+        There is only one such place, because with wrong sizes all copies of a plan would begin and wait.
         """
         if self.total >= limits.at_once:
             return f"{_format_copies(self.total)} running, and the plan allows {limits.at_once} at once"
-        if target and self.per_target[target] >= limits.per_target:
+        may_pass = fits and self.waiting[target] == self.per_target[target]
+        places = limits.per_target + 1 if may_pass else limits.per_target
+        if target and self.per_target[target] >= places:
             copies = _format_copies(self.per_target[target], f" to node {target}")
             return f"{copies} running, and the plan allows {limits.per_target}"
         if source and self.per_source[source] >= limits.per_source:

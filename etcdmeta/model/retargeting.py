@@ -22,6 +22,9 @@ from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
 LOST_AFTER: Final = 15 * MINUTE
 """How long plans and automatic repair wait for a node that is down."""
 
+KINDS_WITH_FIXED_TARGETS: Final = frozenset({PlanKind.REPLACE, PlanKind.UNDO})
+"""These plans exist to bring shards to certain nodes, so they wait if those lack space."""
+
 
 class RetargetCause(Enum):
     """Why a move needs another target."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, Protocol
 
-from etcdmeta.model.copy_space import bytes_on_target, list_serving_nodes
+from etcdmeta.model.copy_space import bytes_on_target, is_copy_running, list_serving_nodes
 from etcdmeta.model.disks import DiskLevel, level_of, levelling_limit, room_for_copies
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import DiskUsage
@@ -69,15 +69,23 @@ class DiskForecast:
     """The disks of the nodes that report their usage. The others count as having room.
 
     ``filled_parts``: from 0 to 1, by id, for the groups whose time has not passed.
+    ``is_repair``: of the copies of active plans, only the running ones count for what `fits`.
     """
 
     def __init__(
-        self, snapshot: Snapshot, shards: Iterable[PlacedShard], filled_parts: Mapping[int, float], now: int | None
+        self,
+        snapshot: Snapshot,
+        shards: Iterable[PlacedShard],
+        filled_parts: Mapping[int, float],
+        now: int | None,
+        *,
+        is_repair: bool = False,
     ) -> None:
         self._snapshot = snapshot
         self._filled_parts = filled_parts
         self._disks: dict[int, _Disk] = {}
         self._usual_bytes = 0.0
+        self._unreserved: set[tuple[int, int]] = set()  # by shard and node
         self._sizes = {node.id: sizes for node in snapshot.nodes() if (sizes := snapshot.copy_sizes(node.id))}
         usages = {node.id: usage for node in snapshot.nodes() if (usage := snapshot.disk_usage(node.id))}
         if not usages:
@@ -106,6 +114,8 @@ class DiskForecast:
         self._usual_bytes = statistics.median(estimates) if estimates else 0.0
         for shard, complete in changing:
             for node in shard.planned_nodes - complete:
+                if is_repair and not is_copy_running(snapshot, shard.shard_id, node):
+                    self._unreserved.add((shard.shard_id, node))
                 self._change_arriving(shard, node, 1)
             for node in complete - shard.planned_nodes:
                 self._change_leaving(shard, node, 1)
@@ -124,6 +134,11 @@ class DiskForecast:
             return True
         needed = self._growth(shard, node, self.reported_size(shard) or 0)
         return disk.reported_arriving_bytes + needed <= room_for_copies(disk.usage)
+
+    def is_overfilled(self, node: int) -> bool:
+        """Whether the node is known to lack the room for the copies that are planned."""
+        disk = self._disks.get(node)
+        return disk is not None and disk.reported_arriving_bytes > room_for_copies(disk.usage)
 
     def has_room_to_level(self, node: int, shard_bytes: float, old_owner: int) -> bool:
         """Whether the node stays within the `levelling_limit` with a shard of that owner."""
@@ -178,7 +193,8 @@ class DiskForecast:
         if node in self._disks:
             disk = self._disks[node]
             disk.arriving_bytes += difference * self.size_of(shard)
-            disk.reported_arriving_bytes += difference * self._growth(shard, node, self.reported_size(shard) or 0)
+            if (shard.shard_id, node) not in self._unreserved:
+                disk.reported_arriving_bytes += difference * self._growth(shard, node, self.reported_size(shard) or 0)
 
     def _change_leaving(self, shard: PlacedShard, node: int, difference: int) -> None:
         if node in self._disks:

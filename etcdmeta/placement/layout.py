@@ -126,7 +126,13 @@ class ClusterLayout:
     """
 
     def __init__(
-        self, snapshot: Snapshot, zone_label: str = ZONE_LABEL, *, without: Collection[int] = (), now: int | None = None
+        self,
+        snapshot: Snapshot,
+        zone_label: str = ZONE_LABEL,
+        *,
+        without: Collection[int] = (),
+        now: int | None = None,
+        is_repair: bool = False,
     ) -> None:
         self.snapshot = snapshot
         self.now = now
@@ -162,7 +168,9 @@ class ClusterLayout:
         self.active_plans = ActivePlanChanges(snapshot)
         self.loads = NodeLoads(self._read(), self.target_nodes, self.weights, self.zones)
         self.load = self.loads.owners
-        self.disks = DiskForecast(snapshot, self.placements.values(), self._read_written_groups(), now)
+        self.disks = DiskForecast(
+            snapshot, self.placements.values(), self._read_written_groups(), now, is_repair=is_repair
+        )
         self.initial_load = self.owners_per_node()
 
     def _find_shares(self) -> dict[tuple[int, int], dict[int, float]]:
@@ -378,11 +386,21 @@ class ClusterLayout:
             return owned > 0
         return owned + ROUNDING_ERROR >= shares[node] * self._shards_in_group[placement.group]
 
+    def lacks_space(self) -> bool:
+        """Whether a copy of the draft does not fit, or was left out for that reason."""
+        targets = {move.to_node for move in self.moves}
+        return any(map(self.disks.is_overfilled, targets)) or NO_ROOM in self.left_out.values()
+
     def owners_per_node(self) -> dict[int, int]:
         """Returns the load of all nodes that own shards or could get some."""
         return {node: self.load[node] for node in sorted({*self.load, *self.target_nodes})}
 
     # --- What planners change
+
+    def sort_largest_first(self) -> None:
+        """Changes the order of ``placements``, in which the planners choose the targets."""
+        ordered = sorted(self.placements.values(), key=self.disks.size_of, reverse=True)
+        self.placements = {placement.shard_id: placement for placement in ordered}
 
     def add_move(self, placement: ShardPlacement, removed: int, added: int) -> None:
         """Adds a move to the draft. ``removed`` or ``added`` is 0 if the move only adds or only removes an owner."""

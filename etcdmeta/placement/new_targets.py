@@ -6,8 +6,14 @@ from collections.abc import Collection, Mapping
 
 from etcdmeta.model.copy_space import bytes_missing, bytes_on_target, find_rooms, find_waiting_copies
 from etcdmeta.model.moves import SETTLED_MOVE_STATES, move_state, nodes_in_active_moves
-from etcdmeta.model.plans import Move, MovePlan
-from etcdmeta.model.retargeting import RetargetCause, Retargeting, find_doubtful_moves, find_retargeting
+from etcdmeta.model.plans import Move, MovePlan, PlanKind
+from etcdmeta.model.retargeting import (
+    KINDS_WITH_FIXED_TARGETS,
+    RetargetCause,
+    Retargeting,
+    find_doubtful_moves,
+    find_retargeting,
+)
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.layout import ClusterLayout
 
@@ -44,7 +50,8 @@ def choose_targets_for(snapshot: Snapshot, plan: MovePlan, changes: Mapping[int,
     """`choose_new_targets` for the result of `find_retargetings`."""
     if not changes:
         return {}
-    layout, in_moves, moves = ClusterLayout(snapshot), nodes_in_active_moves(snapshot), snapshot.plan_moves(plan.id)
+    layout = ClusterLayout(snapshot, is_repair=plan.kind == PlanKind.REPAIR)
+    in_moves, moves = nodes_in_active_moves(snapshot), snapshot.plan_moves(plan.id)
     given_up = {node.id for node in snapshot.nodes() if node.copies_failed_at}
     for number in changes:
         move = moves[number]
@@ -59,7 +66,7 @@ def choose_targets_for(snapshot: Snapshot, plan: MovePlan, changes: Mapping[int,
         if cause is RetargetCause.TARGET_FAILS:
             excluded |= given_up  # otherwise two full nodes would pass the move back and forth
         if cause is RetargetCause.TARGET_FULL:
-            excluded |= full | _find_too_small(snapshot, move, rooms)
+            excluded |= full | _find_too_small(snapshot, move, rooms) | _find_against_purpose(layout, plan, move)
         target = layout.choose_working_target(placement, old, excluded)
         if cause is RetargetCause.TARGET_FULL and target and not layout.disks.fits(placement, target):
             target = None
@@ -74,6 +81,17 @@ def choose_targets_for(snapshot: Snapshot, plan: MovePlan, changes: Mapping[int,
             targets[number] = target
             layout.change_owners(placement, old, target)
     return targets
+
+
+def _find_against_purpose(layout: ClusterLayout, plan: MovePlan, move: Move) -> set[int]:
+    """The nodes that are worse for this plan than to wait for space on the present target."""
+    if plan.kind in KINDS_WITH_FIXED_TARGETS:
+        return layout.target_nodes
+    if plan.kind != PlanKind.REBALANCE:
+        return set()
+    size = layout.disks.size_of(layout.placements[move.shard_id])
+    too_full = {node for node in layout.target_nodes if not layout.disks.has_room_to_level(node, size, move.from_node)}
+    return too_full.union(layout.relieved_nodes)
 
 
 def _find_too_small(snapshot: Snapshot, move: Move, rooms: Mapping[int, int]) -> set[int]:

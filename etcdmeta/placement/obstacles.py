@@ -7,7 +7,7 @@ down or is in maintenance, and a target for which another node is free. The plan
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from enum import StrEnum
 from typing import NamedTuple, assert_never
 
@@ -96,7 +96,7 @@ def find_obstacles(snapshot: Snapshot, plan: MovePlan, now: int) -> list[Obstacl
         if waiting and number not in solved and move_state(snapshot, move) in UNCOPIED_MOVE_STATES:
             waiting.append(move.shard_id)
     is_any_full = any(kind is ObstacleKind.TARGET_FULL for kind, _ in shards)
-    missing = find_missing_bytes(snapshot, moves) if is_any_full else {}
+    missing = find_missing_bytes(snapshot, moves, plan.kind) if is_any_full else {}
     # From the end, because moves are carried out roughly in order.
     may_end = not changes and all(move_state(snapshot, move) in SETTLED_MOVE_STATES for move in reversed(moves))
     for node_id in plan.subjects if may_end and plan.will_remove_subjects else ():
@@ -106,7 +106,11 @@ def find_obstacles(snapshot: Snapshot, plan: MovePlan, now: int) -> list[Obstacl
         in_moves = nodes_in_active_moves(snapshot)
         for key in unplanned:
             shards[key] = [shard_id for shard_id in shards[key] if key[1] not in in_moves[shard_id]]
-    return [_describe(snapshot, *key, tuple(sorted({*ids})), missing) for key, ids in sorted(shards.items()) if ids]
+    return [
+        _describe(snapshot, plan, kind, node_id, tuple(sorted({*ids})), missing.get(node_id))
+        for (kind, node_id), ids in sorted(shards.items())
+        if ids
+    ]
 
 
 def _find_missing_owner(
@@ -133,7 +137,12 @@ def _find_missing_owner(
 
 
 def _describe(
-    snapshot: Snapshot, kind: ObstacleKind, node_id: int, shard_ids: tuple[int, ...], missing_bytes: Mapping[int, int]
+    snapshot: Snapshot,
+    plan: MovePlan,
+    kind: ObstacleKind,
+    node_id: int,
+    shard_ids: tuple[int, ...],
+    missing_bytes: int | None,
 ) -> Obstacle:
     first, node = shard_ids[0], f"n{node_id}"
     shards = f"shard {first}" if len(shard_ids) == 1 else pluralize(len(shard_ids), "shard")
@@ -145,8 +154,9 @@ def _describe(
             cause = f"{node} keeps failing to copy {shards}{reason}, and no other node can take over"
             way_out = f"check the disk of {node} and the log of its database, or add a node"
         case ObstacleKind.TARGET_FULL:
-            cause = f"the plan waits for {format_size(missing_bytes[node_id])} of space on {node}, for {shards}"
-            way_out = describe_ways_to_space(snapshot, [node_id])
+            space = f"{format_size(missing_bytes)} of space" if missing_bytes else "space"
+            cause = f"the plan waits for {space} on {node}, for {shards}"
+            way_out = describe_ways_to_space(snapshot, [node_id], plan)
         case ObstacleKind.TARGET_DOWN:
             cause = f"{describe_down(snapshot, node_id)}, and no other node is free for {shards}"
             way_out = f"{start}, or add a node"

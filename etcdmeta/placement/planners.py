@@ -20,6 +20,22 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import REPLICA_STATUSES, SERVING_STATUSES, NodeState, OwnerStatus, StoredOwnerStatus
 from etcdmeta.placement.layout import NO_ROOM, NO_TARGET, ClusterLayout, OwnerChange, PlanDraft, ShardPlacement
 
+
+def _pack(make_layout: Callable[[], ClusterLayout], add_moves: Callable[[ClusterLayout], None]) -> ClusterLayout:
+    """Plans the oldest shards first, or the largest first if only that fits.
+
+    Small shards that are spread evenly can leave no disk with room for a large one.
+    """
+    layout = make_layout()
+    add_moves(layout)
+    if not layout.lacks_space():
+        return layout
+    packed = make_layout()
+    packed.sort_largest_first()
+    add_moves(packed)
+    return layout if packed.lacks_space() else packed
+
+
 # --- Drain or replace nodes
 
 
@@ -31,8 +47,10 @@ def plan_decommission(
     ``remove``: the plan also removes the nodes at the end. Raises `NodeNotFound`.
     """
     subjects = tuple(sorted({snapshot.node(node).id for node in node_ids}))
-    layout = ClusterLayout(snapshot, zone_label, without=subjects)
-    _move_everything_off(layout, subjects, 0)
+    layout = _pack(
+        lambda: ClusterLayout(snapshot, zone_label, without=subjects),
+        lambda layout: _move_everything_off(layout, subjects, 0),
+    )
     return layout.to_draft(PlanKind.DECOMMISSION, subjects=subjects, remove_subjects=remove)
 
 
@@ -164,9 +182,16 @@ def plan_replication(
     shard without a live owner that serves it keeps all its owners, because their files may be the only ones left.
     Raises `DatabaseNotFound`, `PolicyNotFound`.
     """
-    layout = ClusterLayout(snapshot, zone_label)
     only_database = None if database is None else snapshot.database(database).id
     only_policy = None if database is None or policy is None else snapshot.policy(database, policy).id
+    layout = _pack(
+        lambda: ClusterLayout(snapshot, zone_label),
+        lambda layout: _match_policies(layout, only_database, only_policy),
+    )
+    return layout.to_draft(PlanKind.REPLICATION)
+
+
+def _match_policies(layout: ClusterLayout, only_database: int | None, only_policy: int | None) -> None:
     for placement in layout.placements.values():
         if only_database not in {None, placement.policy[0]} or only_policy not in {None, placement.policy[1]}:
             continue
@@ -178,7 +203,6 @@ def plan_replication(
             continue
         _remove_surplus_owners(layout, placement, wanted)
         _add_owners(layout, placement, wanted)
-    return layout.to_draft(PlanKind.REPLICATION)
 
 
 def plan_repair(
@@ -201,7 +225,20 @@ def plan_repair(
     ``only_what_fits``: leave out the copies for which no node has room.
     """
     spared = frozenset() if now is None else find_nodes_in_maintenance(snapshot, now)
-    layout = ClusterLayout(snapshot, zone_label)
+    layout = _pack(
+        lambda: ClusterLayout(snapshot, zone_label, is_repair=True),
+        lambda layout: _replace_lost_copies(layout, shards, is_due, spared, only_what_fits),
+    )
+    return layout.to_draft(PlanKind.REPAIR)
+
+
+def _replace_lost_copies(
+    layout: ClusterLayout,
+    shards: Collection[int] | None,
+    is_due: Callable[[int, int], bool],
+    spared: frozenset[int],
+    only_what_fits: bool,
+) -> None:
     for placement in layout.placements.values():
         if shards is not None and placement.shard_id not in shards:
             continue
@@ -230,7 +267,6 @@ def plan_repair(
             restored |= _restore_owner(layout, placement, node, wanted, restored, only_what_fits)
         if lacks_owners and placement.shard_id not in layout.active_plans.busy_shards:
             _add_owners(layout, placement, wanted, only_what_fits)
-    return layout.to_draft(PlanKind.REPAIR)
 
 
 def _waits_for_repair(layout: ClusterLayout, placement: ShardPlacement, lost: Collection[int]) -> bool:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from etcdmeta.model.disks import HIGH_WATERMARK
-from etcdmeta.model.plans import Move
+from etcdmeta.model.plans import Move, MovePlan, PlanKind
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.placement.layout import PlanDraft
 from etcdmeta.placement.plan_space import PlannedDisk, describe_missing_bytes, describe_ways_to_space, forecast_disks
 from etcdmeta.report.disks import HIGH
 from etcdmeta.report.items import Id, Item
@@ -39,8 +40,8 @@ class PlanDiskItem(Item):
         return f"{about}{-(-100 * used_bytes // self.total_bytes)} %"
 
 
-def describe_disks(snapshot: Snapshot, moves: Iterable[Move]) -> list[PlanDiskItem]:
-    return [_describe_disk(node_id, disk) for node_id, disk in forecast_disks(snapshot, moves).items()]
+def describe_disks(snapshot: Snapshot, moves: Iterable[Move], kind: PlanKind | str) -> list[PlanDiskItem]:
+    return [_describe_disk(node_id, disk) for node_id, disk in forecast_disks(snapshot, moves, kind).items()]
 
 
 def _describe_disk(node_id: int, disk: PlannedDisk) -> PlanDiskItem:
@@ -59,13 +60,15 @@ def _describe_disk(node_id: int, disk: PlannedDisk) -> PlanDiskItem:
     )
 
 
-def find_space_warnings(snapshot: Snapshot, moves: Iterable[Move]) -> list[str]:
+def find_space_warnings(
+    snapshot: Snapshot, moves: Iterable[Move], plan: PlanDraft | MovePlan | None = None
+) -> list[str]:
     """Names the targets on which these moves do not fit, and those that end above the high watermark."""
-    disks = forecast_disks(snapshot, moves)
+    disks = forecast_disks(snapshot, moves, None if plan is None else plan.kind)
     targets = [_describe_disk(node_id, disk) for node_id, disk in disks.items() if disk.is_target]
     warnings = []
     if missing := {disk.node_id: disk.missing_bytes for disk in targets if disk.missing_bytes}:
-        ways_out = describe_ways_to_space(snapshot, missing)
+        ways_out = describe_ways_to_space(snapshot, missing, plan)
         warnings.append(f"not everything fits: {describe_missing_bytes(missing)}; {ways_out}")
     if filled := [disk for disk in targets if _ends_above_high_watermark(disk) and not disk.missing_bytes]:
         names = list_some([f"n{disk.node_id} ({disk.format_percent(disk.used_bytes_after)})" for disk in filled])

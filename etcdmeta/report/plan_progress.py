@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import cached_property
 
 from etcdmeta.model.health import TotalCopyProgress
@@ -25,6 +27,8 @@ MOVE_STATE_ORDER = (
     MoveState.WAITING,
 )
 """The order in which the counts are shown: from done to not begun."""
+_LINE_WIDTH = 68
+"""With ``plan 123: `` in front, the progress fits into 80 columns."""
 
 
 class PlanProgress:
@@ -64,27 +68,33 @@ class PlanProgress:
 
     def describe(self) -> str:
         """``12 of 40 moves done, 4 copying (43 %, 12 MiB/s), 24 waiting``."""
-        parts = [self._describe_done()]
-        for state in MOVE_STATE_ORDER[1:]:
-            if self.counts[state]:
-                parts.append(f"{self.counts[state]:,} {state}")
-                if state is MoveState.COPYING and (details := describe_copy(self.copies._replace(seconds_left=None))):
-                    parts[-1] += f" ({', '.join(details)})"
-        return ", ".join(parts)
+        return self._describe_counts(describe_copy(self.copies._replace(seconds_left=None)))
 
     def describe_with_bytes(self) -> str:
         """``12 of 40 moves done, 1.2 GiB of 4.0 GiB, 12 MiB/s, about 4 min left``.
 
-        The line has no room for both the pace and the counts, so it has the counts only while the pace is unknown.
+        The line has the counts only while the pace is unknown. If it gets too long, it leaves out what matters least.
         """
-        transfer = self.transfer
+        transfer, done, counts = self.transfer, self._describe_done(), self._describe_counts()
+        time_left = PlanTransfer(seconds_left=transfer.seconds_left)
         if not transfer.bytes_total:
-            parts = [self.describe(), PlanTransfer(seconds_left=transfer.seconds_left).describe()]
+            choices = [(self.describe(), time_left), (counts, time_left)]
         elif transfer.seconds_left is None:
-            parts = [self.describe(), transfer.describe()]
+            choices = [(counts, transfer), (done, transfer)]
         else:
-            parts = [self._describe_done(), transfer.describe()]
-        return ", ".join(filter(None, parts))
+            choices = [(done, transfer), (done, replace(transfer, bytes_per_second=None))]
+        choices.append((done, time_left))
+        lines = [", ".join(filter(None, [moves, facts.describe()])) for moves, facts in choices]
+        return next((line for line in lines if len(line) <= _LINE_WIDTH), lines[-1])
+
+    def _describe_counts(self, copy_details: Sequence[str] = ()) -> str:
+        parts = [self._describe_done()]
+        for state in MOVE_STATE_ORDER[1:]:
+            if self.counts[state]:
+                parts.append(f"{self.counts[state]:,} {state}")
+                if state is MoveState.COPYING and copy_details:
+                    parts[-1] += f" ({', '.join(copy_details)})"
+        return ", ".join(parts)
 
     def _describe_done(self) -> str:
         return f"{self.counts[MoveState.DONE]:,} of {pluralize(len(self.moves), 'move')} done"

@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
+from etcdmeta.model.copy_space import bytes_missing
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
@@ -35,7 +36,7 @@ def review_plan(snapshot: Snapshot, plan: PlanDraft | MovePlan, question: str = 
     now, moves = time.time_ns(), plan.moves if isinstance(plan, PlanDraft) else snapshot.plan_moves(plan.id)
     warnings = describe_short_downtimes(snapshot, {move.from_node for move in moves}, now)
     warnings += find_ungated_copies(snapshot, moves, now).warnings
-    warnings += find_space_warnings(snapshot, moves)
+    warnings += find_space_warnings(snapshot, moves, plan)
     if removal_question(snapshot, plan):
         warnings += describe_removed_files(snapshot, plan.subjects)
     sentences = [question]
@@ -177,7 +178,7 @@ def describe_stalled_copy(snapshot: Snapshot, moves: Iterable[Move], now: int) -
     """Return one sentence about the first of these moves whose copy makes no progress; none if all do."""
     for move in moves:
         progress = snapshot.progress(move.shard_id, move.to_node)
-        if progress is not None and not progress.missing_bytes and now - progress.updated > COPY_STALL_TIMEOUT:
+        if progress is not None and not bytes_missing(snapshot, move) and now - progress.updated > COPY_STALL_TIMEOUT:
             return [
                 f"n{move.to_node} reports no progress with shard {move.shard_id}: check that its database runs; see "
                 f"`etcdmeta shard explain {move.shard_id}`"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from etcdmeta.model.copy_space import bytes_missing, size_of_move
@@ -17,9 +18,11 @@ from etcdmeta.placement.disk_forecast import SizeEstimates
 from etcdmeta.report.text import format_rate, format_size
 
 _RECENT: Final = MINUTE
-"""Copies that ended earlier do not count for the rate, so that it recovers after a wait."""
+"""Copies that ended earlier do not count for the rate."""
 _MAX_GAP: Final = 10 * SECOND
 """If no copy has run for so long, nothing seems to carry the plan out."""
+_WAIT_FACTOR: Final = 3
+"""A time between the ends of copies counts as a wait if it is so many times as long as any other."""
 _MIN_COPIES_WITHOUT_SIZES: Final = 3
 """Fewer say too little about how long the others take."""
 
@@ -130,7 +133,7 @@ def _add_pace(transfer: PlanTransfer, copies: Sequence[_Copy], started_at: int, 
     ends = [copy.since for copy in copies if copy.is_complete]
     if not running and max(ends, default=0) < now - _MAX_GAP:
         return transfer
-    begin = max([started_at, *(end for end in ends if end < now - _RECENT)])
+    begin = _find_begin_of_pace(ends, started_at, now)
     recent = [copy for copy in copies if copy.since > begin]
     seconds = (now - begin) / SECOND
 
@@ -148,3 +151,16 @@ def _add_pace(transfer: PlanTransfer, copies: Sequence[_Copy], started_at: int, 
         return replace(transfer, bytes_per_second=rate or None)
     slowest = max((progress.seconds_left or 0.0 for progress in running), default=0.0)
     return replace(transfer, bytes_per_second=rate or None, seconds_left=round(max(left, slowest), 1))
+
+
+def _find_begin_of_pace(ends: Sequence[int], started_at: int, now: int) -> int:
+    """Since when the ends of copies count. Nothing records a past wait, but it leaves a gap between them."""
+    begin = max([started_at, *(end for end in ends if end < now - _RECENT)])
+    times = [begin, *sorted(end for end in ends if end > begin), now]
+    gaps = [later - earlier for earlier, later in pairwise(times)]
+    *others, longest = sorted(gaps)
+    if longest <= max(_MAX_GAP, _WAIT_FACTOR * max(others, default=0)):
+        return begin
+    after_wait = times[gaps.index(longest) + 1]
+    # Copies that began together end together, which would look like a very high rate at first.
+    return after_wait if now - after_wait >= SECOND else now

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from etcdmeta.model.moves import MoveState, move_state
 from etcdmeta.model.names import pluralize
@@ -37,9 +37,17 @@ class PlanTrouble(NamedTuple):
 
 
 class LackOfSpace(PlanTrouble):
-    """All full targets of one plan. ``missing`` names them with their bytes, and ``text`` has the ways out."""
+    """All full targets of one plan. ``missing`` names them with their bytes, and ``text`` has the ways out.
 
-    missing = ""
+    ``missing`` is not part of the tuple, because programs unpack a `PlanTrouble` into four values.
+    """
+
+    missing: str
+
+    def __new__(cls, plan_id: int, is_blocked: bool, shard_ids: Collection[int], text: str, missing: str = "") -> Self:
+        trouble = super().__new__(cls, plan_id, is_blocked, shard_ids, text)
+        trouble.missing = missing
+        return trouble
 
     @property
     def headline(self) -> str:
@@ -88,12 +96,10 @@ def _find_troubles(snapshot: Snapshot, plan: MovePlan, now: int) -> Iterator[Pla
 
 
 def _join_full_targets(snapshot: Snapshot, plan: MovePlan, obstacles: Collection[Obstacle]) -> LackOfSpace:
-    missing = find_missing_bytes(snapshot, snapshot.plan_moves(plan.id))
+    missing = find_missing_bytes(snapshot, snapshot.plan_moves(plan.id), plan.kind)
     shard_ids = {shard_id for obstacle in obstacles for shard_id in obstacle.shard_ids}
-    ways_out = f"{describe_ways_to_space(snapshot, missing)}; {describe_giving_up(snapshot, plan)}"
-    trouble = LackOfSpace(plan.id, True, shard_ids, ways_out)
-    trouble.missing = describe_missing_bytes(missing)
-    return trouble
+    ways_out = f"{describe_ways_to_space(snapshot, missing, plan)}; {describe_giving_up(snapshot, plan)}"
+    return LackOfSpace(plan.id, True, shard_ids, ways_out, missing=describe_missing_bytes(missing))
 
 
 def _describe_failures(target: int, blamed_source: int, reasons: Collection[str]) -> str:

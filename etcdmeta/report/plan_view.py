@@ -397,7 +397,7 @@ def describe_plan(
         left_out=left_out,
         move_list=moves,
         obstacles=tuple(map(str, obstacles)),
-        disks=describe_disks(snapshot, planned) if moves is not None and will_move else None,
+        disks=describe_disks(snapshot, planned, plan.kind) if moves is not None and will_move else None,
         **asdict(transfer),
     )
 

@@ -22,10 +22,11 @@ def advise_on_space_for_repair(snapshot: Snapshot, now: int, shards: Collection[
     largest = max(max(snapshot.copy_sizes(node.id).values(), default=0) for node in snapshot.nodes())
     if largest <= min(rooms.values()):
         return []
-    missing = find_missing_bytes(snapshot, plan_repair(snapshot, shards=shards, now=now).moves)
+    draft = plan_repair(snapshot, shards=shards, now=now)
+    missing = find_missing_bytes(snapshot, draft.moves, draft.kind)
     if not missing:
         return []
-    ways_out = describe_ways_to_space(snapshot, missing)
+    ways_out = describe_ways_to_space(snapshot, missing, draft)
     return [Advice(remark=f"A repair does not fit ({describe_missing_bytes(missing)}): {ways_out}.")]
 
 

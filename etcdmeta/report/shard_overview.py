@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from etcdmeta.model.entities import StorageProblemKind
-from etcdmeta.model.health import CATCHING_UP, DAMAGED, Health, ShardStatus, count_kinds
+from etcdmeta.model.health import CATCHING_UP, DAMAGED, Health, OwnerDetails, ShardStatus, count_kinds
 from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.plans import MovePlan, name_kind
 from etcdmeta.model.shard_statuses import ShardStatuses
@@ -116,12 +116,14 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
     if status.health is Health.OK:
         failed = [] if status.is_deleted else [owner for owner in status.owners if owner.condition == "failed"]
         yield from (("failed", owner.node_id, owner.record.reason) for owner in failed)
+        down = [] if status.is_deleted else [owner for owner in status.owners if owner.condition == "down"]
+        yield from ((_name_outage(owner), owner.node_id, "") for owner in down if owner.status == OwnerStatus.COPYING)
         return
     conditions = [(owner.condition, owner) for owner in status.owners]
     bad_owners = [(condition, owner) for condition, owner in conditions if condition in _OWNER_PROBLEMS]
     for condition, owner in bad_owners:
         if condition == "down":
-            yield "database down" if owner.database_problem else "down", owner.node_id, ""
+            yield _name_outage(owner), owner.node_id, ""
         elif condition == DAMAGED:
             yield condition, owner.node_id, owner.record.damage
         elif owner.gave_no_answer:
@@ -141,6 +143,15 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
         for owner in status.owners:
             if owner.status == OwnerStatus.COPYING and not owner.stalled and not owner.missing_bytes:
                 yield "copying", owner.node_id, ""
+
+
+def _name_outage(owner: OwnerDetails) -> str:
+    return "database down" if owner.database_problem else "down"
+
+
+def is_copy_waiting(owner: OwnerDetails) -> bool:
+    """Whether the owner's copy has begun, and waits for space or for its node."""
+    return owner.status == OwnerStatus.COPYING and (owner.missing_bytes > 0 or not owner.is_up)
 
 
 def count_unhealthy_by_database(statuses: ShardStatuses) -> Counter[str]:
@@ -215,7 +226,7 @@ def running_copy_lines(statuses: Sequence[ShardStatus], *, after_plans: bool) ->
 
     ``after_plans``: the line follows those of `active_plan_lines`, so it needs no label.
     """
-    copies = count_copies_by_node(statuses)
+    copies = count_copies_by_node(statuses, with_waiting=False)
     if not copies:
         return []
     shown = list(copies)[:_MAX_COPYING_NODES]
@@ -225,15 +236,15 @@ def running_copy_lines(statuses: Sequence[ShardStatus], *, after_plans: bool) ->
     return add_label("" if after_plans else "moving:", ["; ".join(parts)])
 
 
-def count_copies_by_node(statuses: Sequence[ShardStatus]) -> dict[int, Counter[int]]:
+def count_copies_by_node(statuses: Sequence[ShardStatus], *, with_waiting: bool = True) -> dict[int, Counter[int]]:
     """Count the running copies, per target node and source node; the source is 0 if it is not known.
 
-    The target nodes with most copies come first.
+    The target nodes with most copies come first. ``with_waiting``: see `is_copy_waiting`.
     """
     copies: dict[int, Counter[int]] = {}
     for status, number in count_kinds(statuses):
         for owner in status.owners:
-            if owner.status == OwnerStatus.COPYING:
+            if owner.status == OwnerStatus.COPYING and (with_waiting or not is_copy_waiting(owner)):
                 copies.setdefault(owner.node_id, Counter())[owner.record.source or 0] += number
     return dict(sorted(copies.items(), key=lambda item: (-item[1].total(), item[0])))
 

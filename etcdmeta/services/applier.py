@@ -235,9 +235,12 @@ class PlanApplier:
             snapshot = self._store.latest()
         load = count_copies(snapshot, self._schedulers.values())
         for plan_id, scheduler in self._schedulers.items():
+            count = self._max_steps - self._in_flight
+            due = scheduler.take_steps(snapshot, load, count, now)
+            due += scheduler.take_last_resorts(snapshot, load, count - len(due), self._schedulers.values())
             steps = [
                 _SentCommand(plan_id, step, AdvanceMove(plan_id=plan_id, number=step.move_number, source=step.source))
-                for step in scheduler.take_steps(snapshot, load, self._max_steps - self._in_flight, now)
+                for step in due
             ]
             for first in range(0, len(steps), MAX_STEPS_PER_TRANSACTION):
                 self._send(pool, *steps[first : first + MAX_STEPS_PER_TRANSACTION])

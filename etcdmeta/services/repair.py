@@ -28,7 +28,7 @@ from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.retargeting import LOST_AFTER
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_repair
-from etcdmeta.placement.layout import NO_ROOM
+from etcdmeta.placement.layout import NO_ROOM, PlanDraft
 from etcdmeta.placement.obstacles import find_obstacles
 from etcdmeta.placement.plan_space import describe_missing_bytes, describe_ways_to_space, find_missing_bytes
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
@@ -78,7 +78,7 @@ class RepairService(ClusterService):
         is_due = self._measure_losses(snapshot)
         possible = plan_repair(snapshot, is_due=is_due, now=now, only_what_fits=True)
         if without_room := sum(why == NO_ROOM for _, why in possible.left_out):
-            _note_lack_of_space(context, snapshot, plan_repair(snapshot, is_due=is_due, now=now).moves, without_room)
+            _note_lack_of_space(context, snapshot, plan_repair(snapshot, is_due=is_due, now=now), without_room)
         due = _select_shards(snapshot, possible.moves, now)
         if not due:
             return ""
@@ -124,13 +124,13 @@ class RepairService(ClusterService):
         return is_due
 
 
-def _note_lack_of_space(context: PassContext, snapshot: Snapshot, all_moves: Sequence[Move], shards: int) -> None:
-    missing, rooms = find_missing_bytes(snapshot, all_moves), find_rooms(snapshot)
+def _note_lack_of_space(context: PassContext, snapshot: Snapshot, whole: PlanDraft, shards: int) -> None:
+    missing, rooms = find_missing_bytes(snapshot, whole.moves, whole.kind), find_rooms(snapshot)
     if not missing:
         return
     text = (
         f"the repair of {pluralize(shards, 'shard')} waits for space: {describe_missing_bytes(missing)}; "
-        f"{describe_ways_to_space(snapshot, missing)}"
+        f"{describe_ways_to_space(snapshot, missing, whole)}"
     )
     context.notes.append(ServiceNote(text, shards, lambda: find_rooms(context.store.latest()) != rooms))
 

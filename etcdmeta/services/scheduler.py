@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
 from etcdmeta.model.backoff import backoff_delay
-from etcdmeta.model.copy_space import bytes_missing, bytes_needed
+from etcdmeta.model.copy_space import bytes_missing, bytes_needed, is_known_to_fit
 from etcdmeta.model.entities import MAX_FAILED_COPIES
 from etcdmeta.model.moves import (
     SETTLED_MOVE_STATES,
@@ -95,6 +95,8 @@ class PlanScheduler:
     _ready: deque[int] = field(default_factory=deque)
     _waiting_for_target: defaultdict[int, deque[int]] = field(default_factory=lambda: defaultdict(deque))
     _waiting_for_source: defaultdict[int, deque[int]] = field(default_factory=lambda: defaultdict(deque))
+    # By target, the blocked moves that could begin as a last resort, each with the bytes that it seems to need.
+    _last_resorts: defaultdict[int, dict[int, int]] = field(default_factory=lambda: defaultdict(dict))
     _retry_times: list[tuple[float, int]] = field(default_factory=list)  # a heap
     _retry_at: dict[int, float] = field(default_factory=dict)
     _last_turn: dict[int, float] = field(default_factory=dict)  # by target whose copies keep failing
@@ -146,12 +148,42 @@ class PlanScheduler:
                 steps.append(self._start_step(number, 0))
         self._requeue_for_free_sources(load)
         for target in [target for target, queue in self._waiting_for_target.items() if queue]:
-            while len(steps) < count and not load.limit_reason(self.plan.limits, target=target):
+            while len(steps) < count and not load.limit_reason(self.plan.limits, target=target, fits=True):
                 step = self._take_copy_to(snapshot, target, load, now)
                 if step is None:
                     break
                 steps.append(step)
         return steps
+
+    def take_last_resorts(
+        self, snapshot: Snapshot, load: CopyLoad, count: int, schedulers: Collection[PlanScheduler]
+    ) -> list[ScheduledStep]:
+        """Like `take_steps`, for copies that are not expected to fit. They may be far smaller than their sources.
+
+        A target gets the smallest one, if none of the ``schedulers`` has another copy for it.
+        """
+        steps: list[ScheduledStep] = []
+        if self.must_check_targets:
+            return steps  # Another node may have room.
+        for target, sizes in self._last_resorts.items():
+            if len(steps) >= count or load.limit_reason(self.plan.limits):
+                break
+            if not sizes or load.per_target[target]:
+                continue
+            number = min(sizes, key=sizes.__getitem__)
+            move = self.moves[number]
+            best = choose_source(snapshot, move, load)
+            source = 0 if best is None else self._choose_free_source(snapshot, move, best, load)
+            if source and not any(scheduler.has_queued_copy(target) for scheduler in schedulers):
+                load.add(source, target, sizes.pop(number))
+                steps.append(self._start_step(number, source))
+        return steps
+
+    def has_queued_copy(self, target: int) -> bool:
+        """Whether a copy to this node waits only for the limits."""
+        queues = (_MoveQueue.WAITING_FOR_TARGET, _MoveQueue.WAITING_FOR_SOURCE)
+        queued = (number for number, queue in self._queue_of_move.items() if queue in queues)
+        return any(self.moves[number].to_node == target for number in queued)
 
     def starting_copies(self) -> Iterator[tuple[Move, ScheduledStep]]:
         """The copies whose start is being committed."""
@@ -182,6 +214,9 @@ class PlanScheduler:
                 continue
             if bytes_missing(snapshot, move, reserved=load.reserved_bytes[target]):
                 queue.appendleft(number)  # It fits only without the running copies, so their end decides.
+                return None
+            if load.limit_reason(self.plan.limits, target=target, fits=is_known_to_fit(snapshot, move)):
+                queue.appendleft(number)
                 return None
             source = self._choose_free_source(snapshot, move, best, load)
             if not source:
@@ -230,6 +265,7 @@ class PlanScheduler:
         for number, move in enumerate(self.moves):
             if move != before[number] and number not in self.in_progress:
                 self._failing.discard(number)
+                self._last_resorts[before[number].to_node].pop(number, None)
                 self._last_turn.pop(before[number].to_node, None)
                 self._assess(snapshot, number, now)
 
@@ -258,6 +294,9 @@ class PlanScheduler:
         """Put the move into the right queue."""
         move = self.moves[number]
         state, next_step, blocked_reason = assess_move(snapshot, self.plan, move)
+        self._last_resorts[move.to_node].pop(number, None)
+        if blocked_reason and state is MoveState.WAITING:
+            self._note_last_resort(snapshot, number)
         if blocked_reason or (next_step is None and needs_new_target(snapshot, move)):
             self.must_check_targets = True
         if number in self._failing and state in {MoveState.COPIED, MoveState.DONE}:
@@ -276,6 +315,11 @@ class PlanScheduler:
             self._waiting_for_target[move.to_node].append(number)
         elif self._queue_of_move.get(number) is not _MoveQueue.RETRY_LATER:
             self._retry_copy_later(number, failures, now)
+
+    def _note_last_resort(self, snapshot: Snapshot, number: int) -> None:
+        move = self.moves[number]
+        if assess_move(snapshot, self.plan, move, as_last_resort=True).next_step is MoveStep.BEGIN_COPY:
+            self._last_resorts[move.to_node][number] = bytes_needed(snapshot, move)
 
     def _is_backing_off(self, number: int) -> bool:
         """Whether the move waits after a commit that has failed."""

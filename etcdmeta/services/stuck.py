@@ -32,14 +32,14 @@ class StuckCopy(NamedTuple):
 def find_stuck_copies(snapshot: Snapshot, now: int, timeout: int = STUCK_TIMEOUT) -> Iterator[StuckCopy]:
     """The copies that neither started nor reported progress in the last ``timeout`` nanoseconds.
 
-    A copy from or to a node that is down for maintenance only waits, and so does one that lacks space.
+    A copy from or to a node that is down for maintenance only waits, and so does one that lacks space on a live node.
     """
     away = {node.id for node in snapshot.nodes() if node.is_in_maintenance(now) and not snapshot.is_live(node.id)}
     for _, shard, owner in snapshot.shards_of(None, OwnerStatus.COPYING):
         if owner.node_id in away or owner.source in away:
             continue
         progress = snapshot.progress(shard.id, owner.node_id)
-        if progress is not None and progress.missing_bytes:
+        if progress is not None and progress.missing_bytes and snapshot.is_live(owner.node_id) is not False:
             continue
         reported = 0 if progress is None or progress.attempt != owner.attempt else progress.updated
         last_report = max(reported, owner.since or 0)

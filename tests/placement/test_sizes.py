@@ -2,11 +2,14 @@
 
 import pytest
 
+from etcdmeta.commands.node import DrainNode
 from etcdmeta.commands.plan import StartPlan
+from etcdmeta.commands.shard import BeginCopy, FinishCopy
+from etcdmeta.errors import PlanDoesNotFit
 from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.size_record import SizeReport
 from etcdmeta.placement import PlanDraft, plan_decommission, plan_rebalance
-from etcdmeta.placement.plan_space import describe_ways_to_space, find_missing_bytes
+from etcdmeta.placement.plan_space import describe_ways_to_space, find_missing_bytes, require_space
 from etcdmeta.records import keys
 from etcdmeta.report.plan_disks import find_space_warnings
 from etcdmeta.report.plan_view import describe_draft
@@ -76,3 +79,27 @@ def test_deleting_files_is_advised_only_where_there_are_any():
     assert "delete-files" not in describe_ways_to_space(cluster.snapshot, [2, 3])
     cluster.list_leftovers(3, [1])
     assert "`etcdmeta cluster delete-files 3`" in describe_ways_to_space(cluster.snapshot, [2, 3])
+
+
+def test_the_largest_shards_are_placed_first_if_only_that_fits():
+    snapshot = cluster_with([100, 100, 100, 100, 400], [800, 450, 450]).snapshot
+    moves = plan_decommission(snapshot, [1]).moves
+    assert (len(moves), find_missing_bytes(snapshot, moves)) == (5, {})
+
+
+@pytest.mark.parametrize(("used", "subjects", "is_named"), [(100, [1], True), (900, [1], False), (100, [1, 3], False)])
+def test_a_drained_node_with_room_is_a_way_to_space(used, subjects, is_named):
+    cluster = cluster_with([200], [200, 900, used])
+    cluster.run(DrainNode(node_id=3))
+    with pytest.raises(PlanDoesNotFit) as refusal:
+        require_space(cluster.snapshot, plan_decommission(cluster.snapshot, subjects))
+    assert ("`etcdmeta node undrain 3`" in refusal.value.remedy) == is_named
+
+
+def test_a_plan_does_not_show_what_others_copy_to_its_sources():
+    cluster = cluster_with([100, 400], [500, 770, 100])
+    cluster.run(BeginCopy(shard_id=1, source=1, target=2))
+    cluster.run(FinishCopy(shard_id=1, node_id=2, attempt=1))
+    start(cluster, Move(2, 1, 2))
+    source, _ = describe_draft(cluster.snapshot, PlanDraft(PlanKind.REBALANCE, (Move(1, 2, 3),))).disks
+    assert (source.used_bytes_after, source.missing_bytes) == (770, 0)

@@ -57,3 +57,19 @@ def test_a_paused_plan_has_no_pace(monkeypatch):
 
 def test_without_sizes_the_copies_are_counted(monkeypatch):
     assert progress_of(after_copies([2, 2, 2], None), monkeypatch).transfer.describe() == "about 4 s left"
+
+
+@pytest.mark.parametrize(("seconds", "left"), [([9000, 2], 6), ([2, 40, 2], 4), ([2, 40], None), ([40, 0], None)])
+def test_a_wait_does_not_count_for_the_pace(monkeypatch, seconds, left):
+    assert progress_of(after_copies(seconds), monkeypatch).transfer.seconds_left == left
+
+
+@pytest.mark.parametrize("missing", [0, 9])
+def test_the_line_fits_80_columns(monkeypatch, missing):
+    cluster = after_copies([2], size=200 << 20)
+    report = {"bytes_done": 50 << 20, "bytes_total": 200 << 20, "bytes_per_second": 1000 << 10}
+    copy = cluster.snapshot.progress(2, 2).model_copy(update={**report, "missing_bytes": missing})
+    cluster.put(keys.progress(copy.database_id, copy.policy_id, 2, 2), copy)
+    line = progress_of(cluster, monkeypatch).describe_with_bytes()
+    assert "250 MiB of 1000 MiB" in line
+    assert len(f"plan 123: {line}") < 80

@@ -237,7 +237,9 @@ def apply(
 
 def _review_proposed(snapshot: Snapshot, plan: MovePlan) -> list[str]:
     """The warnings about space. A plan that has started has obstacles instead."""
-    return find_space_warnings(snapshot, snapshot.plan_moves(plan.id)) if plan.state == PlanState.PROPOSED else []
+    if plan.state != PlanState.PROPOSED:
+        return []
+    return find_space_warnings(snapshot, snapshot.plan_moves(plan.id), plan)
 
 
 def _force_start(session: CliSession, plan_id: int, reason: str) -> None:

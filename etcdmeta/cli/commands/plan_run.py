@@ -191,7 +191,7 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
     notices = describe_other_plans(snapshot, draft)
     warnings = find_rebalance_warnings(snapshot, time.time_ns()) if draft.kind == PlanKind.REBALANCE else []
     if not (options.starts and output.is_table):  # Otherwise `confirm_plan` has shown them.
-        warnings += find_space_warnings(snapshot, draft.moves)
+        warnings += find_space_warnings(snapshot, draft.moves, draft)
     will_run = plan is not None and options.starts
     if output.is_table:
         if is_empty:

@@ -138,13 +138,15 @@ def _describe_size(plan: MovePlanItem) -> str:
 
 
 def _describe_subjects(plan: MovePlanItem) -> str:
-    """``n1 (db-1:8088) is drained, and removed at the end``."""
+    """``n1 (db-1:8088) to be drained, and removed at the end``. Only a plan that is done has "is drained"."""
     names = {node.node_id: f"n{node.node_id} ({node.host})" for node in plan.balance.nodes if node.host}
     nodes = ", ".join(names.get(node_id, f"n{node_id}") for node_id in plan.subjects)
+    verb = "to be"
+    if plan.state == PlanState.DONE:
+        verb = "is" if len(plan.subjects) == 1 else "are"
     if plan.kind == PlanKind.REPLACE:
         by = f" by {names.get(plan.replacement, f'n{plan.replacement}')}" if plan.replacement else ""
-        return f"{nodes} is replaced{by}, and removed at the end"
-    verb = "is" if len(plan.subjects) == 1 else "are"
+        return f"{nodes} {verb} replaced{by}, and removed at the end"
     return f"{nodes} {verb} drained" + (", and removed at the end" if plan.remove_subjects else "")
 
 

@@ -39,6 +39,7 @@ from etcdmeta.report.shard_overview import (
     LABEL_WIDTH,
     OWNER_SYMBOLS,
     active_plan_lines,
+    is_copy_waiting,
     problem_lines,
     running_copy_lines,
 )
@@ -70,7 +71,7 @@ def status_lines(view: StatusView, options: RenderOptions) -> Iterable[str]:
     """Like `status_screen`, but the lines of a long table are made when they are read."""
     advice = [] if options.quiet else view.advise(max_nodes=1 if _is_small_terminal(options) else 3)
     # The shard of a copy that does not advance may well be ok.
-    stalled = view.statuses.of_kind(lambda s: any(owner.stalled or owner.missing_bytes for owner in s.owners))
+    stalled = view.statuses.of_kind(lambda s: any(owner.stalled or is_copy_waiting(owner) for owner in s.owners))
     summary = _overview_lines(view, options) if stalled or _lists_all_shards(view, options) else _plan_lines(view)
     above = [] if options.quiet else [*_header(view, options), *_fit_labelled_lines(summary, options)]
     below = _footer((status for status, _ in view.statuses.kinds()), advice, options)

@@ -7,7 +7,8 @@ import pytest
 
 from tests.cli.conftest import timing_out
 from tests.services.applying.plans import add_nodes, create_shards, finishing_copies, owner_statuses
-from tests.services.applying.space import MIB, report_disk, report_sizes
+from tests.services.applying.space import MIB, report_disk, report_sizes, report_waiting
+from tests.services.support import delete_liveness, report_live
 from tests.store.conftest import world
 
 __all__ = ["world"]
@@ -65,21 +66,33 @@ def test_refusals(store, run):
 
 
 def test_a_forced_drain_waits_and_can_be_undone(world, store, run):
+    report_disk(world, 3, 171, total=200)  # Below the low watermark, the large shard would be tried, too.
     refusal = run("node remove 2 --yes").messages
     assert "add --force" not in refusal, "that would give up the node's copies"
     (drain,) = re.findall("`etcdmeta (.*?)`", refusal)
     with finishing_copies(store), timing_out(after="1 of 2 moves done"):
         waiting = run(f"{drain} --timeout 30m")
     assert (waiting.code, "of space on n3" in waiting.messages) == (124, True)
-    report_disk(world, 3, 82)
+    report_disk(world, 3, 181, total=200)
     (item,) = run("plan list -o json").items
     assert (item["bytesDone"], item["bytesPerSecond"], item["secondsLeft"]) == (10 * MIB, None, None)
     assert "drain blocked 2 1 40 MiB 10 MiB" in words(run("plan list", terminal=True))
     for screen in [words(run(line)) for line in ("plan show 1", "shard status", "health")]:
-        for text in ("waits for", "17 MiB", "add a node", "plan abort 1", "plan undo 1"):
+        for text in ("waits for", "21 MiB", "add a node", "plan abort 1", "plan undo 1"):
             assert text in screen
     assert run("plan abort 1 --yes").code == 0
     report_disk(world, 2, 94)  # It still has the files, so it needs no space.
     with finishing_copies(store):
         assert run("plan undo 1 --apply").code == 0
     assert owner_statuses(store.read_consistent(), 2) == {1: "active", 2: "active"}
+
+
+def test_a_waiting_copy_is_not_called_moving(world, store, run):
+    store.begin_copy(1, 1, 3)
+    report_waiting(world, store, 1, 3, missing=7)
+    assert "moving:" not in run("shard status").out
+    report_live(world, store, 3)
+    delete_liveness(world, store, 3)
+    screen = words(run("shard status", terminal=True))
+    assert "1 shard, node down: n3" in screen
+    assert "moving:" not in screen

@@ -4,8 +4,8 @@ import pytest
 
 from etcdmeta import admin
 from etcdmeta.errors import PlanDoesNotFit
-from etcdmeta.model.plans import Move, PlanLimits
-from etcdmeta.placement import plan_decommission
+from etcdmeta.model.plans import Move, PlanKind, PlanLimits
+from etcdmeta.placement import plan_decommission, plan_repair
 from etcdmeta.placement.obstacles import find_obstacles
 from etcdmeta.report.plan_review import describe_stalled_copy
 from etcdmeta.services.repair import RepairService
@@ -125,3 +125,94 @@ def test_automatic_repair_does_what_fits(scene, new_context, loss):
     store.read_consistent()
     assert note.is_outdated()
     assert service.run(context) == "started plan 2: 2 moves to repair 2 shards"
+
+
+def force(store, *moves, limits=None, **fields):
+    plan = store.propose(make_draft(*moves, **fields), limits=limits or PlanLimits())
+    store.start_plan(plan.id, wait_for_space=True)
+
+
+@pytest.mark.parametrize("is_automatic", [True, False])
+@pytest.mark.parametrize("other_plan", ["paused", "waiting"])
+def test_a_repair_leaves_room_only_for_running_copies(scene, new_context, other_plan, is_automatic):
+    store = create(scene, [43, 5], [50])
+    report_sizes(scene.world, 2, 43, 5)
+    force(store, Move(1, 2, 3))
+    scene.kill(1)
+    if other_plan == "paused":
+        store.pause_plan(1)
+    else:
+        scene.apply()
+        assert not plan_repair(store.latest(), only_what_fits=True).moves
+        report_waiting(scene.world, store, 1, 3, missing=20)
+    snapshot = store.read_consistent()
+    if is_automatic:
+        RepairService(delay=0).run(new_context(store, "repair"))
+    else:
+        start_plan(store, plan_repair(snapshot))
+    scene.apply()
+    assert 2 in owned(store, 3)
+
+
+def test_copies_that_seem_too_large_are_tried_last_and_one_at_a_time(scene):
+    store = create(scene, [40, 30, 5, 5], [72])
+    force(store, Move(1, 2, 3), Move(2, 2, 3), Move(3, 2, 3))
+    force(store, Move(4, 2, 3), limits=PlanLimits(at_once=1))
+    order = []
+    for _ in range(5):
+        scene.apply()
+        scene.seconds += 30
+        scene.apply()
+        order.append([shard.id for shard, _ in scene.copy()])
+    assert order == [[3], [4], [2], [1], []]
+    assert scene.result() == {1: "active", 3: "active"}
+
+
+@pytest.mark.parametrize(("used", "owner"), [([84, 80], 3), ([85, 80], 2), ([84, 10], 4)])
+def test_a_copy_is_tried_below_the_low_watermark_if_no_node_has_room(scene, used, owner):
+    store = create(scene, [30], used)
+    force(store, Move(1, 2, 3))
+    scene.run(3)
+    assert owner_statuses(store.latest(), 1) == {1: "active", owner: "active"}
+
+
+@pytest.mark.parametrize("kind", [PlanKind.REPLACE, PlanKind.UNDO])
+def test_a_replacement_and_an_undo_wait_for_their_target(scene, kind):
+    store = create(scene, [30], [87, 10])
+    if kind == PlanKind.REPLACE:
+        admin.prepare_replace(store, 2, 3).run(wait=False, wait_for_space=True)
+    else:
+        force(store, Move(1, 2, 4))
+        store.abort_plan(1)
+        scene.run()
+        force(store, Move(1, 2, 3), kind=kind, undoes=1)
+    scene.run(3)
+    assert scene.obstacles() == ["the plan waits for 22 MiB of space on n3, for shard 1: free or add disk space there"]
+
+
+@pytest.mark.parametrize(("other", "owner"), [(91, 2), (80, 2), (30, 4)])
+def test_a_rebalance_turns_only_to_a_disk_that_it_would_choose(scene, other, owner):
+    store = create(scene, [3], [94, other])
+    report_disk(scene.world, 2, 20)
+    force(store, Move(1, 2, 3))
+    scene.run(3)
+    assert owner_statuses(store.latest(), 1) == {1: "active", owner: "active"}
+
+
+def test_a_waiting_copy_gets_stuck_when_its_node_dies(scene):
+    store = create(scene, [3], [91])
+    store.begin_copy(1, 1, 3)
+    report_waiting(scene.world, store, 1, 3, missing=1)
+    scene.kill(3)
+    assert [copy.shard_id for copy in find_stuck_copies(store.read_consistent(), scene.now() + HOUR)] == [1]
+
+
+@pytest.mark.parametrize(("size", "begun"), [(1, {1, 2, 3}), (None, {1, 2})])
+def test_one_copy_that_is_known_to_fit_passes_those_that_wait(scene, size, begun):
+    store = create(scene, [size] * 4, [50])
+    start_plan(store, plan_decommission(store.latest(), [2]))
+    for _ in range(3):
+        scene.apply()
+        for shard in owned(store, 3):
+            report_waiting(scene.world, store, shard, 3, missing=20)
+    assert owned(store, 3) == begun
