@@ -285,3 +285,46 @@ def test_compaction_waits_for_room(storage, monkeypatch):
     assert len(data_files(storage)) == 9
     write(storage, [row(9)])
     assert len(data_files(storage)) == 2
+
+
+@pytest.mark.parametrize(("files", "rows_each"), [(8, 200), (30, 30)], ids=["they fill a file", "they fill a tier"])
+def test_small_merges_go_on_while_a_large_one_does_not_fit(tmp_path, monkeypatch, rng, files, rows_each):
+    storage = make_storage(tmp_path, 200_000)
+    copied = [row(time, value=rng.randbytes(100).hex()) for time in range(files * rows_each)]
+    pages = [from_rows(copied[start : start + rows_each]) for start in range(0, len(copied), rows_each)]
+    ShardFolder(storage.shard_path(SHARD), SHARD).add(pages, COMPACTED)
+    large = set(data_files(storage))
+    monkeypatch.setattr(compaction, "read_space", lambda _: SimpleNamespace(free_bytes=60_000))
+    written = [row(len(copied) + number) for number in range(28)]
+    for each in written:
+        write(storage, [each])
+    assert large < set(data_files(storage))
+    assert len(data_files(storage)) <= files + 10
+    assert read(storage) == copied + written
+
+
+def test_files_that_have_piled_up_are_merged_in_steps_that_fit(tmp_path, monkeypatch):
+    storage = make_storage(tmp_path)
+    ShardFolder(storage.shard_path(SHARD), SHARD).add([from_rows([row(time)]) for time in range(40)], COMPACTED)
+    monkeypatch.setattr(compaction, "read_space", lambda _: SimpleNamespace(free_bytes=60_000))
+    for time in range(40, 46):
+        write(storage, [row(time)])
+    assert len(data_files(storage)) <= 12
+
+
+def test_two_compactions_do_not_count_on_the_same_room(storage, tmp_path, monkeypatch):
+    other = ParquetStorage(shutil.copytree(storage.folder, tmp_path / "other"))
+    room_for_one = 5 * sum(file.disk_bytes for file in listed_files(storage))
+    monkeypatch.setattr(compaction, "read_space", lambda _: SimpleNamespace(free_bytes=room_for_one))
+    decode = ShardFolder.read
+
+    def write_meanwhile(folder, file):
+        monkeypatch.setattr(ShardFolder, "read", decode)
+        write(other, [row(8)])
+        return decode(folder, file)
+
+    monkeypatch.setattr(ShardFolder, "read", write_meanwhile)
+    write(storage, [row(8)])
+    assert (len(data_files(storage)), len(data_files(other))) == (2, 9)
+    write(other, [row(9)])
+    assert len(data_files(other)) == 2

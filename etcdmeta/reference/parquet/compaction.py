@@ -6,10 +6,13 @@ compresses better, and puts a series into few of its row groups.
 
 from __future__ import annotations
 
+import threading
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import pairwise
 from operator import attrgetter
+from pathlib import Path
 
 from etcdmeta.agent.disk_space import read_space
 from etcdmeta.node.batches import Batch
@@ -20,18 +23,39 @@ from etcdmeta.reference.parquet.sorting import BY_SERIES, BY_TIME, sort_newest
 
 _FILES_PER_TIER = 8
 _ROOM_FACTOR = 4
-"""The disk must have this many times the size of the old files free, so that writes to other shards still fit."""
+"""A merge claims this many times the size of the old files, so that most of the free space stays for writes."""
+
+_claims: list[int] = []
+"""The bytes that the running merges have claimed. One request can make many shards compact at the same time."""
+_claims_lock = threading.Lock()
 
 
 def compact(folder: ShardFolder, file_bytes: int, known_damage: Collection[str]) -> None:
-    """Does one step, if one is due and the disk has room. ``file_bytes`` is the size of a full file."""
-    chosen = _choose_files([file for file in folder.files if file.name not in known_damage], file_bytes)
-    if not chosen:
-        return
-    disk = read_space(folder.path)
-    if disk is not None and disk.free_bytes < _ROOM_FACTOR * sum(file.disk_bytes for file in chosen):
-        return
-    folder.add(_merge_files(folder, chosen, file_bytes), COMPACTED, replaced=chosen)
+    """Does the first step that is due and for which the disk has room. ``file_bytes`` is the size of a full file.
+
+    A step that does not fit must not hold up smaller ones, or the files of small writes would fill the disk.
+    """
+    intact = [file for file in folder.files if file.name not in known_damage]
+    for chosen in filter(None, _propose_merges(intact, file_bytes)):
+        with _claim_room(folder.path, _ROOM_FACTOR * sum(file.disk_bytes for file in chosen)) as has_room:
+            if has_room:
+                folder.add(_merge_files(folder, chosen, file_bytes), COMPACTED, replaced=chosen)
+                return
+
+
+@contextmanager
+def _claim_room(path: Path, needed_bytes: int) -> Iterator[bool]:
+    """Yields whether the disk has that much room beside the other claims."""
+    disk = read_space(path)
+    with _claims_lock:
+        has_room = disk is None or disk.free_bytes >= sum(_claims) + needed_bytes
+        claimed_bytes = needed_bytes if has_room else 0
+        _claims.append(claimed_bytes)
+    try:
+        yield has_room
+    finally:
+        with _claims_lock:
+            _claims.remove(claimed_bytes)
 
 
 def _merge_files(folder: ShardFolder, files: Sequence[ListedFile], file_bytes: int) -> Iterator[Batch]:
@@ -46,12 +70,17 @@ def _merge_files(folder: ShardFolder, files: Sequence[ListedFile], file_bytes: i
     yield sort_newest(batches, BY_SERIES)
 
 
-def _choose_files(files: Sequence[ListedFile], file_bytes: int) -> list[ListedFile]:
+def _propose_merges(files: Sequence[ListedFile], file_bytes: int) -> Iterator[list[ListedFile]]:
+    """The files of each possible step, the most useful one first. A step that is not due has none."""
     min_large_bytes = file_bytes // 3
     by_time = sorted(files, key=attrgetter("first_time"))
     small = [file for file in by_time if file.memory_bytes < min_large_bytes]
     large = [file for file in by_time if file.memory_bytes >= min_large_bytes]
-    return _fill_file(small, file_bytes) or _find_full_tier(small, file_bytes) or _find_overlap(large, file_bytes)
+    yield _fill_file(small, file_bytes)
+    for tier in _find_full_tiers(small, file_bytes):
+        yield tier[: 3 * _FILES_PER_TIER]
+        yield tier[:_FILES_PER_TIER]
+    yield _find_overlap(large, file_bytes)
 
 
 def _fill_file(small: Sequence[ListedFile], file_bytes: int) -> list[ListedFile]:
@@ -67,14 +96,14 @@ def _fill_file(small: Sequence[ListedFile], file_bytes: int) -> list[ListedFile]
     return chosen
 
 
-def _find_full_tier(small: Sequence[ListedFile], file_bytes: int) -> list[ListedFile]:
+def _find_full_tiers(small: Sequence[ListedFile], file_bytes: int) -> list[list[ListedFile]]:
     """Tiny files of similar size. A row that arrives alone is thus rewritten once for each tier, not for each write."""
     tiers = defaultdict[int, list[ListedFile]](list)
     for file in small:
         if file.memory_bytes < file_bytes // (3 * _FILES_PER_TIER):  # larger ones soon fill a file anyway
             tiers[file.memory_bytes.bit_length() // 3].append(file)  # each tier has eight times the size of the last
-    fullest = max(tiers.values(), key=len, default=[])
-    return fullest[: 3 * _FILES_PER_TIER] if len(fullest) >= _FILES_PER_TIER else []
+    full = [tier for tier in tiers.values() if len(tier) >= _FILES_PER_TIER]
+    return sorted(full, key=len, reverse=True)
 
 
 def _find_overlap(large: Sequence[ListedFile], file_bytes: int) -> list[ListedFile]:
