@@ -71,6 +71,14 @@ def _is_part_of(free: int, total: int) -> bool:
     return 0 < total <= _MAX_COUNT and 0 <= free <= total
 
 
+def measure_file(status: os.stat_result) -> int:
+    """The bytes that a file takes on its disk, where even a tiny one takes a whole block.
+
+    It counts for at least its length, because some file systems report the blocks of a new file late, or never.
+    """
+    return max(status.st_size, status.st_blocks * _STAT_BLOCK_BYTES)
+
+
 class FolderWalk:
     """Adds up the blocks of the files below a folder, in short steps, so that the caller can pause between them.
 

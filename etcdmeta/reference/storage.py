@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from etcdmeta.agent.disk_space import measure_file
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import Row, RowDigest, RowKey, ShardQuery, ShardStorage
@@ -110,7 +111,7 @@ class Storage(ShardStorage):
 
     def shard_bytes(self, shard_id: int) -> int:
         try:
-            return self._path(shard_id).stat().st_size
+            return measure_file(self._path(shard_id).stat())
         except FileNotFoundError:
             return 0
 

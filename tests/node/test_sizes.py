@@ -1,10 +1,13 @@
 """How a node measures its storage."""
 
 import asyncio
+import re
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
+from etcdmeta.agent.disk_space import measure_file
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.node import Row, Selection
 from etcdmeta.node.batches import from_rows
@@ -43,7 +46,13 @@ def run(storage, scenario, **options):
 
 def count_bytes(node, shard_id):
     folder = node.storage.folder
-    return sum(file.stat().st_size for file in [*folder.glob(f"{shard_id}.sqlite"), *folder.glob(f"{shard_id}/*")])
+    statuses = [file.stat() for file in [*folder.glob(f"{shard_id}.sqlite"), *folder.glob(f"{shard_id}/*")]]
+    return sum(max(status.st_size, 512 * status.st_blocks) for status in statuses)
+
+
+@pytest.mark.parametrize(("length", "blocks", "expected"), [(1000, 8, 4096), (1000, 0, 1000), (90_000, 1, 90_000)])
+def test_a_file_counts_with_its_blocks_unless_the_file_system_reports_too_few(length, blocks, expected):
+    assert measure_file(SimpleNamespace(st_size=length, st_blocks=blocks)) == expected
 
 
 def test_the_reference_storages_report_their_files_through_a_shards_life(etcd_cluster, etcd_prefix, tmp_path):
@@ -86,6 +95,15 @@ def test_another_use_of_the_name_only_makes_the_size_unknown(tmp_path, member):
         assert await shards.sizes.measure_all() == {1: None}
 
     run(type("Older", (MemoryStorage,), {"shard_bytes": member})(tmp_path), scenario)
+
+
+@pytest.mark.parametrize(("answer", "logged"), [(1500.0, ["1500.0"]), (-1, ["-1"]), (b"secret", ["bytes"]), (None, [])])
+def test_an_answer_that_is_no_size_is_logged_once(tmp_path, caplog, answer, logged):
+    async def scenario(shards):
+        assert [await shards.measure(1), await shards.measure(1)] == [None, None]
+
+    run(type("Wrong", (MemoryStorage,), {"shard_bytes": lambda *_: answer})(tmp_path), scenario)
+    assert re.findall(r"shard_bytes\(\) has returned (\S+),", caplog.text) == logged
 
 
 def test_a_measurement_that_hangs_delays_no_write(tmp_path):

@@ -56,7 +56,7 @@ class BaseStorage(ABC):
     # --- Optional methods
 
     def shard_bytes(self, shard_id: int) -> int | None:  # noqa: ARG002 - overrides use it
-        """Return how many bytes the shard's files have, without those that were set aside. Screens and plans use it.
+        """Return the bytes that the shard's files take on the disk, without those set aside. Screens and plans use it.
 
         Be quick, and read no rows. This overlaps all other calls, even `drop`. None, or any exception, only means that
         the size is unknown.

@@ -44,7 +44,7 @@ class LocalSizes:
         self._sizes: dict[int, int | None] = {}
         """It is replaced and never changed, because callers keep it."""
         self._next_in_turn: list[int] = []
-        self._logged_errors: set[type] = set()
+        self._logged_faults: set[type] = set()
 
     @property
     def can_measure(self) -> bool:
@@ -124,11 +124,22 @@ class LocalSizes:
 
     def _ask_storage(self, shard_id: int) -> int | None:
         try:
-            return to_size(self._checked.storage.shard_bytes(shard_id))
+            answer: object = self._checked.storage.shard_bytes(shard_id)
+            size = to_size(answer)
         except FileNotFoundError:
             return None  # The call may overlap a drop or a compaction. The shard is measured again after those.
         except BaseException as error:
-            if type(error) not in self._logged_errors:
-                self._logged_errors.add(type(error))
+            if self._is_new_fault(error):
                 log.warning("the size of shard %d is unknown: shard_bytes() has failed", shard_id, exc_info=error)
             return None
+        if size is None and answer is not None and self._is_new_fault(answer):
+            shown = answer if isinstance(answer, int | float) else type(answer).__name__  # It might hold points.
+            message = "the size of shard %d is unknown: shard_bytes() has returned %s, and not an int of at least 0"
+            log.warning(message, shard_id, shown)
+        return size
+
+    def _is_new_fault(self, error_or_answer: object) -> bool:
+        """True once for each type, because the storage is asked again and again."""
+        is_new = type(error_or_answer) not in self._logged_faults
+        self._logged_faults.add(type(error_or_answer))
+        return is_new

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from etcdmeta.agent.disk_space import measure_file
 from etcdmeta.durable_files import is_out_of_space, sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import ColumnStorage, RowKey, ShardStorage
@@ -149,7 +150,7 @@ class ParquetStorage(ColumnStorage):
         with suppress(FileNotFoundError), os.scandir(self.shard_path(shard_id)) as files:
             for file in files:
                 with suppress(FileNotFoundError):  # A compaction may be running.
-                    total += file.stat().st_size
+                    total += measure_file(file.stat())
         return total
 
     def drop(self, shard_id: int) -> None:
