@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import cache
 from itertools import starmap
 from typing import TYPE_CHECKING
 
@@ -21,6 +22,7 @@ from etcdmeta.report.busy_nodes import warn_of_busy_nodes
 from etcdmeta.report.disks import ABOVE_HIGH, ABOVE_LOW, HIGH, LOW, format_disk_cell, name_level, percent_used
 from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import MAGENTA, RED, Column, Listing
+from etcdmeta.report.silent_nodes import find_all_silent_nodes
 from etcdmeta.report.size_text import format_size_cell
 from etcdmeta.report.storage_problems import StorageProblemItem, make_storage_problem_items
 from etcdmeta.report.text import format_size, format_time_to_second
@@ -118,11 +120,20 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
     def format_lag(item: NodeItem) -> str:
         return "current" if is_current and is_waiting_to_report(snapshot, item) else or_unknown(item.lag)
 
-    lag_priority = 0 if any(item.lag for item in items) else 1
+    find_silent = cache(lambda: find_all_silent_nodes(snapshot, now))  # Only tables need them.
+
+    def format_state(item: NodeItem) -> str:
+        return format_node_state(item, is_silent=item.id in find_silent())
+
+    def colour_state(item: NodeItem) -> str:
+        return RED if item.id in find_silent() else _state_colour(item)
+
     weight_priority = 0 if any(item.weight != 1 for item in items) else 5
     disk_priority = 0 if any(item.disk_level for item in items) else 4
     lacks_sizes = not snapshot.tables.sizes
     lacks_rates = all(item.points_written_per_second is None for item in items)
+    # A lag comes and goes with each commit, and must not displace the rate. Among equals, the left column goes first.
+    lag_priority = 0 if lacks_rates and any(item.lag for item in items) else 1
     listed = {item.id for item in items}
     busy = {node_id: load for node_id, load in find_busy_nodes(snapshot).items() if node_id in listed}
     return Listing(
@@ -130,7 +141,7 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
         items if is_current else [NodeItem.of(item, lag=None, cache_age_seconds=None) for item in items],
         columns=(
             Column("NODE", lambda item: f"n{item.id}", right=True),
-            Column("STATE", format_node_state, style=_state_colour),
+            Column("STATE", format_state, style=colour_state),
             Column("SINCE", format_since, drop_priority=1),
             Column("HOST", lambda item: item.host),
             Column("LABELS", _format_labels, drop_priority=labels_priority),
@@ -213,10 +224,11 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
     )
 
 
-def format_node_state(item: NodeItem) -> str:
+def format_node_state(item: NodeItem, *, is_silent: bool = False) -> str:
     """``live``, ``down``, …; ``live (flapping)``, ``down (database)``, ``live (disk full)``."""
     remarks = ["database"] * bool(item.database_problem) + ["flapping"] * bool(item.flapping)
     remarks += [problem.summary for problem in item.storage_problems or ()]
+    remarks += ["no answer"] * is_silent
     remarks += ["busy"] * bool(item.busy)
     remarks += ["maintenance"] * bool(item.maintenance_until)
     remarks += [f"{item.damaged_shards:,} damaged"] * bool(item.damaged_shards)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from etcdmeta.model.health import ShardStatus
+from etcdmeta.model.health import ShardStatus, ShardStatusBuilder
+from etcdmeta.model.shard_statuses import evaluate_statuses
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 
@@ -27,6 +28,12 @@ def find_silent_nodes(snapshot: Snapshot, statuses: Iterable[ShardStatus]) -> li
         for node_id, time in sorted(marked_at.items())
         if time >= max(copying_since.get(node_id, 0), _last_report(snapshot, node_id))
     ]
+
+
+def find_all_silent_nodes(snapshot: Snapshot, now: int) -> list[int]:
+    """`find_silent_nodes` for a screen that has not evaluated the shards. ``now`` is in nanoseconds."""
+    statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, now))
+    return find_silent_nodes(snapshot, (status for status, _ in statuses.kinds()))
 
 
 def _last_report(snapshot: Snapshot, node_id: int) -> int:

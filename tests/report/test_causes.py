@@ -3,9 +3,10 @@
 import pytest
 
 from etcdmeta.cache.diff import diff_snapshots
+from etcdmeta.cli.commands.node import format_node_details
 from etcdmeta.cli.commands.watch import _is_shown
 from etcdmeta.cli.display.shard_screen import status_screen
-from etcdmeta.cli.display.table import RenderOptions
+from etcdmeta.cli.display.table import RenderOptions, render_table
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.catch_up import NO_ANSWER
 from etcdmeta.model.durations import SECOND
@@ -17,6 +18,7 @@ from etcdmeta.replication.marks import describe_failed_send
 from etcdmeta.report.changes import describe_change
 from etcdmeta.report.cluster_health import ClusterHealth, count_nodes
 from etcdmeta.report.leftover_notices import describe_dropped_files
+from etcdmeta.report.nodes import make_node_listing
 from etcdmeta.report.shard_explain import ShardHistory, explain_shard
 from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
 from etcdmeta.report.shard_troubles import count_shard_troubles
@@ -89,6 +91,13 @@ def test_a_node_is_silent_until_it_shows_that_it_is_back(cluster, is_silent):
     assert ("n2 (h2:8088) does not answer" in advice_of(cluster)) == is_silent
     assert ("no operator is needed" in advice_of(cluster)) != is_silent
     assert ("no answer to writes: n2" in health_of(cluster)) == is_silent
+
+    snapshot = cluster.snapshot()
+    listing = make_node_listing(snapshot, snapshot.nodes())
+    _, first, second, *_ = render_table(listing.columns, listing.items, RenderOptions(width=80))
+    assert ("no answer" in first, "live (no answer)" in second) == (False, is_silent)
+    assert ("live (no answer)" in " ".join(format_node_details(snapshot, listing.items[1]))) == is_silent
+    assert listing.items[1].condition == "live"
 
 
 def test_the_reason_of_a_shard_with_a_silent_owner():

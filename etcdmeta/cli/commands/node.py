@@ -47,6 +47,7 @@ from etcdmeta.report.nodes import (
     or_unknown,
 )
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
+from etcdmeta.report.silent_nodes import find_all_silent_nodes
 from etcdmeta.report.size_text import describe_total
 from etcdmeta.report.text import format_size, format_time_to_second
 from etcdmeta.report.unchecked_databases import find_unchecked_databases
@@ -205,11 +206,12 @@ def format_node_details(
     ``height``: number of lines of the terminal; None: no limit. ``is_current``: see `make_node_listing`.
     """
     remark = "" if is_current else " (last known)"
+    is_silent = item.id in find_all_silent_nodes(snapshot, time.time_ns())
     usage, *meaning = describe_disk(item)
     fields: list[tuple[str, str | int]] = [
         ("Node", f"n{item.id}"),
         ("Host", item.host),
-        ("State", format_node_state(item) + remark),
+        ("State", format_node_state(item, is_silent=is_silent) + remark),
         ("Since", format_since(item)),
         ("Live", {True: "live", False: "down", None: "not reported"}[item.live] + remark),
         ("Record", item.state),

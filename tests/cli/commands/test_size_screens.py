@@ -107,3 +107,15 @@ def test_sizes_and_rates_fit_into_80_columns():
     assert words(nodes[2]).endswith("? ?")
     assert max(map(len, shards + nodes)) <= 80
     assert "Rate: 1,250,000 points/s written, <1 read" in map(words, format_node_details(snapshot, listing.items[0]))
+
+
+def test_a_narrow_list_gives_up_the_lag_before_the_rate():
+    cluster = contract_example()
+    position, load = cluster.snapshot().position, NodeLoad(points_written_per_second=80)
+    behind = Liveness(node_id=1, instance=1, since=NOW, epoch=position.epoch, generation=1, load=load)
+    cluster.put(keys.liveness(1), behind)
+    snapshot = cluster.snapshot()
+    listing = make_node_listing(snapshot, snapshot.nodes())
+    assert listing.items[0].lag
+    titles = [render_table(listing.columns, listing.items, RenderOptions(width=width))[0] for width in range(30, 120)]
+    assert {"WRITTEN/S" in title for title in titles if "LAG" in title} == {True}
