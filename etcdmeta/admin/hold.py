@@ -13,6 +13,7 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.hold_notices import describe_kept_files, describe_release
 from etcdmeta.report.kept_files import KeptFilesItem, make_files_listing
+from etcdmeta.report.parse import check_shard_id
 from etcdmeta.report.text import list_some
 from etcdmeta.store import MetaStore
 from etcdmeta.store.reading import require_cluster
@@ -61,7 +62,12 @@ def prepare_release(store: MetaStore, *, timeout: float | None = None) -> Prepar
 def prepare_file_release(
     store: MetaStore, *nodes: int | str, shards: Collection[int] | None = None, timeout: float | None = None
 ) -> PreparedChange:
-    """Prepare to give up kept files: by default of all nodes that have reported, and all shards. Raises `NotFound`."""
+    """Prepare to give up kept files: by default of all nodes that have reported, and all shards.
+
+    Raises `InvalidInput` and `NotFound`.
+    """
+    for shard_id in shards or ():
+        check_shard_id(shard_id)
     snapshot = require_cluster(store, store.read_consistent(timeout))
     commands = file_releases(snapshot, [snapshot.node(node).id for node in nodes] or None, shards)
     released = {command.node_id: command.shard_ids for command in commands}

@@ -32,7 +32,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.hold_notices import describe_kept_files
 from etcdmeta.report.leftover_files import LeftoverItem, make_leftover_items
 from etcdmeta.report.leftover_notices import find_stuck_files, name_nodes, name_shards
-from etcdmeta.report.parse import parse_id
+from etcdmeta.report.parse import check_shard_id
 from etcdmeta.store import MetaStore
 from etcdmeta.store.ledger import HistoryEntry
 from etcdmeta.store.reading import require_cluster
@@ -69,7 +69,7 @@ def prepare_file_deletion(
     Raises `InvalidInput`, `NodeNotFound`, and `Refused` if one of the given nodes owns one of the given shards.
     """
     for shard_id in shards or ():
-        parse_id(str(shard_id), "shard")  # A dropped shard is not in the metadata, so only the form can be checked.
+        check_shard_id(shard_id)
     operator = Operator(store, timeout)
     snapshot = require_cluster(store, store.read_consistent(timeout))
     named = [get_unremoved_node(snapshot, snapshot.node(node).id).id for node in nodes]

@@ -8,12 +8,14 @@ from typing import NamedTuple
 
 from etcdmeta.model.leftover_files_rules import Origin, ShardPlace, find_origin, find_places
 from etcdmeta.model.names import format_policy
+from etcdmeta.model.size_totals import SizeTotal
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.leftover_notices import DELETE_FILES, format_delete_command
 from etcdmeta.report.listing import Column, problem_column
 from etcdmeta.report.node_advice import advise_on_down_nodes
+from etcdmeta.report.size_text import format_size_cell
 from etcdmeta.report.text import format_time_to_second, list_some
 
 
@@ -26,6 +28,8 @@ class LeftoverItem(Item):
       an operator deletes them, or if the period has not begun, because the deleted group is not pruned yet.
     - ``due``: an operator has ended the grace period. ``discarded``: they need no hand-over.
     - ``problem``: why they cannot be handed over, and so stay.
+    - ``sizeBytes``: what they take on the node's disk, as last reported; null if that is unknown for any of the shards.
+      ``minSizeBytes``: the sum of those that are known.
     """
 
     origin: str
@@ -36,6 +40,8 @@ class LeftoverItem(Item):
     due: bool
     discarded: bool
     problem: OptionalText
+    size_bytes: int | None = None
+    min_size_bytes: int = 0
 
 
 class _Kind(NamedTuple):
@@ -74,8 +80,17 @@ def make_leftover_items(snapshot: Snapshot, node_id: int) -> list[LeftoverItem] 
             shards[kind].append(shard_id)
             if batch.delete_at is not None:
                 times[kind] = max(batch.delete_at, times.get(kind, batch.delete_at))
-    items = [LeftoverItem.of(kind, shards=sorted(ids), delete_at=times.get(kind)) for kind, ids in shards.items()]
-    return sorted(items, key=lambda item: (not item.problem, item.shards[0]))
+    sizes = snapshot.copy_sizes(node_id) if shards else {}
+
+    def make_item(kind: _Kind) -> LeftoverItem:
+        shard_ids = sorted(shards[kind])
+        known = [sizes[shard_id] for shard_id in shard_ids if shard_id in sizes]
+        size = SizeTotal(sum(known), unknown=len(shard_ids) - len(known))
+        return LeftoverItem.of(
+            kind, shards=shard_ids, delete_at=times.get(kind), size_bytes=size.bytes, min_size_bytes=size.min_bytes
+        )
+
+    return sorted(map(make_item, shards), key=lambda item: (not item.problem, item.shards[0]))
 
 
 class LeftoverRow(NamedTuple):
@@ -114,6 +129,9 @@ LEFTOVER_COLUMNS: tuple[Column[LeftoverRow], ...] = (
     Column("DB.POLICY", _describe_source, can_shorten=True),
     Column("SHARDS", lambda row: list_some(row.item.shards, 3)),
     Column("DELETION", lambda row: row.fate),
+)
+SIZE_COLUMN: Column[LeftoverRow] = Column(
+    "SIZE", lambda row: format_size_cell(row.item.size_bytes, row.item.min_size_bytes), right=True
 )
 PROBLEM_COLUMN: Column[LeftoverRow] = problem_column(lambda row: row.item.problem or "")
 

@@ -38,6 +38,12 @@ def parse_id(text: str, what: str) -> int:
     raise InvalidInput(f"{text!r} is not a valid {what} id", value=text, rule="ids are decimal numbers")
 
 
+def check_shard_id(shard_id: int) -> None:
+    """Raise `InvalidInput` if no shard can have this id. That is all that can be checked of a dropped shard."""
+    if parse_id(str(shard_id), "shard") == 0:
+        raise InvalidInput("0 is not a valid shard id", value=shard_id, rule="ids start at 1")
+
+
 def parse_time_argument(text: str) -> int:
     """Parse a time, which may be relative to now, into nanoseconds since 1970. Raises `InvalidTime`."""
     return parse_typed_time(text, now=time.time_ns())

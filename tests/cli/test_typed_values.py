@@ -80,6 +80,8 @@ def test_unclear_and_impossible_values_change_nothing(etcd_cli, store):
         ("node start-maintenance 1 --for 30ms", "30m or 2h"),
         ("shard status --max-age 30", "30s"),
         ("cluster delete-files --yes --shard -1", "not a valid shard id"),
+        ("cluster delete-files --yes --shard 0", "ids start at 1"),
+        ("cluster release-files --yes --shard 0", "ids start at 1"),
         (f"cluster release-files --yes --shard {2**64}", "not a valid shard id"),
         *((f"shard verify --patience {time}", "at least 1s") for time in ("0", "-1", "nan", "30ms")),
         ("cluster merge --patience soon", "duration"),

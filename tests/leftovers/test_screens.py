@@ -11,6 +11,7 @@ from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put
 from etcdmeta.store import MetaStore
 from tests.leftovers.steps import report, start, wait_listed
+from tests.report.reported_sizes import report_sizes
 from tests.store.worlds import HOUR, NOW
 
 BY_DEFAULT = "stay on n1 for the grace period, a day by default; to delete them now: `etcdmeta cluster delete-files`"
@@ -50,6 +51,23 @@ def test_the_printed_command_frees_the_space_after_a_drop(site, monkeypatch):
     result = site.run("cluster", "files")
     assert result.out.split() == ["NODE", "LEFTOVER", "DB.POLICY", "SHARDS", "DELETION"]
     assert result.err.strip() == "no node lists leftover files"
+
+
+def test_leftover_files_show_their_size(site, monkeypatch):
+    site.move(1)
+    report(site, 1, 1, 90, 91, delete_at=NOW)
+    report_sizes(site.store, 1, {1: 12 << 20, 2: 5, 90: 30 << 10})
+    title, moved, dropped, *_ = site.run("cluster", "files").lines
+    assert (title[-4:], moved[-7:], dropped[-7:]) == ("SIZE", " 12 MiB", "≥30 KiB")
+    (item,) = site.run("cluster", "files", "-o", "json").items
+    sizes = [(each["sizeBytes"], each["minSizeBytes"]) for each in item["leftovers"]]
+    assert sizes == [(12 << 20, 12 << 20), (None, 30 << 10)]
+
+    report(site, 1, *range(92, 120), delete_at=NOW)
+    monkeypatch.setenv("COLUMNS", "80")
+    screen = re.sub("\x1b\\[[0-9;]*m", "", site.run("cluster", "files", terminal=True).out)
+    assert "30 KiB" in screen
+    assert max(map(len, screen.splitlines())) <= 80, screen
 
 
 def test_files_that_wait_for_an_owner_that_is_down_lead_to_its_start_not_to_their_loss(site):

@@ -25,7 +25,13 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.kept_files import make_files_listing
-from etcdmeta.report.leftover_files import LEFTOVER_COLUMNS, PROBLEM_COLUMN, advise_on_leftovers, make_leftover_rows
+from etcdmeta.report.leftover_files import (
+    LEFTOVER_COLUMNS,
+    PROBLEM_COLUMN,
+    SIZE_COLUMN,
+    advise_on_leftovers,
+    make_leftover_rows,
+)
 from etcdmeta.report.leftover_notices import describe_released_files
 from etcdmeta.report.parse import parse_id
 
@@ -56,8 +62,9 @@ def files(session: CliSession) -> None:
         output.print_listing(listing, info)
         output.print_lines([""] if rows else [])
     if output.is_table and (rows or not was_restored(snapshot)):
+        sizes = [SIZE_COLUMN] if snapshot.tables.sizes else []
         problems = [PROBLEM_COLUMN] if any(row.item.problem for row in rows) else []
-        output.print_table([*LEFTOVER_COLUMNS, *problems], rows)
+        output.print_table([*LEFTOVER_COLUMNS, *sizes, *problems], rows)
     if output.is_table and not rows:
         session.note("no node lists leftover files")
     advice = advise_on_hold(snapshot)
