@@ -4,12 +4,21 @@ import logging
 
 import pytest
 
+from etcdmeta import MetaStore
+from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
+from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.commands.sizes import ReportSizes
+from etcdmeta.consensus.agent import AgentStrategy
+from etcdmeta.copies.size_reporting import SizeReporting
 from etcdmeta.model.size_record import MAX_NUMBER
+from etcdmeta.testing.stores import serve_agent
+from tests.agent.certs import Authority, write
 from tests.copies.test_older_agent import make_unknown, rig
+from tests.rigs.parts import PartsRig
 from tests.rigs.times import quick_size_times
-from tests.rigs.waiting import wait_until
+from tests.rigs.waiting import TIMEOUT, wait_until
+from tests.store.worlds import World, etcd_world
 
 __all__ = ["rig"]
 
@@ -37,6 +46,10 @@ class Disk:
 @pytest.fixture
 def node(rig, monkeypatch):
     """It owns the shards 1 to 3, and node 2 owns none."""
+    return make_measuring_node(rig, monkeypatch)
+
+
+def make_measuring_node(rig, monkeypatch):
     node = rig.populate(nodes=2, shards=3).nodes[1]
     monkeypatch.setattr(type(node), "can_measure_shards", True)
     return node
@@ -100,3 +113,45 @@ def test_after_a_failure_the_last_sizes_stay_and_reports_go_on_in_a_held_cluster
     rig.store.accept_restore()
     disk.sizes = {1: 200}
     disk.wait_for_report({1: 200, 2: 0, 3: 0})
+
+
+def test_reports_pass_an_agent_with_mutual_tls(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
+    authority = Authority()
+    server = write(tmp_path / "server", authority.server(), authority.pem)
+    client = write(tmp_path / "client", authority.client("db-1.example"), authority.pem)
+    files = {"ca": str(client.client_ca), "cert": str(client.cert), "key": str(client.key)}
+    authorizer = CertificateAuthorizer(Rules(execute=("db-1.example",), join=("db-1.example",)), server)
+    with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix, timeout=TIMEOUT) as store:
+        store.init_cluster()
+        with serve_agent(store, authorise=authorizer, certificates=ServerCertificates(server)) as agent:
+            world = World("etcd", etcd_prefix, lambda: AgentStrategy([agent.address], **files), etcd_cluster.compact)
+            with PartsRig(world, tmp_path, gates=True) as rig:
+                Disk(make_measuring_node(rig, monkeypatch), {1: 100}).wait_for_report({1: 100, 2: 0, 3: 0})
+        (report,) = store.history(commands=[ReportSizes.NAME])
+    assert "db-1.example" in report.actor
+
+
+@pytest.mark.long
+def test_nothing_is_reported_until_a_restore_is_accepted(etcd_cluster_factory, tmp_path, monkeypatch):
+    etcd, steps, step = etcd_cluster_factory(1), [], SizeReporting.step
+    monkeypatch.setattr(SizeReporting, "step", lambda job: steps.append(job) or step(job))
+
+    def wait_for_steps():
+        steps.clear()
+        wait_until(lambda: len(steps) >= 3)
+
+    with PartsRig(etcd_world(etcd, "restored"), tmp_path, gates=True) as rig:
+        node = make_measuring_node(rig, monkeypatch)
+        etcd.snapshot(tmp_path / "backup")
+        disk = Disk(node, {1: 100})
+        disk.wait_for_report({1: 100, 2: 0, 3: 0})
+        rig.store.read_consistent()
+        etcd.restore(tmp_path / "backup")
+        for store in (rig.store, node.store):
+            store.wait_for(lambda snapshot: snapshot.has_unaccepted_restore, TIMEOUT)
+        wait_for_steps()
+        looks = disk.looks
+        wait_for_steps()
+        assert (count_reports(rig), disk.looks) == (0, looks)
+        rig.store.accept_restore()
+        disk.wait_for_report({1: 100, 2: 0, 3: 0})

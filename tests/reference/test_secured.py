@@ -77,6 +77,7 @@ def test_three_nodes_take_writes_through_a_drain_and_show_their_page(install, tm
         snapshot = store.read_consistent()
         assert list(snapshot.shards_of(drained)) == []
         assert [dict(snapshot.node(node.id).labels) for node in nodes] == [{"zone": zone} for zone in "abc"]
+        store.wait_for(lambda now: now.database_size("weather").all_copies.bytes, SECONDS)
         census = count_points(store, "weather", [writer.log], {node.id: node.shards for node in nodes})
     assert census.is_complete, str(census)
     assert census.acknowledged == writer.acknowledged >= 100
