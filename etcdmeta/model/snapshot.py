@@ -665,7 +665,9 @@ class Snapshot:
     def copy_sizes(self, node_id: int) -> dict[int, int]:
         """Each known `copy_size` of a node, by shard id. That includes its leftover files."""
         sizes: dict[int, int] = {}
-        for reporter, page in self.tables.sizes:
+        # A sum asks for each node, and a list is much faster to search than the table.
+        pages: list[tuple[int, int]] = self._cache.get("size pages", self.tables.sizes, list, self.tables.sizes)
+        for reporter, page in pages:
             if reporter == node_id:
                 sizes.update(self._size_page(self.tables.sizes[node_id, page], node_id, page).items())
         return sizes
