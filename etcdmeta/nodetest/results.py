@@ -85,7 +85,8 @@ class NodeTestResult:
         """The verdict; after a failure with all that is needed to find the cause."""
         if self.timed_out:
             passed = sum(result.status == "passed" for result in self.rules)
-            return f"The node passed {passed} of {pluralize(len(self.rules), 'rule')} before the time was over."
+            verdict = f"The node passed {passed} of {pluralize(len(self.rules), 'rule')} before the time was over."
+            return f"{verdict}\nLogs and files: {self.logs}"
         failure = self.failure
         if failure is None:
             return self._describe_success()
