@@ -37,8 +37,10 @@ class Outcome(StrEnum):
 
     OK = "ok"
     BUSY = "busy"
+    """A write was refused with `NodeBusy`, or with ``Retry-After``. All other refusals are errors."""
     ERROR = "error"
     NO_ANSWER = "none"
+    """The client's node has ended during the request, or was silent until the timeout."""
     NODE_DOWN = "down"
     """The request has reached no router, so the report leaves it out."""
 
