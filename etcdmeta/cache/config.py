@@ -17,7 +17,7 @@ DEFAULT_RECONNECT_DELAY = 1.0
 
 @dataclass(frozen=True, slots=True)
 class FollowerConfig:
-    """All times are seconds. Where schemas/README.md specifies a value, it is the default here."""
+    """All times are seconds. "Failure modes" in schemas/README.md has the rules that they tune."""
 
     fallback_endpoints: int = 0
     """The follower never starts with these last endpoints. After an error it takes them in turn like the others."""

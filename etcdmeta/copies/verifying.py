@@ -1,6 +1,6 @@
 """Verifies the shards of a node, in the background and on request.
 
-A shard is verified when each of its owners has shared it: step 5 of "Checked copies" in schemas/README.md. This is the
+A shard is verified when each of its owners has pushed it: step 5 of "Checked copies" in schemas/README.md. This is the
 part of one node. `VerificationSchedule` says which shard is next, and `VerificationReports` what is committed.
 """
 
