@@ -36,12 +36,12 @@ PackedFinding = tuple[int, int, int, int, int, str]
 
 
 class RequestVerification(Command):
-    """Asks a node to share its rows of these shards now. This replaces an earlier request.
+    """Asks a node to push its rows of these shards now. This replaces an earlier request.
 
     Compares: ``mod(verification/N)``.
     Writes: ``verification/N``.
     Result: ``node_id``, ``request`` (its number).
-    Errors: `NodeNotFound`, `InvalidInput`, `Refused` (the node cannot share its rows).
+    Errors: `NodeNotFound`, `InvalidInput`, `Refused` (the node cannot push its rows).
     """
 
     NAME: ClassVar[str] = "request verification"
@@ -64,7 +64,7 @@ class RequestVerification(Command):
             raise Refused(
                 f"node {self.node_id} cannot compare its rows",
                 value=self.node_id,
-                rule="only a database that can share its rows takes part in verification",
+                rule="only a database that can push its rows takes part in verification",
                 remedy="upgrade the database of this node",
             )
         request = record.request + 1
@@ -169,7 +169,7 @@ class ReportFinding(Command):
 
 
 class ReportVerified(Command):
-    """Records when a node has shared its shards, according to what it knew at ``revision`` and at the time ``at``.
+    """Records when a node has pushed its rows, according to what it knew at ``revision`` and at the time ``at``.
 
     ``spans``: first shard, last shard and time of each `VerifiedSpan`. ``solved``: the shards whose problems are over.
 

@@ -115,7 +115,7 @@ class Sharing:
         except EtcdMetaError as error:
             return ShareOutcome(result, shorten_reason(error.message))
         except Exception as error:
-            log.exception("sharing shard %d failed", shard_id)
+            log.exception("pushing the rows of shard %d failed", shard_id)
             return ShareOutcome(result, format_reason(error))
         return ShareOutcome(result, _describe_withheld(result))
 
@@ -137,7 +137,7 @@ class Sharing:
         return result
 
     def _make_job(self, snapshot: Snapshot, shard_id: int, is_requested: bool, on_progress: OnProgress) -> ShareJob:
-        """Raises an error whose message says why the shard cannot be shared now."""
+        """Raises an error whose message says why the rows cannot be pushed now."""
         group, shard = _require_live_shard(snapshot, shard_id)
         self._require_same_history(snapshot, shard)
         if not shard.serving_owners():

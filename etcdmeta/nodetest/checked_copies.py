@@ -1,4 +1,4 @@
-"""The scenarios for nodes that notice damage and share their rows. Both are optional, so others are not tested."""
+"""The scenarios for nodes that notice damage and push their rows. Both are optional, so others are not tested."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ def copy_from_a_damaged_source(stage: Stage) -> None:
 
 
 def _require_sharing(stage: Stage) -> None:
-    """A node gets its record of verification soon after its start, if it can share."""
+    """A node gets its record of verification soon after its start, if it can push rows."""
 
     def all_can_share() -> bool:
         snapshot = stage.store.read_consistent()
@@ -153,7 +153,7 @@ def _require_sharing(stage: Stage) -> None:
     stage.give_time(all_can_share, seconds=stage.first_scenario_at + 2 * stage.patience - time.monotonic())
     if not all_can_share():
         raise NotTestable(
-            "the node cannot share its rows, so its copies are never compared, and damage to its files may spread; "
+            "the node cannot push its rows, so its copies are never compared, and damage to its files may spread; "
             "it needs can_salvage and can_share in WatchTasks, or ShardTransfer.share in Python"
         )
 

@@ -405,14 +405,14 @@ SCENARIOS = (
         "A verification gives each serving owner the points and newer values that another one has.",
         verify_different_copies,
         "languages",
-        "Share rows",
+        "Push rows",
     ),
     Scenario(
         "hand-over",
         "A former owner deletes its files only after the owners have all that is in them.",
         remove_an_owner_with_more_points,
         "languages",
-        "Share rows",
+        "Push rows",
     ),
     Scenario(
         "damage",

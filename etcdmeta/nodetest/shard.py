@@ -248,7 +248,7 @@ class CountedShard(CountedDatabase):
     def _activate(self, machine: Machine) -> None:
         """Reports a copy that has not happened.
 
-        An operator would force the owner to active. But then all nodes share their rows at once, which would repair the
+        An operator would force the owner to active. But then all nodes push their rows at once, which would repair the
         difference that the scenario needs or looks for.
         """
         shard = self._read()

@@ -1,4 +1,4 @@
-"""The reference node answers writes as a real InfluxDB does, except where etcdmeta/docs/reference.md says so."""
+"""The reference node answers writes as a real InfluxDB does, except for the differences that this module names."""
 
 from __future__ import annotations
 

@@ -213,7 +213,7 @@ def _check_declarations(request: pb.WatchTasksRequest) -> None:
         raise InvalidInput(
             f"WatchTasks has {field}, but not can_salvage",
             value=field,
-            rule="a node that shares rows or reports damage must be able to remove the damaged parts",
+            rule="a node that pushes rows or reports damage must be able to remove the damaged parts",
             remedy="do the task Salvage, and set can_salvage",
         )
 
