@@ -1,8 +1,8 @@
 """What the clients of each router were told during each kind of fault, and how many owners it marked.
 
 One request can count in several rows, so select an event with ``--only`` to see its effect alone. Moves and truncations
-count as "no fault". The threaded client asks the owners of a shard one after the other, so its slowest read includes its
-own timeout for a silent owner.
+count as "no fault". The threaded client asks the owners of a shard one after the other, so its slowest read includes
+its own timeout for a silent owner.
 """
 
 import math
