@@ -26,7 +26,7 @@ _MIN_FREE_BYTES = 32 << 20
 """A write that fails returns the blocks that it took, so a disk that takes no batch still shows some as free."""
 _MIN_FREE_INODES = 16
 _MAX_SHARE_OF_DISK = 0.05
-"""The minimum for a small disk."""
+"""The minimum for a small disk, below 640 MiB. A copy stops at the same limit, so it can make such a disk "full"."""
 _MARGIN_FOR_ROOM = 2
 """A full disk needs so many times the minimum, so that a small change does not end the problem and begin it again."""
 _PROBE_BYTES = 64 << 10
