@@ -22,7 +22,10 @@ from etcdmeta.model.names import text_to_bytes
 T = TypeVar("T")
 
 AnySeries: TypeAlias = bytes | str | int
-"""A series as its key, which `series_key` returns, or as its hash, which `point_hash` returns."""
+"""A series as its key, which `series_key` returns, or as its hash, which `point_hash` returns.
+
+Hashes are faster beside a thread that computes, because hashing a key releases the interpreter lock for a moment.
+"""
 
 MAX_REMEMBERED_SERIES: Final = 250_000
 """With three short tags each, they need about 100 MB."""
