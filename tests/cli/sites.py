@@ -32,8 +32,6 @@ from tests.store.worlds import wait_until
 
 TIMEOUT = 60.0
 _MANUAL = page("operating").read_text()
-ROWS = {row[0]: row[1:] for row in find_table(_MANUAL, "### What the screens say")}
-"""For each trouble, what `shard status`, `health`, `shard explain` and `node show` print."""
 ALERT_CELLS = {trouble: alert for trouble, alert, _ in find_table(_MANUAL, "## When something is wrong")}
 """For each trouble, the text of the manual that names its alerts."""
 JOB = "etcdmeta-prod"
@@ -71,6 +69,145 @@ CAUSES = {
     "A shard has lost its last owner": Cause("1 shard unavailable", "no owners"),
     "Two drains overlap, and no node is free": Cause("plan 1 is blocked", "plan 1 is blocked"),
     "Nobody can copy": Cause("1 shard with a copy that makes no progress", "no progress"),
+}
+
+
+class Quotes(NamedTuple):
+    """The words that each screen must print in a trouble."""
+
+    shard_status: list[str]
+    health: list[str]
+    shard_explain: list[str]
+    node_show: list[str]
+
+
+QUOTES = {
+    "A node is down": Quotes(
+        shard_status=["down since", "start its agent there", "brings back"],
+        health=["down:", "start its agent there"],
+        shard_explain=["node down", "start its agent there"],
+        node_show=["down since", "start its agent there"],
+    ),
+    "A database is down, and its agent runs": Quotes(
+        shard_status=["database down", "start the database there"],
+        health=["database down:", "Its agent runs"],
+        shard_explain=["database down"],
+        node_show=["down (database)"],
+    ),
+    "A node has missed writes": Quotes(
+        shard_status=["is catching up", "no operator is needed"],
+        health=["DEGRADED", "1 shard catching up"],
+        shard_explain=["no operator is needed"],
+        node_show=["catching-up"],
+    ),
+    "A node's disk is missing": Quotes(
+        shard_status=["disk missing:", "Mount its disk again"],
+        health=["DEGRADED", "disk missing:", "Only if the disk is lost for good"],
+        shard_explain=["its storage does not work"],
+        node_show=["live (disk missing)"],
+    ),
+    "A node's storage hangs": Quotes(
+        shard_status=["storage hangs:", "Check its disk"],
+        health=["DEGRADED", "storage hangs:", "only if its storage stays like this"],
+        shard_explain=["its storage does not work"],
+        node_show=["live (storage hangs)"],
+    ),
+    "A node's disk is above the high watermark": Quotes(
+        shard_status=["OK", "disk above the high watermark:", "how to relieve the disk"],
+        health=["DEGRADED", "disk above the high watermark:", "plan rebalance", "only this frees the space"],
+        shard_explain=["nothing to do"],
+        node_show=["above the high watermark", "plan rebalance"],
+    ),
+    "A node's disk is full": Quotes(
+        shard_status=["disk full:", "Free space there"],
+        health=["DEGRADED", "disk full:", "only this frees the space"],
+        shard_explain=["its disk is full"],
+        node_show=["live (disk full)"],
+    ),
+    "A copy is damaged": Quotes(
+        shard_status=["damaged", "heals by itself"],
+        health=["DEGRADED", "with a damaged copy"],
+        shard_explain=["is damaged", "heals by itself"],
+        node_show=["damaged"],
+    ),
+    "The last serving copy is damaged": Quotes(
+        shard_status=["unavailable", "damaged"],
+        health=["1 shard unavailable"],
+        shard_explain=["refuses the reads that touch the damage"],
+        node_show=["damaged"],
+    ),
+    "A node is gone for good": Quotes(
+        shard_status=["is gone for good"],
+        health=["is gone for good"],
+        shard_explain=["is gone for good"],
+        node_show=["only if it is gone for good"],
+    ),
+    "A node was rebuilt with an empty disk, and its agent is refused": Quotes(
+        shard_status=["if it was rebuilt"],
+        health=["if it was rebuilt"],
+        shard_explain=["if it was rebuilt"],
+        node_show=["rebuilt with an empty disk"],
+    ),
+    "A copy makes no progress": Quotes(
+        shard_status=["wrong:", "copy makes no progress"],
+        health=["DEGRADED", "makes no progress"],
+        shard_explain=["no progress for"],
+        node_show=["copying"],
+    ),
+    "Too few nodes for the replication factor": Quotes(
+        shard_status=["add a node or lower --replicas"],
+        health=["DEGRADED", "more replicas than there are nodes"],
+        shard_explain=["add a node or lower --replicas"],
+        node_show=["live"],
+    ),
+    "etcd has no majority": Quotes(
+        shard_status=["UNKNOWN", "etcd has no majority", "showing what the agents know", "not current"],
+        health=["UNAVAILABLE", "Start etcd at"],
+        shard_explain=["showing what the agents know"],
+        node_show=["showing what the agents know"],
+    ),
+    "etcd is full": Quotes(
+        shard_status=["DEGRADED", "etcd is full"],
+        health=["UNAVAILABLE", "etcd is full", "etcdctl alarm disarm"],
+        shard_explain=[],
+        node_show=[],
+    ),
+    "A copy is lost or has failed": Quotes(
+        shard_status=["failed"],
+        health=["DEGRADED", "with a failed copy"],
+        shard_explain=["failed"],
+        node_show=["failed"],
+    ),
+    "The last complete copy is gone": Quotes(
+        shard_status=["unavailable"],
+        health=["1 shard unavailable"],
+        shard_explain=["best copy left"],
+        node_show=["the only copy", "may have a part"],
+    ),
+    "All owners of a shard have failed": Quotes(
+        shard_status=["unavailable", "failed"],
+        health=["1 shard unavailable"],
+        shard_explain=["No owner has a complete copy"],
+        node_show=["failed"],
+    ),
+    "A shard has lost its last owner": Quotes(
+        shard_status=["no owners"],
+        health=["1 shard unavailable"],
+        shard_explain=["no copy of its data"],
+        node_show=[],
+    ),
+    "Two drains overlap, and no node is free": Quotes(
+        shard_status=["it cannot continue"],
+        health=["DEGRADED", "is blocked"],
+        shard_explain=["takes no shards"],
+        node_show=["moves all shards off this node"],
+    ),
+    "Nobody can copy": Quotes(
+        shard_status=["it cannot continue"],
+        health=["DEGRADED", "makes no progress"],
+        shard_explain=["Start the agent"],
+        node_show=["not reported"],
+    ),
 }
 
 
@@ -197,12 +334,12 @@ class SecuredSite(OperatedSite):
         self.monitor = self._machines[0].enter_context(Agent(config, routes=page_routes))
 
     def check_row(self, trouble: str, *, node: int, timeout: str = "60s", alerts: Collection[str] = ()) -> CliResult:
-        """Check that all screens say what the row quotes, and that only its alert fires. Returns `shard status`."""
+        """Check that all screens print the trouble's quotes, and that only its alert fires. Returns `shard status`."""
         commands = ("shard status", "health", "shard explain 1", f"node show {node}")
         screens = [self.run(f"etcdmeta {command}", timeout=timeout) for command in commands]
         self.screens = dict(zip(commands, screens, strict=True))
-        for screen, cell in zip(screens, ROWS[trouble], strict=True):
-            for quote in re.findall(r"`([^`]+)`", cell):
+        for screen, quotes in zip(screens, QUOTES[trouble], strict=True):
+            for quote in quotes:
                 assert quote in " ".join((screen.out + screen.err).split()), screen.out + screen.err
         health, check = self.screens["health"], self.run("etcdmeta check --any-version", timeout=timeout)
         assert (health.code, check.code) in {(10, 1), (11, 2)}, health.out + check.out

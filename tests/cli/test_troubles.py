@@ -33,7 +33,7 @@ from tests.cli.conftest import Cli
 from tests.cli.sites import (
     ALERT_CELLS,
     CAUSES,
-    ROWS,
+    QUOTES,
     TIMEOUT,
     OperatedSite,
     SecuredSite,
@@ -52,7 +52,7 @@ __all__ = ["_nodes_are_not_new", "secure", "secured", "site"]
 
 
 def test_each_row_names_its_cause() -> None:
-    assert set(ROWS) == set(ALERT_CELLS) == set(CAUSES)
+    assert set(QUOTES) == set(ALERT_CELLS) == set(CAUSES)
 
 
 @pytest.mark.long
