@@ -1,8 +1,9 @@
-"""A command line on a new cluster, for the console blocks of the pages."""
+"""A command line on a new cluster, for the console blocks of the pages, and a shell for their other commands."""
 
 from __future__ import annotations
 
 import time
+from functools import partial
 from pathlib import Path
 from shutil import copyfile
 
@@ -11,6 +12,12 @@ import pytest
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.durations import DAY
 from tests.docs.pages import COLUMNS, ROOT, CommandLine
+from tests.docs.walkthrough import follow_steps
+
+
+@pytest.fixture
+def follow(etcd_binaries, tmp_path):
+    return partial(follow_steps, tmp_path)
 
 
 @pytest.fixture

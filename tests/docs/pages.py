@@ -27,6 +27,7 @@ PAGES = (
     ROOT / "tests" / "README.md",
     ROOT / "tests" / "benchmarks" / "README.md",
 )
+DUCKDB_PAGE = ROOT / "etcdmeta" / "docs" / "duckdb.md"
 COLUMNS = 80
 """Every screen fits a terminal of this width."""
 
@@ -53,6 +54,22 @@ def read_blocks(page: Path) -> Iterator[Block]:
 def find_blocks(language: str) -> list[Block]:
     """The blocks of that language in all pages."""
     return [block for page in PAGES for block in read_blocks(page) if block.language == language]
+
+
+def read_program(page: Path) -> Block:
+    """Joins the Python blocks of a page that shows one file in pieces. Each line keeps its number."""
+    text = ""
+    for block in read_blocks(page):
+        if block.language == "python":
+            text += "\n" * (block.line - 1 - text.count("\n")) + block.text
+    return Block(page, 1, "python", text)
+
+
+def load_program(page: Path) -> dict[str, object]:
+    """The names that the program of a page defines. Its node does not start."""
+    names: dict[str, object] = {"__name__": "my_node"}
+    exec(compile(read_program(page).text, str(page), "exec"), names)
+    return names
 
 
 class Step(NamedTuple):

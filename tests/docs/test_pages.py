@@ -37,6 +37,7 @@ from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.docs import reference
 from tests.docs.pages import (
     COLUMNS,
+    DUCKDB_PAGE,
     PAGES,
     ROOT,
     Block,
@@ -45,12 +46,14 @@ from tests.docs.pages import (
     matches,
     normalize,
     read_blocks,
+    read_program,
     read_steps,
 )
 from tests.docs.reference import NOT_RUN, example_commands, parse
 from tests.sizes import soak
 
 COMMANDS = reference.find_commands()
+PROGRAMS = [read_program(DUCKDB_PAGE), *(block for block in find_blocks("python") if block.page != DUCKDB_PAGE)]
 
 
 def page(name: str) -> Path:
@@ -68,14 +71,14 @@ def find_table(text: str, heading: str) -> list[list[str]]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("block", find_blocks("python"), ids=lambda block: block.name)
+@pytest.mark.parametrize("block", PROGRAMS, ids=lambda block: block.name)
 def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: str, tmp_path, monkeypatch) -> None:
     if block.page in (page("storage"), page("queries"), page("deleting")):  # its node creates a folder
         monkeypatch.chdir(tmp_path)
     text = block.text.replace("localhost:2379", ",".join(etcd_cluster.endpoints))
     text = re.sub('"prod"|"example"', f'"{etcd_prefix}"', text)
     # tests/nodetest runs the example that is a server.
-    name = "server" if "main(MyStorage)" in text else "__main__"
+    name = "server" if "main(MyStorage" in text else "__main__"
     with ExitStack() as stack:
         for address in re.findall(r"127\.0\.0\.1:[1-9]\d+", block.text):
             lease = PortLease("127.0.0.1", 1)
@@ -90,7 +93,7 @@ def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: s
 @pytest.mark.timeout(600)  # without mypy's cache, it checks the whole package
 def test_python_examples_pass_the_type_checker(tmp_path: Path) -> None:
     files = []
-    for block in find_blocks("python"):
+    for block in PROGRAMS:
         files.append(tmp_path / f"{block.page.stem}_{block.line}.py")
         files[-1].write_text("\n" * (block.line - 1) + block.text)
     command = [sys.executable, "-m", "mypy", "--strict", *files]

@@ -4,10 +4,10 @@ import pytest
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import Row
+from etcdmeta.node import Row, Selection
 from etcdmeta.node.batches import from_rows, to_batch, to_rows
 from etcdmeta.node.rows import key_before
-from tests.docs.pages import ROOT, read_blocks
+from tests.docs.pages import ROOT, load_program
 
 pytestmark = pytest.mark.long
 START = key_before(MIN_TIME)
@@ -16,11 +16,8 @@ SECRET = Row(5, "secret series", "f", 2, "secret")
 OVERWRITTEN = ROWS[0]._replace(version=0)
 
 
-def make_storage(page, folder):
-    program = {"__name__": "my_node"}
-    blocks = read_blocks(ROOT / "etcdmeta" / "docs" / page)
-    exec(next(block.text for block in blocks if block.language == "python"), program)
-    storage = program["MyStorage"](folder)
+def make_storage(page, name, folder):
+    storage = load_program(ROOT / "etcdmeta" / "docs" / page)[name](folder)
     storage.create(1)
     return storage
 
@@ -35,7 +32,7 @@ def has_secret(storage):
 
 @pytest.fixture
 def storage(tmp_path):
-    storage = make_storage("storage.md", tmp_path / "Ann's shards")
+    storage = make_storage("duckdb.md", "DuckStorage", tmp_path / "Ann's shards")
     storage.merge(1, from_rows(ROWS))
     return storage
 
@@ -45,6 +42,17 @@ def test_a_scan_has_the_first_rows_of_its_range(storage):
         for end in (1, MAX_TIME):
             later = [other for other in ROWS[index + 1 :] if other.time < end]
             assert to_rows(to_batch(storage.scan(1, row.key, end, 4))) == later[:4]
+
+
+def test_duckdb_selects_the_series_before_it_applies_a_limit(storage):
+    def scan(series, limit):
+        return to_rows(to_batch(storage.scan_selected(1, START, MAX_TIME, limit, Selection(series=series))))
+
+    last = Row(5, "last", "f", 1, "1")
+    storage.merge(1, from_rows([last]))
+    assert scan(["last"], 1) == [last]
+    assert scan(["a'", "é"], 100) == [row for row in ROWS if row.series != "B"]
+    assert scan([], 100) == []
 
 
 def test_the_greater_value_wins_among_equal_versions_and_keeps_its_flag(storage):
@@ -85,7 +93,7 @@ def test_erased_values_leave_the_files_of_duckdb(storage):
 
 
 def test_erased_values_leave_the_files_of_the_tutorial(tmp_path):
-    storage = make_storage("tutorial.md", tmp_path)
+    storage = make_storage("tutorial.md", "MyStorage", tmp_path)
     storage.merge(1, [*ROWS, SECRET])
     (tmp_path / "1.new").write_text("a secret that a crash has left")
     storage.erase_rows(1, {row.key: row.version for row in (OVERWRITTEN, SECRET)})

@@ -12,7 +12,7 @@ import pytest
 
 from etcdmeta.nodetest import run_node_test
 from etcdmeta.nodetest.scenarios import SCENARIOS
-from tests.docs.pages import ROOT, read_blocks
+from tests.docs.pages import DUCKDB_PAGE, ROOT, read_blocks, read_program
 from tests.sizes import soak
 
 DOCS = ROOT / "etcdmeta" / "docs"
@@ -79,7 +79,7 @@ def test_only_a_node_that_knows_the_dry_run_offers_deletions(kind, status):
 @pytest.mark.xdist_group("manual-node")
 @pytest.mark.parametrize("rules", [OTHER_RULES, soak(ROUTING_RULES)], ids=["storage", "routing"])
 def test_the_node_of_the_manual_passes(tmp_path, rules):
-    (tmp_path / "my_node.py").write_text(next(read_blocks(DOCS / "storage.md")).text)
+    (tmp_path / "my_node.py").write_text(read_program(DUCKDB_PAGE).text)
     assert_passes([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED], rules)
 
 
@@ -133,7 +133,7 @@ def test_the_node_of_the_readme_loses_points_if_all_owners_crash(node_of_the_rea
 @pytest.mark.long
 @pytest.mark.soak
 def test_a_scan_that_continues_without_the_field_breaks_its_rule(tmp_path):
-    correct = next(read_blocks(DOCS / "storage.md")).text
+    correct = read_program(DUCKDB_PAGE).text
     wrong = correct.replace("(time, series, field) > ($1, $2, $3)", "(time, series, '') > ($1, $2, $3)")
     (tmp_path / "my_node.py").write_text(wrong)
     result = run_node_test([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED], only="storage", timeout=TIMEOUT)
