@@ -64,7 +64,7 @@ class AcceptDamage(Command):
     """Lets a damaged owner serve what is left of its copy, because no intact one exists.
 
     Its node removes the damaged parts, and then sends `EndDamage`. The shard gets a `DataLoss`, upon which every node
-    that has rows of the shard shares them.
+    that has rows of the shard pushes them.
 
     Compares: ``mod(group)``.
     Writes: ``group``.
@@ -157,7 +157,7 @@ class EndDamage(Command):
 
 
 class CountStart(Command):
-    """Records that a node has started, and that it can share its rows. Its count of starts never decreases.
+    """Records that a node has started, and that it can push its rows. Its count of starts never decreases.
 
     ``checks_files``: until its next start, the node answers `RequestFileCheck`.
     ``deletes_points``: until its next start, the node takes part in deletions of points.

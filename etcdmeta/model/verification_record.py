@@ -12,7 +12,7 @@ MAX_ANSWERED_PROBLEMS = 100
 
 
 class VerifiedSpan(FrozenModel):
-    """The node has shared each of its shards in this range of ids, without a problem, at ``time`` or later."""
+    """The node has pushed its rows of each shard in this range of ids, without a problem, at ``time`` or later."""
 
     first_shard: Id
     last_shard: Id
@@ -20,7 +20,7 @@ class VerifiedSpan(FrozenModel):
 
 
 class Finding(FrozenModel):
-    """What a node has found when it shared a shard.
+    """What a node has found when it pushed its rows of a shard.
 
     - ``node_id``: the owner that lacked rows, 0 if there is none. It has the ``sent_rows`` now. It still lacks the
       ``withheld_rows``, because they have no checksum.
@@ -67,7 +67,7 @@ class FileCheck(FrozenModel):
 
 
 class Verification(Record):
-    """Only a node that can share its rows has this record.
+    """Only a node that can push its rows has this record.
 
     - ``starts``: the node's count of starts at its last start. It rises only with a start.
     - ``running_count``: the same count when the node last raised it without a start, because it had stored rows.

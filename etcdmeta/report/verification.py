@@ -43,7 +43,7 @@ class VerificationResult:
 
     - ``verified``: the shards whose serving owners all have the rows that any owner had.
     - ``problems``: for each other shard, why it is not verified.
-    - ``warnings``: former owners that could not share their files, and differences that are too many to be listed.
+    - ``warnings``: former owners that could not push their rows, and differences that are too many to be listed.
     - ``healed``: the verified shards of which a copy was found damaged meanwhile. The ``warnings`` name the nodes.
     """
 

@@ -134,7 +134,7 @@ class DataNodeServicer(object):
 
     def ReportProgress(self, request, context):
         """Reports the progress of a copy, for display. The agent stores it at most every 5 s. Errors may be ignored.
-        For a share, wait for the answer before you go on: the agent delays it to throttle the work.
+        For a Share task, wait for the answer before you go on: the agent delays it to throttle the work.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
