@@ -75,6 +75,7 @@ def measure_file(status: os.stat_result) -> int:
     """The bytes that a file takes on its disk, where even a tiny one takes a whole block.
 
     It counts for at least its length, because some file systems report the blocks of a new file late, or never.
+    On a file system that compresses, the result can therefore be more than ``du`` shows.
     """
     return max(status.st_size, status.st_blocks * _STAT_BLOCK_BYTES)
 

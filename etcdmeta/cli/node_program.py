@@ -166,7 +166,7 @@ def _open_storage(make_storage: Callable[[Path], AnyStorage], folder: Path) -> A
         raise ConfigurationInvalid(
             f"cannot create the storage: {error}",
             rule="main takes a ColumnStorage or ShardStorage with all five methods, whose constructor takes the folder",
-            remedy="correct the class; `etcdmeta help storage` has an example",
+            remedy="correct the class; `etcdmeta help duckdb` has an example",
         ) from error
     return storage
 
