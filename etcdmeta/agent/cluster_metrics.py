@@ -119,4 +119,5 @@ def shard_metrics(view: StatusView) -> Iterator[Metric]:
     for status, number in view.statuses.kinds():
         for owner in status.owners:
             owners["unknown" if status.health is Health.UNKNOWN else owner.condition] += number
+    # A copy that is damaged and heals between two scrapes shows only in `etcdmeta history`.
     yield gauge("owners", "Owners of shards by their status, or by that of their node.", owners, "condition")

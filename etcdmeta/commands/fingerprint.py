@@ -3,6 +3,10 @@
 The ledger stores the fingerprint of each operation. A command that is sent with the same operation id again must have
 the same one, also if another release has committed it. So a field that has its default value is left out, unless the
 field is listed in `ALWAYS_INCLUDED`. A new field needs no entry there: give it a default, and declare it last.
+
+An older release can still get `OperationIdReused` for a command that this one has committed: 0.2.0 for
+`ExpireShardGroups` without ``group_ids``, and 0.1.0 for `CreateSubscription` with a secret in a URL. The command is not
+executed again.
 """
 
 from __future__ import annotations

@@ -99,7 +99,10 @@ class Sharing:
     async def share(
         self, shard_id: int, *, is_requested: bool = False, on_progress: OnProgress = _ignore_progress
     ) -> ShareOutcome:
-        """Works whether or not the node owns the shard. Commits nothing, and raises only `StoreClosed`."""
+        """Works whether or not the node owns the shard. Commits nothing, and raises only `StoreClosed`.
+
+        If the transfer fails or is interrupted, the rows that it has already sent are not counted anywhere.
+        """
         result = ShareResult()
         try:
             before = await asyncio.to_thread(read_current, self._store, None)

@@ -87,6 +87,7 @@ def decode(content: bytes) -> Data:
 
     - A number of more than 64 bits is truncated, as protobuf's runtime does. Go refuses it.
     - A number or tag that is longer than protobuf allows is refused. Early versions of Go's decoder accept it.
+    - An owner without a node id is refused. InfluxDB 0.9.3 stored owners in another field, and skipped this one.
     - A large message must be within the limits of `etcdmeta.influxdb.wire`.
     """
     try:

@@ -45,7 +45,10 @@ class NodeTimes(CopyTimes, AgentTimes):
     """See `Router`."""
 
     settle: float = DEFAULT_WRITE_TIMEOUT_SECONDS + 1.0
-    """A write may wait at a busy owner until its timeout. Only after this time, a row is known not to be on its way."""
+    """A write may wait at a busy owner until its timeout. Only after this time, a row is known not to be on its way.
+
+    The row of a write with a longer timeout may be reported as a difference. The only harm is that it is sent twice.
+    """
 
     longest_busy_pause: float = 5.0
     """See `choose_busy_pause`."""

@@ -4,6 +4,9 @@ The file is normally replaced. On a full disk it is overwritten instead, because
 raised its floor. That needs no block and no inode, unless the file system copies on write. The file is smaller than a
 sector, which a disk writes completely or not at all; PostgreSQL relies on the same for its control file. If a disk did
 tear the sector, the checksum would show the file as damaged.
+
+The cache file cannot be updated on a full disk, so the floor can get ahead of it. If the node then restarts while etcd
+is away, it refuses requests until it reaches etcd.
 """
 
 from __future__ import annotations

@@ -14,7 +14,10 @@ from etcdmeta.services.base import ClusterService, PassContext
 
 
 class DowntimeService(ClusterService):
-    """``interval`` is in seconds. The recorded times are late by up to that much."""
+    """``interval`` is in seconds. The recorded times are late by up to that much.
+
+    A shorter outage may leave no trace.
+    """
 
     name = "downtime"
 

@@ -4,6 +4,8 @@ A timeout cannot do that: one that is short enough would also end the calls to a
 them would add to its load. So members are compared with each other. When a call has waited for a moment, all members
 get the same small read. If one of them serves it and another gives no answer at all, the silent one is given up. If all
 are slow, or none has a majority, nothing happens, and the call keeps its time.
+
+Agents are not compared like that. A client leaves a frozen agent only after its usual timeouts.
 """
 
 from __future__ import annotations
