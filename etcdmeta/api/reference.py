@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import enum
 import inspect
 import re
@@ -10,52 +9,52 @@ import textwrap
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from etcdmeta.api.offered import Alias, find_members, format_annotation, is_described, read_attributes, unwrap_member
-from etcdmeta.errors import NotFound
+from etcdmeta.api.lookup import ApiEntry, look_up
+from etcdmeta.api.offered import (
+    PACKAGE,
+    Alias,
+    find_members,
+    format_annotation,
+    is_described,
+    read_attributes,
+    unwrap_member,
+)
 
-TITLE = "The Python API"
 _INTRODUCTION = """Later versions keep everything that is listed here, and everything that earlier releases offered.
-A name that was replaced gives a DeprecationWarning with its successor. All other names are private.
-
-To see one package, class or method, add its name:
-
-    etcdmeta help api MetaStore.open"""
+A name that was replaced gives a DeprecationWarning with its successor. All other names are private."""
 _BUILT_IN_ERRORS = (TimeoutError, ValueError)
 _INDENT = "    "
 
 
-def format_reference(offered: Mapping[str, Any], name: str = "", *, width: int = 80) -> list[str]:
-    """Returns the lines of the whole reference, or of the parts whose path contains ``name``. Raises `NotFound`.
+def format_reference(offered: Mapping[str, Any], name: str = PACKAGE, *, width: int = 80) -> list[str]:
+    """Returns the lines about a package, class, function or member; by default about everything. Raises `NotFound`.
 
     ``offered``: from `etcdmeta.api.offered.find_offered`.
     """
-    lines = [] if name else [TITLE, "", *_wrap_text(_INTRODUCTION, "", width), ""]
+    entries, others = look_up(offered, name)
     classes = {value for value in offered.values() if inspect.isclass(value)}
-    shown, known = set(), set()
-    for path, value in offered.items():
-        members = find_members(value) if inspect.isclass(value) else {}
-        known |= {*path.split("."), *members}
-        if id(value) in shown:
-            continue
-        if not name or f".{name}." in f".{path}.":
-            lines += _format_entry(*_describe_object(path, value, classes), "", width)
-            bases = classes & set(getattr(value, "__mro__", ())[1:])
-            inherited = {member for base in bases for member in find_members(base)}
-            for member, owner in members.items():
-                if member not in inherited and not member.startswith("_"):
-                    lines += _format_entry(*_describe_member(member, member, owner), _INDENT, width)
-        elif (member := name.rpartition(".")[2]) in members and f".{path}.{member}".endswith(f".{name}"):
-            lines += _format_entry(*_describe_member(f"{path}.{member}", member, members[member]), "", width)
-        else:
-            continue
+    lines = [*_wrap_text(_INTRODUCTION, "", width), ""] if name == PACKAGE else []
+    for entry in entries:
+        lines += _format_with_members(entry, classes, width)
         lines += [""] * bool(lines[-1])
-        if is_described(value):
-            shown.add(id(value))
-    if not lines:
-        similar = difflib.get_close_matches(name.rpartition(".")[2], sorted(known), n=1)
-        hint = f"did you mean {similar[0]}? " if similar else ""
-        raise NotFound(f"the API has no {name!r}", value=name, remedy=f"{hint}`etcdmeta help api` shows all of it")
+    if others:
+        commands = [f"  etcdmeta help api {path}" for path in others]
+        lines += [f"Also called {name}:", *commands, ""]
     return lines[:-1]
+
+
+def _format_with_members(entry: ApiEntry, classes: set[type], width: int) -> Iterator[str]:
+    path, value = entry.path, entry.value
+    members = find_members(value) if inspect.isclass(value) else {}
+    if entry.member:
+        yield from _format_entry(*_describe_member(path, entry.member, members[entry.member]), "", width)
+        return
+    yield from _format_entry(*_describe_object(path, value, classes), "", width)
+    bases = classes & set(getattr(value, "__mro__", ())[1:])
+    inherited = {member for base in bases for member in find_members(base)}
+    for member, owner in members.items():
+        if member not in inherited and not member.startswith("_"):
+            yield from _format_entry(*_describe_member(member, member, owner), _INDENT, width)
 
 
 def _describe_object(path: str, value: Any, classes: set[type]) -> tuple[str, str]:
@@ -68,6 +67,9 @@ def _describe_object(path: str, value: Any, classes: set[type]) -> tuple[str, st
         return _format_function(path, value), inspect.getdoc(value) or ""
     text = inspect.cleandoc(value.__doc__ or "")
     texts = [] if text.startswith(f"{value.__name__}(") else [text]  # what Python writes for dataclasses and tuples
+    # A private base has no entry in which a reader could follow the reference.
+    named = [base for base in value.__bases__ if is_described(base) and f"`{base.__name__}`" in text]
+    texts += [f"{base.__name__}: {inspect.getdoc(base)}" for base in named if base not in classes]
     constructor = vars(value).get("__init__")
     texts.append(inspect.cleandoc(constructor.__doc__ or "") if constructor else "")
     if bases := [base.__name__ for base in value.__mro__[1:] if base in classes or base in _BUILT_IN_ERRORS]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import re
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from etcdmeta import MetaStore
 from etcdmeta._compat.tables import MEMBERS, NAMES
 from etcdmeta.api.offered import find_offered
 from etcdmeta.api.reference import format_reference
+from etcdmeta.cli.main import run
+from etcdmeta.cli.runtime.session import CliSession
 from tests.docs.pages import CommandLine
 
 
@@ -30,12 +33,71 @@ def test_the_reference_has_every_method_of_the_store_but_no_old_one(terminal):
 
 @pytest.mark.long
 def test_the_whole_reference(terminal):
-    text = terminal.run("etcdmeta help api")
+    text = terminal.run("etcdmeta help api etcdmeta")
     assert "api " in terminal.run("etcdmeta help")
     for exported_documented_or_returned in ("agent.Limits(", ".Copying(", ".page_routes(", ".ShardOwner(", ".AddNode("):
         assert exported_documented_or_returned in text
     assert "\n    node_id: int\n" in text
     assert [line for line in text.splitlines() if len(line) > 80 and len(line) - len(line.lstrip()) < 8] == []
+
+
+def find_headings(text):
+    return re.findall(r"^(?:class |async )?(etcdmeta\.[\w.]+)", text, re.MULTILINE)
+
+
+@pytest.mark.long
+def test_a_terminal_gets_a_short_overview_whose_names_and_commands_work(terminal):
+    text = terminal.run("etcdmeta help api")
+    assert len(text.splitlines()) < 50
+    assert max(map(len, text.splitlines())) <= 80
+    names = re.findall(r"^  ([\w.]+)  ", text, re.MULTILINE)
+    commands = re.findall(r"^  (etcdmeta help .*)", text, re.MULTILINE)
+    assert (len(names), len(commands)) == (24, 3)
+    for name in names:
+        typed = name.rpartition(".")[2] if name.startswith("etcdmeta.") else name
+        (heading,) = find_headings(terminal.run(f"etcdmeta help api {typed}"))
+        assert heading.endswith(name)
+    for command in commands:
+        assert find_headings(terminal.run(command)), command
+
+
+@pytest.mark.long
+def test_a_pipe_gets_the_overview_and_the_whole_reference(terminal):
+    pipe = io.StringIO()
+    assert run(CliSession({}, io.StringIO(), pipe, io.StringIO()), ["help", "api"]) == 0
+    expected = terminal.run("etcdmeta help api") + "\n" + terminal.run("etcdmeta help api etcdmeta")
+    assert pipe.getvalue().splitlines() == expected.splitlines()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "shown", "only_named"),
+    [
+        ("node", r"etcdmeta\.node\..*", "etcdmeta.commands.node"),
+        ("store", r"etcdmeta\.store\..*", "etcdmeta.agent.Agent.store"),
+        ("backup", r"etcdmeta\.admin\.backup", "etcdmeta.backup"),
+        ("user", r".*\.user", "etcdmeta.commands.user"),
+    ],
+)
+def test_other_meanings_of_a_name_are_only_named(terminal, name, shown, only_named):
+    text = terminal.run(f"etcdmeta help api {name}")
+    assert {bool(re.fullmatch(shown, path)) for path in find_headings(text)} == {True}
+    command = f"etcdmeta help api {only_named}"
+    assert f"  {command}\n" in text
+    assert {path.startswith(only_named) for path in find_headings(terminal.run(command))} == {True}
+
+
+@pytest.mark.long
+def test_a_module_is_found_without_its_package(terminal):
+    shown = find_headings(terminal.run("etcdmeta help api parquet"))
+    assert "etcdmeta.reference.parquet.ParquetStorage" in shown
+
+
+@pytest.mark.long
+def test_an_inherited_member_is_shown_once(terminal):
+    shown = find_headings(terminal.run("etcdmeta help api remedy"))
+    assert [path for path in shown if ".errors." in path] == ["etcdmeta.errors.EtcdMetaError.remedy"]
+    assert find_headings(terminal.run("etcdmeta help api NotFound.remedy")) == ["etcdmeta.errors.NotFound.remedy"]
 
 
 def test_one_name(terminal):
@@ -65,3 +127,17 @@ def test_every_name_in_the_manual_a_signature_or_a_warning_has_an_entry():
     used |= {re.split("[.:]", new if isinstance(new, str) else new[1])[-1] for new in NAMES.values()}
     assert (used & defined) - {part for path, _ in entries for part in path.split(".")} == set()
     assert "AnyTime = datetime | int\n    A datetime with a time zone" in text
+
+
+@pytest.mark.long
+def test_a_name_is_found_by_the_path_that_it_had_in_a_release(terminal):
+    text = terminal.run("etcdmeta help api etcdmeta.services.copying.CopyJob")
+    assert find_headings(text) == ["etcdmeta.copies.copying.CopyJob"]
+    for wrong in ("Snapshot.create_database", "nowhere.MetaStore", "node."):
+        terminal.run(f"etcdmeta help api {wrong}")
+        assert terminal.exit_code == 3
+
+
+@pytest.mark.long
+def test_a_class_has_the_text_of_a_private_base_to_which_it_refers(terminal):
+    assert "\n    BaseStorage: " in terminal.run("etcdmeta help api ShardStorage")

@@ -11,7 +11,8 @@ from typing import Annotated
 import typer
 
 from etcdmeta.api.offered import find_offered
-from etcdmeta.api.reference import TITLE, format_reference
+from etcdmeta.api.overview import OVERVIEW, TITLE
+from etcdmeta.api.reference import format_reference
 from etcdmeta.cli.runtime.app import PROGRAM, make_root_command, single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_via_pager
@@ -58,9 +59,7 @@ def help_(
         lines.append(f"  {'api':{width}}  {TITLE}")
         session.output.print_lines([f"Usage: {PROGRAM} help TOPIC", "", *sorted(lines)])
     elif topic[0] == "api":
-        width = min(shutil.get_terminal_size().columns, MAX_WIDTH)
-        with session.show_progress("reading the docstrings"):
-            lines = format_reference(find_offered("\n".join(pages.values())), ".".join(topic[1:]), width=width)
+        lines = _format_api(".".join(topic[1:]), "\n".join(pages.values()), session)
         session.output.flags = {}
         print_via_pager(session, lines)
     elif len(topic) == 1 and topic[0] in pages:
@@ -70,6 +69,18 @@ def help_(
     else:
         # Click prints the help of the command, or says which commands there are.
         make_root_command().main([*topic, "--help"], prog_name=PROGRAM, standalone_mode=False, obj=session)
+
+
+def _format_api(name: str, manual: str, session: CliSession) -> list[str]:
+    """Without a name, a terminal gets the overview. In a pipe the whole reference follows, so that grep finds all."""
+    if not name and session.output.is_terminal:
+        return OVERVIEW.splitlines()
+    width = min(shutil.get_terminal_size().columns, MAX_WIDTH)
+    with session.show_progress("reading the docstrings"):
+        offered = find_offered(manual)
+        if name:
+            return format_reference(offered, name, width=width)
+        return [*OVERVIEW.splitlines(), "", *format_reference(offered, width=width)]
 
 
 def _read_pages() -> Iterator[tuple[str, str]]:
