@@ -86,6 +86,14 @@ def _choices(parameter):
     return [getattr(choice, "value", choice) for choice in parameter.type_descriptor.choices or ()]
 
 
+def describe_pages():
+    pages = [page.stem for page in SOURCE.glob("etcdmeta/docs/*.md")]
+    if (SOURCE / "etcdmeta" / "api").is_dir():
+        pages.append("api")
+    if pages:
+        yield "help pages", sorted(pages)
+
+
 def describe_settings():
     for spec in _find("_SETTING_SPECS", "_KINDS"):
         choices = getattr(spec, "choices", None) or getattr(spec, "allowed", ())
@@ -206,7 +214,8 @@ def _request(address, method, path):
 def describe_interfaces(endpoints, cluster, paths):
     """Everything but the Python surface: ``kind name`` → words."""
     parts = describe_commands(), describe_settings(), describe_errors(), describe_json(), describe_protobuf()
-    return {name: words for part in (*parts, describe_http(endpoints, cluster, paths)) for name, words in part}
+    parts += describe_pages(), describe_http(endpoints, cluster, paths)
+    return {name: words for part in parts for name, words in part}
 
 
 # --- comparing
