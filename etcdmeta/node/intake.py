@@ -62,9 +62,10 @@ class Intake:
 class AdmittedWrite:
     """One request inside ``with node.admit_write(size) as write``. A route need not call any of its methods."""
 
-    def __init__(self, intake: Intake, node_id: int) -> None:
+    def __init__(self, _intake: Intake, node_id: int) -> None:
+        # The underscore keeps `Intake` out of the offered API.
         self.size = 0
-        self._intake = intake
+        self._intake = _intake
         self._node_id = node_id
         self._entry: Entry
         self._is_time_taken = False

@@ -363,6 +363,23 @@ def test_a_fact_that_changes_stands_in_one_page(fact: str, home: str) -> None:
     assert [path for path in PAGES if re.search(fact, prose(path))] == [page(home)]
 
 
+@pytest.mark.parametrize(
+    ("term", "home"),
+    [
+        ("owners?", "how-it-works"),
+        ("serv(e|es|ing)", "how-it-works"),
+        ("mark(s|ed|ing)?", "how-it-works"),
+        ("hangs?", "stress"),
+        ("grace period", "verification"),
+        ("shares?", "placement"),
+    ],
+)
+def test_a_term_is_defined_in_one_page(term: str, home: str) -> None:
+    """A definition has its term in italics. The tutorial must be readable without any other page."""
+    manual = [path for path in PAGES if path.parent.name == "docs" and path != page("tutorial")]
+    assert [path for path in manual if re.search(rf"(?<!\*)\*{term}\*", path.read_text())] == [page(home)]
+
+
 def test_lengths() -> None:
     """The README is read by people who have not decided yet."""
     assert len((ROOT / "README.md").read_text().splitlines()) <= 200

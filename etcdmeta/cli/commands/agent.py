@@ -152,8 +152,9 @@ class AgentOptions:
         str | None,
         typer.Option(
             metavar="NAMES",
-            help="Which background jobs this agent may run: all (except repair), none, or a list of plans,precreation,"
-            "retention,stuck,ledger,downtime,repair. Each job runs on one agent at a time.  [default: all]",
+            help="Which background jobs this agent may run: all (except repair), none, or a list such as "
+            "plans,retention. The other jobs are precreation, stuck, ledger, downtime and repair. "
+            "Each job runs on one agent at a time.  [default: all]",
         ),
     ] = None
     auto_repair: Annotated[
