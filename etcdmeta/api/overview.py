@@ -42,6 +42,8 @@ Test your code
   etcdmeta.nodetest.run_node_test  Checks whether your node loses points
 
 Import a name from its package: from etcdmeta.node import DatabaseNode
+A ready-made storage is etcdmeta.reference.parquet.ParquetStorage.
+`etcdmeta help queries` has a whole program that uses it.
 
 To see more:
   etcdmeta help api DatabaseNode.write  # one class, function or method

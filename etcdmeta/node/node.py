@@ -81,7 +81,8 @@ class DatabaseNode(Agent):
 
     It is an `Agent` that also serves the status page, replicates writes, reads from any owner, moves shards, catches up
     after missed writes, and heals damaged copies. Start it like an agent: in ``with`` or ``async with``, with `start`
-    and `stop`, or with `run` on your own event loop. Then any thread and any event loop may write and read.
+    and `stop`, or with `run` on your own event loop. Then any thread and any event loop may write and read. Its
+    `store` changes the metadata, as in ``node.store.create_database("metrics")``.
 
     - ``config``: it needs ``data_dir`` and ``host``. The node listens at ``host``, or at that port of all addresses if
       the agent listens on all. With a client authority in ``tls``, the port requires mutual TLS. ``weight`` is the

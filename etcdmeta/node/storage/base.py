@@ -141,6 +141,9 @@ class ShardStorage(BaseStorage):
 class ColumnStorage(BaseStorage):
     """A storage that takes and returns rows as Arrow columns, those of `ROW_SCHEMA`. `BaseStorage` has the rules.
 
+    The columns are ``time``, ``series``, ``field``, ``version`` and ``value``, as in a `Row`, and the boolean
+    ``checked``, which the storage must return unchanged.
+
     Its rows have no checksums. So it must check each block that it reads, and raise `ShardDamaged` for a changed one.
     """
 
