@@ -3,9 +3,8 @@
 The agents are real. Unlike in a deployment, ten share a process, they have no database and no clients, and etcd has one
 member, without TLS. etcd's figures come from its metrics.
 
-Each size is measured once, and 100 agents need most of a core. The counts do not depend on the machine's load while no
-lease is lost. A CPU time is the difference from the idle cost of as many seconds, so a small one is mostly noise, and
-can be negative.
+Each size is measured once. The counts do not depend on the machine's load while no lease is lost. A CPU time is the
+difference from the idle cost of as many seconds, so a small one is mostly noise, and can be negative.
 """
 
 from __future__ import annotations
@@ -32,10 +31,11 @@ from tests.benchmarks.measure import FULL, QUICK, Result, Scale, Spread
 _ROW = 60
 _AGENTS_PER_PROCESS = 10
 _EXTRAPOLATED_AGENTS = 1_000
-_LARGE_CLUSTER = 100
+_LARGE_CLUSTER = 60
+"""All agents answer each one that starts with their clocks. For 100 agents, two cores are too few for that."""
 _LARGE_CLUSTER_TTL = 30.0
 _SERVING_IN_LARGE_CLUSTER = 5
-"""With the default TTL, and the services on all of them, 100 agents need more than two cores and lose their leases."""
+"""With the default TTL, and the services on all of them, so many agents can use up two cores and lose their leases."""
 
 
 class _Setup(NamedTuple):
@@ -90,7 +90,7 @@ def run(scale: Scale) -> Iterator[Result]:
 
 def _choose_setup(scale: Scale) -> _Setup:
     if scale.groups >= FULL.groups:
-        return _Setup((10, 30, 100))
+        return _Setup((10, 30, _LARGE_CLUSTER))
     if scale.groups >= QUICK.groups:
         return _Setup((10, 30))
     return _Setup((2,), ttl=1.0, window=1)
