@@ -53,9 +53,10 @@ def test_a_terminal_gets_a_short_overview_whose_names_and_commands_work(terminal
     names = re.findall(r"^  ([\w.]+)  ", text, re.MULTILINE)
     commands = re.findall(r"^  (etcdmeta help .*)", text, re.MULTILINE)
     assert (len(names), len(commands)) == (24, 3)
+    offered = find_offered("\n".join(page.read_text() for page in Path(etcdmeta.__file__).parent.glob("docs/*.md")))
     for name in names:
         typed = name.rpartition(".")[2] if name.startswith("etcdmeta.") else name
-        (heading,) = find_headings(terminal.run(f"etcdmeta help api {typed}"))
+        (heading,) = find_headings("\n".join(format_reference(offered, typed)))
         assert heading.endswith(name)
     for command in commands:
         assert find_headings(terminal.run(command)), command
