@@ -33,12 +33,13 @@ x-etcd: &etcd
   networks: [etcd]
   healthcheck:
     # A member is healthy if it answers a linearizable read. The check uses no shell, because the image may contain only
-    # etcd's own programs.
+    # etcd's own programs. On a busy machine, starting etcdctl can take far longer than the member's answer, and
+    # `docker compose up` gives up on an unhealthy member. So only --command-timeout is short.
     test: [CMD, /usr/local/bin/etcdctl, "--endpoints=http://127.0.0.1:2379", "--command-timeout=3s", endpoint, health]
     interval: 2s
-    timeout: 4s
-    retries: 3
-    start_period: 10s
+    timeout: 30s
+    retries: 5
+    start_period: 2m
 
 x-etcd-environment: &etcd-environment
   ETCD_DATA_DIR: /etcd-data

@@ -13,7 +13,8 @@ WORKDIR /var/lib/etcdmeta
 EXPOSE 8188
 # Uses the standard gRPC health service, which reports SERVING once the agent has data. For an agent with TLS, replace
 # this check by one with a certificate that may read.
-HEALTHCHECK --interval=5s --timeout=5s --retries=3 --start-period=30s CMD ["python", "-c", "\
+# On a busy machine, starting Python can take far longer than the agent's answer. So only the call's timeout is short.
+HEALTHCHECK --interval=5s --timeout=30s --retries=3 --start-period=2m CMD ["python", "-c", "\
 import grpc\n\
 from grpc_health.v1 import health_pb2, health_pb2_grpc\n\
 with grpc.insecure_channel('127.0.0.1:8188') as channel:\n\

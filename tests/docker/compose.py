@@ -30,7 +30,8 @@ AGENTS = ("agent-1", "agent-2", "agent-3")
 COMMAND_SECONDS = 90.0
 BUILD_SECONDS = 400.0
 """Long enough for building an image from packages on a slow machine."""
-HEALTH_SECONDS = 60.0
+HEALTH_SECONDS = 120.0
+"""Long enough for a node to start in a container on a busy machine."""
 
 
 def run(*command: str, env: dict[str, str] | None = None, check: bool = True, timeout: float = COMMAND_SECONDS) -> str:
@@ -101,9 +102,9 @@ class Compose:
         self._since = str(int(time.time()))
         self._container_ids: dict[str, str] = {}
 
-    def compose(self, *arguments: str) -> str:
+    def compose(self, *arguments: str, timeout: float = COMMAND_SECONDS) -> str:
         self._container_ids.clear()  # the command may replace containers
-        return run(*self._command, *arguments, env=self._environment)
+        return run(*self._command, *arguments, env=self._environment, timeout=timeout)
 
     def up(self) -> None:
         self.compose("up", "--detach", *NAMES)
@@ -121,7 +122,8 @@ class Compose:
             without_nodes.write(re.sub(r"  entrypoint: .*\n", "", (ROOT / "docker-compose.yml").read_text()))
             without_nodes.flush()
             options = ("--file", without_nodes.name, "--project-directory", str(ROOT)) if bare else ()
-            self.compose(*options, "up", "--detach", "--no-build", *names)
+            # Compose starts each node only when the one before it is healthy.
+            self.compose(*options, "up", "--detach", "--no-build", *names, timeout=len(names) * HEALTH_SECONDS)
 
     def remove_agents(self) -> None:
         """Removes the agents' containers. Their volumes stay until `remove`."""
