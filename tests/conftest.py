@@ -60,7 +60,10 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Orders the tests so that the workers end at about the same time, and do not starve the containers."""
+    """Orders the tests so that the workers end at about the same time, and do not starve the containers.
+
+    A file whose tests start an etcd through another program must say so, by using the fixture ``etcd_binaries``.
+    """
     with_etcd = {item.path for item in items if "etcd_binaries" in item.fixturenames}
 
     def find_turn(item: pytest.Item) -> int:

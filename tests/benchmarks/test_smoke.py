@@ -17,6 +17,8 @@ from tests.benchmarks.measure import Result, Scale
 from tests.benchmarks.report import as_json, as_markdown
 from tests.benchmarks.run import measure
 
+pytestmark = pytest.mark.usefixtures("etcd_binaries")
+
 TINY = Scale(groups=100, rounds=1, operations=4)
 ROWS = {row: (1 if row in {3, 4, 7, 8} else 2) for row in range(2, 11)} | {9: 3, 13: 1, 14: 7, 15: 2, 30: 4, 31: 6}
 """Number of a goal → number of results for it."""

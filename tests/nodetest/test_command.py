@@ -18,6 +18,8 @@ from etcdmeta.nodetest.stage import Stage
 from tests.agent.client import wait_until
 from tests.docs.pages import ROOT, CommandLine
 
+pytestmark = pytest.mark.usefixtures("etcd_binaries")
+
 FOREIGN = [sys.executable, "-m", "tests.foreign.program", "{host}", "{folder}", "{agent}"]
 EMBEDDED = ["{host}", "{folder}", "{etcd}"]
 

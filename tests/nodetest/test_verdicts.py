@@ -15,6 +15,8 @@ from etcdmeta.nodetest.scenarios import SCENARIOS
 from tests.docs.pages import DUCKDB_PAGE, ROOT, read_blocks, read_program
 from tests.sizes import soak
 
+pytestmark = pytest.mark.usefixtures("etcd_binaries")
+
 DOCS = ROOT / "etcdmeta" / "docs"
 EMBEDDED = ["--host", "{host}", "--data-dir", "{folder}", "--endpoints", "{etcd}"]
 FOREIGN = [sys.executable, "-m", "tests.foreign.program", "{host}", "{folder}", "{agent}"]
