@@ -8,27 +8,24 @@ forwards, so a statement means the same at every port.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
 from etcdmeta.errors import InvalidQuery, InvalidTime
 from etcdmeta.influxql.scanner import Scanner, quote_identifier
 from etcdmeta.influxql.statements import Statement
+from etcdmeta.influxql.time_mistakes import TIME_REMEDY, Spelling, WrittenTime, check_start, make_end_refusal
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, format_time, parse_time, to_time
 
 _MIRRORED: Final = {"=": "=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 """Each supported comparison, and the one that means the same if the sides are swapped."""
 _INT64: Final = range(-(2**63), 2**63)
-_SMALL_TIME: Final = 1_000_000
-"""Up to this, a number is no recent date in any unit. Such times occur in trials, and in ``time > 0``."""
-_YEAR_1971: Final = 365 * 24 * 3600 * 10**9
-_QUOTED: Final = re.compile(r"'(?:\\.|[^'\\])*+'" r'|"(?:\\.|[^"\\])*+"')
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _WITHOUT_ZONE: Final = re.compile(rf"{_DATE.pattern} [\d:.]+")
 
 _CONDITION_RULE: Final = "a condition has only equal tags and bounds on the time, joined by AND"
 _CONDITION_REMEDY: Final = "write it like host = 'a' AND time < now() - 1h, with one statement for each alternative"
-_TIME_REMEDY: Final = "write it like '2026-01-05T12:00:00Z', '2026-01-05', now() - 1h or 1767614400s"
 
 
 @dataclass(slots=True)
@@ -57,42 +54,45 @@ class _Name(NamedTuple):
 class _Comparison(NamedTuple):
     name: _Name
     operator: str
-    value: str | int
+    value: str | WrittenTime
 
 
-_Expression: TypeAlias = _Name | str | int | list[_Comparison]
-"""An integer is a time in nanoseconds. The comparisons of a list must all hold."""
+class _Bound(NamedTuple):
+    """A comparison of the time, which holds for ``start <= time < end``."""
+
+    start: int
+    end: int
+    time: WrittenTime
 
 
-def find_scope(statement: Statement, now: int) -> DeletionScope:
-    """For a statement that `deletes_points`. ``now``: the value of ``now()``. Raises `InvalidInput`."""
+_Expression: TypeAlias = _Name | str | WrittenTime | list[_Comparison]
+"""The comparisons of a list must all hold."""
+
+
+def find_scope(
+    statement: Statement, now: int, has_groups_before: Callable[[int], bool] = lambda _: True
+) -> DeletionScope:
+    """Returns what a statement that `deletes_points` selects. Raises `InvalidInput`.
+
+    ``now``: the value of ``now()``. ``has_groups_before``: whether the database can have points before a time.
+    """
     scanner, scope = Scanner(statement.text, {}), DeletionScope()
     kind = scanner.accept("DELETE") or scanner.after("DROP").expect("SERIES", "MEASUREMENT")
     if kind == "MEASUREMENT" or scanner.accept("FROM"):
         scope.measurements = _parse_measurements(scanner)
     comparisons = _ConditionParser(scanner, now).parse() if scanner.accept("WHERE") else []
     scanner.expect("EOF")
+    bounds = []
     for comparison in comparisons:
         if comparison.name.text.lower() != "time":
             _add_tag(scope, comparison)
         elif kind == "DELETE":
-            _add_time(scope, comparison)
+            bounds.append(_find_bound(comparison))
         else:
             raise InvalidQuery("DROP SERIES doesn't support time in WHERE clause", remedy="use DELETE")
-    _refuse_seconds(scope.start)
-    _refuse_seconds(scope.end)
-    _refuse_start_in_1970(scope)
+    if bounds:
+        _add_bounds(scope, bounds, has_groups_before)
     return scope
-
-
-def check_comments(query: str) -> None:
-    """Raises `InvalidQuery`. ``curl -d @FILE`` removes the ends of lines, so a comment would swallow the condition."""
-    if "\n" not in query and "--" in _QUOTED.sub("", query):
-        raise _refusal(
-            "a query of one line with a comment",
-            "the comment may have swallowed later lines",
-            "remove it, or send the file with curl --data-urlencode q@FILE",
-        )
 
 
 # --- The syntax
@@ -150,9 +150,9 @@ class _ConditionParser:
         if not operator:
             return left
         match left, self._sum():
-            case _Name() as name, str() | int() as value:
+            case _Name() as name, str() | WrittenTime() as value:
                 return [_Comparison(name, operator, value)]
-            case str() | int() as value, _Name() as name:
+            case str() | WrittenTime() as value, _Name() as name:
                 return [_Comparison(name, _MIRRORED[operator], value)]
         raise _refusal(
             "a comparison that is not between a name and a value",
@@ -164,10 +164,11 @@ class _ConditionParser:
         scanner, result = self._scanner, self._operand()
         while sign := scanner.accept("+", "-"):
             # A date without quotes is a subtraction, so "time > 2026-01-05" would cover everything since 1970.
-            if scanner.next.kind != "duration" or not isinstance(result, str | int):
-                raise _refusal("this arithmetic", "only a duration can be added to a time or subtracted", _TIME_REMEDY)
+            if scanner.next.kind != "duration" or not isinstance(result, str | WrittenTime):
+                raise _refusal("this arithmetic", "only a duration can be added to a time or subtracted", TIME_REMEDY)
             offset = scanner.duration() if sign == "+" else -scanner.duration()
-            result = _to_nanoseconds(result) + offset
+            time = _to_time(result)
+            result = WrittenTime(time.nanoseconds + offset, time.spelling)
         return result
 
     def _operand(self) -> _Expression:
@@ -182,15 +183,17 @@ class _ConditionParser:
             return self._name_or_now()
         sign = -1 if scanner.accept("-") else 1
         self._require("integer", "duration")
-        return sign * (scanner.integer() if scanner.next.kind == "integer" else scanner.duration())
+        if scanner.next.kind == "integer":
+            return WrittenTime(sign * scanner.integer(), Spelling.NUMBER)
+        return WrittenTime(sign * scanner.duration(), Spelling.DURATION)
 
-    def _name_or_now(self) -> _Name | int:
+    def _name_or_now(self) -> _Name | WrittenTime:
         scanner = self._scanner
         name = scanner.identifier()
         if scanner.accept("("):
             if name != "now" or not scanner.accept(")"):
                 raise _refusal(f"the call {name}(…)")
-            return self._now
+            return WrittenTime(self._now, Spelling.DATE)
         has_type = bool(scanner.accept("::"))
         if has_type and not scanner.accept("TAG"):
             raise _refusal(f"the field {name!r}")
@@ -213,7 +216,8 @@ def _add_tag(scope: DeletionScope, comparison: _Comparison) -> None:
     if not name.text:
         raise _refusal("a tag without a name")
     if not isinstance(value, str):
-        raise _refusal(f"a comparison of {shown} with a number", remedy=f"if that is a tag, write {shown} = '{value}'")
+        remedy = f"if that is a tag, write {shown} = '{value.nanoseconds}'"
+        raise _refusal(f"a comparison of {shown} with a number", remedy=remedy)
     if operator != "=":
         raise _refusal(f"a comparison of {shown} with {operator}")
     if not value and not name.is_marked_as_tag:
@@ -226,36 +230,53 @@ def _add_tag(scope: DeletionScope, comparison: _Comparison) -> None:
         scope.has_conflicting_tags = True
 
 
-def _add_time(scope: DeletionScope, comparison: _Comparison) -> None:
+def _find_bound(comparison: _Comparison) -> _Bound:
     name, operator, value = comparison
     looks_like_tag = name.text != "time" and operator == "=" and isinstance(value, str)
     if name.is_marked_as_tag or looks_like_tag:
         remedy = "select the series by other tags, or write just time, in lower case, for the time"
         raise _refusal(f"a tag with the name {name.text}", "InfluxDB takes it for the time", remedy)
-    time = _to_nanoseconds(value)
+    time = _to_time(value)
+    start, end = MIN_TIME, MAX_TIME
     if operator in ("=", ">=", ">"):
-        start = time + 1 if operator == ">" else time
-        scope.start = max(scope.start, min(start, MAX_TIME))
+        start = time.nanoseconds + 1 if operator == ">" else time.nanoseconds
     if operator in ("=", "<=", "<"):
-        end = time if operator == "<" else time + 1
-        scope.end = min(scope.end, max(end, MIN_TIME))
+        end = time.nanoseconds if operator == "<" else time.nanoseconds + 1
+    return _Bound(_clamp(start), _clamp(end), time)
 
 
-def _to_nanoseconds(value: str | int) -> int:
+def _clamp(time: int) -> int:
+    return max(MIN_TIME, min(time, MAX_TIME))
+
+
+def _add_bounds(scope: DeletionScope, bounds: list[_Bound], has_groups_before: Callable[[int], bool]) -> None:
+    lower = max(bounds, key=lambda bound: bound.start)
+    upper = min(bounds, key=lambda bound: bound.end)
+    scope.start, scope.end = lower.start, upper.end
+    _refuse_seconds(scope.start)
+    _refuse_seconds(scope.end)
+    if scope.start > MIN_TIME:
+        check_start(lower.time, scope.end)
+    has_doubtful_end = scope.end < MAX_TIME and upper.time.is_doubtful
+    if has_doubtful_end and not has_groups_before(scope.end):
+        raise make_end_refusal(upper.time)
+
+
+def _to_time(value: str | WrittenTime) -> WrittenTime:
     if isinstance(value, str):
-        return _parse_date(value)
-    if value not in _INT64:
-        raise _refusal(f"the time {value}", "times range from the year 1677 to 2262", _TIME_REMEDY)
+        return WrittenTime(_parse_date(value), Spelling.DATE)
+    if value.nanoseconds not in _INT64:
+        raise _refusal(f"the time {value.nanoseconds}", "times range from the year 1677 to 2262", TIME_REMEDY)
     return value
 
 
 def _parse_date(text: str) -> int:
     if not _DATE.match(text):  # `parse_time` would take '2026' for nanoseconds.
-        raise _refusal(f"the time {text!r}", "a time in quotes begins with a date", _TIME_REMEDY)
+        raise _refusal(f"the time {text!r}", "a time in quotes begins with a date", TIME_REMEDY)
     try:
         return parse_time(text + "Z" if _WITHOUT_ZONE.fullmatch(text) else text, now=0)
     except InvalidTime as error:
-        error.remedy = _TIME_REMEDY
+        error.remedy = TIME_REMEDY
         raise
 
 
@@ -265,17 +286,7 @@ def _refuse_seconds(bound: int) -> None:
         to_time(bound)
     except InvalidTime:
         rule = "a number without a unit is nanoseconds, and this one looks like seconds"
-        raise _refusal(f"the time {format_time(bound)}", rule, _TIME_REMEDY) from None
-
-
-def _refuse_start_in_1970(scope: DeletionScope) -> None:
-    """Milliseconds, or a forgotten ``now() -``, give a start that selects all points."""
-    if _SMALL_TIME < scope.start < _YEAR_1971 < scope.end:
-        raise _refusal(
-            f"a range that begins at {format_time(scope.start)}",
-            "numbers and durations count from 1970, and a number without a unit is nanoseconds",
-            f"{_TIME_REMEDY}; if you do mean 1970, add AND time < '1971-01-01'",
-        )
+        raise _refusal(f"the time {format_time(bound)}", rule, TIME_REMEDY) from None
 
 
 def _refusal(what: str, rule: str = _CONDITION_RULE, remedy: str = _CONDITION_REMEDY) -> InvalidQuery:

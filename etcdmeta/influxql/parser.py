@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -10,7 +11,7 @@ from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy
 from etcdmeta.commands.query import DropContinuousQuery
 from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
 from etcdmeta.commands.user import DropUser, GrantPrivilege, RevokePrivilege, SetAdmin
-from etcdmeta.errors import MessageTooLarge
+from etcdmeta.errors import InvalidQuery, MessageTooLarge
 from etcdmeta.influxql.clauses import ClauseParser
 from etcdmeta.influxql.scanner import REDACTED, Scanner, format_duration, quote_string
 from etcdmeta.influxql.scanner import quote_identifier as quote
@@ -28,17 +29,26 @@ _POLICY_OPTIONS: Final = {
     "NAME": "policy",
 }
 """The first keyword of an option → the field of the command."""
+_DELETION: Final = re.compile(r"DELETE\s*(FROM|WHERE)|DROP\s*(SERIES|MEASUREMENT)", re.IGNORECASE)
+"""Without bounds of words, because lines may have been joined without a space."""
 
 
 def parse_query(
-    text: str, database: str = "", parameters: Mapping[str, object] | None = None, *, limit: int | None = None
+    text: str,
+    database: str = "",
+    parameters: Mapping[str, object] | None = None,
+    *,
+    limit: int | None = None,
+    max_tokens: int | None = None,
+    may_be_joined: bool = False,
 ) -> list[Statement]:
     """Parses statements that are separated by semicolons. Raises `InvalidQuery`, which never shows a password.
 
     ``database``: for statements that name none. ``parameters``: the values for ``$name``. After ``limit``
-    statements it raises `MessageTooLarge`, without reading the rest.
+    statements or ``max_tokens`` tokens it raises `MessageTooLarge`, without reading the rest.
+    ``may_be_joined``: the text may have lost the ends of its lines, as with ``curl -d @FILE``.
     """
-    scanner = Scanner(text, parameters or {})
+    scanner = Scanner(text, parameters or {}, max_tokens)
     parser, statements = _Parser(scanner, database), list[Statement]()
     while not scanner.accept("EOF"):
         if not scanner.accept(";"):
@@ -49,7 +59,23 @@ def parse_query(
             statements.append(parser.statement())
             if scanner.next.kind != "EOF":
                 scanner.expect(";")
+    if may_be_joined and scanner.last_comment:
+        _refuse_swallowed_deletion(statements, scanner.last_comment)
     return statements
+
+
+def _refuse_swallowed_deletion(statements: list[Statement], comment: str) -> None:
+    """Refuses a comment that may hide a condition of a deletion, or the whole deletion."""
+    if statements:
+        is_deletion = any(statement.deletes_points for statement in statements)
+    else:
+        is_deletion = _DELETION.search(comment) is not None
+    if is_deletion:
+        raise InvalidQuery(
+            "cannot delete by a query of one line with a comment",
+            rule="the comment may have swallowed later lines",
+            remedy="remove it, or send the file with curl --data-urlencode q@FILE",
+        )
 
 
 class _Parser:

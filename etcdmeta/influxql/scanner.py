@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from decimal import Decimal
 from typing import Final, NamedTuple
 
-from etcdmeta.errors import InvalidDuration, InvalidQuery
+from etcdmeta.errors import InvalidDuration, InvalidQuery, MessageTooLarge
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.names import mask_destination
 
@@ -30,7 +30,8 @@ _WORD: Final = "[A-Za-z_][A-Za-z0-9_]*"
 _SPACE: Final = re.compile(r"(?:[ \t\n]+|--[^\n]*|/\*.*?\*/)*+", re.DOTALL)
 _TOKEN: Final = re.compile(
     rf"""(?P<word>{_WORD})
-    | (?P<quoted>(?P<quote>["'])(?P<content>(?:\\[n\\"']|(?!(?P=quote))[^\\\n])*+)(?P<close>(?P=quote)|\\.)?)
+    | (?P<quoted>(?P<quote>["'])(?P<content>(?:[^\\\n"']++|\\[n\\"']|(?!(?P=quote))["'])*+)
+        (?P<close>(?P=quote)|\\.)?)
     | (?P<number>[0-9]+\.[0-9]*|\.[0-9]+)
     | (?P<duration>[0-9]+[A-Za-zµ][A-Za-zµ0-9]*)
     | (?P<integer>[0-9]+)
@@ -60,9 +61,14 @@ class Token(NamedTuple):
 class Scanner:
     """Reads tokens one by one. ``next`` is the first one that is not consumed yet. Methods raise `InvalidQuery`."""
 
-    def __init__(self, text: str, parameters: Mapping[str, object]) -> None:
+    def __init__(self, text: str, parameters: Mapping[str, object], max_tokens: int | None = None) -> None:
+        """After ``max_tokens`` tokens, the methods raise `MessageTooLarge`."""
         self.hides_tokens = False
         """Whether errors must not show the text, because it may be part of a password."""
+        self.last_comment = ""
+        """The latest text between two tokens that has two hyphens, as a comment up to the end of its line does."""
+        self._max_tokens = max_tokens
+        self._tokens = 0
         self._text = _check_text(re.sub(r"\r\n?", "\n", text))
         self._parameters = parameters
         self._start = self._end = self._depth = 0
@@ -72,6 +78,7 @@ class Scanner:
         """Consumes the next token if it has one of these kinds. Returns its kind, otherwise an empty string."""
         if self.next.kind not in kinds:
             return ""
+        self._count_token()
         self._depth += (self.next.kind == "(") - (self.next.kind == ")")
         if self._depth > MAX_NESTING:
             raise self.error(f"too many nested parentheses (the limit is {MAX_NESTING})", self.next)
@@ -141,10 +148,19 @@ class Scanner:
             problem += f" at line {line}, char {column}"
         return InvalidQuery(f"error parsing query: {problem}{hint}")
 
+    def _count_token(self) -> None:
+        self._tokens += 1
+        if self._max_tokens is not None and self._tokens > self._max_tokens:
+            rule = f"the limit is {self._max_tokens:,} words, values and signs"
+            raise MessageTooLarge("the query is too long", rule=rule, remedy="split it")
+
     def _scan(self) -> Token:
         space = _SPACE.match(self._text, self._end)
-        match = space and _TOKEN.match(self._text, space.end())
-        assert match  # both patterns match everywhere
+        assert space  # Both patterns match everywhere.
+        match = _TOKEN.match(self._text, space.end())
+        assert match
+        if "--" in space[0]:
+            self.last_comment = space[0]
         last = self._text[self._start : self._end]
         self._start, self._end = match.span()
         kind, text, start = match.lastgroup, match[0], self._start

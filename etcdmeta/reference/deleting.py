@@ -4,10 +4,10 @@ It checks no privileges. The node's port has checked the client's certificate, o
 it forwarded the request. Statements and their errors must not be logged, because a tag can name a person.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from http import HTTPStatus
-from typing import NamedTuple
 
 from aiohttp import web
 
@@ -28,22 +28,18 @@ from etcdmeta.errors import (
     PermissionDenied,
     StoreClosed,
 )
-from etcdmeta.influxql.deletions import check_comments, find_scope
+from etcdmeta.influxql.deletions import DeletionScope, find_scope
 from etcdmeta.influxql.results import Series, StatementResult, format_json, result_to_dict
 from etcdmeta.influxql.statements import DataAccess, Statement
-from etcdmeta.model.times import format_time
+from etcdmeta.model.times import MIN_TIME, format_time
 from etcdmeta.node import DatabaseNode, DeletionResult, RemainingFiles, Selection
+from etcdmeta.node.tombstones import make_tombstone
 from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.reference.parameters import check_deletion_parameters, get_database, get_min_copies
 from etcdmeta.reference.senders import find_actor, is_from_web_page
 
-
-class _WantedDeletion(NamedTuple):
-    """What one statement deletes. It has a selection for each measurement, and none if no point can match."""
-
-    selections: list[Selection]
-    start: int
-    end: int
+_MAX_TOKENS = 200 * MAX_STATEMENTS
+"""Parsing costs time for each token. This is enough for about 50 tags in each of the most statements."""
 
 
 async def delete_points(node: DatabaseNode, request: web.Request) -> web.Response:
@@ -53,7 +49,7 @@ async def delete_points(node: DatabaseNode, request: web.Request) -> web.Respons
         return encode_error(refusal, HTTPStatus.FORBIDDEN)
     actor = find_actor(request)  # The certificate is no longer known once the client has disconnected.
     form = await read_form(request)
-    deletions = await run_in_daemon_thread(_parse, form, node.now())
+    deletions = await run_in_daemon_thread(_parse, node, form)
     check_deletion_parameters(form)
     deleter = _Deleter(
         node,
@@ -71,17 +67,23 @@ async def delete_points(node: DatabaseNode, request: web.Request) -> web.Respons
     return encode_results(request, form, results)
 
 
-def _parse(form: Mapping[str, str], now: int) -> list[_WantedDeletion]:
-    deletions = [_parse_statement(statement, now) for statement in parse_form(form)]
-    check_comments(form["q"])
-    count = sum(len(deletion.selections) for deletion in deletions)
+def _parse(node: DatabaseNode, form: Mapping[str, str]) -> list[DeletionScope]:
+    now = node.now()
+    has_groups_before = partial(_has_groups_before, node, form)
+    deletions = [_parse_statement(statement, now, has_groups_before) for statement in parse_form(form, _MAX_TOKENS)]
+    count = sum(len(_list_measurements(deletion)) for deletion in deletions)
     if count > MAX_STATEMENTS:
         rule = f"the limit is {MAX_STATEMENTS}"
         raise MessageTooLarge(f"the query deletes from {count} measurements", value=count, rule=rule, remedy="split it")
     return deletions
 
 
-def _parse_statement(statement: Statement, now: int) -> _WantedDeletion:
+def _has_groups_before(node: DatabaseNode, form: Mapping[str, str], time: int) -> bool:
+    database = node.store.read_consistent().database(get_database(form))
+    return any(next(policy.groups_between(MIN_TIME, time - 1), None) for policy in database.policies())
+
+
+def _parse_statement(statement: Statement, now: int, has_groups_before: Callable[[int], bool]) -> DeletionScope:
     if not isinstance(statement.action, DataAccess):
         raise InvalidInput(
             "this port takes no statements about metadata",
@@ -94,14 +96,17 @@ def _parse_statement(statement: Statement, now: int) -> _WantedDeletion:
             rule="its only statements about points are DELETE, DROP SERIES and DROP MEASUREMENT",
             remedy="read points with /read?db=NAME or /aggregate, at the port of --host",
         )
-    scope = find_scope(statement, now)
+    scope = find_scope(statement, now, has_groups_before)
+    # The node would refuse tags that are too large only after the earlier statements have deleted.
+    make_tombstone(Selection(tags=scope.tags), scope.start, scope.end, version=now)
+    return scope
+
+
+def _list_measurements(scope: DeletionScope) -> Sequence[str | None]:
+    """Returns one entry for each deletion that the node must run. None stands for all measurements."""
     if scope.is_empty:
-        selections = []
-    elif scope.measurements is None:
-        selections = [Selection(tags=scope.tags)]
-    else:
-        selections = [Selection(measurement, tags=scope.tags) for measurement in scope.measurements]
-    return _WantedDeletion(selections, scope.start, scope.end)
+        return []
+    return scope.measurements or [None]
 
 
 @dataclass
@@ -115,14 +120,14 @@ class _Deleter:
     actor: str
     has_finished_part: bool = False
 
-    async def execute(self, deletion: _WantedDeletion) -> StatementResult:
+    async def execute(self, deletion: DeletionScope) -> StatementResult:
         parts = []
-        for selection in deletion.selections:
+        for measurement in _list_measurements(deletion):
             part = await self.node.delete_async(
                 self.database,
                 deletion.start,
                 deletion.end,
-                selection=selection,
+                selection=Selection(measurement, tags=deletion.tags),
                 policy=None,
                 min_copies=self.min_copies,
                 dry_run=self.dry_run,

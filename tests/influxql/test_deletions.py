@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from etcdmeta.errors import InvalidInput
+from etcdmeta.errors import InvalidInput, MessageTooLarge
 from etcdmeta.influxql.deletions import DeletionScope, find_scope
 from etcdmeta.influxql.parser import parse_query
 from etcdmeta.influxql.scanner import MAX_NESTING
@@ -86,7 +86,11 @@ REFUSED_CONDITIONS = {
     "takes it for the time": ["time::tag = ''", "Time = '2026-01-05'"],
     "only a duration": ["time > 2026-01-05", "a = 'x' + 'y'", "time - 1h > 0", "time > now() - now()"],
     "like seconds": ["time > 1767614400", "time < 1767614400"],
-    "count from 1970": ["time > 1767614400000", "time > 1767614400000000 AND time < now()", "time > 1h"],
+    "count from 1970": [
+        *("time > 1767614400000", "time > 1767614400000000 AND time < now()", "time > 1h", "time > 730d"),
+        *("time > -1h", "time >= -7d AND time < now()", "-1h < time", "time > (-1h)", "time > 1h - 2h"),
+        *("time > -5200w", "time > -3600", "time > -3600000000000", "time > '1970-01-21'"),
+    ],
     "customer = '17'": ["customer = 17"],
     "1677": ["time > 9223372036854775808", "time < now() + 15000w", "time < '3000-01-01'"],
     "write it like '2026": ["time > '2026'", "time > ''", "time < 'now'", "time > '2026-02-30'"],
@@ -109,6 +113,48 @@ REFUSED_CONDITIONS = {
 def test_refusal(text, advice):
     with pytest.raises(InvalidInput, match=advice):
         scope_of(text)
+
+
+@pytest.mark.parametrize(
+    ("condition", "start"),
+    [
+        ("time > 0", 1),
+        ("time > -1", 0),
+        ("time >= '1969-12-31T23:00:00Z'", -HOUR),
+        ("time >= -1000000000000000000", -(10**18)),
+        ("time >= -1h AND time < '1980-01-01'", -HOUR),
+        ("time >= -1h AND time >= now() - 1h", NOW - HOUR),
+        ("time >= 631152000s", 631_152_000 * 10**9),
+    ],
+)
+def test_an_early_start_that_is_meant(condition, start):
+    assert scope_of(f"DELETE WHERE {condition}").start == start
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "DELETE FROM m -- old hostsWHERE h = 'a'",
+        "/* Ann's */ DROP SERIES FROM m -- Bob's hostsWHERE h = 'a'",
+        "DELETE FROM /it's/ -- Bob's hostsWHERE h = 'a'",
+        "-- ticket 17delete from m where h = 'a'",
+    ],
+)
+def test_a_comment_in_joined_lines_of_a_deletion_is_refused(text):
+    parse_query(text, "d")
+    with pytest.raises(InvalidInput, match="q@FILE"):
+        parse_query(text, "d", may_be_joined=True)
+
+
+@pytest.mark.parametrize("text", ["SHOW USERS -- then DELETE FROM m", "-- a note", "DELETE /* a */ WHERE h = '--'"])
+def test_other_comments_in_joined_lines_are_ignored(text):
+    assert parse_query(text, "d", may_be_joined=True) == parse_query(text, "d")
+
+
+def test_the_rest_of_a_long_query_is_not_read():
+    assert len(parse_query("DELETE FROM m, n", "d", max_tokens=6)) == 1
+    with pytest.raises(MessageTooLarge, match="split it"):
+        parse_query("DELETE FROM m, n, o, p, $missing", "d", max_tokens=6)
 
 
 def test_a_store_says_where_to_delete(meta_store):

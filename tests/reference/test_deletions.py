@@ -98,6 +98,11 @@ def test_counts_and_deletes_in_all_policies_of_one_database(database, untouched)
     [
         ({"q": f"{DELETE_ANN}; DELETE FROM cpu WHERE load > 1"}, 400, "only equal tags"),
         ({"q": f"{DELETE_ANN}; DELETE WHERE time > 1767614400"}, 400, "seconds"),
+        ({"q": "DELETE FROM cpu WHERE time > -1h"}, 400, "now() - 1h"),
+        ({"q": "DELETE FROM cpu WHERE time < -3650d"}, 400, "now() - 1h"),
+        ({"q": "DELETE FROM cpu WHERE time > -2h AND time < -1h"}, 200, "no point matches"),  # Its group has a point.
+        ({"body": f"q={DELETE_ANN};DELETE WHERE {'t' * 10_001}='a'".encode(), "headers": FORM}, 400, "characters"),
+        ({"q": f"{DELETE_ANN} -- a ticket AND time < 0"}, 400, "q@FILE"),
         ({"q": f"{DELETE_ANN} -- a ticket\nAND time < 0"}, 200, "no point matches"),
         ({"q": "DELETE WHERE host = '--'"}, 200, "no point matches"),
         ({"q": f"{DELETE_ANN}; SHOW SERIES"}, 400, "has no SHOW SERIES"),
@@ -125,10 +130,9 @@ def test_requests_that_delete_nothing(untouched, user, parameters, status, advic
     assert untouched.read() == POINTS
 
 
-def test_a_comment_that_may_have_swallowed_a_line_is_refused(untouched):
-    answer = untouched.ask(q=f"{DELETE_ANN} -- a ticket AND time < 0")
-    assert (answer.status, "q@FILE" in answer.text) == (400, True)
-    assert untouched.read() == POINTS
+def test_a_huge_statement_is_refused_before_its_end_is_read(untouched):
+    answer = untouched.ask(body=f"q=DELETE FROM m{',m' * 100_000}, nonsense nonsense".encode(), headers=FORM)
+    assert (answer.status, "split it" in answer.text) == (413, True)
 
 
 def test_only_a_post_deletes_at_the_port_of_the_node(untouched):

@@ -47,7 +47,7 @@ async def read_form(request: web.Request) -> dict[str, str]:
     return form
 
 
-def parse_form(form: Mapping[str, str]) -> list[Statement]:
+def parse_form(form: Mapping[str, str], max_tokens: int | None = None) -> list[Statement]:
     """The statements in ``q``, with the values in ``params``. Raises `InvalidInput`."""
     text = form.get("q", "").strip()
     if not text:
@@ -58,7 +58,10 @@ def parse_form(form: Mapping[str, str]) -> list[Statement]:
         parameters = False
     if not isinstance(parameters, dict | None):
         raise InvalidInput("error parsing query parameters", rule="params is a JSON object")
-    return parse_query(text, form.get("db", ""), parameters, limit=MAX_STATEMENTS)
+    is_one_line = "\n" not in form["q"]
+    return parse_query(
+        text, form.get("db", ""), parameters, limit=MAX_STATEMENTS, max_tokens=max_tokens, may_be_joined=is_one_line
+    )
 
 
 async def is_dry_run(request: web.Request) -> bool:
