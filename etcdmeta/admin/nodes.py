@@ -110,7 +110,7 @@ class NodeChange:
                 store.start_plan(plan.id, timeout=operator.seconds_left(), wait_for_space=True)
         if plan is None and self.removes:
             remove_without_moves(operator, self)
-            operator.note(describe_files_of_removed_node(self.snapshot.node(self.node_ids[0])))
+            operator.note(describe_files_of_removed_node(self.snapshot, self.node_ids[0]))
             return []
         if plan is None:
             for node_id in self.node_ids:

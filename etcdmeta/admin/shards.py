@@ -36,6 +36,7 @@ from etcdmeta.store import MetaStore
 from etcdmeta.store.arguments import parse_enum
 from etcdmeta.store.reading import require_cluster
 
+_EXTENT_OF_DAMAGE = "one changed bit can cost a whole file, and values that the lost points had overwritten can return"
 _OWNERS_PER_TRANSACTION = 25
 """Each compares its group, its node and its ledger entry; a transaction may have 100 compares (I5)."""
 
@@ -180,7 +181,7 @@ def prepare_damage_acceptance(store: MetaStore, shards: Collection[int] | None =
     causes = list_some(list(dict.fromkeys(f"n{owner.node_id}: {owner.damage}" for owner in chosen.values())))
     question = (
         f"the only serving copy of {describe_shard_data(snapshot, chosen)} is damaged ({causes}); this removes the "
-        "damaged parts and merges all copies; points that no node has intact are lost"
+        f"damaged parts and merges all copies; points that no node has intact are lost; {_EXTENT_OF_DAMAGE}"
     )
     return PreparedChange(store, commands, question, warnings, together=_OWNERS_PER_TRANSACTION)
 
@@ -342,7 +343,7 @@ def _describe_forced_owner(snapshot: Snapshot, shard_id: int, node_id: int) -> s
     elif owner.since:
         text += f": at least all written since {format_time_to_second(owner.since)}"
     if owner.damage:
-        text += f"; its copy is damaged ({owner.damage}), and the damaged parts are given up, too"
+        text += f"; its copy is damaged ({owner.damage}), and the damaged parts are given up, too; {_EXTENT_OF_DAMAGE}"
     others = [f"n{other.node_id} ({other.status})" for other in shard.owners if other.status != OwnerStatus.FAILED]
     return text + (f"; {', '.join(others)} will be set to failed" if others else "")
 

@@ -240,7 +240,7 @@ def find_identity(directory: Path, gate_file: Path | None = None) -> NodeIdentit
             path,
             f"is missing, and its copy {IDENTITY_COPY} cannot be used",
             "a data directory that has belonged to a node does not join as another one",
-            "restore the file from a backup, or empty the directory to join as a new node",
+            "restore the file from a backup, or save any shards in the directory, and empty it to join as a new node",
         )
     return load_identity(path)  # it says what is wrong with the file
 

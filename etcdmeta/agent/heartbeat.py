@@ -460,7 +460,7 @@ def check_not_removed(snapshot: Snapshot, node_id: int) -> None:
             f"node {node_id} was removed from the cluster",
             value=node_id,
             rule="the id of a removed node is never used again",
-            remedy="empty the data directory and join as a new node",
+            remedy="to join as a new node, empty the data directory; save its shards first, which may be a last copy",
         )
 
 

@@ -334,5 +334,5 @@ def _node_removed_error(node: Node) -> NodeRemoved:
         f"this data directory belongs to node {node.id} ({node.host}), which was removed from the cluster",
         value=node.id,
         rule="the id of a removed node is not used again",
-        remedy="to join as a new node, empty the data directory",
+        remedy="to join as a new node, empty the data directory; save its shards first, which may be a last copy",
     )

@@ -85,6 +85,22 @@ def find_listed_leftovers(snapshot: Snapshot, node_id: int) -> dict[int, Origin]
     return {} if record is None else find_leftovers(snapshot, node_id, record.shard_ids)
 
 
+def find_last_copies(snapshot: Snapshot, node_id: int, unlisted: Iterable[int] = ()) -> set[int]:
+    """Returns the shards of which the node's files may have points that no other live node has intact.
+
+    It looks at the leftovers that the node has listed, and at the shards in ``unlisted``.
+    """
+    record = snapshot.leftovers(node_id)
+    listed = set() if record is None else record.shard_ids.difference(record.discarded)
+    places = find_places(snapshot, listed.union(unlisted))
+    last = set()
+    for shard in (snapshot.shard(shard_id) for shard_id, place in places.items() if not place.is_deleted):
+        has_other_copy = any(owner.node_id != node_id for owner in shard.intact_owners(snapshot))
+        if shard.data_losses or not has_other_copy:
+            last.add(shard.id)
+    return last
+
+
 def can_hand_over(snapshot: Snapshot, node_id: int) -> bool:
     """Whether the node's database has said that it can share its rows."""
     return node_id in snapshot.tables.verifications

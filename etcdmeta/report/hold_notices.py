@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from etcdmeta.model.files_after_restore_rules import kept_files, merge_status, nodes_ignoring_hold, unmerged_files
+from etcdmeta.model.leftover_files_rules import find_last_copies
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -61,6 +62,11 @@ def describe_removed_files(snapshot: Snapshot, node_ids: Collection[int]) -> lis
             warnings.append(
                 f"node {node_id} could not hand over its files of {name_shards(stuck)}, which may have the only copy "
                 "of points; a removed node does not try again; see `etcdmeta cluster files`"
+            )
+        if last_copies := find_last_copies(snapshot, node_id).difference(stuck):
+            warnings.append(
+                f"node {node_id} may have the last copy of points of {name_shards(last_copies)}, and a removed node "
+                f"hands nothing over; first see `etcdmeta shard explain {min(last_copies)}`"
             )
     return warnings
 

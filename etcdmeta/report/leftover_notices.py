@@ -13,7 +13,7 @@ from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.entities import Node, ShardGroup
 from etcdmeta.model.health import format_seconds
-from etcdmeta.model.leftover_files_rules import Origin, can_hand_over, find_leftovers
+from etcdmeta.model.leftover_files_rules import Origin, can_hand_over, find_last_copies, find_leftovers
 from etcdmeta.model.moves import MoveState, find_live_shard, move_state
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import MovePlan, PlanState
@@ -87,28 +87,42 @@ def describe_dropped_shard(snapshot: Snapshot, shard_id: int) -> str:
     return _describe(snapshot, files, until, f"`{DELETE_FILES} --shard {shard_id}`")
 
 
-def describe_files_of_removed_node(node: Node) -> str:
-    """For removing a node. Only members of the cluster delete files."""
+def describe_files_of_removed_node(snapshot: Snapshot, node_id: int, moved: Iterable[int] | None = None) -> str:
+    """For removing a node. Only members of the cluster delete files, or hand them over.
+
+    ``moved``: the shards that a plan has moved off the node. Without a plan, the snapshot is from before the removal.
+    """
+    unlisted = (shard.id for _, shard, _ in snapshot.shards_of(node_id)) if moved is None else moved
+    host = snapshot.node(node_id).host
+    text = f"all files of node {node_id} stay on its machine ({host}), because a removed node deletes nothing"
+    last_copies = find_last_copies(snapshot, node_id, unlisted).union(*find_stuck_files(snapshot, node_id).values())
+    if last_copies:
+        return f"{text}; keep them, because they may have the last copy of points of {name_shards(last_copies)}"
+    # Nobody may have noticed yet that the copy on a new owner is damaged.
     return (
-        f"all files of node {node.id} stay on its machine ({node.host}), because a removed node deletes nothing; "
-        "to free the space, stop the node and delete its data there"
+        f"{text}; keep them until `etcdmeta shard verify` succeeds; then stop the node and delete its data there, "
+        "unless you need points that were given up"
     )
 
 
 def describe_plan_files(snapshot: Snapshot, plans: Collection[MovePlan]) -> list[str]:
     """For plans that have ended, or continue without the caller. Returns up to one sentence for each kind of files."""
-    removed = {node.id: node for plan in plans for node in _find_removed_subjects(snapshot, plan)}
+    removed = {node.id for plan in plans for node in _find_removed_subjects(snapshot, plan)}
     is_done = all(plan.has_ended for plan in plans)
     files: dict[int, list[int]] = defaultdict(list)
+    moved_off: dict[int, list[int]] = {node_id: [] for node_id in sorted(removed)}
     for plan in plans:
         will_go_on = plan.state in {PlanState.RUNNING, PlanState.PAUSED}
         for move in snapshot.plan_moves(plan.id):
-            has_old_owner = move.from_node and move.from_node not in removed
-            if has_old_owner and (will_go_on or move_state(snapshot, move) is MoveState.DONE):
+            if move.from_node in removed:
+                if plan.has_ended:
+                    moved_off[move.from_node].append(move.shard_id)
+            elif move.from_node and (will_go_on or move_state(snapshot, move) is MoveState.DONE):
                 files[move.from_node].append(move.shard_id)
     moved = describe_moved_files(snapshot, files, is_done=is_done)
     crowded = _describe_crowded_disks(snapshot, files)
-    return [text for text in (moved, crowded, *map(describe_files_of_removed_node, removed.values())) if text]
+    on_removed = [describe_files_of_removed_node(snapshot, node_id, ids) for node_id, ids in moved_off.items()]
+    return [text for text in (moved, crowded, *on_removed) if text]
 
 
 def _describe_crowded_disks(snapshot: Snapshot, files: ShardsByNode) -> str:

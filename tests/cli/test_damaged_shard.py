@@ -15,6 +15,7 @@ from etcdmeta.copies.copy_requests import RequestedCopies
 from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.errors import InvalidInput, ShardNotFound, WaitTimedOut
 from etcdmeta.model.catch_up import NoCatchUp
+from etcdmeta.model.leftover_files_rules import find_listed_leftovers
 from tests.rigs.nodes import HOUR, TIMEOUT, NodeRig, make_points, times
 
 
@@ -46,7 +47,9 @@ def test_damage_is_accepted_only_for_the_last_copy_and_with_consent(store, etcd_
 
     unasked = etcd_cli("shard", "repair", "1")
     assert (unasked.code, "add --yes" in unasked.messages) == (4, True)
-    assert "a row has changed" in etcd_cli("shard", "repair", "1", "--dry-run").messages
+    question = etcd_cli("shard", "repair", "1", "--dry-run").messages
+    for extent in ("a row has changed", "a whole file", "had overwritten can return"):
+        assert extent in question
     declined = etcd_cli("shard", "repair", stdin="n\n", terminal=True)
     assert "metrics.autogen" in declined.messages
     assert not store.read_consistent().shard(1).data_losses
@@ -101,6 +104,27 @@ def test_a_node_logs_each_reason_not_to_catch_up_once_for_all_shards(store, capl
     assert look() == [f"node 2 does not catch up at shard 3 now: {NoCatchUp.SOURCE_DAMAGED}"]
     damaged.clear()
     assert service.find_next().shard_id == 2
+
+
+@pytest.mark.long
+def test_the_removal_of_a_former_owner_never_advises_deleting_the_last_copy(etcd_cluster, etcd_prefix, tmp_path):
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
+        site.start_nodes(2)
+        shard = site.create_shard(replicas=1, points=30)
+        (former,), (target,) = shard.owners, shard.others
+        site.do(f"node drain {former.node_id} --yes")
+        site.wait_for(lambda snapshot: shard.id in find_listed_leftovers(snapshot, former.node_id))
+        del target.storage.rows[shard.id]
+
+        unnoticed = site.do(f"node remove {former.node_id} --dry-run")
+        assert "keep them until `etcdmeta shard verify` succeeds" in unnoticed
+        assert site.run("shard verify").code == 8
+        site.wait_for(lambda snapshot: not snapshot.shard(shard.id).intact_owners())
+        former.stop(TIMEOUT)
+        noticed = site.do(f"node remove {former.node_id} --yes")
+    assert f"may have the last copy of points of shard {shard.id}, and a removed node hands nothing over" in noticed
+    assert "keep them, because" in noticed
+    assert "delete its data" not in noticed
 
 
 @pytest.mark.long

@@ -53,6 +53,12 @@ def test_the_printed_command_frees_the_space_after_a_drop(site, monkeypatch):
     assert result.err.strip() == "no node lists leftover files"
 
 
+def test_a_forced_removal_does_not_advise_deleting_the_only_copies(site):
+    said = site.run("node", "remove", "1", "--force", "--allow-last", "--reason", "gone", "--yes").err
+    assert "keep them, because they may have the last copy of points of shards 1, 2, 3" in said
+    assert "delete its data" not in said
+
+
 def test_leftover_files_show_their_size(site, monkeypatch):
     site.move(1)
     report(site, 1, 1, 90, 91, delete_at=NOW)

@@ -43,6 +43,7 @@ from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.entities import Node
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import PlanState
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.report.hold_notices import describe_removed_files
 from etcdmeta.report.leftover_notices import describe_cancelled_files, describe_files_of_removed_node
@@ -240,12 +241,12 @@ def leave(
     for warning in describe_removed_files(snapshot, [node_id]):
         session.note(warning, level="warning")
     if session.dry_run:
-        _print_removal_steps(session, record)
+        _print_removal_steps(session, snapshot, record)
         return
     confirm(session, f"this removes node {node_id} ({record.host}) from cluster {store.cluster_name!r} for good")
     with session.show_progress(f"removing node {node_id}"):
         leave_cluster(store, data_dir, timeout=session.remaining_seconds(2 * CONNECT_SECONDS))
-    _print_removed_node(session, record, "has left")
+    _print_removed_node(session, snapshot, record, "has left")
 
 
 # --- Shared by these commands
@@ -255,7 +256,7 @@ def _run_change(session: CliSession, change: NodeChange, options: PlanOptions, *
     """`NodeChange.run` with questions, ``--dry-run`` and output. Returns the exit code."""
     node = change.snapshot.node(change.node_ids[0])
     if change.is_removed:
-        _print_removed_node(session, node, "is already removed; nothing changed")
+        _print_removed_node(session, change.snapshot, node, "is already removed; nothing changed")
         return 0
     if change.plan is not None:
         return resume_plan(session, change.plan, options)
@@ -284,7 +285,7 @@ def _remove_without_moves(session: CliSession, change: NodeChange, node: Node) -
     for warning in warnings:
         session.note(warning, level="warning")
     if session.dry_run:
-        _print_removal_steps(session, node, owned=sum(1 for _ in change.snapshot.shards_of(node.id)))
+        _print_removal_steps(session, change.snapshot, node)
         return
     confirm(session, question)
     try:
@@ -294,24 +295,22 @@ def _remove_without_moves(session: CliSession, change: NodeChange, node: Node) -
         if state == node.state:
             raise
         raise PartlyDone(f"node {node.id} is {state} and takes no new shards", error) from error
-    _print_removed_node(session, node, "is removed")
+    _print_removed_node(session, change.snapshot, node, "is removed")
 
 
-def _print_removal_steps(session: CliSession, node: Node, *, owned: int = 0) -> None:
-    """Print what a removal does. Its second step depends on the first one, so it is only described.
-
-    ``owned``: number of shards that lose the node as an owner.
-    """
+def _print_removal_steps(session: CliSession, snapshot: Snapshot, node: Node) -> None:
+    """Print what a removal does. Its second step depends on the first one, so it is only described."""
+    owned = sum(1 for _ in snapshot.shards_of(node.id))
     execute(session, BeginNodeRemoval(node_id=node.id), show=list_nodes(node.id))
     if node.state != NodeState.REMOVED:
         losing = f"{pluralize(owned, 'shard')} {'loses' if owned == 1 else 'lose'} it as an owner, " if owned else ""
         session.note(f"then {losing}node {node.id} is removed, and another node can use the address {node.host}")
-        note_remaining_data(session, describe_files_of_removed_node(node))
+        note_remaining_data(session, describe_files_of_removed_node(snapshot, node.id))
 
 
-def _print_removed_node(session: CliSession, node: Node, what: str) -> None:
+def _print_removed_node(session: CliSession, before: Snapshot, node: Node, what: str) -> None:
     """Print ``node 5 (db-5:8088) is removed (generation 12)``, or the record of the node."""
     snapshot, info = session.read_snapshot()
     message = f"node {node.id} ({node.host}) {what} (generation {snapshot.generation})"
     session.output.print_result(message, list_nodes(node.id)(snapshot), info)
-    note_remaining_data(session, describe_files_of_removed_node(node))
+    note_remaining_data(session, describe_files_of_removed_node(before, node.id))

@@ -323,7 +323,8 @@ def _accept_damage(session: CliSession, shards: set[int] | None) -> set[int]:
     with session.show_progress("accepting the damage"):
         change.run(timeout=session.remaining_seconds())
     data = describe_shard_data(change.store.latest(), chosen)
-    session.note(f"the damaged parts of {data} are given up: earlier points may be missing", level="warning")
+    loss = "earlier points may be missing, or have values that were overwritten"
+    session.note(f"the damaged parts of {data} are given up: {loss}", level="warning")
     return earlier | chosen
 
 
