@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Set
+from functools import cached_property
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -15,6 +17,9 @@ _MEASUREMENT = r"(?:\\,|[^,])*(?:\\,|[^,\\])"
 _TEXT = r"(?:(?:\\[,=]|[^,=])*(?:\\[,=]|[^,=\\]))?"
 _LENIENT_TEXT = r"(?:\\[,=]|[^,=])*"
 """It may end with a backslash, which then only seems to escape the next comma."""
+_WELL_FORMED = f"^{_MEASUREMENT}(?:,{_TEXT}={_TEXT})*$"
+_STAND_INS = {b"\\,": b"\xfe", b"\\=": b"\xff"}
+"""Bytes that UTF-8 does not have. While they replace the escapes, each comma and ``=`` in a key is a separator."""
 
 
 def has_measurement(keys: pa.StringArray, measurement: str) -> pa.BooleanArray:
@@ -29,13 +34,112 @@ def has_measurement(keys: pa.StringArray, measurement: str) -> pa.BooleanArray:
 def find_tag(keys: pa.StringArray, name: str) -> pa.StringArray:
     """The tag's value in each key, or null. Neither ``name`` nor the result is escaped."""
     label = re.escape(f",{escape_name(name)}=")
-    has_escapes = pc.any(pc.match_substring_regex(keys, r"\\")).as_py()
-    if not has_escapes:  # This pattern is many times faster.
+    if not _has_escapes(keys):  # This pattern is many times faster.
         return _extract(keys, f"{label}(?P<value>[^,]*)")
-    is_well_formed = pc.match_substring_regex(keys, f"^{_MEASUREMENT}(?:,{_TEXT}={_TEXT})*$")
+    is_well_formed = pc.match_substring_regex(keys, _WELL_FORMED)
     values = _extract_escaped(keys, label, _TEXT)
     if not pc.all(is_well_formed).as_py():
         values = pc.if_else(is_well_formed, values, _extract_escaped(keys, label, _LENIENT_TEXT))
+    return _unescape(values)
+
+
+def make_label(name: str) -> bytes:
+    """The form in which `SplitKeys` has the name of a tag."""
+    label = escape_name(name).encode()
+    for escape, stand_in in _STAND_INS.items():
+        label = label.replace(escape, stand_in)
+    return label
+
+
+class SplitKeys:
+    """Answers many questions about the same keys. They are split once, whereas `find_tag` searches them each time."""
+
+    def __init__(self, keys: pa.StringArray) -> None:
+        self._keys = keys
+
+    @cached_property
+    def measurements(self) -> pa.StringArray:
+        """With their escapes, as `series_key` spells them."""
+        return self._restore(pc.list_element(pc.split_pattern(self._protected, ",", max_splits=1), 0))
+
+    def find_labels(self, labels: Set[bytes]) -> set[bytes]:
+        """Those of the labels whose tags some key may have."""
+        found = self._labels & labels
+        if self._is_ambiguous is not None:
+            text = b"".join(self._protected.filter(self._is_ambiguous).to_pylist())
+            # Here, the backslashes on both sides of a name need not be escapes.
+            found |= {label for label in labels if label.removesuffix(b"\\") in text}
+        return found
+
+    def find_tag(self, name: str) -> pa.StringArray:
+        """The result of the function `find_tag`."""
+        prefix, tags = make_label(name) + b"=", self._tags
+        has_name = pc.starts_with(tags.dictionary, prefix).take(tags.indices)
+        places = pc.index_in(self._key_numbers, value_set=self._keys_of_tags.filter(has_name))
+        found = tags.dictionary.take(tags.indices.filter(has_name).take(places))
+        values = self._restore(pc.binary_replace_slice(found, 0, len(prefix), b""))
+        if self._has_escapes:
+            values = _unescape(values)
+        if self._is_ambiguous is not None:
+            searched = find_tag(self._keys.filter(self._is_ambiguous), name)
+            values = pc.replace_with_mask(values, self._is_ambiguous, searched)
+        return values
+
+    @cached_property
+    def _has_escapes(self) -> bool:
+        return _has_escapes(self._keys)
+
+    @cached_property
+    def _is_ambiguous(self) -> pa.BooleanArray | None:
+        """For each key, whether a backslash in it may not be an escape. None if there is no such key."""
+        if not self._has_escapes:
+            return None
+        is_ambiguous = pc.and_not(
+            pc.match_substring_regex(self._keys, r"\\"), pc.match_substring_regex(self._keys, _WELL_FORMED)
+        )
+        return is_ambiguous if is_ambiguous.true_count else None
+
+    @cached_property
+    def _protected(self) -> pa.BinaryArray:
+        keys = self._keys.cast(pa.binary())
+        if self._has_escapes:
+            for escape, stand_in in _STAND_INS.items():
+                keys = pc.replace_substring(keys, escape, stand_in)
+        return keys
+
+    def _restore(self, texts: pa.BinaryArray) -> pa.StringArray:
+        if self._has_escapes:
+            for escape, stand_in in _STAND_INS.items():
+                texts = pc.replace_substring(texts, stand_in, escape)
+        return texts.view(pa.string())
+
+    @cached_property
+    def _parts(self) -> pa.ListArray:
+        """The first part of each key begins with a stray byte, so that no measurement is taken for a tag."""
+        return pc.split_pattern(pc.binary_replace_slice(self._protected, 0, 0, b"\xfd"), ",")
+
+    @cached_property
+    def _tags(self) -> pa.DictionaryArray:
+        return self._parts.flatten().dictionary_encode()
+
+    @cached_property
+    def _keys_of_tags(self) -> pa.Array:
+        return pc.list_parent_indices(self._parts)
+
+    @cached_property
+    def _key_numbers(self) -> pa.Array:
+        return pc.indices_nonzero(self._keys.is_valid()).view(pa.int64())
+
+    @cached_property
+    def _labels(self) -> set[bytes]:
+        return set(pc.list_element(pc.split_pattern(self._tags.dictionary, "=", max_splits=1), 0).unique().to_pylist())
+
+
+def _has_escapes(keys: pa.StringArray) -> bool:
+    return bool(pc.any(pc.match_substring_regex(keys, r"\\")).as_py())
+
+
+def _unescape(values: pa.StringArray) -> pa.StringArray:
     for separator in SEPARATORS:
         values = pc.replace_substring(values, "\\" + separator, separator)
     return values

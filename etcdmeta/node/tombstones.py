@@ -34,10 +34,6 @@ class Tombstone:
     end: int
     version: int
 
-    def encloses(self, other: Tombstone) -> bool:
-        """Whether it covers all that the other one does, in a series and field that both select."""
-        return self.start <= other.start and other.end <= self.end and other.version <= self.version
-
 
 _in_use: WeakValueDictionary[bytes, Tombstone] = WeakValueDictionary()
 """Most tombstones are in many shards, and other nodes send them again and again. Each is decoded and kept once."""

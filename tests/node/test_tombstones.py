@@ -1,7 +1,12 @@
 """Which rows tombstones cover, and their file."""
 
+import cProfile
+import pstats
 import shutil
+from operator import attrgetter
 
+import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -9,6 +14,8 @@ from hypothesis import strategies as st
 from etcdmeta.model.routing import series_key
 from etcdmeta.node import Row, Selection
 from etcdmeta.node.batches import from_rows, to_rows
+from etcdmeta.node.selection import CheckedKeys
+from etcdmeta.node.series_keys import SplitKeys, find_tag, has_measurement, make_label
 from etcdmeta.node.storage.tombstone_file import TombstoneFile
 from etcdmeta.node.tombstone_set import TombstoneSet
 from etcdmeta.node.tombstones import make_tombstone
@@ -24,25 +31,105 @@ SERIES = [
 ROWS = from_rows([Row(time, series, field, 2, "1") for time in range(3) for series in SERIES for field in "fg"])
 FIRST, SECOND = (make_tombstone(Selection("cpu", tags={"host": host}), 1, 5, 9) for host in ("a", "b\n"))
 
+MEASUREMENTS = ["m", "m n", "m,", "a=x", "m\\"]
+NAMES = ["a", "b", "a=", ",b", "a\\"]
+FIELDS = ["f", "g h", "g\\ h"]
+ODD_VALUES = [*VALUES, "x=y", "x y", "x\\", "x\\,a", "\\x"]
+
+
+def make_key(measurement, tags):
+    return series_key(measurement, tags).decode()
+
+
+values = st.sampled_from(["", "x"]) | st.sampled_from(ODD_VALUES)
+names = st.sampled_from("ab") | st.sampled_from(NAMES)
+measurements = st.just("m") | st.sampled_from(MEASUREMENTS)
+keys = st.builds(make_key, measurements, st.dictionaries(names, values, max_size=3))
+moments = st.integers(0, 4) | st.sampled_from([-(2**63), 2**63 - 1])
+batches = st.lists(st.builds(Row, moments, keys, st.sampled_from(FIELDS), moments, st.just("1"), st.none()), min_size=2)
 selections = st.builds(
     Selection,
-    st.sampled_from([None, "m"]),
-    tags=st.dictionaries(st.sampled_from("ab"), st.sampled_from(VALUES) | st.lists(st.sampled_from(VALUES))),
-    series=st.none() | st.lists(st.sampled_from(SERIES)),
-    fields=st.sampled_from([None, None, "f", ()]),
+    st.none() | measurements,
+    tags=st.dictionaries(names, values | st.lists(values), max_size=2),
+    series=st.none() | st.none() | st.lists(keys).map(CheckedKeys),
+    fields=st.none() | st.lists(st.sampled_from(FIELDS)),
 )
-tombstones = st.builds(make_tombstone, selections, st.integers(0, 2), st.integers(1, 3), st.integers(1, 3))
+tombstones = st.builds(make_tombstone, selections, st.just(-9) | moments, st.just(9) | moments, moments)
 
 
-@settings(max_examples=examples(400))
-@given(st.lists(tombstones, max_size=8))
-def test_a_set_covers_what_its_tombstones_cover_one_by_one(some):
-    together, kept = TombstoneSet(), set(to_rows(ROWS))
+def find_versions_one_by_one(tombstones, batch):
+    rows, versions = to_rows(batch), [None] * len(batch)
+    for each in sorted(tombstones, key=attrgetter("version")):
+        selected = set(to_rows(each.selection.filter(batch)))
+        for number, row in enumerate(rows):
+            if row in selected and each.start <= row.time < each.end:
+                versions[number] = each.version
+    return versions
+
+
+def check_against_one_by_one(together, batch):
+    expected = find_versions_one_by_one(together, batch)
+    assert together.find_versions(batch).to_pylist() == expected
+    kept = [row for row, up_to in zip(to_rows(batch), expected, strict=True) if up_to is None or row.version > up_to]
+    assert to_rows(together.remove_covered(batch)) == kept
+
+
+@settings(max_examples=examples(150))
+@given(st.lists(tombstones, max_size=8), batches, st.booleans())
+def test_a_set_covers_what_its_tombstones_cover_one_by_one(some, rows, is_sorted):
+    together, batch = TombstoneSet(), from_rows(sorted(rows) if is_sorted else rows)[1:]
     for each in some:
-        selected = to_rows(each.selection.filter(ROWS))
-        kept -= {row for row in selected if each.start <= row.time < each.end and row.version <= each.version}
         together.update([each])
-        assert set(to_rows(together.remove_covered(ROWS))) == kept
+        check_against_one_by_one(together, batch)
+
+
+@settings(max_examples=examples(150))
+@given(st.lists(keys, min_size=1))
+def test_keys_that_were_split_have_the_same_measurements_and_tags(some):
+    array = pa.array(some)
+    split = SplitKeys(array)
+    for name in NAMES:
+        assert split.find_tag(name) == find_tag(array, name)
+        assert split.find_labels({make_label(name)}) or not find_tag(array, name).drop_null()
+    for name in MEASUREMENTS:
+        assert pc.equal(split.measurements, make_key(name, {})) == has_measurement(array, name)
+
+
+KINDS = {
+    "points": lambda n: (Selection("cpu", tags={"host": str(n % 7)}), n, n + 1),
+    "series": lambda n: (Selection(series=f"cpu,host={n % 7}", fields="f"), n, n + 2),
+    "windows": lambda n: (Selection(), 3 * n, 3 * n + 2),
+    "measurements": lambda n: (Selection(f"m{n}"), 0, 9999),
+    "hosts": lambda n: (Selection(tags={"host": str(n)}), 0, 9999),
+    "fields": lambda n: (Selection(fields=f"f{n}"), 0, 9999),
+    "names of tags": lambda n: (Selection(tags={f"t{n}": "x"}), 0, 9999),
+}
+
+
+def make_many_rows(rng):
+    def make_row():
+        number = rng.randrange(1500)
+        key = rng.choice([f"cpu,host={number % 7}", f"cpu,host={number}", f"m{number}", f"cpu,t{number % 3}=x"])
+        return Row(rng.randrange(4000), key, rng.choice(["f", f"f{number}"]), rng.randrange(1500), "1")
+
+    return from_rows([make_row() for _ in range(150)])
+
+
+def test_more_tombstones_than_one_index_has(rng):
+    together, kinds = TombstoneSet(), list(KINDS.values())
+    for count in (70, 1100):
+        together.update(make_tombstone(*rng.choice(kinds)(n), rng.randrange(1500)) for n in range(len(together), count))
+        check_against_one_by_one(together, make_many_rows(rng))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_batch_costs_no_python_call_for_each_tombstone(kind, rng):
+    together = TombstoneSet(make_tombstone(*KINDS[kind](n), 1500) for n in range(1000))
+    batch = make_many_rows(rng)
+    assert together.find_covered(batch).true_count
+    with cProfile.Profile() as profile:
+        together.find_covered(batch)
+    assert pstats.Stats(profile).total_calls < len(together)
 
 
 @pytest.mark.parametrize("other_values", [0, 3, 10_000])

@@ -39,6 +39,7 @@ class TombstoneFile:
         self._folder = folder
         self._shard_id = shard_id
         self._erased = 0
+        self._unerased, self._unerased_at = TombstoneSet(), _Counts()
         self._content_checksum: int | None = None
         self.check()
 
@@ -59,12 +60,18 @@ class TombstoneFile:
         rows = self.all.remove_covered(stored)
         if len(rows) == len(stored) or not self._erased:
             return rows
-        expected = TombstoneSet(self.list_unerased()).find_covered(stored).true_count
-        if len(stored) - len(rows) > expected:
+        if len(stored) - len(rows) > self._get_unerased().find_covered(stored).true_count:
             self._erased = 0
             with suppress(OSError):  # A read must work on a full disk.
                 self._save_erased(0)
         return rows
+
+    def _get_unerased(self) -> TombstoneSet:
+        """Each page of a read asks while an erasure is pending."""
+        counts = _Counts(len(self.all), self._erased)
+        if counts != self._unerased_at:
+            self._unerased, self._unerased_at = TombstoneSet(self.list_unerased()), counts
+        return self._unerased
 
     # --- Changing
 
