@@ -18,6 +18,7 @@ from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult, plan_recovery,
 from etcdmeta.backup.restore import RestoreResult, check_restorable, restore_backup
 from etcdmeta.backup.sources import FOLLOW_TIMEOUT, RecoverySource, ask_agents, read_source, wait_for_agents
 from etcdmeta.cache.metadata import load_snapshot
+from etcdmeta.errors import Refused
 from etcdmeta.model.epochs import ID_MARGIN, ClusterState
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.other_etcd import MOVE_STEPS
@@ -63,11 +64,15 @@ class AskedAgents:
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """A recovery that was worked out but not begun. ``plan.sources`` says what each agent and file has."""
+    """A recovery that was worked out but not begun. ``plan.sources`` says what each agent and file has.
+
+    ``move_refusal``: as in `Restore`.
+    """
 
     store: MetaStore = field(repr=False)
     plan: RecoveryPlan
     agents: AskedAgents
+    move_refusal: Refused | None = None
 
     def review(self) -> tuple[str, list[str]]:
         """Return what will be recovered, and warnings. Raises `Refused` if nothing can or need be."""
@@ -79,7 +84,7 @@ class Recovery:
         if plan.replaced is not None:
             what += f", in place of generation {plan.replaced.generation} in etcd"
         what += f"; {plan.id_margin} ids of each kind are skipped"
-        return what, _list_warnings(plan)
+        return what, [*_warn_of_refusal(self.move_refusal, "recovery"), *_list_warnings(plan)]
 
     @names_cluster
     def run(
@@ -88,8 +93,10 @@ class Recovery:
         """Back up what etcd has to the directory ``save_to``, and replace it. The cluster is held afterwards.
 
         ``on_progress`` gets the number of written records, and of all. After an interruption, prepare it again.
-        Raises `Refused` like `review`, and if etcd has changed meanwhile.
+        Raises `Refused` like `review`, if there is a ``move_refusal``, and if etcd has changed meanwhile.
         """
+        if self.move_refusal is not None:
+            raise self.move_refusal
         store = self.store
         return recover_cluster(
             store.strategy,
@@ -135,14 +142,17 @@ def prepare_recovery(
     chosen = ClusterState(plan.chosen.state.cluster, plan.chosen.state.generation)
     found = _compare_etcds(operator, asked, [address for source in sources for address in source.agents])
     others = select_cluster(found.others, chosen.cluster.cluster_id)
-    if (refusal := find_move_refusal(others, chosen, plan.chosen.name, [_GIVE_UP_OTHER_ETCD])) is not None:
-        plan = RecoveryPlan(plan.sources, refusal)
-    return Recovery(store, plan, replace(asked, elsewhere=list(others)))
+    refusal = find_move_refusal(others, chosen, plan.chosen.name, [_GIVE_UP_OTHER_ETCD])
+    return Recovery(store, plan, replace(asked, elsewhere=list(others)), refusal)
 
 
 @dataclass(frozen=True, slots=True)
 class Restore:
-    """A restore that was checked but not begun. ``resumed_from``: how many records an interrupted one has written."""
+    """A restore that was checked but not begun. ``resumed_from``: how many records an interrupted one has written.
+
+    ``move_refusal``: the error that `run` raises, because the cluster still runs on another etcd. Until then it is only
+    a warning, so that a backup can be checked beside the running cluster.
+    """
 
     store: MetaStore = field(repr=False)
     file: Path
@@ -151,6 +161,7 @@ class Restore:
     id_margin: int
     resumed_from: int
     warnings: Sequence[str]
+    move_refusal: Refused | None = None
 
     def review(self) -> tuple[str, list[str]]:
         """Return what will be restored, and warnings, such as that the agents have newer metadata."""
@@ -159,11 +170,17 @@ class Restore:
             f"generation {header.generation} of cluster {header.cluster_id} ({header.cluster}, taken "
             f"{format_time(header.created_at)}): {pluralize(count, 'record')}"
         )
-        return source, list(self.warnings)
+        return source, [*_warn_of_refusal(self.move_refusal, "restore"), *self.warnings]
 
     @names_cluster
     def run(self, *, on_progress: Callable[[int, int], None] = lambda _done, _total: None) -> RestoreResult:
-        """Write the backup to etcd. The cluster is held afterwards. ``on_progress``: as in `Recovery.run`."""
+        """Write the backup to etcd. The cluster is held afterwards. ``on_progress``: as in `Recovery.run`.
+
+        Raises `Refused` if the cluster still runs on another etcd, unless it is read-only there and the backup has all
+        its changes.
+        """
+        if self.move_refusal is not None:
+            raise self.move_refusal
         store = self.store
         return restore_backup(
             store.strategy,
@@ -191,8 +208,7 @@ def prepare_restore(
     """Check that a backup can be restored under the store's name, and ask agents for the ids in use. Changes nothing.
 
     ``keep_expired``: policies with expired shard groups keep their data forever.
-    Raises `InvalidInput` if the file is damaged, and `PrefixNotEmpty` if there is a cluster. Raises `Refused` if the
-    cluster still runs on another etcd, unless it is read-only there and the backup has all its changes.
+    Raises `InvalidInput` if the file is damaged, and `PrefixNotEmpty` if there is a cluster.
     """
     operator = Operator(store, timeout)
     require_etcd_access(store.strategy)
@@ -205,13 +221,13 @@ def prepare_restore(
     deadline = store.internal.deadline(READ_TIMEOUT if timeout is None else operator.seconds_left())
     unfinished = check_restorable(store.strategy, store.keyspace, content, deadline, asked.snapshots).marker
     warnings = [expired] if expired else []
+    refusal = None
     if content.header.cluster == store.cluster_name and snapshot.cluster is not None:
         found = _compare_etcds(operator, asked, content.header.agents)
         others = select_cluster(found.others, snapshot.cluster.cluster_id)
         saved = ClusterState(snapshot.cluster, content.header.generation)
         other_ways = ["to try the backup, choose another name with --cluster", _GIVE_UP_OTHER_ETCD]
-        if (refusal := find_move_refusal(others, saved, "the backup", other_ways)) is not None:
-            raise refusal
+        refusal = find_move_refusal(others, saved, "the backup", other_ways)
         asked = replace(asked, elsewhere=list(others))
         if content.header.agents and not found.has_answer and not snapshot.cluster.read_only:
             warnings.append(f"no agent says which etcd it uses; if the old etcd still runs, follow {MOVE_STEPS}")
@@ -220,7 +236,8 @@ def prepare_restore(
             f"the agents have generation {newest}, and this gives up all changes after generation "
             f"{content.header.generation}; to keep them, see `etcdmeta cluster recover --dry-run`"
         )
-    return Restore(store, Path(file), content, asked, id_margin, unfinished.done if unfinished else 0, warnings)
+    resumed_from = unfinished.done if unfinished else 0
+    return Restore(store, Path(file), content, asked, id_margin, resumed_from, warnings, refusal)
 
 
 def _ask_agents(
@@ -249,6 +266,10 @@ def _compare_etcds(operator: Operator, asked: AskedAgents, more: Sequence[str]) 
         return EtcdComparison(None, {}, has_answer=False)
     store = operator.store
     return compare_etcds(store.strategy, store.keyspace, connect, timeout=operator.at_most(ASK_SECONDS * 4) / 4)
+
+
+def _warn_of_refusal(refusal: Refused | None, operation: str) -> list[str]:
+    return [] if refusal is None else [f"the real {operation} would be refused: {refusal}"]
 
 
 def _list_warnings(plan: RecoveryPlan) -> list[str]:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from etcdmeta import admin
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.backup.file import read_backup_file
@@ -65,6 +66,16 @@ def test_only_the_last_state_of_a_read_only_etcd_is_restored_or_recovered(sites)
     old.cli("backup", "early.backup")
     for words in (("early.backup",), ("--agent", old.agents[1].address)):
         assert "which accepts changes" in new.cli("cluster", "recover", *words, "--yes", code=4).messages
+    for command in (("restore",), ("cluster", "recover")):
+        assert "which accepts changes" in new.cli(*command, "early.backup", code=4).messages  # before any question
+        warnings = new.cli(*command, "early.backup", "--dry-run").messages
+        assert "would be refused: the cluster still runs on another etcd" in warnings
+    store = new.open_store(wait=False)
+    restore, recovery = admin.prepare_restore(store, "early.backup"), admin.prepare_recovery(store, "early.backup")
+    for prepared, arguments in ((restore, ()), (recovery, (".",))):
+        assert "would be refused" in prepared.review()[1][0]
+        with pytest.raises(Refused, match="which accepts changes"):
+            prepared.run(*arguments)
     new.cli("restore", "early.backup", "--cluster", "trial", "--yes")
 
     old.cli("db", "create", "late")

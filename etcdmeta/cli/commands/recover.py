@@ -93,6 +93,9 @@ def recover(
             timeout=session.remaining_seconds(),
         )
     plan = recovery.plan
+    if recovery.move_refusal is not None and not session.dry_run:
+        session.output.print_listing(_make_listing(RecoveryPlan(plan.sources, recovery.move_refusal)))
+        raise recovery.move_refusal  # before the question
     if session.output.is_table or plan.refusal is not None:
         session.output.print_listing(_make_listing(plan))
     what, warnings = recovery.review()

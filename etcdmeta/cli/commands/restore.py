@@ -127,6 +127,8 @@ def _restore(session: CliSession, file: Path, *, keep_expired: bool, id_margin: 
             id_margin=id_margin,
             timeout=session.remaining_seconds(),
         )
+    if prepared.move_refusal is not None and not session.dry_run:
+        raise prepared.move_refusal  # before the question
     header, count, resumed_from = prepared.backup.header, len(prepared.backup.records), prepared.resumed_from
     source, warnings = prepared.review()
     for warning in warnings:
