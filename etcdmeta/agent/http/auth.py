@@ -14,6 +14,7 @@ from functools import cached_property
 from aiohttp import web
 
 from etcdmeta.agent.config import AgentConfig
+from etcdmeta.agent.http.cluster_state import require_created_cluster
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import PermissionDenied, TooManyRequests, Unauthenticated
 from etcdmeta.model.entities import User
@@ -56,7 +57,7 @@ class Authenticator:
         if not self._config.requires_login:
             return None
         store = self._store()
-        if not any(user.admin for user in store.snapshot().users()):
+        if not any(user.admin for user in require_created_cluster(store.snapshot()).users()):
             raise PermissionDenied(
                 "error authorizing query: create admin user first or disable authentication",
                 rule="the first admin cannot be created over HTTP",

@@ -21,6 +21,7 @@ from aiohttp import web
 from etcdmeta import __version__
 from etcdmeta.agent.http.auth import Authenticator
 from etcdmeta.agent.http.body import read_body
+from etcdmeta.agent.http.cluster_state import is_fault_of_statement, make_request_error, require_created_cluster
 from etcdmeta.agent.http.forward import DataForwarder
 from etcdmeta.agent.http.query_forms import (
     NOT_EXECUTED,
@@ -129,7 +130,7 @@ class InfluxApi:
         """One of these that does not exist, or "". Clients discard their points then, so the cache cannot decide."""
         snapshot = self._store().snapshot()
         if not all(map(snapshot.find_database, databases)):
-            snapshot = await self._run_in_thread(self._store().read_consistent)
+            snapshot = require_created_cluster(await self._run_in_thread(self._store().read_consistent))
         return next((name for name in databases if snapshot.find_database(name) is None), "")
 
     async def _query(self, request: web.Request) -> web.StreamResponse:
@@ -182,7 +183,10 @@ class InfluxApi:
     def _execute(
         self, request: web.Request, statements: Sequence[Statement], user: User | None
     ) -> list[StatementResult | str]:
-        """Returns the result or the error of each statement. Stops at the first error."""
+        """Returns the result or the error of each statement. Stops at the first error.
+
+        Raises an error that is not the fault of its statement, so that the client sends the request again.
+        """
         store = self._store()
         store.snapshot()  # without usable data, the request fails as a whole, so that a client can try another agent
         actor = f"{_name_client(request, user)} via {self._info.name}"
@@ -198,6 +202,8 @@ class InfluxApi:
             try:
                 result = executor.execute(statement)
             except EtcdMetaError as error:
+                if not is_fault_of_statement(error):
+                    raise make_request_error(error, executed=len(results)) from None
                 results.append(influxdb_message(error, statement, store.latest()))
                 break
             if request.method == "GET" and not statement.is_read_only:

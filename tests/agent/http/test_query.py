@@ -10,15 +10,18 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
 from influxdb import InfluxDBClient
 
-from etcdmeta.agent import AgentConfig
+from etcdmeta import errors
+from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.agent.http import auth as http_auth
 from etcdmeta.agent.http import server as http_server
 from etcdmeta.agent.http.query_forms import MAX_STATEMENTS
+from etcdmeta.agent.membership import NodeMembership
 from etcdmeta.errors import ConfigurationInvalid
 from tests.agent import certs
 from tests.agent.client import SECONDS
@@ -78,6 +81,62 @@ def test_requests_of_telegraf_grafana_and_curl(http_agent: StartAgent) -> None:
     assert "telegraf" in ask(port, headers={"Content-Type": "multipart/form-data; boundary=b"}, body=file).text
     assert ask(port, q="SHOW USERS;" * (MAX_STATEMENTS + 1)).status == 400
     assert ask(port, q="SHOW USERS", params="[").status == 400
+
+
+@pytest.mark.parametrize("http_auth", [False, True])
+def test_collectors_get_503_until_the_first_node_has_created_the_cluster(
+    etcd_cluster, etcd_prefix, tmp_path, monkeypatch, http_auth
+):
+    is_joining, may_join, join = threading.Event(), threading.Event(), NodeMembership.join
+
+    def join_late(*arguments):
+        is_joining.set()
+        may_join.wait(SECONDS)
+        return join(*arguments)
+
+    monkeypatch.setattr(NodeMembership, "join", join_late)
+    settings = {"endpoints": tuple(etcd_cluster.endpoints), "cluster": etcd_prefix, "timeout": SECONDS}
+    settings |= {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "http_auth": http_auth}
+    settings |= {"data_dir": tmp_path, "host": "db-1:8088", "data_url": "http://127.0.0.1:1"}
+    agent = Agent(AgentConfig(**settings))
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        stack.callback(agent.stop)
+        stack.callback(may_join.set)
+        started = pool.submit(agent.start)
+        assert is_joining.wait(SECONDS)
+        port = agent.metrics_port
+        for answer in (
+            ask(port, q="CREATE DATABASE d"),
+            ask(port, q="SELECT * FROM m", db="d"),
+            ask(port, "POST /write", db="d", body=b"m v=1"),
+            ask(port, "POST /api/v2/write", bucket="d", body=b"m v=1"),
+        ):
+            assert answer.status == 503, answer.text
+            assert "its first node creates it" in answer.text
+            assert "recover" not in answer.text
+        may_join.set()
+        started.result()
+        assert ask(port, q="CREATE DATABASE d").status == (403 if http_auth else 200)
+
+
+def test_only_a_fault_of_the_statement_comes_with_200(http_agent: StartAgent, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, port = http_agent()
+    store.set_read_only(True)
+    answer = ask(port, q="SHOW DATABASES; CREATE DATABASE d")
+    assert answer.status == 503
+    assert "statement 2 has failed, after the earlier ones were executed: the cluster is read-only" in answer.text
+
+    for kind, status in [
+        (errors.Unavailable, 503),
+        (errors.WaitTimedOut, 503),
+        (errors.ConflictPersists, 503),
+        (errors.TooManyRequests, 503),
+        (errors.StoreClosed, 503),
+        (errors.ClusterRestored, 503),
+        (errors.DatabaseExists, 200),
+    ]:
+        monkeypatch.setattr(store.internal, "submit", Mock(side_effect=kind("no")))
+        assert ask(port, q="CREATE DATABASE d").status == status, kind
 
 
 def test_web_pages_cannot_use_a_local_agent(http_agent: StartAgent) -> None:
