@@ -123,7 +123,7 @@ class Agent:
         self._service_names = config.services
         self._info = AgentInfo(version=__version__, host=config.host)
         self._metrics = AgentMetrics(self._info, self._certificate_expiries)
-        self.health = HealthMonitor(self._info)
+        self.health = HealthMonitor(self._info, times)
         self._directory: DataDirectory | None = None
         self._gate_file: Path | None = None
         """A subclass that has shards sets it. While that file exists, the agent does not join as a new node."""
@@ -213,7 +213,7 @@ class Agent:
 
     @property
     def metrics_port(self) -> int | None:
-        """Port of ``/metrics``, ``/health``, ``/ready`` and ``/targets``. None if they are not served."""
+        """Port of ``/metrics``, ``/targets`` and the probes, such as ``/ready``. None if they are not served."""
         return self._http_server.port if self._http_server is not None else None
 
     async def reload(self) -> None:
@@ -239,6 +239,8 @@ class Agent:
                 if start.done():
                     start.result()
                     self.health.is_ready = True
+                    if self._http_server is not None:
+                        self._create_task(self.health.catch_up.run())
                     log.info("ready: serving at %s", self.address, extra=log_fields(node=self.node_id or None))
                     on_ready()
                     await stop_request

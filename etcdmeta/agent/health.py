@@ -1,4 +1,4 @@
-"""Health checks of a running agent, for its HTTP endpoints ``/health`` and ``/ready`` and for systemd's watchdog."""
+"""Health checks of a running agent, for the probes at its HTTP port and for systemd's watchdog."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ import asyncio
 import logging
 from typing import Any
 
+from etcdmeta.agent.catch_up_probe import NOT_READY, CatchUpProbe
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.systemd import SystemdNotifier
+from etcdmeta.agent.times import DEFAULT_TIMES, AgentTimes
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import ClusterProblem, StoreClosed
 from etcdmeta.rpc.pb import agent_pb2 as pb
@@ -27,9 +29,10 @@ class HealthMonitor:
     A report consists of its result, and details to show as JSON.
     """
 
-    def __init__(self, info: AgentInfo) -> None:
+    def __init__(self, info: AgentInfo, times: AgentTimes = DEFAULT_TIMES) -> None:
         self._info = info
         self.notifier = SystemdNotifier()
+        self.catch_up = CatchUpProbe(info, times)
         self.is_ready = False
         """True from the end of the start until the beginning of the shutdown."""
 
@@ -69,6 +72,12 @@ class HealthMonitor:
         """Whether the agent should get requests: it has started and has a snapshot to serve."""
         ok = self.is_ready and self._info.snapshot() is not None
         return ok, {"status": "ready" if ok else "not ready", **self.details()}
+
+    def catch_up_report(self) -> tuple[bool, dict[str, Any]]:
+        """Whether the node has caught up since its start, so that a rolling restart may go on. See `CatchUpProbe`."""
+        waiting_for = self.catch_up.waiting_for if self.is_ready else NOT_READY
+        status = "not caught up" if waiting_for else "caught up"
+        return not waiting_for, {"status": status, "waitingFor": waiting_for or None, **self.details()}
 
     def details(self) -> dict[str, Any]:
         """The agent's state as JSON values. Ids are decimal strings."""

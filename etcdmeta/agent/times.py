@@ -27,5 +27,11 @@ class AgentTimes:
     other_etcd_pause: float = 10.0
     """The time between two checks whether the nodes that are down run on another etcd."""
 
+    late_marks: float = 10.0
+    """How long after a node's return a router may still mark it for a write that it missed: the timeout of a write."""
+
+    catch_up_stall: float = 300.0
+    """How long ``/caught-up`` waits while none of the node's copies makes progress."""
+
 
 DEFAULT_TIMES = AgentTimes()

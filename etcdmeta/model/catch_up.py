@@ -8,6 +8,7 @@ from typing import NamedTuple
 from etcdmeta.errors import RecordUnreadable
 from etcdmeta.model.entities import Node, Shard, ShardOwner, StorageProblemKind
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OwnerStatus
 
 NO_ANSWER = "missed writes (no answer)"
 """The reason of a mark if the owner was silent, or could not be reached. It is stored, so it must not change."""
@@ -104,6 +105,56 @@ def is_left_to_plan(snapshot: Snapshot, shard_id: int, owner: ShardOwner) -> boo
         )
     except RecordUnreadable:
         return False  # nothing can carry out a plan whose moves are unreadable
+
+
+class CatchUpBacklog(NamedTuple):
+    """The shards that a node has served, and serves again only after it has caught up.
+
+    - ``awaited``: the ids of those that need only time.
+    - ``blocked``: the ids of the others, by words that complete "has not caught up, because …".
+    - ``activity``: it changes whenever a copy to the node begins, advances or ends, unless that copy keeps failing.
+    """
+
+    awaited: frozenset[int]
+    blocked: dict[str, set[int]]
+    activity: frozenset[tuple[int, int, int]]
+
+
+def find_backlog(snapshot: Snapshot, node_id: int) -> CatchUpBacklog:
+    """A shard that is being moved to the node is no part of its backlog, because no reader relies on that copy yet."""
+    awaited, blocked, activity = set[int](), dict[str, set[int]](), set[tuple[int, int, int]]()
+    for status in (OwnerStatus.FAILED, OwnerStatus.COPYING):
+        for _, shard, owner in snapshot.shards_of(node_id, status):
+            # A move counts here, because a catch-up may wait for its turn behind it.
+            if status == OwnerStatus.COPYING and not owner.keeps_failing:
+                progress = snapshot.progress(shard.id, node_id)
+                activity.add((shard.id, owner.attempt, 0 if progress is None else progress.updated))
+            if not _had_complete_copy(owner):
+                continue
+            if obstacle := _find_obstacle(snapshot, shard, owner):
+                blocked.setdefault(obstacle, set()).add(shard.id)
+            else:
+                awaited.add(shard.id)
+    return CatchUpBacklog(frozenset(awaited), blocked, frozenset(activity))
+
+
+def _find_obstacle(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> str:
+    """What an owner that catches up needs besides time: another node, or an operator. Empty if nothing."""
+    if snapshot.has_unaccepted_restore:
+        return "etcd was restored, and no operator has accepted that yet"
+    reason = why_no_catch_up(snapshot, shard, owner)  # What keeps a copy from beginning also keeps it from ending.
+    if reason is not None and reason is not NoCatchUp.DAMAGED_PARTS:
+        return reason
+    if all(snapshot.is_storage_unusable(source.node_id) for source in shard.intact_owners(snapshot)):
+        return "the storage of the other owners does not work"
+    if owner.healing_problem:
+        return "its node cannot remove the damaged parts"
+    if owner.keeps_failing:
+        return "its copies keep failing"
+    progress = snapshot.progress(shard.id, owner.node_id)
+    if progress is not None and progress.attempt == owner.attempt and progress.missing_bytes:
+        return "its disk lacks the space"
+    return ""
 
 
 def _had_complete_copy(owner: ShardOwner) -> bool:

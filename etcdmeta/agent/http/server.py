@@ -1,4 +1,4 @@
-"""The agent's HTTP server, and its routes for monitoring: ``/metrics``, ``/health``, ``/ready`` and ``/targets``.
+"""The agent's HTTP server, and its routes for monitoring: ``/metrics``, ``/targets`` and the probes.
 
 Anybody may be able to connect to the port, so the server protects itself:
 
@@ -180,7 +180,7 @@ def error_response(error: EtcdMetaError) -> web.Response:
 
 
 def monitoring_routes(registry: CollectorRegistry, health: HealthMonitor) -> list[web.RouteDef]:
-    """``/metrics`` with the metrics in ``registry``, ``/health`` and ``/ready``."""
+    """``/metrics`` with the metrics in ``registry``, and the probes ``/health``, ``/ready`` and ``/caught-up``."""
 
     async def metrics(request: web.Request) -> web.Response:
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
@@ -199,6 +199,7 @@ def monitoring_routes(registry: CollectorRegistry, health: HealthMonitor) -> lis
         web.get("/metrics", metrics),
         web.get("/health", report(health.health_report)),
         web.get("/ready", report(health.readiness_report)),
+        web.get("/caught-up", report(health.catch_up_report)),
     ]
 
 
