@@ -36,6 +36,7 @@ class Restore:
         self._has_all_bytes = False
         self._unsent = _NO_ROWS
         self._refused_rows = 0
+        self._has_invalid_time = False
         self._first_refusal: EtcdMetaError | None = None
         self._failing_since: float | None = None
 
@@ -49,6 +50,11 @@ class Restore:
         if self._unsent or self._has_all_bytes:
             return False
         return self._new_bytes < STEP_BYTES
+
+    @property
+    def obsolete_rows(self) -> int:
+        """How many rows were expired or deleted, if the restore has stored all others. Otherwise 0."""
+        return self._refused_rows if self.is_done and not self._has_invalid_time else 0
 
     def add(self, chunk: bytes) -> None:
         """An empty chunk ends the stream."""
@@ -92,6 +98,7 @@ class Restore:
             if isinstance(cause, PointsRefused | InvalidTime):
                 # The oldest rows come first. If they have expired, they must not keep all the others out.
                 self._refused_rows += len(positions)
+                self._has_invalid_time |= isinstance(cause, InvalidTime)
                 self._first_refusal = self._first_refusal or cause
             elif isinstance(cause, InvalidInput | NotFound):
                 raise self._explain(cause) from error

@@ -4,18 +4,23 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable
 from contextlib import aclosing
 from functools import partial
+from http import HTTPStatus
 
 import pyarrow as pa
 from aiohttp import web
 
 from etcdmeta.agent.http.body import stream_body
 from etcdmeta.agent.threads import run_in_daemon_thread
+from etcdmeta.errors import PointsRefused
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.restore import Restore
 from etcdmeta.node.row_streams import StreamEncoder
+from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.reference.bodies import has_left
 
 ARROW_TYPE = "application/vnd.apache.arrow.stream"
+LEFT_OUT_HEADER = "X-Rows-Left-Out"
+"""Tells a script that a refused restore has stored all rows, except so many that are expired or deleted."""
 
 
 async def format_arrow(batches: AsyncIterable[pa.RecordBatch]) -> AsyncGenerator[bytes, None]:
@@ -26,13 +31,30 @@ async def format_arrow(batches: AsyncIterable[pa.RecordBatch]) -> AsyncGenerator
     yield encoder.finish()
 
 
-async def write_arrow(node: DatabaseNode, request: web.Request, database: str, policy: str, min_copies: int) -> None:
-    """Stores the rows of the body with their versions. Each step is admitted like a write, so others get turns."""
+async def write_arrow(
+    node: DatabaseNode, request: web.Request, database: str, policy: str, min_copies: int
+) -> web.Response:
+    """Stores the rows of the body with their versions, and returns the answer."""
+    restore = Restore()
+    try:
+        await _run_restore(restore, node, request, database, policy, min_copies)
+    except PointsRefused as error:
+        if not restore.obsolete_rows:
+            raise
+        response = encode_error(error)
+        response.headers[LEFT_OUT_HEADER] = str(restore.obsolete_rows)
+        return response
+    return web.Response(status=HTTPStatus.NO_CONTENT)
+
+
+async def _run_restore(
+    restore: Restore, node: DatabaseNode, request: web.Request, database: str, policy: str, min_copies: int
+) -> None:
+    """Each step is admitted like a write, so others get turns."""
 
     def may_pause() -> bool:
         return write.may_pause()
 
-    restore = Restore()
     async with aclosing(stream_body(request, may_pause)) as chunks:
         while not restore.is_done:
             await asyncio.sleep(restore.pause)

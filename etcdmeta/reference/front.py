@@ -95,8 +95,7 @@ class Front:
         min_copies = get_min_copies(parameters)
         if parameters.get("format") == "arrow" or request.content_type == ARROW_TYPE:
             await self._check_policy_exists(database, policy)
-            await write_arrow(self._node, request, database, policy, min_copies)
-            return web.Response(status=HTTPStatus.NO_CONTENT)
+            return await write_arrow(self._node, request, database, policy, min_copies)
         with self._node.admit_write(0) as write:
             body = await receive_body(request, write)
             scale = TimeScale.from_precision(parameters.get("precision") or "ns", self._node.now())

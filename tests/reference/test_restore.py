@@ -3,6 +3,7 @@
 import gzip
 import itertools
 import json
+import subprocess
 import time
 from contextlib import closing
 from http.client import HTTPConnection
@@ -18,6 +19,7 @@ from etcdmeta.node.point_backups import restore_points, save_points
 from etcdmeta.reference.arrow_bodies import ARROW_TYPE
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
+from tests.reference.guide import find_block
 from tests.rigs.nodes import NOW, shared_rig
 from tests.rigs.waiting import TIMEOUT
 
@@ -119,6 +121,33 @@ def test_expired_rows_do_not_keep_the_others_out(rig, node, file):
     assert status == 400
     assert "stored 2 rows, and left out 3: points beyond retention" in error
     assert read(node, database) == rows[3:]
+
+
+def test_the_loop_of_the_manual_fails_exactly_if_rows_are_missing_that_the_policy_would_keep(rig, node, file, tmp_path):
+    database, now = rig.create_database(1, duration="7d"), time.time_ns()
+    for name, days in [("new", [0]), ("old", [30, 1])]:
+        save(file, [now - day * DAY for day in days])
+        (tmp_path / f"{name}.arrows.gz").write_bytes(gzip.compress(file.read_bytes()))
+    (tmp_path / "cut.arrows.gz").write_bytes(gzip.compress(file.read_bytes()[:-20]))
+    loop = find_block("--upload-file").replace("https://db-1.db.example:8088", f"http://{node.config.host}")
+    for name in ("ca.pem", "agent.pem", "agent.key"):
+        (tmp_path / name).touch()
+
+    def run(*names):
+        """The exit code, and the first word of each line."""
+        if names:
+            lines = ["id\tdatabase\tname", *(f"{name}\t{database}\tautogen\t7d" for name in names)]
+            (tmp_path / "policies.tsv").write_text("\n".join(lines) + "\n")
+        script = loop.replace("/etc/etcdmeta/", "") + 'echo "$?"'  # The operator's shell must survive.
+        done = subprocess.run(["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=True)
+        *lines, code = done.stdout.splitlines()
+        return int(code), [line.split()[0] for line in lines]
+
+    assert run() == (1, [])
+    assert run("new", "old") == (0, ["restored", "restored"])
+    assert len(read(node, database)) == 2
+    assert run("cut", "old") == (1, ["FAILED:", "restored"])
+    assert run("old", "absent", "new") == (1, ["restored", "FAILED:", "restored"])
 
 
 def test_a_restore_may_create_more_groups_than_a_write(node, database, file, monkeypatch):

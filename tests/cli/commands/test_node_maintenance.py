@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -228,3 +229,16 @@ def test_rolling_restart_of_the_manual(etcd_cluster, etcd_store, etcd_cli, tmp_p
         assert census().lost == 0
         wait_until(lambda: census().is_complete, "all files are read, and have all points")
         assert census().acknowledged >= 60
+
+
+@pytest.mark.parametrize("step", ["list", "ok-to-stop", "start-maintenance", "restart", "end-maintenance"])
+def test_the_rolling_restart_of_the_manual_fails_with_its_first_failing_step(step):
+    script = re.search(r"```sh\n(.*?)```", page("maintenance").read_text(), re.DOTALL)[1]
+    programs = f"""
+        run() {{ echo "$1" >&2; [ "$1" != {step} ] || return 4; echo 1 2; }}
+        etcdmeta() {{ run "$2"; }}
+        ./restart-node() {{ run restart; }}
+    """
+    done = subprocess.run(["bash", "-c", programs + script], capture_output=True, text=True, check=False)
+    steps = done.stderr.split()
+    assert (done.returncode, steps[-1], steps.count(step)) == (4, step, 1)
