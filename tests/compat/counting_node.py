@@ -1,4 +1,4 @@
-"""The reference node of today or of 0.3.0, which also prints how many rows its default storage gets.
+"""The reference node of today or of a release since 0.3.0, which also prints how many rows its default storage gets.
 
 A catch-up stores each row that it is sent.
 """

@@ -7,10 +7,12 @@ import sqlite3
 from contextlib import closing
 from operator import itemgetter
 from urllib.parse import urlencode
+from urllib.request import ProxyHandler, build_opener
 
 import pyarrow.parquet as pq
 
 from etcdmeta.demo.writer import ask_node
+from tests.agent.http_client import ask
 from tests.compat.versions import SECONDS
 from tests.store.worlds import wait_until
 
@@ -78,10 +80,26 @@ class MixedNodes:
         [group] = [group for group in self._store.read_consistent().policy(self._database).groups() if group.start <= 0]
         return group.shards
 
-    def check_reads(self, nodes=None):
+    def delete(self, node, times):
+        statement = f"DELETE WHERE time >= {times.start} AND time < {times.stop}"
+        answer = ask_node(node.host, f"/query?{urlencode({'db': self._database, 'q': statement})}", "", timeout=SECONDS)
+        assert answer.status == 200, answer
+        for time in times:
+            del self._lines[time]
+
+    def back_up(self, node):
+        url = f"http://{node.host}/read?db={self._database}&format=arrow"
+        with build_opener(ProxyHandler({})).open(url, timeout=SECONDS) as answer:
+            return answer.read()
+
+    def restore(self, node, backup, database=None):
+        port = int(node.host.rpartition(":")[2])
+        return ask(port, "POST /write", body=backup, db=database or self._database, format="arrow")
+
+    def check_reads(self, nodes=None, database=None):
         """Each node returns every point once, with its latest value."""
         for node in nodes or self._nodes:
-            answer = ask_node(node.host, f"/read?db={self._database}", timeout=SECONDS)
+            answer = ask_node(node.host, f"/read?db={database or self._database}", timeout=SECONDS)
             assert answer.status == 200, answer
             assert answer.text.splitlines() == [line for _, line in sorted(self._lines.items())]
 

@@ -1,5 +1,6 @@
 """Today's reference node, with Parquet files, shares a cluster with that of a release. ``scripts/compat`` runs this."""
 
+import ast
 import shlex
 import subprocess
 import sys
@@ -12,7 +13,7 @@ from etcdmeta.node.rows import Row, compute_checksum
 from etcdmeta.reference.schema import TIME_CHECK
 from tests.compat.counting_node import COUNTING_PROGRAM, count_stored_rows
 from tests.compat.mixed_nodes import MixedNodes, make_lines, open_sqlite, read_parquet
-from tests.compat.versions import REFERENCE_PROGRAM, ROOT, SECONDS, V0_2, V0_3
+from tests.compat.versions import REFERENCE_PROGRAM, ROOT, SECONDS, V0_2, V0_3, V0_4
 from tests.docs.pages import read_blocks
 
 
@@ -38,8 +39,28 @@ def test_reference_nodes_side_by_side(release, old, new):
             steps.go_back_from_parquet()
 
 
+@pytest.mark.parametrize("release", [V0_4])
+def test_nodes_with_parquet_and_deletions_side_by_side(release, old, new):
+    """Each version opens the other's Parquet shards, tombstones, backups of points and sizes."""
+    with (
+        reference_nodes(2, new.directory) as nodes,
+        MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store,
+    ):
+        steps = ParquetSteps(release, old, new, store, nodes)
+        steps.start_both()
+        steps.write_and_read_through_both()
+        steps.select_and_aggregate(status=200)
+        steps.delete_through_both()
+        steps.copy_both_ways()
+        steps.exchange_versions()
+        steps.restore_each_others_backups()
+        steps.compare_sizes()
+
+
 class Steps:
     """The node ``older`` begins with the version ``old``, and ``newer`` with ``new``."""
+
+    has_parquet = False
 
     def __init__(self, release, old, new, store, nodes):
         self.old, self.new, self.store, self.nodes = old, new, store, nodes
@@ -94,7 +115,7 @@ class Steps:
             self.new.run(f"shard copy {self.first_shards[source]} --from n{source.id} --to n{target.id}")
         self.cluster.check_files()
         self.check_which_rows_are_checked()
-        if self.has_checksums:
+        if self.has_checksums and not self.has_parquet:
             with open_sqlite(self.older, self.first_shards[self.newer]) as file:
                 assert not file.execute("SELECT time FROM points WHERE checksum IS NULL").fetchall()
 
@@ -181,3 +202,50 @@ class Steps:
         self.cluster.write(self.newer, make_lines(range(3490, 3520), "converted"))
         self.cluster.check_reads()
         assert admin.verify_shards(self.store, list(self.first_shards.values()), timeout=SECONDS).is_complete
+
+
+class ParquetSteps(Steps):
+    """For a release that has Parquet shards and deletions."""
+
+    has_parquet = True
+
+    def delete_through_both(self):
+        """Each deletion reaches both shards, so each version stores a tombstone that the other has made."""
+        self.backups_before = {node: self.cluster.back_up(node) for node in self.nodes}
+        self.cluster.delete(self.older, range(100, 200))
+        self.cluster.delete(self.newer, range(1700, 1750))
+        self.cluster.check_reads()
+
+    def exchange_versions(self):
+        """Each node misses a deletion, and returns with the other's version. So one is upgraded, and one goes back."""
+        absences = (self.newer, self.old, self.older), (self.older, self.new, self.newer)
+        for number, (absent, version, present) in enumerate(absences):
+            absent.stop()
+            self.cluster.delete(present, range(500 + 10 * number, 505 + 10 * number))
+            self.restart(absent, version)
+            self.cluster.check_files()
+        self.older, self.newer = self.newer, self.older
+        self.write_through_both("exchanged")
+        self.select_and_aggregate(status=200)
+        assert admin.verify_shards(self.store, list(self.first_shards.values()), timeout=SECONDS).is_complete
+
+    def restore_each_others_backups(self):
+        for source, target in (self.nodes, reversed(self.nodes)):
+            refusal = self.cluster.restore(target, self.backups_before[source])
+            assert (refusal.status, "the deletion with the version" in refusal.text) == (400, True), refusal
+            database = self.store.create_database(f"from{source.id}", replicas=1).name
+            assert self.cluster.restore(target, self.cluster.back_up(source), database).status == 204
+            self.cluster.check_reads([target], database)
+        self.cluster.check_reads()
+
+    def compare_sizes(self):
+        """The nodes are stopped, so that both versions see the same reports."""
+        self.store.wait_for(lambda snapshot: all(snapshot.copy_sizes(node.id) for node in self.nodes), SECONDS)
+        for node in self.nodes:
+            node.stop()
+        script = f"""if 1:
+            from etcdmeta import MetaStore
+            with MetaStore.open({self.new.endpoints}, cluster={self.new.cluster!r}) as store:
+                print([store.snapshot().copy_sizes(node_id) for node_id in (1, 2)])"""
+        snapshot = self.store.read_consistent()
+        assert ast.literal_eval(self.old.python("-c", script)) == [snapshot.copy_sizes(node_id) for node_id in (1, 2)]
