@@ -9,6 +9,7 @@ import re
 import ssl
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
+from http import HTTPStatus
 from typing import IO
 from urllib.parse import quote
 
@@ -16,6 +17,7 @@ import aiohttp
 from aiohttp import web
 
 from etcdmeta.agent.http.body import CHUNK_BYTES
+from etcdmeta.agent.http.refusal_reasons import ERROR_HEADER
 from etcdmeta.agent.http.write_v2 import WRITE_V2_PATH
 from etcdmeta.errors import Unavailable
 
@@ -34,12 +36,13 @@ _RESPONSE_HEADERS = (
     "Content-Encoding",
     "Request-Id",
     "WWW-Authenticate",
-    "X-Influxdb-Error",
+    ERROR_HEADER,
     "Retry-After",
     "X-Reason",
 )
 _NO_DATABASE = re.compile(rb'{\s*("results":\s*\[\s*{\s*"statement_id":\s*0,\s*)?"error":\s*"database not found')
 _START_BYTES = 256
+_MAX_REFUSAL_BYTES = 2**16
 
 
 class DataForwarder:
@@ -80,8 +83,9 @@ class DataForwarder:
         headers = {"Via": _VIA, **_select(request.headers, _REQUEST_HEADERS)}
         if actor:
             headers[ACTOR_HEADER] = quote(actor, safe="@:", errors="replace")
-        if request.path == WRITE_V2_PATH and "Authorization" in headers:
-            headers["Authorization"] = _replace_token(headers["Authorization"])
+        is_v2 = request.path == WRITE_V2_PATH
+        if is_v2:
+            _translate_to_v1(headers)
         data = body if isinstance(body, Mapping) else _read_file(body)
         if not isinstance(body, Mapping):
             headers["Content-Length"] = str(body.tell())
@@ -98,6 +102,9 @@ class DataForwarder:
                 start = await self._read_start(answer)
                 response.set_status(answer.status)
                 response.headers.update(_select(answer.headers, _RESPONSE_HEADERS))
+                if is_v2 and answer.status >= HTTPStatus.BAD_REQUEST:  # The port must add to its body.
+                    refusal = start + await _read_up_to(answer, _MAX_REFUSAL_BYTES)
+                    return web.Response(status=answer.status, headers=response.headers, body=refusal)
                 await response.prepare(request)
                 await response.write(start)
                 async for chunk in answer.content.iter_any():
@@ -116,10 +123,7 @@ class DataForwarder:
 
     async def _read_start(self, answer: aiohttp.ClientResponse) -> bytes:
         """The first bytes of an answer. Raises `Unavailable` if they contradict the metadata."""
-        try:
-            start = await answer.content.readexactly(_START_BYTES)
-        except asyncio.IncompleteReadError as short:
-            start = short.partial
+        start = await _read_up_to(answer, _START_BYTES)
         is_gzip = answer.headers.get("Content-Encoding") == "gzip"
         if _NO_DATABASE.match(zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(start) if is_gzip else start):
             raise Unavailable(
@@ -129,6 +133,20 @@ class DataForwarder:
                 remedy="use a database that is built on etcdmeta, or send the request to influxd itself",
             )
         return start
+
+
+async def _read_up_to(answer: aiohttp.ClientResponse, size: int) -> bytes:
+    try:
+        return await answer.content.readexactly(size)
+    except asyncio.IncompleteReadError as short:
+        return short.partial
+
+
+def _translate_to_v1(headers: dict[str, str]) -> None:
+    """Changes the headers of a request to `WRITE_V2_PATH`, which is forwarded to ``/write``."""
+    headers.pop("Accept-Encoding", None)  # The agent must be able to read a refusal.
+    if "Authorization" in headers:
+        headers["Authorization"] = _replace_token(headers["Authorization"])
 
 
 def _replace_token(authorization: str) -> str:

@@ -32,6 +32,7 @@ from etcdmeta.agent.http.query_forms import (
     read_form,
     wants_csv,
 )
+from etcdmeta.agent.http.refusal_reasons import ERROR_HEADER, format_error_header
 from etcdmeta.agent.http.server import Handler, error_response
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, get_write_parameters
 from etcdmeta.agent.status import AgentInfo
@@ -248,7 +249,7 @@ def _as_influxdb(handler: Handler) -> Handler:
                 response.set_status(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
             response.body = text.encode(errors="replace")
             response.headers["Content-Type"] = "text/csv" if is_csv else "application/json"
-            response.headers["X-Influxdb-Error"] = message[:1024].encode("unicode_escape").decode()
+            response.headers[ERROR_HEADER] = format_error_header(message)
         if not response.prepared:
             response.headers.update(_HEADERS)
         return response

@@ -31,6 +31,7 @@ from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.http.connection import follow_request
 from etcdmeta.agent.http.listener import Listener
 from etcdmeta.agent.http.refusal_page import adapt_to_browser
+from etcdmeta.agent.http.refusal_reasons import add_reasons
 from etcdmeta.agent.open_files import HTTP_PORT_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import (
@@ -99,7 +100,7 @@ class HttpServer:
         """The port on which the server listens. 0 before the start."""
         self._host_names = host_names
         self._certificates = certificates
-        app = web.Application(middlewares=[follow_request, self._check_request])
+        app = web.Application(middlewares=[follow_request, add_reasons, self._check_request])
         app.add_routes(routes)
         self._runner = web.AppRunner(
             app,

@@ -1,6 +1,7 @@
 """Requests as Telegraf, Kapacitor and broken networks send them, with a database that records what reaches it."""
 
 import gzip
+import json
 import socket
 import threading
 import zlib
@@ -37,13 +38,14 @@ def database():
             self.send_response(server.status)
             self.send_header("Retry-After", "1")
             self.end_headers()
+            self.wfile.write(server.answer)
 
     class Server(ThreadingHTTPServer):
         request_queue_size = 128
 
     with Server(("127.0.0.1", 0), Handler) as server:
         server.bodies, server.url = [], f"http://127.0.0.1:{server.server_port}"
-        server.status = 204
+        server.status, server.answer = 204, b""
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
         server.shutdown()
@@ -97,6 +99,26 @@ def test_client_of_influxdb_2_writes_to_a_database_that_has_only_the_old_path(ht
     with pytest.raises(ApiException) as refusal:
         write("ann:p:w", "d")
     assert refusal.value.retry_after == "1"
+
+
+def test_each_refusal_has_its_reason_where_clients_of_influxdb_2_read_it(http_agent, database):
+    store, port = http_agent(data_url=database.url)
+    store.create_database("d")
+    long_reason = "line 1: " + "🌡" * 1000
+    database.status, database.answer = 400, json.dumps({"error": long_reason}).encode()
+    for options, code, reason in [
+        ({"bucket": "d", "headers": {"Accept-Encoding": "gzip"}}, "invalid", long_reason),
+        ({"bucket": "none"}, "not found", "database not found"),
+        ({"bucket": "d", "headers": {"Host": "other.example"}}, "invalid", "unknown host"),
+    ]:
+        answer = ask(port, "POST /api/v2/write", body=b"m v=", **options)
+        refusal = json.loads(answer.text)
+        assert answer.headers.get_content_type() == "application/json"
+        assert (refusal["code"], refusal["message"][: len(reason)]) == (code, reason)
+        assert refusal["error"] == refusal["message"]
+        assert answer.headers["X-Influxdb-Error"].startswith(reason[:7])
+        assert len(answer.headers["X-Influxdb-Error"]) <= 1024
+    assert "gzip" not in database.last_request.headers.get("Accept-Encoding", "")
 
 
 def test_refusals_name_the_way(http_agent, monkeypatch):
