@@ -213,6 +213,17 @@ def test_a_failure_half_way_is_no_success(database, monkeypatch, query, error, e
     assert database.read() == left
 
 
+def test_a_dry_run_names_the_files_that_are_not_erased_yet(database, monkeypatch):
+    def fail(*_):
+        raise OSError
+
+    monkeypatch.setattr(database.node.storage, "erase_rows", fail)
+    database.ask(q=DELETE_ANN)
+    (result,) = database.ask(q=DELETE_ANN, dry_run="true", user="writer").results
+    assert [table["name"] for table in result["series"]] == ["would_delete", "remaining"]
+    assert "until it has erased them" in result["messages"][0]["text"]
+
+
 @pytest.mark.long
 def test_the_answer_names_the_files_of_a_node_that_is_down(etcd_cluster, tmp_path):
     with NodeRig(etcd_cluster.endpoints, "remaining-files", tmp_path) as own:

@@ -35,7 +35,8 @@ class RemainingFiles:
 class DeletionResult:
     """How many ``series`` had selected ``values``, not counting replicas, and how many ``shards`` were searched.
 
-    ``remaining`` is empty if the values have left the files of all nodes. A dry run says what would remain.
+    ``remaining`` is empty if the values have left the files of all nodes. A dry run lists the files that may have
+    selected values besides the counted ones, such as those of an earlier deletion that are not erased yet.
     """
 
     series: int
@@ -56,15 +57,23 @@ class NodeFiles:
 
     - ``present``: the shards of which it has files. None if it has not said so.
     - ``erasures``: for each shard whose tombstone it has stored, why it has not confirmed the erasure; else empty.
+      In a dry run, it has the shards in which the node has counted.
     """
 
     def __init__(
-        self, snapshot: Snapshot, node_id: int, present: Collection[int] | None, erasures: Mapping[int, str]
+        self,
+        snapshot: Snapshot,
+        node_id: int,
+        present: Collection[int] | None,
+        erasures: Mapping[int, str],
+        *,
+        is_dry_run: bool,
     ) -> None:
         self._snapshot = snapshot
         self._node_id = node_id
         self._present = present
         self._erasures = erasures
+        self._is_dry_run = is_dry_run
 
     def find_remaining(self, concerned: Collection[int]) -> Iterator[RemainingFiles]:
         """``concerned``: the shards whose rows the deletion selects, also those of deleted groups."""
@@ -101,8 +110,11 @@ class NodeFiles:
             return None
         if not has_answered:
             return _Reason("until it is back and has caught up")
-        # An owner that serves by now has erased the values during its copy.
-        return None if owner.serves else _Reason("until it has caught up; see `etcdmeta shard status`")
+        if not owner.serves:
+            return _Reason("until it has caught up; see `etcdmeta shard status`")
+        if self._is_dry_run:
+            return _Reason("in files that it has not counted; see `etcdmeta shard status`, and repeat the dry run")
+        return None  # An owner that serves by now has erased the values during its copy.
 
     def _describe(self, reason: _Reason, shard_ids: Sequence[int]) -> RemainingFiles:
         named = shard_ids if len(shard_ids) <= _MAX_NAMED_SHARDS else ()

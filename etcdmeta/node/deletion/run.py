@@ -92,7 +92,10 @@ class Deletion:
         nodes = await self._survey.ask_nodes(snapshot)
         require_able_nodes(snapshot, nodes)
         result = await self._find_targets()
-        if self._targets and not self._request.dry_run:
+        if self._request.dry_run:
+            # The count lacks the rows that an earlier deletion hides, although they may still be in the files.
+            await map_in_parallel(self._await_erasure, self._survey.counted_on)
+        elif self._targets:
             await self._record_beginning(result)
             await self._write_tombstones()
             await self._record_end(result)
@@ -213,5 +216,6 @@ class Deletion:
                     concerned.update(shard.id for shard in group.shards)
         remaining: list[RemainingFiles] = []
         for node_id, found in nodes.items():
-            remaining += NodeFiles(latest, node_id, found.shard_ids, self._erasures[node_id]).find_remaining(concerned)
+            files = NodeFiles(latest, node_id, found.shard_ids, self._erasures[node_id], is_dry_run=request.dry_run)
+            remaining += files.find_remaining(concerned)
         return tuple(remaining)

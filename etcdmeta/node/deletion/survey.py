@@ -26,6 +26,10 @@ from etcdmeta.node.wire.deletion_peers import DeletionPeers
 from etcdmeta.replication.tickets import Destination, Ticket, make_destination, require_trusted
 from etcdmeta.store.async_store import AsyncMetaStore
 
+_KEEP_ALIVES_OF_DRY_RUN = 10
+"""An owner sends these only while it erases. So no slow network or busy machine looks like an unfinished erasure."""
+_STILL_ERASING = "it has not finished yet"
+
 
 class NodeFindings(NamedTuple):
     """``shard_ids``: those of which the node has files; None if that is unknown. ``obstacle``: why it cannot delete."""
@@ -54,6 +58,9 @@ class Survey:
         self._times = times
         self._silent_nodes: set[int] = set()
         """A frozen node must not cost a timeout for each of its shards."""
+        self._erasing_nodes: set[int] = set()
+        """Likewise, a dry run waits for each node only once."""
+        self.counted_on: list[Destination] = []
 
     # --- The nodes
 
@@ -105,6 +112,7 @@ class Survey:
             owner = make_destination(snapshot, group, shard, node_id)
             try:
                 answers.append(await self._measure_copy(owner, own_version))
+                self.counted_on.append(owner)
             except EtcdMetaError as error:
                 problems.append(f"node {node_id}: {error.message}")
 
@@ -139,14 +147,26 @@ class Survey:
         return ShardFindings(extent, [each for each in tombstones if each.version > own_version])
 
     async def await_erasure(self, owner: Destination) -> str:
-        """Returns why the owner has not confirmed it. Empty if it has."""
+        """Returns why the owner has not confirmed it. Empty if it has. A dry run waits only for a moment."""
         if owner.node_id in self._silent_nodes:
             return "it is silent"
+        if owner.node_id in self._erasing_nodes:
+            return _STILL_ERASING
+        answering = self._peers.await_erasure(owner)
+        if self._request.dry_run:
+            answering = self._end_early(owner.node_id, answering)
         try:
-            await self._await_answer(owner.node_id, self._peers.await_erasure(owner))
+            await self._await_answer(owner.node_id, answering)
         except EtcdMetaError as error:
             return error.message
         return ""
+
+    async def _end_early(self, node_id: int, answering: Answering) -> Answering:
+        async with aclosing(answering):
+            for _ in range(_KEEP_ALIVES_OF_DRY_RUN):
+                yield await anext(answering)
+        self._erasing_nodes.add(node_id)
+        raise ShardUnavailable(_STILL_ERASING)
 
     def note_answer(self, node_id: int) -> None:
         self._silent_nodes.discard(node_id)
