@@ -4,7 +4,7 @@ from hashlib import shake_128
 from itertools import pairwise
 
 from etcdmeta.demo.shard_files import is_sqlite
-from etcdmeta.node import DataPoint
+from etcdmeta.node import DataPoint, Selection
 from tests.damage import faults
 from tests.damage.reference_node import read_remaining_values
 from tests.rigs.nodes import NOW
@@ -32,6 +32,7 @@ class CheckedShard:
         self.database = database
         self.acknowledged = {}
         self._written = set()
+        self._deleted = set()
         self._writes = 0
         self._cluster = cluster
 
@@ -52,6 +53,19 @@ class CheckedShard:
         """The points from the first bound up to the last. A Parquet shard gets a file for each of up to eight parts."""
         for first, end in pairwise(bounds):
             self.write(node, range(first, end))
+
+    def delete(self, node, numbers, **options):
+        """``numbers``: a range."""
+        start, end = time_of(numbers.start), time_of(numbers.stop)
+        result = node.database.delete(self.database, start, end, selection=Selection("cpu"), timeout=TIMEOUT, **options)
+        if not options.get("dry_run"):
+            keys = {_key(time_of(number)) for number in numbers}
+            self._deleted |= {(key, value) for key, value in self._written if key in keys}
+            self.acknowledged = {key: value for key, value in self.acknowledged.items() if key not in keys}
+        return result
+
+    def has_deleted_values(self, node):
+        return bool(self._deleted & read_remaining_values(node.database, self))
 
     def change_value(self, node, number, rng):
         """Changes one byte of a point's value in the node's SQLite file, or any byte of the Parquet file with it."""
@@ -86,6 +100,7 @@ class CheckedShard:
         for node in self._cluster.running_nodes():
             rows = _by_key(node.read(self.database))
             assert not self._find_invented(rows), f"n{node.node_id} has returned damaged values of {self}"
+            assert not self._deleted & rows.items(), f"n{node.node_id} has returned deleted points of {self}"
             lacking = self.count_lacking(rows)
             assert may_be_incomplete or not lacking, f"a read of {self} through n{node.node_id} lacks {lacking} points"
 

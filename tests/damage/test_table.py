@@ -6,6 +6,8 @@ file exists.
 
 All shards are Parquet files, except the victim's in the cells of SQLite. If that node is stopped for the fault, it
 starts again as after an upgrade, and so heals into Parquet files.
+
+In the cells of tombstones, the victim has not erased the last deletion yet, so only its tombstone hides these points.
 """
 
 import json
@@ -13,18 +15,21 @@ from typing import NamedTuple
 
 import pytest
 
+from etcdmeta.node.storage.tombstone_file import TombstoneFile
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults, shard_faults
-from tests.damage.checked_shards import CheckedShard
+from tests.damage.checked_shards import CheckedShard, time_of
 from tests.damage.faults import FAULTS, OLDER_VERSION
 from tests.damage.reference_node import ReferenceNode
 from tests.damage.shard_faults import SHARD_FILES
+from tests.rigs.waiting import wait_until
 from tests.sizes import soak
 
 pytestmark = pytest.mark.long
 
-FILES = (*SHARD_FILES, "gate", "identity", "cache")
+TOMBSTONE_FILES = ("tombstones", "erased")
+FILES = (*SHARD_FILES, *TOMBSTONE_FILES, "gate", "identity", "cache")
 
 
 class Cell(NamedTuple):
@@ -34,7 +39,7 @@ class Cell(NamedTuple):
 
     @property
     def is_in_shard(self):
-        return self.file in SHARD_FILES
+        return self.file in (*SHARD_FILES, *TOMBSTONE_FILES)
 
     @property
     def can_affect_moves(self):
@@ -47,7 +52,8 @@ class Cell(NamedTuple):
 
 CELLS = [Cell(file, fault, is_running) for file in FILES for fault in FAULTS for is_running in (False, True)]
 CELLS_OF_CI = {
-    # Each fault in a shard, and each file at both moments. The gate also with the one fault that lets it start.
+    # Each fault in a shard, and each file at both moments; the two files of tombstones count as one. The gate also
+    # with the one fault that lets it start.
     Cell("parquet", "deleted", is_running=True),
     Cell("parquet", "block of zeros", is_running=False),
     Cell("parquet", "read errors", is_running=True),
@@ -55,6 +61,8 @@ CELLS_OF_CI = {
     Cell("list", OLDER_VERSION, is_running=False),
     Cell("sqlite", "cut in half", is_running=False),
     Cell("sqlite", "changed byte", is_running=True),
+    Cell("tombstones", OLDER_VERSION, is_running=False),
+    Cell("erased", "read errors", is_running=True),
     Cell("gate", "deleted", is_running=False),
     Cell("gate", "changed byte", is_running=True),
     Cell("gate", OLDER_VERSION, is_running=False),
@@ -67,7 +75,8 @@ CELLS_OF_CI = {
 
 @pytest.mark.parametrize("cell", [cell if cell in CELLS_OF_CI else soak(cell) for cell in CELLS], ids=str)
 def test_cell(cell, cluster, rng):
-    Trial(cell, cluster, rng).run()
+    kind = TombstoneTrial if cell.file in TOMBSTONE_FILES else Trial
+    kind(cell, cluster, rng).run()
 
 
 class Trial:
@@ -93,7 +102,7 @@ class Trial:
         if not self.cell.is_running:
             self.victim.stop()
         self.inflict(older)
-        self.hit = [shard for shard in self.shards if self.victim.stored(shard) != shard.acknowledged]
+        self.hit = self.find_hit()
         if not self.cell.is_running:
             self.start_victim()
         self.read_and_write()
@@ -103,6 +112,9 @@ class Trial:
         if self.cell.is_running and not self.cell.is_in_shard:
             self.victim.restart()  # only a start reads these files
         self.check_end()
+
+    def find_hit(self):
+        return [shard for shard in self.shards if self.victim.stored(shard) != shard.acknowledged]
 
     def own_file(self):
         """For a cell that is not in a shard."""
@@ -190,3 +202,53 @@ class Trial:
             shard.check_disks()
             shard.wait_until_complete_on(self.victim, self.spare or self.other)
             shard.check_reads()
+
+
+class TombstoneTrial(Trial):
+    """The fault hits a file of each shard in ``gate.tombstones`` or ``gate.erased``."""
+
+    ERASED, HIDDEN, LATER = range(4, 10), range(24, 30), range(44, 50)
+    """The points of three deletions. The last one follows the fault."""
+
+    def path(self, shard):
+        return self.victim.database.storage.folder / f"gate.{self.cell.file}" / str(shard.id)
+
+    def fill(self):
+        def fail(*_):
+            raise OSError("no erasure before the fault")
+
+        for shard in self.shards:
+            shard.write(self.victim, range(0, 100, 2))
+            shard.delete(self.victim, self.ERASED)
+        older = {shard: self.path(shard).read_bytes() for shard in self.shards}
+        self.victim.database.storage.erase_rows = fail
+        for shard in self.shards:
+            shard.delete(self.other, self.HIDDEN)
+            assert shard.has_deleted_values(self.victim)
+        return older
+
+    def inflict(self, older):
+        for shard in self.shards:
+            faults.inflict(self.cell.fault, self.path(shard), self.rng, older[shard])
+
+    def find_hit(self):
+        return self.shards if self.cell.file == "tombstones" else []
+
+    def read_and_write(self):
+        read_first, written_first, _ = self.shards
+        read_first.check_reads()
+        vars(self.victim.database.storage).pop("erase_rows", None)
+        written_first.delete(self.other, self.LATER)
+        written_first.check_reads()
+        wait_until(lambda: not read_first.delete(self.other, self.HIDDEN, dry_run=True).remaining, read_first.explain)
+        assert not read_first.has_deleted_values(self.victim), "a dry run has listed no files"
+        super().read_and_write()
+
+    def check_end(self):
+        """The last owners have got both tombstones, which alone keep out a late write."""
+        super().check_end()
+        for shard in self.shards:
+            for node in (self.victim, self.spare):
+                kept = TombstoneFile(node.database.storage.folder, shard.id)
+                assert not kept.damage
+                assert {time_of(self.ERASED.start), time_of(self.HIDDEN.start)} <= {each.start for each in kept.all}

@@ -113,7 +113,15 @@ class TombstoneFile:
         self._content_checksum = zlib.crc32(content)
 
     def _save_erased(self, count: int) -> None:
-        self._markers.add(self._shard_id, self._seal(b"%d %d" % _Counts(len(self.all), count)).decode())
+        text = self._seal(b"%d %d" % _Counts(len(self.all), count)).decode()
+        try:
+            self._markers.add(self._shard_id, text)
+        except OSError as error:
+            if error.errno not in READ_ERRORS:
+                raise
+            # A damaged file would otherwise keep each later deletion and erasure from ending.
+            self._markers.remove(self._shard_id)
+            self._markers.add(self._shard_id, text)
         self._erased = count
 
     # --- Reading
