@@ -40,7 +40,7 @@ from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
 from tests.compat.surface import read_surface
 from tests.compat.versions import FIRST, NEWEST, ROOT, SECONDS, V0_1, V0_2, V0_3
-from tests.docs.pages import read_blocks, read_steps
+from tests.docs.pages import read_blocks, read_program, read_steps
 from tests.docs.reference import NOT_RUN, parse
 from tests.influxdb.fixture_files import FIXTURES
 from tests.store.every_command import create_base
@@ -88,15 +88,22 @@ def read_pages(source):
     return [list(read_blocks(page)) for page in (source / "README.md", *sorted(source.glob("etcdmeta/docs/*.md")))]
 
 
+def read_programs(source):
+    """Each block of Python is a program, except that those of the page on DuckDB are one together."""
+    blocks = [block for page in read_pages(source) for block in page if block.language == "python"]
+    joined = [read_program(page) for page in source.glob("etcdmeta/docs/duckdb.md")]
+    return [*joined, *(block for block in blocks if block.page.name != "duckdb.md")]
+
+
 def test_python_examples(old, etcd, new, monkeypatch):
-    monkeypatch.chdir(new.directory)
-    blocks = [block for page in read_pages(old.path) for block in page if block.language == "python"]
+    blocks = read_programs(old.path)
     assert len(blocks) > 5
     for number, block in enumerate(blocks):
         name = f"{new.cluster}-{number}"
+        monkeypatch.chdir(new.elsewhere(name).directory)  # Several examples use the same data directory.
         text = block.text.replace("localhost:2379", new.endpoints[0])
         text = re.sub('"prod"|"example"', f'"{name}"', text)
-        is_server = "main(MyStorage)" in text or block.page.name == "tutorial.md"
+        is_server = "main(MyStorage" in text or block.page.name == "tutorial.md"
         with ExitStack() as stack:
             for address in re.findall(r"127\.0\.0\.1:[1-9]\d+", block.text):
                 stack.callback((lease := PortLease("127.0.0.1", 1)).release)
