@@ -9,7 +9,7 @@ from itertools import islice
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.errors import PointsRefused
+from etcdmeta.errors import MessageTooLarge
 from etcdmeta.model.routing import series_key
 from etcdmeta.node import DataPoint, KeyedPoint
 from etcdmeta.node.batches import int64
@@ -18,7 +18,12 @@ from etcdmeta.reference.line_protocol import PlainParser, TimeScale
 from etcdmeta.reference.simple_lines import PARSED_SCHEMA, SimpleLines, parse_simple_lines
 
 MAX_ROWS_BYTES = 250_000_000
-"""Of one request. In SQLite each row repeats its series, so a small body could otherwise fill a disk."""
+MAX_GROWTH = 1000
+"""The rows of a request may exceed `MAX_ROWS_BYTES` only if they are at most so many times as large as its body.
+
+In SQLite each row repeats its series, so a small body could otherwise fill a disk. Few bodies come near this, and they
+must not be refused lightly: some collectors discard their points after any status from 400 to 499.
+"""
 _ROW_OVERHEAD_BYTES = 60
 _PIECE_BYTES = 2_000_000
 """The usual request of 5,000 lines is one piece."""
@@ -35,21 +40,27 @@ _MAX_PLAIN_FIELDS = 10_000
 
 
 def parse_pieces(body: bytes, scale: TimeScale) -> Iterator[pa.RecordBatch]:
-    """Yields the points in the order of their lines. The iteration blocks, and raises `PointsRefused`."""
+    """Yields the points in the order of their lines. The iteration blocks, and raises `PointsRefused`.
+
+    It raises `MessageTooLarge` for valid lines that could be stored in smaller requests.
+    """
     pieces = _read_pieces(body, scale)
+    limit = max(MAX_ROWS_BYTES, MAX_GROWTH * len(body))
     # To count the rows of a single line would take nearly as long as to parse it.
     most_rows_bytes = len(body) * (len(body) + _ROW_OVERHEAD_BYTES)
-    return pieces if most_rows_bytes <= MAX_ROWS_BYTES else _limit_rows(pieces)
+    return pieces if most_rows_bytes <= limit else _limit_rows(pieces, limit)
 
 
-def _limit_rows(pieces: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _limit_rows(pieces: Iterable[pa.RecordBatch], limit: int) -> Iterator[pa.RecordBatch]:
     rows_bytes = 0
     for points in pieces:
         rows_bytes += _count_rows_bytes(points)
-        if rows_bytes > MAX_ROWS_BYTES:
-            raise PointsRefused(
+        if rows_bytes > limit:
+            raise MessageTooLarge(
                 "the write has too many fields for the length of its series",
-                rule=f"each field counts with its series, and one write has at most {MAX_ROWS_BYTES:,} bytes",
+                value=rows_bytes,
+                rule=f"each field counts with its series, and a write then has at most {MAX_ROWS_BYTES:,} bytes, "
+                f"or {MAX_GROWTH:,} times the size of its body",
                 remedy="split it, or use shorter tags",
             )
         yield points
