@@ -43,6 +43,11 @@ _TAG_VALUE = r"(?:[^\\, =]++|\\[, =]?+)++"
 _KEY = re.compile(f"{_MEASUREMENT}(?P<tags>(?:,{_TAG_KEY}={_TAG_VALUE})*+)")
 _TAG = re.compile(f",({_TAG_KEY})={_TAG_VALUE}")
 
+# A name that ends with a backslash seems to escape the next separator. If that leaves no valid tag, it gives way.
+_LENIENT_PART = r"(?:[^\\,=]++|\\[,=]?)"
+_LENIENT_TAG = re.compile(rf",({_LENIENT_PART}*)=({_LENIENT_PART}+)(?=,|\Z)")
+_UNTIL_TAGS = re.compile(r"(?:[^\\,]++|\\,?+)*+")
+
 
 class TimedPoint(Protocol):
     """What routing reads of a point that brings its series key or its hash. ``time`` is in nanoseconds since 1970."""
@@ -171,6 +176,34 @@ def _escape_measurement(text: str) -> str:
 
 def _escape_tag(text: str) -> str:
     return text.replace(",", r"\,").replace(" ", r"\ ").replace("=", r"\=")
+
+
+def unescape_measurement(text: str) -> str:
+    """A measurement needs no escape for ``=``, so a backslash before it belongs to the name."""
+    return text.replace(r"\,", ",").replace(r"\ ", " ")
+
+
+def unescape_tag(text: str) -> str:
+    return text.replace(r"\,", ",").replace(r"\ ", " ").replace(r"\=", "=")
+
+
+def split_series_key(key: str) -> tuple[str, dict[str, str]]:
+    """The measurement and the tags that a key reads as, without their escapes."""
+    measurement = _UNTIL_TAGS.match(key)
+    assert measurement is not None  # The pattern also matches an empty text.
+    tags = _LENIENT_TAG.findall(key, measurement.end())
+    return unescape_measurement(measurement[0]), {unescape_tag(name): unescape_tag(value) for name, value in tags}
+
+
+def reads_back(measurement: str, tags: Mapping[str, str]) -> bool:
+    """Whether the key of this series reads as the same series. If not, another series may have the same key.
+
+    A key has no escape for a backslash, so one at the end of a name looks like the escape of the next separator.
+    """
+    if "\\\0" not in "\0".join((measurement, *tags, *tags.values(), "")):
+        return True
+    key = series_key(measurement, tags).decode(errors="surrogateescape")
+    return split_series_key(key) == (measurement, {name: value for name, value in tags.items() if value})
 
 
 def is_series_key(text: str) -> bool:

@@ -10,10 +10,10 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from etcdmeta.errors import PointsRefused
-from etcdmeta.model.routing import is_series_key, series_key
+from etcdmeta.model.routing import is_series_key, reads_back, series_key, split_series_key
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.batches import NAMES
-from etcdmeta.node.rows import AnyPoint, KeyedPoint
+from etcdmeta.node.rows import AnyPoint, DataPoint, KeyedPoint
 
 POINT_SCHEMA = pa.schema(
     {"time": pa.int64(), "series": NAMES, "fields": pa.map_(pa.string(), pa.string()), "version": pa.int64()}
@@ -24,6 +24,7 @@ MAX_POINT_BYTES = 64_000_000
 """Of the texts in a point's rows. Even if JSON must escape each character, they stay below the limit of the wire."""
 _PIECE_BYTES = 32_000_000
 _EXCERPT_CHARACTERS = 200
+_BACKSLASH = ord("\\")
 
 
 class PointSource(NamedTuple):
@@ -93,17 +94,17 @@ def _check_point(point: AnyPoint, number: int) -> int:
     try:
         if isinstance(point, KeyedPoint):
             has_measurement = bool(point.series)
-            series_size = len(str.encode(point.series))
+            names = str.encode(point.series)
         else:
             has_measurement = bool(point.measurement)
-            series_size = len("".join((point.measurement, *point.tags, *point.tags.values())).encode())
+            names = "".join((point.measurement, *point.tags, *point.tags.values())).encode()
         fields_size = len("".join((*point.fields, *point.fields.values())).encode())
     except (TypeError, AttributeError, UnicodeEncodeError):
         rule = "tags and fields are mappings, and all names and values are strings of valid Unicode"
         raise refusal("has a name or value that is not text", rule, "convert it, for example with str()") from None
     if not has_measurement or not point.fields:
         raise refusal("has no measurement or no field", "a point needs both", "add it, or leave out the point")
-    size = series_size * len(point.fields) + fields_size
+    size = len(names) * len(point.fields) + fields_size
     if size > MAX_POINT_BYTES:
         rule = f"at most {MAX_POINT_BYTES:,}; the measurement and the tags count once for each field"
         raise refusal(f"has {size:,} bytes", rule, "split it into several points, or shorten its tags")
@@ -112,10 +113,26 @@ def _check_point(point: AnyPoint, number: int) -> int:
     if point.version is not None and (type(point.version) is not int or not -(2**63) <= point.version < 2**63):
         rule = "a version is a signed integer of 64 bits"
         raise refusal(f"has the version {point.version!r}", rule, "leave it out to use the node's clock")
-    # All keys are checked again as columns. That check cannot be as strict with backslashes.
-    if isinstance(point, KeyedPoint) and "\\" in point.series and not is_series_key(point.series):
-        raise refuse_series(number, point.series)
+    if _BACKSLASH in names:
+        _check_backslashes(point, number)
     return size
+
+
+def _check_backslashes(point: AnyPoint, number: int) -> None:
+    """All keys are checked again as columns. That check does not know the tags, and cannot be as strict."""
+    if isinstance(point, KeyedPoint):
+        if not is_series_key(point.series):
+            raise refuse_series(number, point.series)
+    elif not reads_back(point.measurement, point.tags):
+        raise _refuse_ambiguous_series(number, point)
+
+
+def _refuse_ambiguous_series(number: int, point: DataPoint) -> PointsRefused:
+    given = repr((point.measurement, dict(point.tags)))[:_EXCERPT_CHARACTERS]
+    read = repr(split_series_key(_find_series(point)))[:_EXCERPT_CHARACTERS]
+    rule = "in a series key, a backslash at the end of a name must not look like the escape of the next comma or ="
+    remedy = "remove that backslash, or put another character behind it"
+    return refuse_point(number, f"has the series {given}, whose key would be read as {read}", rule, remedy)
 
 
 def refuse_time(number: int, time: object) -> PointsRefused:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
 from functools import partial
 
@@ -10,21 +9,19 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from etcdmeta.errors import InvalidInput
-from etcdmeta.model.routing import series_key
+from etcdmeta.model.routing import split_series_key
 from etcdmeta.node.batches import NO_ROWS, TRUE, Batch, drop_unused_names, int64, join_batches, key_at, renumber_names
 from etcdmeta.node.selection import Selection
 from etcdmeta.node.series_keys import has_measurement
 from etcdmeta.node.series_memo import SeriesMemo
 from etcdmeta.node.table_column import find_inconvertible, string
-from etcdmeta.node.wide import SEPARATORS, TableLayout, escape_name
+from etcdmeta.node.wide import TableLayout, escape_name
 from etcdmeta.node.wide_values import parse_values
 
 _TIMES = pa.timestamp("ns", "UTC")
 _EXCERPT_CHARACTERS = 200
 _BETWEEN_TAGS = b"\xff"
 """UTF-8 never has this byte."""
-# A value that ends with a backslash seems to escape the next comma. It then runs into an "=", and gives way.
-_TAG = re.compile(r",((?:\\[,=]|[^,=])*)=((?:\\[,=]|[^,=])*)(?=,|\Z)")
 
 
 class WideShaper:
@@ -42,9 +39,8 @@ class WideShaper:
         self._measurement = layout.measurement
         self._fields = layout.fields
         self._stored_fields = pa.array(list(map(escape_name, layout.fields)), pa.string())
-        self._stored_tags = list(map(escape_name, layout.tags))
-        tags_start = len(series_key(layout.measurement, {}).decode())
-        self._tags_by_series = SeriesMemo(partial(_pick_tags, self._stored_tags, tags_start))
+        self._tags = list(layout.tags)
+        self._tags_by_series = SeriesMemo(partial(_pick_tags, self._tags))
         self._last_point = NO_ROWS
 
     def narrow(self, selection: Selection) -> Selection:
@@ -89,12 +85,12 @@ class WideShaper:
         return pa.RecordBatch.from_arrays(columns, schema=self.schema)
 
     def _split_tags(self, series: pa.DictionaryArray) -> list[pa.StringArray]:
-        if not self._stored_tags:
+        if not self._tags:
             return []
         series = renumber_names(series)
         tags = pc.split_pattern(self._tags_by_series.map(series.dictionary, pa.binary()), _BETWEEN_TAGS)
         columns = []
-        for index in range(len(self._stored_tags)):
+        for index in range(len(self._tags)):
             texts = pc.list_element(tags, int64(index)).view(pa.string())
             columns.append(pc.if_else(pc.equal(texts, string("")), string(None), texts).take(series.indices))
         return columns
@@ -107,13 +103,10 @@ def _mark_first_rows(rows: Batch) -> pa.BooleanArray:
     return pa.concat_arrays([pa.repeat(TRUE, 1), differs])
 
 
-def _pick_tags(names: list[str], start: int, series: str) -> bytes:
+def _pick_tags(names: list[str], series: str) -> bytes:
     """The values of these tags. They are joined, because that needs far less memory than a list."""
-    tags = dict(_TAG.findall(series, start))
-    joined = _BETWEEN_TAGS.join(tags.get(name, "").encode() for name in names)
-    for separator in map(str.encode, SEPARATORS):
-        joined = joined.replace(b"\\" + separator, separator)
-    return joined
+    _, tags = split_series_key(series)
+    return _BETWEEN_TAGS.join(tags.get(name, "").encode() for name in names)
 
 
 def _parse_field(rows: Batch, row_of_point: pa.Array, kind: pa.DataType) -> pa.Array:

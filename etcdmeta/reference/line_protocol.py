@@ -14,6 +14,7 @@ from time import monotonic, sleep
 from typing import NamedTuple, Self
 
 from etcdmeta.errors import PointsRefused
+from etcdmeta.model.routing import reads_back, unescape_measurement, unescape_tag
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import DataPoint
 
@@ -70,7 +71,8 @@ def _make_series_grammar(escape: bytes) -> _SeriesGrammar:
     )
 
 
-# Two backslashes before a separator have two meanings. The first one that gives a valid series counts.
+# Two backslashes before a separator have two meanings. The first one counts that gives a valid series,
+# and one whose key reads back.
 _SERIES_GRAMMARS = (
     _make_series_grammar(rb"\\."),  # In `dir=C:\\,host=a`, they are the end of the name.
     _make_series_grammar(rb"\\[,= ]?"),  # In `p=a\\,b`, the second one escapes the comma, as it does in InfluxDB.
@@ -166,14 +168,22 @@ class PlainParser:
     def _read_series(self) -> tuple[str, dict[str, str]]:
         """Returns the measurement and the tags."""
         start = self._position
+        is_ambiguous = False
         for grammar in _SERIES_GRAMMARS:
             series = grammar.series.match(self._body, start, start + MAX_SERIES_BYTES + len(b" "))
             gap = series and _BEFORE_FIELDS.match(self._body, series.end())
             if series and gap:
-                self._position = gap.end()
-                # A measurement needs no escape for `=`, so a backslash before it belongs to the name.
-                measurement = series["measurement"].decode().replace("\\,", ",").replace("\\ ", " ")
-                return measurement, self._decode_tags(grammar.tag.findall(series["tags"]))
+                measurement = unescape_measurement(series["measurement"].decode())
+                tags = self._decode_tags(grammar.tag.findall(series["tags"]))
+                if reads_back(measurement, tags):
+                    self._position = gap.end()
+                    return measurement, tags
+                is_ambiguous = True
+        if is_ambiguous:
+            raise self._refusal(
+                f"a name at {self._excerpt()} ends with a backslash, so the series key would be read as other tags",
+                "remove that backslash, or put another character behind it",
+            )
         raise self._explain_bad_series()
 
     def _explain_bad_series(self) -> PointsRefused:
@@ -193,7 +203,7 @@ class PlainParser:
         )
 
     def _decode_tags(self, pairs: list[tuple[bytes, bytes]]) -> dict[str, str]:
-        tags = {_unescape_tag(key): _unescape_tag(value) for key, value in pairs}
+        tags = {unescape_tag(key.decode()): unescape_tag(value.decode()) for key, value in pairs}
         if len(tags) < len(pairs):
             raise self._refusal("a tag may appear only once", "remove or rename the second one")
         return tags
@@ -264,10 +274,6 @@ class PlainParser:
     def _refusal(self, rule: str, remedy: str) -> PointsRefused:
         number = self._body.count(b"\n", 0, self._line_start) + 1
         return PointsRefused(f"unable to parse line {number}", value=number, rule=rule, remedy=remedy)
-
-
-def _unescape_tag(text: bytes) -> str:
-    return text.decode().replace("\\,", ",").replace("\\ ", " ").replace("\\=", "=")
 
 
 def _is_in_range(value: str) -> bool:

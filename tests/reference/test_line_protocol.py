@@ -70,6 +70,13 @@ def test_second_backslash_escapes_a_comma():
     assert point.tags == {"p": r"a\,b", "q": "c"}
 
 
+def test_a_line_whose_key_would_be_that_of_other_tags_is_refused():
+    (point,) = parse(rb"m,a=x\\,b\\=y v=1", "ns", 0)
+    assert point.tags == {"a": r"x\,b\=y"}
+    with pytest.raises(PointsRefused, match=r"line 2.* would be read as other tags"):
+        list(parse(b"m v=1\n" + rb"m,b\\=y,a=x\\ v=1", "ns", 0))
+
+
 def test_line_with_many_fields_becomes_several_points():
     names = [f"f{number}" for number in range(MAX_POINT_FIELDS + 1)]
     first, second = parse(f"m,t=1 {','.join(f'{name}=1' for name in names)} 5".encode(), "ns", 0)
