@@ -45,6 +45,13 @@ _NUMBER_AND_UNIT: Final = re.compile(
 )
 
 
+def count_nanoseconds(span: timedelta) -> int:
+    """The exact length. The ``Timedelta`` of pandas is a subclass that has nanoseconds beyond the microseconds."""
+    microseconds = (span.days * 86_400 + span.seconds) * 1_000_000 + span.microseconds
+    nanoseconds: int = getattr(span, "nanoseconds", 0)
+    return microseconds * MICROSECOND + nanoseconds
+
+
 class Duration(int):
     """A duration in nanoseconds, from 0 to 2^63-1. Raises `InvalidDuration` outside of that range.
 
@@ -73,8 +80,7 @@ class Duration(int):
         if isinstance(value, str):
             return cls.parse(value)
         if isinstance(value, timedelta):
-            microseconds = (value.days * 86_400 + value.seconds) * 1_000_000 + value.microseconds
-            return cls(microseconds * MICROSECOND)
+            return cls(count_nanoseconds(value))
         if isinstance(value, int) and not isinstance(value, bool):
             return cls(value)
         raise InvalidDuration(

@@ -7,19 +7,24 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime, timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 from etcdmeta.errors import InvalidDuration, InvalidTime
-from etcdmeta.model.durations import SECOND, Duration, parse_typed_duration
+from etcdmeta.model.durations import MICROSECOND, MILLISECOND, SECOND, Duration, count_nanoseconds, parse_typed_duration
 
 # InfluxDB 1.x reserves the lowest and highest values of int64 (its MinNanoTime and MaxNanoTime).
 MIN_TIME: Final = -9223372036854775806
 MAX_TIME: Final = 9223372036854775806
 
+YEAR_1971: Final = 365 * 24 * 3600 * SECOND
+"""As nanoseconds, a present time in any other unit is before this."""
+
 AnyTime = datetime | int
 """A datetime with a time zone, or nanoseconds since 1970."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_PRESENT: Final = range(10**17, 10**19)
+"""From 1973 to 2286."""
 _MAX_TEXT_LENGTH: Final = 100
 _RANGE: Final = "from 1677-09-21T00:12:43.145224194Z to 2262-04-11T23:47:16.854775806Z"
 _EXAMPLES: Final = "write it as 2026-11-23T00:00:00Z, 2026-11-23, now, now-2h or integer nanoseconds"
@@ -29,6 +34,30 @@ _RFC3339: Final = re.compile(
 )
 _RELATIVE: Final = re.compile(r"now(?:([+-])(.+))?", re.IGNORECASE)
 _INTEGER: Final = re.compile(r"[+-]?[0-9]+")
+
+
+class CalendarTime(int):
+    """Nanoseconds since 1970 that were given as a date, so their unit is not in doubt."""
+
+    __slots__ = ()
+
+
+class OtherUnit(NamedTuple):
+    """A unit of time other than nanoseconds, and its length."""
+
+    name: str
+    nanoseconds: int
+
+
+_SECONDS: Final = OtherUnit("seconds", SECOND)
+_OTHER_UNITS: Final = (_SECONDS, OtherUnit("milliseconds", MILLISECOND), OtherUnit("microseconds", MICROSECOND))
+
+
+def guess_other_unit(time: int) -> OtherUnit | None:
+    """The unit in which a number is a present time, if that is not nanoseconds."""
+    if time >= YEAR_1971 or isinstance(time, CalendarTime):
+        return None
+    return next((unit for unit in _OTHER_UNITS if int(time) * unit.nanoseconds in _PRESENT), None)
 
 
 def check_time(nanoseconds: int) -> int:
@@ -44,9 +73,10 @@ def to_time(value: AnyTime) -> int:
     Raises `InvalidTime` for a datetime without a time zone, and for what is probably seconds: a float, or an integer
     that would be 0.1 to 10 seconds after 1970 began.
     """
-    if isinstance(value, datetime) and value.utcoffset() is not None:
-        return check_time((value - _EPOCH) // timedelta(microseconds=1) * 1000)
-    if isinstance(value, int) and not 10**8 <= value < 10**10:
+    # The NaT of pandas is a datetime without a zone, whose utcoffset raises an error.
+    if isinstance(value, datetime) and value.tzinfo is not None and value.utcoffset() is not None:
+        return CalendarTime(check_time(count_nanoseconds(value - _EPOCH)))
+    if isinstance(value, int) and guess_other_unit(value) != _SECONDS:
         return check_time(value)
     is_like_seconds = isinstance(value, int | float) and abs(value) < 10**10
     remedy = "in Python, use time.time_ns() or datetime.now(UTC)"

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 
 from etcdmeta.commands.group import CreateShardGroup
 from etcdmeta.errors import CommandTooLarge, PointsRefused
 from etcdmeta.model.clocks import limit_by_peer_clocks, peer_clocks
-from etcdmeta.model.retention import group_window, is_expired
+from etcdmeta.model.retention import FOREVER, group_window
 from etcdmeta.model.routing import MissingGroup
-from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.times import format_time, to_time
+from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.times import MIN_TIME, format_time, guess_other_unit, to_time
 from etcdmeta.store import MetaStore
+
+log = logging.getLogger("etcdmeta.replication")
 
 GROUPS_PER_COMMIT = 32
 
@@ -37,7 +40,26 @@ def create_groups(store: MetaStore, missing: Sequence[MissingGroup], timeout: Ca
                 raise
             size //= 2
         else:
+            _warn_of_other_unit(missing[start : start + size])
             start += size
+
+
+def _warn_of_other_unit(created: Sequence[MissingGroup]) -> None:
+    """Such times are not refused, because they may be meant, and a backup may have them."""
+    for group in created:
+        if unit := guess_other_unit(group.at):
+            log.warning(
+                "a write has created a shard group for %s in the policy %r of the database %r: its time %d looks like "
+                "%s, but counts as nanoseconds; if that is a mistake, delete the points before 1971, and write them "
+                "again with their times multiplied by %d, or with the right precision",
+                format_time(group.at),
+                group.policy,
+                group.database,
+                group.at,
+                unit.name,
+                unit.nanoseconds,
+            )
+            return
 
 
 def check_group_is_allowed(snapshot: Snapshot, missing: MissingGroup, now: int) -> None:
@@ -54,10 +76,18 @@ def check_group_is_allowed(snapshot: Snapshot, missing: MissingGroup, now: int) 
 
 
 def is_beyond_retention(snapshot: Snapshot, missing: MissingGroup, now: int) -> bool:
-    """Like the service that deletes groups, this does not trust ``now`` if the clocks of the nodes are earlier."""
-    policy = snapshot.policy(missing.database, missing.policy)
-    _, end = group_window(missing.at, policy.group_duration)
-    if not is_expired(end, policy.duration, now):
-        return False
-    clocks = peer_clocks(snapshot, 0)
-    return not clocks or is_expired(end, policy.duration, limit_by_peer_clocks(now, clocks))
+    return missing.at < find_retention_start(snapshot, snapshot.policy(missing.database, missing.policy), now)
+
+
+def find_retention_start(snapshot: Snapshot, policy: PolicyView, now: int) -> int:
+    """The earliest time whose new group would not be expired.
+
+    Like the service that deletes groups, this does not trust ``now`` if the clocks of the nodes are earlier.
+    """
+    if policy.duration == FOREVER:
+        return MIN_TIME
+    if clocks := peer_clocks(snapshot, 0):
+        now = limit_by_peer_clocks(now, clocks)
+    # A group is kept while its end, which is exclusive, is no older than the duration.
+    start, _ = group_window(max(MIN_TIME, now - policy.duration - 1), policy.group_duration)
+    return start

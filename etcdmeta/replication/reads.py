@@ -14,8 +14,8 @@ from etcdmeta.commands.base import require_readable_range
 from etcdmeta.errors import InvalidTime, ShardUnavailable
 from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.routing import AnySeries, to_series_hashes
-from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.times import AnyTime, format_time, to_time
+from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.times import MIN_TIME, YEAR_1971, AnyTime, format_time, guess_other_unit, to_time
 from etcdmeta.records import keys
 from etcdmeta.replication.tickets import Destination, make_destination, require_trusted
 
@@ -102,6 +102,8 @@ class ShardFinder:
         cluster = require_trusted(snapshot)
         view = snapshot.policy(database, policy)
         require_readable_range(snapshot, *keys.groups_range(view.database.id, view.id), "cannot find all shards")
+        _check_unit(low, view)
+        _check_unit(high, view)
         groups = view.groups_between(low, high - 1) if low < high else ()
         facts_of = cache(partial(_describe_node, snapshot, self._local_node))
         if series is not None:
@@ -188,3 +190,19 @@ def _fair_orders(equals: Sequence[Destination]) -> Iterable[tuple[Destination, .
     if len(equals) <= _MAX_PERMUTED_OWNERS:
         return permutations(equals)
     return ((*equals[first:], *equals[:first]) for first in range(len(equals)))
+
+
+def has_group_before_1971(policy: PolicyView) -> bool:
+    return next(policy.groups_between(MIN_TIME, YEAR_1971 - 1), None) is not None
+
+
+def _check_unit(bound: int, policy: PolicyView) -> None:
+    """A bound in a wrong unit would select all points, or none. But a policy may really have points of that time."""
+    unit = guess_other_unit(bound)
+    if unit is not None and not has_group_before_1971(policy):
+        raise InvalidTime(
+            f"time {bound} looks like {unit.name}: as nanoseconds it is {format_time(bound)}",
+            value=bound,
+            rule=f"a number is nanoseconds since 1970, and the policy {policy.name!r} has no points before 1971",
+            remedy=f"multiply {unit.name} by {unit.nanoseconds}, or pass a date",
+        )

@@ -11,7 +11,7 @@ from etcdmeta.errors import (
     InvalidDuration,
     InvalidInput,
 )
-from etcdmeta.model.durations import Duration, parse_typed_duration
+from etcdmeta.model.durations import Duration, count_nanoseconds, parse_typed_duration
 
 if TYPE_CHECKING:
     from etcdmeta.commands import catalog as commands
@@ -30,9 +30,13 @@ def to_duration(value: AnyDuration) -> Duration:
     if isinstance(value, str):
         return parse_typed_duration(value)
     if isinstance(value, timedelta):
-        microseconds = value.days * 86_400_000_000 + value.seconds * 1_000_000 + value.microseconds
-        value = microseconds * 1000
-    if not 0 <= value < 2**63:
+        value = count_nanoseconds(value)
+    try:
+        is_in_range = 0 <= value < 2**63
+    except (TypeError, OverflowError):  # The latter is what NumPy's timedelta64 raises.
+        rule = "a duration is text, integer nanoseconds or a timedelta"
+        raise InvalidDuration(f"invalid duration: {value!r}", value=value, rule=rule) from None
+    if not is_in_range:
         raise InvalidDuration(
             f"invalid duration: {value} ns", value=value, rule="a duration is 0 (forever) to 2^63-1 nanoseconds"
         )

@@ -1,13 +1,14 @@
 """Frames of pandas, through a real node. `.ci/run` copies this file to where it has installed the wheel and pandas."""
 
+import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
 
 from etcdmeta.agent import AgentConfig
 from etcdmeta.embedded.ports import PortLease
-from etcdmeta.errors import PointsRefused
-from etcdmeta.node import DatabaseNode, TableLayout
+from etcdmeta.errors import InvalidDuration, InvalidTime, PointsRefused
+from etcdmeta.node import DatabaseNode, DataPoint, Selection, TableLayout
 from etcdmeta.reference.parquet import ParquetStorage
 
 TIMEOUT = 60
@@ -70,3 +71,32 @@ def test_mixed_objects_and_missing_times_are_refused(node, database, columns):
     with pytest.raises(PointsRefused, match=f"column '?{name}"):
         node.write_columns(database, FRAME.assign(**columns), layout=CPU, timeout=TIMEOUT)
     assert list(node.read(database)) == []
+
+
+def test_a_timestamp_as_a_bound_keeps_its_nanoseconds(node, database):
+    node.write_columns(database, FRAME, layout=CPU, timeout=TIMEOUT)
+    _, second, third = FRAME["time"]
+    assert [row.time for row in node.read(database, second, third.tz_convert("UTC+01:00"))] == [20]
+    node.delete(database, second, selection=Selection(), timeout=TIMEOUT)
+    assert [row.time for row in node.read(database, pd.Timestamp(-1, tz="UTC"))] == [10]
+
+
+def test_a_timedelta_keeps_its_nanoseconds(node):
+    duration = pd.Timedelta(days=1, nanoseconds=1)
+    assert node.store.create_database("exact", duration=duration).default_policy.duration == duration.value
+
+
+@pytest.mark.parametrize(
+    "time", [pd.NaT, pd.Timestamp(5), np.datetime64(5, "ns"), pd.Timestamp("3000-01-01", tz="UTC")]
+)
+def test_a_time_without_a_zone_or_out_of_range_is_refused(node, database, time):
+    with pytest.raises(InvalidTime):
+        node.delete(database, time, selection=Selection())
+    with pytest.raises(PointsRefused):
+        node.write(database, [DataPoint(time, "cpu", {}, {"load": "1"})])
+
+
+@pytest.mark.parametrize("duration", [pd.NaT, np.timedelta64(7200, "s"), np.timedelta64(1, "Y")])
+def test_other_durations_are_refused(node, duration):
+    with pytest.raises(InvalidDuration):
+        node.store.create_database("other", duration=duration)

@@ -123,7 +123,9 @@ def test_refusals_store_nothing(cluster):
         ("shard/write", b"[]", 400, "ticket"),
         ("shard/write?ticket=1.1.1.1.1.1", b"[" * 50_000, 400, "invalid rows"),
         ("shard/write?ticket=1.1.1.1.1.1", b'[["soon", "m", "v", 1, "1"]]', 400, "invalid rows"),
-        ("write?db=strict", b"m" * 100_000 + b" " + b",".join(b"f%d=1" % n for n in range(3000)), 400, "too many"),
+        ("write?db=strict", b"m" * 100_000 + b" " + b",".join(b"f%d=1" % n for n in range(3000)), 413, "too many"),
+        ("read?db=strict&start=1767614700000", None, 400, "multiply milliseconds by 1000000"),
+        ("aggregate?db=strict&field=v&end=1767614700000000", None, 400, "multiply microseconds by 1000,"),
     ]:
         answer = request(f"{two}/{url}", body)
         assert (answer[0], text in answer[1]) == (status, True), answer
@@ -134,7 +136,18 @@ def test_refusals_store_nothing(cluster):
     for body, headers in ((too_large, {}), (compress(too_large, 1), {"Content-Encoding": "gzip"})):
         status, text = request(f"{two}/write?db=strict", body, headers)
         assert (status, "at most 25,000,000 bytes" in text, "split it" in text) == (413, True, True)
-    assert request(f"{one}/read?db=strict&end={10**30}") == (200, "")
+    for bounds in (f"end={10**30}", "start=0&end=5000", "start=1970-01-01T00:00:01Z&end=1970-02-01"):
+        assert request(f"{one}/read?db=strict&{bounds}") == (200, "")
+
+
+def test_wide_lines_with_many_tags_are_stored(cluster):
+    one, two, port = cluster
+    request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE wide")
+    tags = "".join(f",tag{number:02}=fifteen-letters" for number in range(25))
+    fields = ",".join(f"f{number:03}=1" for number in range(300))
+    lines = "".join(f"m{tags} {fields} {time}\n" for time in range(2000))
+    assert request(f"{one}/write?db=wide", lines.encode()) == (204, "")
+    assert request(f"{two}/read?db=wide&field=f299")[1].count("\n") == 2000
 
 
 @pytest.mark.parametrize("encoding", ["gzip", "gzip, identity"])

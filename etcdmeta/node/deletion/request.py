@@ -8,9 +8,10 @@ from etcdmeta.commands.base import require_readable_range
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.times import YEAR_1971
 from etcdmeta.node.selection import Selection, check_selection
 from etcdmeta.records import keys
-from etcdmeta.replication.reads import ShardFinder, ShardRead
+from etcdmeta.replication.reads import ShardFinder, ShardRead, has_group_before_1971
 from etcdmeta.replication.sends import check_positive
 
 
@@ -43,6 +44,8 @@ class DeletionRequest:
 
     def find_shards(self, snapshot: Snapshot, policy: PolicyView) -> list[ShardRead]:
         """Those that a read would ask, which include the shards of truncated groups."""
+        if self.policy is None and self.start <= self.end <= YEAR_1971 and not has_group_before_1971(policy):
+            return []  # A read would doubt the unit of these times, but they may be meant for another policy.
         finder = ShardFinder(local_node=None)
         shards = finder.find(snapshot, self.database, policy.name, self.start, self.end, self.selection.series)
         lacks_owners = any(len(each.shard.owners) < self.min_copies for each in shards)
