@@ -11,7 +11,7 @@ from aiohttp import web
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import SECOND, parse_typed_duration
-from etcdmeta.model.times import MAX_TIME, MIN_TIME, parse_typed_time
+from etcdmeta.model.times import MAX_TIME, MIN_TIME, CalendarTime, parse_typed_time
 from etcdmeta.node import Selection
 from etcdmeta.node.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
 from etcdmeta.node.reading import WantedRows
@@ -26,6 +26,8 @@ _OF_READ = ("db", "rp", "start", "end", "consistent", "format", *_OF_SELECTION)
 _OF_AGGREGATION = ("every", "by", "function", "timeout")
 _OF_DELETION = ("q", "db", "rp", "params", "min_copies", "dry_run")
 _OF_INFLUXDB_ANSWERS = ("pretty", "chunked", "chunk_size", "epoch", "precision")
+_OF_PRESENTATION = (*_OF_INFLUXDB_ANSWERS, "time_precision", "time_format", "time_zone", "query_id")
+"""A read ignores these even beside a selection, because they cannot ask for fewer points."""
 _OF_CLIENTS = ("u", "p", "_")
 """Libraries add these to each request: InfluxDB's credentials, and a number that defeats caches."""
 _SELECTING_WORDS = (
@@ -65,6 +67,8 @@ def get_wanted_rows(request: web.Request, now: int) -> WantedRows:
 
 
 def wants_arrow(request: web.Request, default_format: str) -> bool:
+    if default_format == "lines":  # Before a read had formats, it ignored this parameter, and scripts still send it.
+        return "arrow" in request.query.getall("format", ())
     return _choose("format", _get_one(request, "format") or default_format, (default_format, "arrow")) == "arrow"
 
 
@@ -102,7 +106,7 @@ def _get_time(request: web.Request, name: str, default: int, now: int) -> int:
         return max(MIN_TIME, min(int(text), MAX_TIME))
     try:
         # In a URL, the plus of "now+1h" or of a time zone arrives as a space.
-        return parse_typed_time(re.sub(r"(^now|:[0-9.]+) ", r"\1+", text), now=now)
+        return CalendarTime(parse_typed_time(re.sub(r"(^now|:[0-9.]+) ", r"\1+", text), now=now))
     except InvalidInput as error:
         raise _invalid(name, text, error.rule, error.remedy) from None
 
@@ -162,14 +166,21 @@ async def refuse_false_selections(
     unknown = _find_unknown(request, _OF_READ)
     has_selection = _get_selection(request) != Selection()
     for name in unknown:
-        if has_selection or _resembles_selection(name):
+        may_select = has_selection or _resembles_selection(name)
+        if may_select and name not in _OF_PRESENTATION:
             raise _unknown(request, name)
     async for batch in batches:
         for name in unknown:
-            is_tag = find_tag(batch["series"].dictionary, name).is_valid().true_count > 0
-            if is_tag:
+            if _is_meant_as_tag(request, name, batch["series"].dictionary):
                 raise _unknown(request, name)
         yield batch
+
+
+def _is_meant_as_tag(request: web.Request, name: str, keys: pa.StringArray) -> bool:
+    values = find_tag(keys, name).drop_null()
+    if name in _OF_PRESENTATION:  # Points may have a tag such as epoch, so only its value tells the two apart.
+        return not set(request.query.getall(name)).isdisjoint(values.unique().to_pylist())
+    return len(values) > 0
 
 
 def _find_unknown(request: web.Request, known: Collection[str]) -> list[str]:

@@ -34,6 +34,7 @@ cpu,host=a,region=west load=3 2
 cpu load=4u 2
 cpu,host=x'\ OR\ 1\=1\,\ .* idle\ time=5 2
 cpu2,host=a load=6 2
+loss,epoch=7,host=c value=1 2
 """
 
 POINTS = st.tuples(st.integers(-20, 20) | st.just(MIN_TIME), st.sampled_from("ab"), st.integers(-9, 9))
@@ -84,6 +85,10 @@ def get_everywhere(nodes, path):
         ("tag.host=.*", []),
         ("end=1970-01-01T01:02:00+01:00&trace_id=7&precision=ns", ['load=1,note="up"', "load=2i"]),
         ("start=now-1h", []),
+        ("tag.host=b&pretty=true&chunked=true&chunk_size=9&epoch=ms&precision=s&format=text", ["load=2i"]),
+        ("end=61000000000&format=csv&format=json&time_precision=s", ['load=1,note="up"', "load=2i"]),
+        ("measurement=cpu2&epoch=ns", ["load=6"]),
+        ("start=1767614700000", []),  # The policy has points in 1970.
     ],
 )
 def test_read_takes_a_selection(nodes, parameters, fields):
@@ -121,7 +126,8 @@ LOOKALIKES = ("tags", "tag", "tag[host]", "Series", "feild", "_measurement", "wh
         ("/read?measurement=", "not empty"),
         ("/read?measurement=a&measurement=b", "takes one measurement"),
         ("/read?series=cpu,region=west,host=a", "sorted"),
-        ("/read?format=csv", "lines, arrow"),
+        ("/read?epoch=7", "no parameter 'epoch'"),
+        ("/aggregate?field=load&format=csv", "json, arrow"),
         ("/aggregate?by=host", "field is required"),
         ("/aggregate?field=load&field=note", "takes one field"),
         ("/aggregate?field=load&interval=1m", "no parameter 'interval'"),
