@@ -76,6 +76,16 @@ class Piece:
         """Whether the caller has chosen the versions of all these rows, which are from `take_batch`."""
         return not self._points["version"].take(pc.subtract(rows["position"], int64(self.start))).null_count
 
+    def take_without_group(self, policy: PolicyView, end: int) -> list[pa.RecordBatch]:
+        """Takes the unsent rows before ``end`` for which no shard group exists."""
+        taken, kept = [], []
+        for rows in self.unsent:
+            lacks_group = _find_times_without_group(rows, policy, end)
+            taken.append(rows.filter(lacks_group))
+            kept.append(rows.filter(pc.invert(lacks_group)) if lacks_group.true_count else rows)
+        self.unsent = deque(filter(None, kept))
+        return taken
+
     def take_batch(self, policy: PolicyView | None, *, as_rows: bool) -> list[RoutedRows]:
         """As many rows and shard groups as their owners can store within one timeout, split by their shards.
 
@@ -94,6 +104,16 @@ class Piece:
         if len(parts) > GROUPS_PER_COMMIT:
             self.unsent.appendleft(parts.pop().rows)
         return split_parts(policy, parts)
+
+
+def _find_times_without_group(rows: pa.RecordBatch, policy: PolicyView, end: int) -> pa.BooleanArray:
+    times = rows["time"]
+    first, last = time_range(rows)
+    lacks_group = pc.less(times, int64(end))
+    for group in policy.groups_between(first, min(last, end - 1)) if first < end else ():
+        is_outside = pc.or_(pc.less(times, int64(group.start)), pc.greater_equal(times, int64(group.effective_end)))
+        lacks_group = pc.and_(lacks_group, is_outside)
+    return lacks_group
 
 
 def read_pieces(source: PointSource) -> Iterator[Piece]:

@@ -34,7 +34,7 @@ from etcdmeta.node.tombstone_set import TombstoneSet
 from etcdmeta.node.versions import Versions
 from etcdmeta.node.wire.deletion_peers import RowsDeleted
 from etcdmeta.replication import AsyncRouter
-from etcdmeta.replication.groups import GROUPS_PER_COMMIT
+from etcdmeta.replication.groups import GROUPS_PER_COMMIT, find_retention_start
 from etcdmeta.replication.sends import check_positive
 from etcdmeta.replication.write import MAX_ETCD_CALLS
 from etcdmeta.store import MetaStore
@@ -65,6 +65,8 @@ class _Outcome:
         self.has_stored_rows = False
         self.stopped_by: EtcdMetaError | None = None
         """Why no further batch is sent."""
+        self.expiry: PointsRefused | None = None
+        """The router's refusal of expired points. It has asked etcd before that, so the cache can judge the others."""
         self.failures: list[tuple[Sequence[int], EtcdMetaError]] = []
         self._failed_in_piece: set[int] = set()
         """The fields of a point can be in several batches, but it fails only once."""
@@ -178,7 +180,12 @@ class PointWriter:
 
     async def _write_piece(self, piece: Piece, options: WriteOptions, outcome: _Outcome) -> None:
         outcome.begin(piece)
+        has_removed_expired = False
         while outcome.stopped_by is None:
+            if outcome.expiry is not None and not has_removed_expired:
+                expired = await self._run_in_thread(partial(self._take_expired, piece, options))
+                outcome.add_failure(expired, outcome.expiry)
+                has_removed_expired = True
             policy = self._find_policy(options)
             batch = await self._run_in_thread(partial(piece.take_batch, policy, as_rows=self._may_meet_rows()))
             await self._write_batch(piece, batch, policy, options, outcome)
@@ -215,6 +222,8 @@ class PointWriter:
                         await self._refuse_deleted(piece, part.rows, cause.tombstones, outcome)
                     continue
                 outcome.add_failure([part.rows for part in parts], cause)
+                if isinstance(cause, PointsRefused) and self._lack_groups(parts, options):
+                    outcome.expiry = cause  # An owner may refuse points too, but only those that have a group.
                 if parts and not isinstance(cause, InvalidInput | NotFound):
                     outcome.stopped_by = cause  # each further batch would use up its timeout, too
         if failed_rows < sum(len(part.rows) for part in batch):
@@ -239,6 +248,20 @@ class PointWriter:
         remedy = "write them again; they are stored once the node's clock has passed that time"
         cause = ConcurrentDeletion(refusal.message, value=refusal.value, rule=refusal.rule, remedy=remedy)
         outcome.add_failure([deleted], cause)
+
+    def _lack_groups(self, parts: Sequence[RoutedRows], options: WriteOptions) -> bool:
+        policy = self._find_policy(options)
+        return policy is not None and any(policy.group_id_at(part.time) is None for part in parts)
+
+    def _take_expired(self, piece: Piece, options: WriteOptions) -> list[pa.RecordBatch]:
+        """The router would ask etcd again for each batch of them. This blocks."""
+        try:
+            snapshot = self._store.latest()
+            policy = snapshot.policy(options.database, options.policy)
+        except EtcdMetaError:
+            return []  # The router reports it.
+        start = find_retention_start(snapshot, policy, self._store.internal.clock.now())
+        return piece.take_without_group(policy, start)
 
     def _find_policy(self, options: WriteOptions) -> PolicyView | None:
         try:

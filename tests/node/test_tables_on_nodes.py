@@ -1,14 +1,17 @@
 """`write_columns` and `read_columns` on real nodes, with Polars and DuckDB. with_pandas.py has pandas."""
 
 import asyncio
+import time
+from datetime import UTC, datetime
+from unittest.mock import patch
 
 import duckdb
 import polars as pl
 import pyarrow as pa
 import pytest
 
-from etcdmeta.errors import InvalidInput, PointsRefused
-from etcdmeta.node import DataPoint, TableLayout, tables
+from etcdmeta.errors import InvalidInput, InvalidTime, NotAcknowledged, PointsRefused
+from etcdmeta.node import DataPoint, Selection, TableLayout, tables
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.rigs.nodes import HOUR, NOW, shared_rig
@@ -144,3 +147,45 @@ def test_an_error_in_the_middle_of_a_read_reaches_each_reader(node, database):
         ):
             with pytest.raises(error, match="the field 'cores' of 'cpu'"):
                 consume(read(node, database))
+
+
+@pytest.mark.parametrize(("unit", "name"), [("ms", "milliseconds"), ("us", "microseconds")])
+def test_times_in_another_unit_are_refused_as_bounds_and_stored_with_a_warning(node, database, caplog, unit, name):
+    frame = pl.DataFrame(TABLE).with_columns(pl.col("time").dt.epoch(unit))
+    mistaken = frame["time"][0]
+    write(node, database, TABLE)
+    for call in (
+        lambda: list(node.read(database, mistaken)),
+        lambda: node.read_columns(database, end=mistaken).read_all(),
+        lambda: node.query(database, b"", mistaken),
+        lambda: node.delete(database, mistaken, selection=Selection(), policy=None),
+    ):
+        with pytest.raises(InvalidTime, match=f"looks like {name}"):
+            call()
+    assert len(node.read_columns(database, datetime(1970, 2, 1, tzinfo=UTC), layout=CPU).read_all()) == COUNT
+    assert "looks like" not in caplog.text
+
+    write(node, database, frame)
+    write(node, database, frame)
+    assert caplog.text.count(f"{mistaken} looks like {name}") == 1
+    assert next(node.read(database, mistaken)).time == mistaken
+
+    node.store.create_policy(database, "other", duration="INF")
+    node.delete(database, mistaken, mistaken + HOUR, selection=Selection(), policy=None, timeout=TIMEOUT)
+    assert next(node.read(database)).time == NOW
+
+
+def test_expired_points_of_many_groups_cost_few_requests_to_etcd(rig, node):
+    database, now = rig.create_database(replicas=1, duration="1d"), time.time_ns()
+    expired = [now - hours * HOUR for hours in range(30, 4931)]
+    with_group = expired.pop(100)
+    node.store.create_shard_group(database, "", with_group)
+    table = pa.table({"time": [*expired, with_group, now], "load": [1.0] * (len(expired) + 2)})
+    with (
+        patch.object(node.store, "read_consistent", wraps=node.store.read_consistent) as requests,
+        pytest.raises(NotAcknowledged, match=r"4900 of 4902 .* beyond retention") as caught,
+    ):
+        write(node, database, table, TableLayout("cpu"))
+    assert requests.call_count < 5  # The node's own work may ask too.
+    assert (sorted(caught.value.points), caught.value.is_retryable) == (list(range(4900)), False)
+    assert [row.time for row in node.read(database)] == [with_group, now]
