@@ -9,15 +9,15 @@ from functools import cached_property
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.model.routing import series_key
+from etcdmeta.model.routing import series_key, split_series_key
 from etcdmeta.node.table_column import string
 from etcdmeta.node.wide import SEPARATORS, escape_name
 
 _MEASUREMENT = r"(?:\\,|[^,])*(?:\\,|[^,\\])"
 _TEXT = r"(?:(?:\\[,=]|[^,=])*(?:\\[,=]|[^,=\\]))?"
-_LENIENT_TEXT = r"(?:\\[,=]|[^,=])*"
-"""It may end with a backslash, which then only seems to escape the next comma."""
-_WELL_FORMED = f"^{_MEASUREMENT}(?:,{_TEXT}={_TEXT})*$"
+_TAGS = f"(?:,{_TEXT}={_TEXT})*"
+_WELL_FORMED = f"^{_MEASUREMENT}{_TAGS}$"
+"""In such a key, no name ends with a backslash."""
 _STAND_INS = {b"\\,": b"\xfe", b"\\=": b"\xff"}
 """Bytes that UTF-8 does not have. While they replace the escapes, each comma and ``=`` in a key is a separator."""
 
@@ -36,11 +36,14 @@ def find_tag(keys: pa.StringArray, name: str) -> pa.StringArray:
     label = re.escape(f",{escape_name(name)}=")
     if not _has_escapes(keys):  # This pattern is many times faster.
         return _extract(keys, f"{label}(?P<value>[^,]*)")
+    values = _unescape(_extract(keys, f"^{_MEASUREMENT}{_TAGS}{label}(?P<value>{_TEXT}){_TAGS}$"))
     is_well_formed = pc.match_substring_regex(keys, _WELL_FORMED)
-    values = _extract_escaped(keys, label, _TEXT)
-    if not pc.all(is_well_formed).as_py():
-        values = pc.if_else(is_well_formed, values, _extract_escaped(keys, label, _LENIENT_TEXT))
-    return _unescape(values)
+    if pc.all(is_well_formed).as_py():
+        return values
+    # A pattern could match the others in several ways, but a key must have one meaning.
+    others = pc.filter(keys, pc.invert(is_well_formed)).unique()
+    other_values = pa.array([_read_tag(key, name) for key in others.to_pylist()], values.type)
+    return pc.if_else(is_well_formed, values, other_values.take(pc.index_in(keys, value_set=others)))
 
 
 def make_label(name: str) -> bytes:
@@ -145,9 +148,9 @@ def _unescape(values: pa.StringArray) -> pa.StringArray:
     return values
 
 
-def _extract_escaped(keys: pa.StringArray, label: str, text: str) -> pa.StringArray:
-    tags = f"(?:,{text}={text})*"
-    return _extract(keys, f"^{_MEASUREMENT}{tags}{label}(?P<value>{text}){tags}$")
+def _read_tag(key: str, name: str) -> str | None:
+    _, tags = split_series_key(key)
+    return tags.get(name)
 
 
 def _extract(keys: pa.StringArray, pattern: str) -> pa.StringArray:

@@ -5,12 +5,13 @@ from unittest.mock import Mock
 import pyarrow as pa
 import pytest
 from aiohttp import web
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from etcdmeta import errors
 from etcdmeta.model.routing import series_key
 from etcdmeta.node import DataPoint, Selection, TableLayout, row_arrow
+from etcdmeta.node.points import open_points
 from etcdmeta.node.series_keys import find_tag
 from etcdmeta.node.wide import find_broken_name_rule
 from etcdmeta.node.wire import encoding, questions
@@ -32,6 +33,39 @@ def test_texts_match_only_themselves(all_series):
         for name, value in tags.items():
             sent = questions.decode_selection(questions.encode_selection(Selection(tags={name: value})))
             assert sent.match_series(keys).to_pylist() == [each.get(name) == value for _, each in all_series]
+
+
+ODD_NAMES = st.text("a, =\\", min_size=1, max_size=3) | st.sampled_from(["a", "b", "a\\", "b\\"])
+
+
+def find_key(measurement, tags):
+    """None if a write refuses the series."""
+    try:
+        (points,) = open_points([DataPoint(NOW, measurement, tags, {"v": "1"})]).read()
+    except errors.PointsRefused:
+        assert any(name.endswith("\\") for name in (measurement, *tags, *tags.values()))
+        return None
+    return points["series"][0].as_py()
+
+
+@given(st.lists(st.tuples(ODD_NAMES, st.dictionaries(ODD_NAMES, ODD_NAMES, max_size=3)), min_size=1, max_size=6))
+@example([("m", {"a": "x\\", "b\\": "y"}), ("m", {"a": "x,b=y"})])
+@example([("m\\", {"a": "1"}), ("m,a=1", {})])
+@example([("m", {"a": "x,b=y", "path": "C:\\"}), ("m", {"b\\": "y"})])
+def test_an_accepted_series_has_a_key_of_its_own_and_is_selected_by_its_own_tags(all_series):
+    accepted = [(key, series) for series in all_series if (key := find_key(*series))]
+    keys = pa.array([key for key, _ in accepted], pa.string())
+    for key, (measurement, tags) in accepted:
+        assert all(other == (measurement, tags) for other_key, other in accepted if other_key == key)
+        matches = Selection(measurement).match_series(keys).to_pylist()
+        assert matches == [other == measurement for _, (other, _) in accepted]
+        for name in tags:
+            assert find_tag(keys, name).to_pylist() == [other.get(name) for _, (_, other) in accepted]
+
+
+@pytest.mark.parametrize("tags", [{}, {"zone": "1"}, {"dn": "cn=a,ou=b", "empty": ""}, {"z\\": "1", "q": "r"}])
+def test_a_name_may_end_with_a_backslash_if_its_key_reads_back(tags):
+    assert find_key("m", {"path": "C:\\", **tags})
 
 
 @pytest.mark.parametrize(
