@@ -45,7 +45,10 @@ def merge(
 
 def incomplete_merge(status: MergeStatus) -> NodeUnavailable:
     causes = "".join(f"; n{node_id} {text}" for node_id, text in status.problems.items())
-    remedy = "start or repair the databases of these nodes, and run `etcdmeta cluster merge` again"
+    remedy = (
+        "start or repair the databases of these nodes, and run `etcdmeta cluster merge` again; "
+        "if only damaged files are left, `etcdmeta cluster release` goes on without the rest of their points"
+    )
     return NodeUnavailable(f"the merge is incomplete{causes}", remedy=remedy)
 
 

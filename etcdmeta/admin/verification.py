@@ -13,6 +13,7 @@ from etcdmeta.commands.verification import RequestVerification
 from etcdmeta.copies.shard_copies import ShardCopies, find_obstacle, read_shards
 from etcdmeta.errors import InvalidInput, Refused, WaitTimedOut
 from etcdmeta.model.damaged_copies import find_damaged_copies
+from etcdmeta.model.files_after_restore_rules import never_merged_files
 from etcdmeta.model.moves import describe_down
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
@@ -70,6 +71,7 @@ def verify_shards(
         if not shards:
             break
     problems.update(dict.fromkeys(shards, "the owners kept changing during the comparison"))
+    problems = _describe_unmerged_files(snapshot, selected - deleted) | problems
     verified = sorted(selected.difference(problems, deleted))
     if shard_ids is not None:  # otherwise retention could make any long run incomplete
         problems.update(dict.fromkeys(deleted, "the shard was deleted"))
@@ -80,6 +82,16 @@ def verify_shards(
     warnings += [_describe_damage(node_id, damaged) for node_id, damaged in damage.items()]
     healed = sorted(set().union(*damage.values()))
     return VerificationResult(verified, dict(sorted(problems.items())), differences, warnings, healed)
+
+
+def _describe_unmerged_files(snapshot: Snapshot, shard_ids: set[int]) -> dict[int, str]:
+    """Kept files are not pushed. So the owners can agree with each other, and all lack the points of these files."""
+    return {
+        shard_id: f"node {node_id} keeps files from before the restore that are not merged; "
+        "see `etcdmeta cluster files`"
+        for node_id, unmerged in never_merged_files(snapshot).items()
+        for shard_id in unmerged & shard_ids
+    }
 
 
 def _describe_damage(node_id: int, shard_ids: Collection[int]) -> str:
@@ -203,9 +215,9 @@ class _Run:
         found = set(_list_recorded_differences(snapshot)) - earlier
         found.update((inquiry.node_id, each) for inquiry in self._inquiries for each in inquiry.findings())
         return sorted(
-            Difference(each.shard_id, each.node_id, source, each.sent_rows, each.withheld_rows)
+            Difference(each.shard_id, each.node_id, source, each.sent_rows, each.withheld_rows, each.sent_tombstones)
             for source, each in found
-            if each.sent_rows or each.withheld_rows
+            if each.is_repair or each.withheld_rows
         )
 
     def list_warnings(self, differences: list[Difference]) -> list[str]:
@@ -234,7 +246,7 @@ def _find_holders(snapshot: Snapshot, shards: Mapping[int, ShardCopies]) -> dict
 
 def _list_recorded_differences(snapshot: Snapshot) -> Iterator[tuple[int, Finding]]:
     for record in filter(None, (find_current_record(snapshot, node.id) for node in snapshot.nodes())):
-        yield from ((record.node_id, finding) for finding in record.findings if finding.sent_rows)
+        yield from ((record.node_id, finding) for finding in record.findings if finding.is_repair)
 
 
 class _Inquiry:

@@ -29,6 +29,7 @@ class ReportLeftovers(Command):
 
     ``seen``: the mod revision of the record from which the node made the list, 0 if it had none in this epoch.
     ``shards``, ``delete_at`` and ``problems`` have one item for each `LeftoverBatch`, because agents take no models.
+    ``gave_intact_rows`` has the indexes of the batches with that mark.
 
     Compares: ``mod(leftovers/N)``.
     Writes: ``leftovers/N``.
@@ -45,6 +46,7 @@ class ReportLeftovers(Command):
     delete_at: tuple[int | None, ...] = ()
     problems: tuple[str, ...] = ()
     grace: int | None = None
+    gave_intact_rows: tuple[int, ...] = ()
 
     @classmethod
     def of(cls, record: Leftovers) -> ReportLeftovers:
@@ -57,6 +59,7 @@ class ReportLeftovers(Command):
             delete_at=tuple(batch.delete_at for batch in record.batches),
             problems=tuple(batch.problem for batch in record.batches),
             grace=record.grace,
+            gave_intact_rows=tuple(index for index, batch in enumerate(record.batches) if batch.gave_intact_rows),
         )
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
@@ -86,8 +89,13 @@ class ReportLeftovers(Command):
         _check_numbers((shard_id for shard_ids in self.shards for shard_id in shard_ids), "id", 2**64)
         _check_numbers(filter(None, self.delete_at), "time", 2**63)
         return tuple(
-            LeftoverBatch(delete_at=delete_at, shards=shard_ids, problem=check_reason(problem))
-            for shard_ids, delete_at, problem in zip(self.shards, self.delete_at, self.problems, strict=True)
+            LeftoverBatch(
+                delete_at=self.delete_at[index],
+                shards=shard_ids,
+                problem=check_reason(self.problems[index]),
+                gave_intact_rows=index in self.gave_intact_rows,
+            )
+            for index, shard_ids in enumerate(self.shards)
         )
 
 
@@ -205,6 +213,8 @@ class DiscardShardFiles(Command):
 class ReportHandOver(Command):
     """Tells the history that a former owner had rows which the owners lacked. ``sent``: pairs of node id and rows.
 
+    ``sent_tombstones``: the same for tombstones.
+
     Compares: ``mod(verification/N)``.
     Writes: ``verification/N``, which counts the rows; without that record, only the entry in the ledger.
     Result: ``shard_id``, ``node_id``, ``rows``.
@@ -217,11 +227,17 @@ class ReportHandOver(Command):
     shard_id: int
     node_id: int
     sent: tuple[tuple[int, int], ...]
+    sent_tombstones: tuple[tuple[int, int], ...] = ()
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         node = get_unremoved_node(context.snapshot, self.node_id)
-        _check_numbers([self.shard_id, *(number for pair in self.sent for number in pair)], "number", 2**64)
-        gifts = ", ".join(f"{pluralize(rows, 'row')} to node {node_id}" for node_id, rows in self.sent)
+        pairs = (*self.sent, *self.sent_tombstones)
+        _check_numbers([self.shard_id, *(number for pair in pairs for number in pair)], "number", 2**64)
+        gifts = ", ".join(
+            f"{pluralize(count, noun)} to node {node_id}"
+            for noun, counts in (("row", self.sent), ("tombstone", self.sent_tombstones))
+            for node_id, count in counts
+        )
         total, builder = sum(rows for _, rows in self.sent), TransactionBuilder()
         if (record := context.snapshot.verification(node.id)) is not None:
             _check_numbers([record.repaired_rows + total], "number", 2**64)

@@ -27,12 +27,13 @@ from etcdmeta.model.verification_record import (
     Verification,
     VerificationAnswer,
     VerifiedSpan,
+    format_rows_and_tombstones,
 )
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 
 PackedFinding = tuple[int, int, int, int, int, str]
-"""The fields of a `Finding`, in their order. Agents take lists, but no nested objects."""
+"""The first six fields of a `Finding`. Agents take lists, but no nested objects."""
 
 
 class RequestVerification(Command):
@@ -77,6 +78,8 @@ class RequestVerification(Command):
 class AnswerVerification(Command):
     """Reports how far a node is with a request; see `VerificationAnswer`. Nothing changes if it was replaced.
 
+    ``sent_tombstones`` has a number for each of the ``findings``, or is empty if all are 0.
+
     Compares: ``mod(verification/N)``.
     Writes: ``verification/N``.
     Result: ``node_id``.
@@ -93,11 +96,15 @@ class AnswerVerification(Command):
     sent_rows: int = 0
     failed_shards: tuple[int, ...] = ()
     findings: tuple[PackedFinding, ...] = ()
+    sent_tombstones: tuple[int, ...] = ()
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         _check_numbers((self.request, self.done, self.compared_rows, self.sent_rows, *self.failed_shards))
         _check_count("failed shards", len(self.failed_shards), MAX_REQUESTED_SHARDS)
         _check_count("findings", len(self.findings), MAX_ANSWERED_DIFFERENCES + MAX_ANSWERED_PROBLEMS)
+        tombstones = self.sent_tombstones or (0,) * len(self.findings)
+        if len(tombstones) != len(self.findings):
+            raise InvalidInput("invalid numbers of tombstones", value=len(tombstones), rule="each finding has one")
         record = _read_in_epoch(context.snapshot, self.node_id, self.epoch)
         result = {"node_id": self.node_id}
         if record.request != self.request:
@@ -111,7 +118,7 @@ class AnswerVerification(Command):
             sent_rows=self.sent_rows,
             is_finished=self.done >= total,
             failed_shards=self.failed_shards,
-            findings=tuple(map(_unpack_finding, self.findings)),
+            findings=tuple(map(_unpack_finding, self.findings, tombstones)),
         )
         verified = self.done - len(self.failed_shards)
         summary = f"node {self.node_id} has verified {verified:,} of {pluralize(total, 'requested shard')}"
@@ -125,7 +132,7 @@ class AnswerVerification(Command):
 
 
 class ReportFinding(Command):
-    """Records that a node has sent rows which the owner ``lacking`` lacked, or that it has a lasting ``problem``.
+    """Records that a node has sent what the owner ``lacking`` lacked, or that it has a lasting ``problem``.
 
     ``at``, the time of the finding, identifies it: if the command is repeated, the rows are not counted again. A
     problem replaces an earlier one of the same shard and owner.
@@ -147,11 +154,12 @@ class ReportFinding(Command):
     sent_rows: int = 0
     withheld_rows: int = 0
     problem: str = ""
+    sent_tombstones: int = 0
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         packed = self.shard_id, self.at, self.lacking, self.sent_rows, self.withheld_rows, self.problem
-        finding = _unpack_finding(packed)
-        if bool(self.sent_rows) == bool(self.problem):
+        finding = _unpack_finding(packed, self.sent_tombstones)
+        if finding.is_repair == bool(self.problem):
             raise InvalidInput("invalid finding", value=self.shard_id, rule="it has either sent rows or a problem")
         record = _read_in_epoch(context.snapshot, self.node_id, self.epoch)
         result = {"shard_id": self.shard_id, "node_id": self.lacking or self.node_id, "reported_by": self.node_id}
@@ -164,8 +172,8 @@ class ReportFinding(Command):
     def _describe(self) -> str:
         if self.problem:
             return f"shard {self.shard_id}: node {self.node_id} cannot verify it: {self.problem}"
-        rows = pluralize(self.sent_rows, "row")
-        return f"shard {self.shard_id}: node {self.lacking} lacked {rows}, which node {self.node_id} has sent"
+        sent = format_rows_and_tombstones(self.sent_rows, self.sent_tombstones)
+        return f"shard {self.shard_id}: node {self.lacking} lacked {sent}, which node {self.node_id} has sent"
 
 
 class ReportVerified(Command):
@@ -203,13 +211,19 @@ def pack_finding(each: Finding) -> PackedFinding:
     return each.shard_id, each.time, each.node_id, each.sent_rows, each.withheld_rows, each.problem
 
 
-def _unpack_finding(packed: PackedFinding) -> Finding:
+def _unpack_finding(packed: PackedFinding, sent_tombstones: int) -> Finding:
     shard_id, time, node_id, sent, withheld, problem = packed
-    _check_numbers((shard_id, node_id, sent, withheld))
+    _check_numbers((shard_id, node_id, sent, withheld, sent_tombstones))
     _check_times([time])
     check_reason(problem)
     return Finding(
-        shard_id=shard_id, time=time, node_id=node_id, sent_rows=sent, withheld_rows=withheld, problem=problem
+        shard_id=shard_id,
+        time=time,
+        node_id=node_id,
+        sent_rows=sent,
+        withheld_rows=withheld,
+        problem=problem,
+        sent_tombstones=sent_tombstones,
     )
 
 

@@ -157,8 +157,12 @@ class FileDeletion(NodeJob):
         return min(self._deletions.want(dict.fromkeys(plain)), self._hand_overs.want(decision.to_share_now))
 
     def _find_fates(self) -> dict[int, Fate]:
-        problems = {} if self._hand_over is None else self._hand_over.problems
-        return {i: Fate(self._unowned.delete_at(i), problems.get(i, "")) for i in self._decision.origins}
+        return {shard_id: self._find_fate(shard_id) for shard_id in self._decision.origins}
+
+    def _find_fate(self, shard_id: int) -> Fate:
+        delete_at = self._unowned.delete_at(shard_id)
+        failure = None if self._hand_over is None else self._hand_over.failures.get(shard_id)
+        return Fate(delete_at) if failure is None else Fate(delete_at, failure.problem, failure.gave_intact_rows)
 
     def _postpone(self) -> None:
         self._deletions.postpone()

@@ -5,24 +5,34 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Hashable, Mapping
+from typing import NamedTuple
 
 from etcdmeta.commands.leftovers import ReportHandOver
 from etcdmeta.copies.cancellation import cancel_once
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.sharing import ShareOutcome, ShareResult, Sharing
-from etcdmeta.errors import EtcdMetaError
+from etcdmeta.errors import EtcdMetaError, InvalidInput
 from etcdmeta.model.entities import DataLoss, Shard
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.verification_record import format_rows_and_tombstones
 
 log = logging.getLogger(__name__)
 
 
+class Failure(NamedTuple):
+    """The last attempt for a ``shard``, as that was then. See `ShareOutcome`."""
+
+    shard: Shard
+    problem: str
+    gave_intact_rows: bool
+
+
 class HandOver:
-    """``problems``: by shard id, why the last attempt has failed. ``on_problem`` is called when one is new."""
+    """``failures``: by shard id. ``on_problem`` is called when one is new."""
 
     def __init__(self, context: JobContext, sharing: Sharing, on_problem: Callable[[], None]) -> None:
-        self.problems: dict[int, str] = {}
+        self.failures: dict[int, Failure] = {}
         self._context = context
         self._sharing = sharing
         self._on_problem = on_problem
@@ -46,7 +56,7 @@ class HandOver:
 
     def forget_others(self, shard_ids: Collection[int], chosen: Collection[int]) -> None:
         """``shard_ids``: all that will need a hand-over. Those that run although they are not ``chosen`` are ended."""
-        self.problems = {i: problem for i, problem in self.problems.items() if i in chosen}
+        self.failures = {i: failure for i, failure in self.failures.items() if i in chosen}
         self._answered_losses = {i: loss for i, loss in self._answered_losses.items() if i in shard_ids}
         for shard_id, task in self._running.items():
             if shard_id not in chosen:
@@ -58,35 +68,58 @@ class HandOver:
         if found is None:
             return None
         _, shard = found
+        self._note_owners(shard)
         task = self._running[shard_id] = asyncio.ensure_future(self._sharing.share(shard_id))
         try:
             outcome = await task
         finally:
             del self._running[shard_id]
-        await asyncio.to_thread(self._tell_history, shard_id, outcome.result.sent)
+        await asyncio.to_thread(self._tell_history, shard_id, outcome.result)
         if outcome.problem:
-            self._note_problem(shard_id, outcome.problem, outcome.result)
+            self._note_failure(shard, outcome)
             return None
-        self.problems.pop(shard_id, None)
+        self.failures.pop(shard_id, None)
         if shard.data_losses:
             self._answered_losses[shard_id] = shard.data_losses[-1]
         return shard
 
-    def _note_problem(self, shard_id: int, problem: str, result: ShareResult) -> None:
-        if any(result.withheld.values()):
-            problem += f"; `etcdmeta shard verify {shard_id}` sends them"
-        if problem != self.problems.get(shard_id):
-            log.warning("the files of shard %d stay, because they cannot be handed over: %s", shard_id, problem)
-            self.problems[shard_id] = problem
+    def _note_owners(self, shard: Shard) -> None:
+        """Owners that have changed since the last attempt may lack the rows that it has given."""
+        failure = self.failures.get(shard.id)
+        if failure is not None and failure.gave_intact_rows and failure.shard != shard:
+            self.failures[shard.id] = failure._replace(gave_intact_rows=False)
             self._on_problem()
 
-    def _tell_history(self, shard_id: int, sent: Mapping[int, int]) -> None:
-        context, pairs = self._context, tuple((node_id, rows) for node_id, rows in sorted(sent.items()) if rows)
-        if not pairs:
+    def _note_failure(self, shard: Shard, outcome: ShareOutcome) -> None:
+        problem = outcome.problem
+        if any(outcome.result.withheld.values()):
+            problem += f"; `etcdmeta shard verify {shard.id}` sends them"
+        last = self.failures.get(shard.id)
+        failure = self.failures[shard.id] = Failure(shard, problem, outcome.gave_intact_rows)
+        if last is None or last.problem != problem:
+            log.warning("the files of shard %d stay, because they cannot be handed over: %s", shard.id, problem)
+        if failure != last:
+            self._on_problem()
+
+    def _tell_history(self, shard_id: int, result: ShareResult) -> None:
+        context = self._context
+        report = ReportHandOver(
+            shard_id=shard_id,
+            node_id=context.node_id,
+            sent=_list_counts(result.sent),
+            sent_tombstones=_list_counts(result.sent_tombstones),
+        )
+        if not (report.sent or report.sent_tombstones):
             return
-        outcome = context.commits.try_once(ReportHandOver(shard_id=shard_id, node_id=context.node_id, sent=pairs))
+        outcome = context.commits.try_once(report)
+        if report.sent and report.sent_tombstones and isinstance(outcome, InvalidInput):  # an older agent
+            outcome = context.commits.try_once(report.model_copy(update={"sent_tombstones": ()}))
         if isinstance(outcome, EtcdMetaError):
-            rows = sum(sent.values())
-            log.warning("handed over %d rows of shard %d, but cannot record that: %s", rows, shard_id, outcome.message)
+            gifts = format_rows_and_tombstones(sum(result.sent.values()), sum(result.sent_tombstones.values()))
+            log.warning("handed over %s of shard %d, but cannot record that: %s", gifts, shard_id, outcome.message)
         else:
             log.warning("%s", outcome.summary)
+
+
+def _list_counts(by_node: Mapping[int, int]) -> tuple[tuple[int, int], ...]:
+    return tuple((node_id, count) for node_id, count in sorted(by_node.items()) if count)

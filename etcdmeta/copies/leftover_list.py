@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from etcdmeta.commands.leftovers import DiscardShardFiles, ReportLeftovers
 from etcdmeta.copies.context import JobContext
+from etcdmeta.errors import InvalidInput
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.leftover_files_rules import Fate, make_batches
 
@@ -67,7 +68,9 @@ class LeftoverList:
             return
         record = record or Leftovers(node_id=context.node_id, epoch=epoch)
         command = ReportLeftovers.of(record.model_copy(update={"batches": batches, "grace": self._grace}))
-        context.commits.try_once(command)
+        outcome = context.commits.try_once(command)
+        if command.gave_intact_rows and isinstance(outcome, InvalidInput):  # An older agent does not know that field.
+            context.commits.try_once(command.model_copy(update={"gave_intact_rows": ()}))
 
     def _may_report(self) -> bool:
         now = time.monotonic()

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from etcdmeta.commands.hold import HoldCluster, ReportMerge, RequestMerge
 from etcdmeta.copies.cancellation import cancel_all
 from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.copy_failure import SourceFailed
 from etcdmeta.copies.file_inventory import FileInventory, is_restore_news
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.transfer_calls import merge_shard
@@ -23,7 +24,7 @@ from etcdmeta.errors import Refused, WaitTimedOut
 from etcdmeta.model.files_after_restore_record import FileReport, MergeState
 from etcdmeta.model.files_after_restore_rules import MergeStatus, MergeStep, is_merging, merge_status, merge_steps
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.replication.marks import format_reason
+from etcdmeta.replication.marks import format_reason, shorten_reason
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
 
@@ -188,8 +189,10 @@ class ShardMerger(NodeJob):
         try:
             await merge_shard(self._context, step)
         except Exception as error:  # noqa: BLE001 - the transfer may raise anything
-            log.warning("merging shard %d from node %d failed: %s", step.shard_id, step.source, format_reason(error))
-            return format_reason(error)
+            has_text = isinstance(error, SourceFailed) and str(error)
+            reason = shorten_reason(str(error)) if has_text else format_reason(error)
+            log.warning("merging shard %d from node %d failed: %s", step.shard_id, step.source, reason)
+            return reason
         return ""
 
     def _is_wanted(self, epoch: int, step: MergeStep) -> bool:

@@ -60,17 +60,23 @@ class ShareResult:
     """Numbers of rows, by the id of the node that lacked them. Rows that were still on their way do not count.
 
     ``sent``: the owner has them now. ``withheld``: they were not sent, because nothing proves that they are intact.
+    ``sent_tombstones`` counts the tombstones of deletions instead of rows.
     """
 
     sent: Mapping[int, int] = field(default_factory=dict)
     withheld: Mapping[int, int] = field(default_factory=dict)
+    sent_tombstones: Mapping[int, int] = field(default_factory=dict)
 
 
 class ShareOutcome(NamedTuple):
-    """``problem`` is empty if every serving owner now has all that this node had. Otherwise it says why not."""
+    """``problem`` is empty if every serving owner now has all that this node had. Otherwise it says why not.
+
+    ``gave_intact_rows``: the problem is only that this node's copy is damaged. The owners have all that it can read.
+    """
 
     result: ShareResult
     problem: str = ""
+    gave_intact_rows: bool = False
 
 
 class Sharing:
@@ -112,7 +118,8 @@ class Sharing:
             after = await asyncio.to_thread(read_current, self._store, None)
             self._check_unchanged(before, after, shard_id)
             if damage := had_damage or self._find_damage(shard_id):
-                return ShareOutcome(result, shorten_reason(f"the copy on node {self._node_id} is damaged: {damage}"))
+                problem = shorten_reason(f"the copy on node {self._node_id} is damaged: {damage}")
+                return ShareOutcome(result, problem, gave_intact_rows=not any(result.withheld.values()))
         except StoreClosed:
             raise
         except EtcdMetaError as error:

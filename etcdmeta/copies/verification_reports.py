@@ -6,14 +6,13 @@ import asyncio
 import logging
 
 from etcdmeta.commands.base import Command
-from etcdmeta.commands.verification import ReportFinding, ReportVerified
+from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.verification_news import VerificationNews
 from etcdmeta.copies.verification_schedule import Cause
 from etcdmeta.errors import EtcdMetaError, InvalidInput
 from etcdmeta.model.durations import HOUR, MINUTE
-from etcdmeta.model.names import pluralize
-from etcdmeta.model.verification_record import MAX_RECORDED_FINDINGS, Finding
+from etcdmeta.model.verification_record import MAX_RECORDED_FINDINGS, Finding, format_rows_and_tombstones
 from etcdmeta.model.verification_results import find_current_record, summarise_times
 
 log = logging.getLogger(__name__)
@@ -38,9 +37,15 @@ class VerificationReports:
     # --- Findings
 
     async def report_difference(self, finding: Finding, epoch: int) -> None:
-        rows = pluralize(finding.sent_rows, "row")
-        log.warning("shard %d: node %d lacked %s, which it has now", finding.shard_id, finding.node_id, rows)
-        await self.commit(self._make_command(finding, epoch))
+        sent = format_rows_and_tombstones(finding.sent_rows, finding.sent_tombstones)
+        log.warning("shard %d: node %d lacked %s, which it has now", finding.shard_id, finding.node_id, sent)
+        command = self._make_command(finding, epoch)
+        if not await self._commit(command) and finding.sent_tombstones and finding.sent_rows:
+            await self._commit(command.model_copy(update={"sent_tombstones": 0}))
+
+    async def report_answer(self, answer: AnswerVerification) -> None:
+        if not await self._commit(answer) and answer.sent_tombstones:
+            await self._commit(answer.model_copy(update={"sent_tombstones": ()}))
 
     async def report_problem(self, finding: Finding, epoch: int) -> None:
         """Does nothing if the problem is known, or if so many are that this one would only push out another."""
@@ -64,6 +69,7 @@ class VerificationReports:
             sent_rows=finding.sent_rows,
             withheld_rows=finding.withheld_rows,
             problem=finding.problem,
+            sent_tombstones=finding.sent_tombstones,
         )
 
     def _find_recorded_problems(self) -> list[Finding]:
@@ -136,9 +142,14 @@ class VerificationReports:
         outcome = await asyncio.to_thread(self._context.commits.try_once, command)
         return not isinstance(outcome, EtcdMetaError)
 
-    async def commit(self, command: Command) -> None:
-        """For reports that must not get lost. The news are applied meanwhile, so that they do not pile up."""
+    async def _commit(self, command: Command) -> bool:
+        """For reports that must not get lost. The news are applied meanwhile, so that they do not pile up.
+
+        Returns False if an older agent does not know the command or one of its fields. Verification works without it.
+        """
         try:
             await self._context.commits.commit(command, after_pause=self._news.apply)
-        except InvalidInput as error:  # an older agent knows none of them, and verification works without them
+        except InvalidInput as error:
             log.info("%s has failed: %s", command.NAME, error.message)
+            return False
+        return True

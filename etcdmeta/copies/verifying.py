@@ -187,7 +187,7 @@ class Verifying(NodeJob):
                 return
             answer.add(shard_id, shared)
         await self._reports.report_times()  # first, so that the caller finds them when it has the answer
-        await self._reports.commit(answer.to_command())
+        await self._reports.report_answer(answer.to_command())
         self._answered = answer.epoch, record.request
 
     async def _share_on_request(
@@ -204,7 +204,7 @@ class Verifying(NodeJob):
             attempts += 1
             if not (shared.problem and attempts < _REQUEST_ATTEMPTS and await self._has_changed(shard_id, before)):
                 return shared._replace(findings=[*sent, *shared.findings])
-            sent += [finding for finding in shared.findings if finding.sent_rows]
+            sent += [finding for finding in shared.findings if finding.is_repair]
 
     async def _has_changed(self, shard_id: int, before: Shard | None) -> bool:
         try:
@@ -240,7 +240,7 @@ class Verifying(NodeJob):
         is_noted = own is not None and self._is_unchanged(own, changes)
         is_lasting = own is not None and is_noted and self._note(own, outcome, began_at, is_requested)
         for finding in findings:
-            if finding.sent_rows:
+            if finding.is_repair:
                 await self._reports.report_difference(finding, epoch)
             elif is_lasting:
                 await self._reports.report_problem(finding, epoch)
@@ -317,13 +317,14 @@ class _FileListing(NamedTuple):
 
 
 def _make_findings(shard_id: int, time: int, outcome: ShareOutcome) -> list[Finding]:
-    """One for each owner that got rows, then those with the problem."""
-    result, problem = outcome
-    findings = [
-        Finding(shard_id=shard_id, time=time, node_id=node_id, sent_rows=rows)
-        for node_id, rows in result.sent.items()
-        if rows
-    ]
+    """One for each owner that got rows or tombstones, then those with the problem."""
+    result, problem = outcome.result, outcome.problem
+    findings = []
+    for node_id in sorted({*result.sent, *result.sent_tombstones}):
+        rows, tombstones = result.sent.get(node_id, 0), result.sent_tombstones.get(node_id, 0)
+        finding = Finding(shard_id=shard_id, time=time, node_id=node_id, sent_rows=rows, sent_tombstones=tombstones)
+        if finding.is_repair:
+            findings.append(finding)
     withheld = [
         Finding(shard_id=shard_id, time=time, node_id=node_id, withheld_rows=rows, problem=problem)
         for node_id, rows in result.withheld.items()
@@ -394,6 +395,8 @@ class _Answer:
         del self.differences[MAX_ANSWERED_DIFFERENCES:], self.problems[MAX_ANSWERED_PROBLEMS:]
 
     def to_command(self) -> AnswerVerification:
+        findings = (*self.differences, *self.problems)
+        tombstones = tuple(finding.sent_tombstones for finding in findings)
         return AnswerVerification(
             node_id=self.node_id,
             epoch=self.epoch,
@@ -402,5 +405,6 @@ class _Answer:
             compared_rows=self.compared_rows,
             sent_rows=self.sent_rows,
             failed_shards=tuple(self.failed_shards),
-            findings=tuple(map(pack_finding, (*self.differences, *self.problems))),
+            findings=tuple(map(pack_finding, findings)),
+            sent_tombstones=tombstones if any(tombstones) else (),
         )

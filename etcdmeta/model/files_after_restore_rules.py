@@ -207,3 +207,14 @@ def unmerged_files(snapshot: Snapshot) -> dict[int, set[int]]:
         return bool(serving) and all((shard_id, source) in merged.get(node_id, ()) for node_id in serving)
 
     return {n: {i for i in kept or () if not is_merged(i, n)} for n, kept in kept_files(snapshot).items()}
+
+
+def never_merged_files(snapshot: Snapshot) -> dict[int, set[int]]:
+    """By node id, the kept shards that no node has merged. No verification can bring their points to the owners.
+
+    Unlike `unmerged_files`, this does not depend on the present owners, because the points move with their shard.
+    """
+    kept = {node_id: shard_ids for node_id, shard_ids in kept_files(snapshot).items() if shard_ids}
+    reports = filter(None, (snapshot.file_report(node.id) for node in snapshot.nodes()))
+    merged = {step for report in reports for step in report.merged} if kept else set()
+    return {node_id: {i for i in shard_ids if (i, node_id) not in merged} for node_id, shard_ids in kept.items()}

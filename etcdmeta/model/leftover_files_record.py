@@ -12,11 +12,13 @@ class LeftoverBatch(FrozenModel):
     - ``delete_at``: when the grace period ends, by the node's clock. None if it has not begun, because the shards are
       in a deleted group that is not pruned yet, or if the node keeps files forever.
     - ``problem``: why the node cannot hand the files over, so that they stay. Empty if there is none.
+    - ``gave_intact_rows``: the problem is only that the files are damaged. The owners have all that can be read.
     """
 
     delete_at: int | None = None
     shards: tuple[int, ...] = ()
     problem: str = ""
+    gave_intact_rows: bool = False
 
 
 class Leftovers(Record):

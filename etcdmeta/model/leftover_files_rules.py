@@ -121,6 +121,16 @@ def find_discarded(snapshot: Snapshot, node_id: int) -> Collection[int]:
     return () if record is None else record.discarded
 
 
+def has_given_intact_rows(snapshot: Snapshot, node_id: int, shard_id: int) -> bool:
+    """Whether the node's damaged leftovers of the shard have no readable row that its owners lack."""
+    record, shard = snapshot.leftovers(node_id), snapshot.find_shard(shard_id)
+    if record is None or shard is None or not shard.intact_owners(snapshot):
+        return False  # The owner that got the rows may have lost them.
+    if snapshot.is_live(node_id) is False:
+        return False  # The node has not seen what has become of the owners since.
+    return any(batch.gave_intact_rows and shard_id in batch.shards for batch in record.batches)
+
+
 def describe_discarded(node_id: int, shard_id: int) -> str:
     """Why the node cannot get a shard that `find_discarded` returns, and the way out."""
     return (
@@ -137,6 +147,7 @@ class Fate(NamedTuple):
 
     delete_at: int | None
     problem: str = ""
+    gave_intact_rows: bool = False
 
 
 def make_batches(fates: Mapping[int, Fate], preferred: Collection[int] = ()) -> tuple[LeftoverBatch, ...]:
@@ -153,16 +164,17 @@ def make_batches(fates: Mapping[int, Fate], preferred: Collection[int] = ()) -> 
     counts = Counter(fate.problem for fate in listed.values() if fate.problem)
     named = {"", *(problem for problem, _ in counts.most_common(MAX_PROBLEMS))}
     step = _choose_time_step({fate.delete_at for fate in listed.values() if fate.delete_at is not None})
-    members: dict[tuple[str, int | None], list[int]] = defaultdict(list)
+    members: dict[tuple[str, bool, int | None], list[int]] = defaultdict(list)
     for shard_id, fate in sorted(listed.items()):
         problem = fate.problem if fate.problem in named else OTHER_PROBLEM
         # Files with a problem stay, so their times do not matter enough to repeat its text for each.
         period = None if problem or fate.delete_at is None else fate.delete_at // step
-        members[problem, period].append(shard_id)
+        members[problem, fate.gave_intact_rows, period].append(shard_id)
     batches = []
-    for (problem, _), shard_ids in members.items():
+    for (problem, gave_intact_rows, _), shard_ids in members.items():
         times = [time for shard_id in shard_ids if (time := listed[shard_id].delete_at) is not None]
-        batches.append(LeftoverBatch(delete_at=max(times, default=None), shards=tuple(shard_ids), problem=problem))
+        fate = Fate(max(times, default=None), problem, gave_intact_rows)
+        batches.append(LeftoverBatch(shards=tuple(shard_ids), **fate._asdict()))
     return tuple(batches)
 
 

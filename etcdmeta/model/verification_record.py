@@ -1,6 +1,7 @@
 """`Verification`: the record in which a node says what it has compared with other owners."""
 
 from etcdmeta.model.entities import FrozenModel, Id, Record
+from etcdmeta.model.names import pluralize
 
 # With these limits a record has at most about 350 KB, and usually a few.
 MAX_REQUESTED_SHARDS = 10_000
@@ -23,8 +24,8 @@ class Finding(FrozenModel):
     """What a node has found when it pushed its rows of a shard.
 
     - ``node_id``: the owner that lacked rows, 0 if there is none. It has the ``sent_rows`` now. It still lacks the
-      ``withheld_rows``, because they have no checksum.
-    - ``problem``: why the shard is not verified. Empty if the finding reports rows that were sent.
+      ``withheld_rows``, because they have no checksum. It has lacked the ``sent_tombstones``, too.
+    - ``problem``: why the shard is not verified. Empty if the finding reports what was sent.
     """
 
     shard_id: Id
@@ -33,6 +34,18 @@ class Finding(FrozenModel):
     sent_rows: int = 0
     withheld_rows: int = 0
     problem: str = ""
+    sent_tombstones: int = 0
+
+    @property
+    def is_repair(self) -> bool:
+        """Whether the owner has got something that it lacked."""
+        return bool(self.sent_rows or self.sent_tombstones)
+
+
+def format_rows_and_tombstones(rows: int, tombstones: int, adjective: str = "") -> str:
+    """``900 rows and 1 tombstone``, without a kind of which there is none."""
+    counts = {"row": rows, "tombstone": tombstones}
+    return " and ".join(pluralize(count, f"{adjective} {noun}".strip()) for noun, count in counts.items() if count)
 
 
 class VerificationAnswer(FrozenModel):

@@ -81,7 +81,7 @@ class RowHealing:
         return True
 
     def _may_have_unique_rows(self, snapshot: Snapshot, shard: Shard) -> bool:
-        """If no other copy is known to be complete, even the rows that only `ShardStorage.recover` finds count."""
+        """Whether no other copy is known to be complete."""
         owner = shard.owner(self._node_id)
         return snapshot.is_held or bool(shard.data_losses) or owner is None or owner.serves
 
@@ -92,10 +92,6 @@ class RowHealing:
         comparison = RowSharing(self._shards, self._peers, job, self._times)
         if (await comparison.run()).sent:
             return False
-        async with aclosing(self._shards.recovered_pages(shard_id)) as pages:
-            async for rows in pages:
-                if await comparison.lacks_any(other, rows):
-                    return False
         async with aclosing(self._read_rest(other, comparison.last_key)) as pages:
             async for _ in pages:
                 pass

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
 from typing import NamedTuple
 
-from etcdmeta.errors import NodeBusy, ShardUnavailable, WaitTimedOut
-from etcdmeta.node.batches import Batch, join_batches
+from etcdmeta.errors import NodeBusy, ShardDamaged, ShardUnavailable, WaitTimedOut
+from etcdmeta.node.batches import NO_ROWS, Batch, join_batches
 from etcdmeta.node.digests import Comparison
 from etcdmeta.node.extent import measure_extent
 from etcdmeta.node.owner_deletions import GuardedDeletions, TicketUse
@@ -22,6 +22,7 @@ from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.node.tombstones import Tombstone
 from etcdmeta.node.write_queue import Reports, WriteQueue
 from etcdmeta.replication import Admission, Gate, Ticket
+from etcdmeta.replication.tickets import MERGE_TOKEN
 
 Pages = AsyncGenerator[Batch, None]
 """Batches of rows, in the order of their keys. Close it if you do not read it to its end.
@@ -35,6 +36,10 @@ class Differences(NamedTuple):
 
     ranges: list[int]
     pages: Pages
+
+
+class ExportIncomplete(ShardUnavailable):
+    """A damaged copy has given a merge all that it can. Its receiver is told so, although the answer has begun."""
 
 
 class GuardedShards:
@@ -99,7 +104,8 @@ class GuardedShards:
         yield answer
 
     def export(self, ticket: Ticket, start: int, end: int) -> Pages:
-        return self._scan(self._gate.export, ticket, start, end, Purpose.BACKGROUND)
+        pages = self._scan(self._gate.export, ticket, start, end, Purpose.BACKGROUND)
+        return self._continue_after_damage(ticket, pages)
 
     def read_differences(self, ticket: Ticket, comparison: Comparison) -> AbstractAsyncContextManager[Differences]:
         """The asker may delete its own rows after this, so an equal digest must stand for rows that are intact."""
@@ -109,10 +115,51 @@ class GuardedShards:
     async def export_differences(self, ticket: Ticket, comparison: Comparison) -> AsyncIterator[Differences]:
         """Only the rows that are sent need to be intact. Raises `NodeBusy` while older writes are still waiting."""
         try:
-            async with self._compare(self._gate.export, ticket, comparison, checks_rows=False) as differences:
-                yield differences
+            async with AsyncExitStack() as stack:
+                try:
+                    comparing = self._compare(self._gate.export, ticket, comparison, checks_rows=False)
+                    ranges, pages = await stack.enter_async_context(comparing)
+                    pages = self._continue_after_damage(ticket, pages)
+                except ShardDamaged as damage:
+                    ranges, pages = list(range(len(comparison.digests))), self._answer_damage(ticket, damage)
+                yield Differences(ranges, await stack.enter_async_context(aclosing(pages)))
         except WaitTimedOut as error:
             raise NodeBusy(error.message, value=ticket.shard_id, remedy=error.remedy) from error
+
+    async def _continue_after_damage(self, ticket: Ticket, pages: Pages) -> Pages:
+        try:
+            async with aclosing(pages):
+                async for page in pages:
+                    yield page
+        except ShardDamaged as damage:
+            async with aclosing(self._answer_damage(ticket, damage)) as intact_pages:
+                async for page in intact_pages:
+                    yield page
+
+    def _answer_damage(self, ticket: Ticket, damage: ShardDamaged) -> Pages:
+        """A copy needs a complete source, and fails. A merge takes whatever is left."""
+        if ticket.token != MERGE_TOKEN:
+            raise damage
+        return self._export_intact_rows(ticket, damage)
+
+    async def _export_intact_rows(self, ticket: Ticket, damage: ShardDamaged) -> Pages:
+        """Those of the whole shard, in any order. It ends with an error, so that nobody takes them for all rows."""
+        shards = self._shards
+        async with self._gate.export(ticket) as shard_id:
+            intact = shards.open_intact_rows(shard_id)
+            resume = self._gate.prepare_resume(ticket)
+        # Only a scan shows whether rows are out of order.
+        async with aclosing(_read_inside_gate(shards.valid_pages(intact), resume)) as pages:
+            async for _ in pages:
+                yield NO_ROWS
+        async with aclosing(_read_inside_gate(shards.intact_pages(intact), resume)) as pages:
+            async for page in pages:
+                try:
+                    intact.require_fit_to_give()
+                except ShardDamaged as refusal:
+                    raise ExportIncomplete(refusal.message) from None
+                yield page
+        raise ExportIncomplete(f"its copy gave only its intact rows, because {damage.message}")
 
     @asynccontextmanager
     async def _compare(

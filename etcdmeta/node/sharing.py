@@ -33,17 +33,21 @@ _MAX_WAITING_PAGES = 20
 
 
 class _Page:
-    """The node's first rows behind a key, and the latest time at which it can have stored any of them."""
+    """The node's first rows behind a key, and the latest time at which it can have stored any of them.
 
-    def __init__(self, after: RowKey, rows: Batch, stored_at: float) -> None:
+    ``after`` is None for rows that were recovered from damaged files. Only consecutive rows have digests.
+    """
+
+    def __init__(self, after: RowKey | None, rows: Batch, stored_at: float) -> None:
         self.rows = rows
         self.stored_at = stored_at
-        self._after = after
+        self.after = after
         self._comparisons: dict[bool, Comparison] = {}
 
     async def describe(self, *, as_columns: bool) -> Comparison:
+        assert self.after is not None
         if as_columns not in self._comparisons:
-            describe = partial(describe_page, self._after, self.rows, RANGES_FOR_VERIFICATION, as_columns=as_columns)
+            describe = partial(describe_page, self.after, self.rows, RANGES_FOR_VERIFICATION, as_columns=as_columns)
             self._comparisons[as_columns] = await run_in_daemon_thread(describe)
         return self._comparisons[as_columns]
 
@@ -79,7 +83,7 @@ class RowSharing:
         self._shards = shards
         self._peers = peers
         self._job = job
-        self._has_misplaced_rows = shards.watch_misplaced_rows(job.shard_id)
+        self._intact = shards.open_intact_rows(job.shard_id)
         self.last_key = FIRST_KEY
         """The owners have read and checked their own rows up to this key."""
         self._waiting: list[_Page] = []
@@ -91,30 +95,43 @@ class RowSharing:
         self._withheld: Counter[int] = Counter()
 
     async def run(self) -> ShareResult:
-        """Raises the errors of `Peers` and `LocalShards`. Damage of this node's copy is reported, and skipped."""
-        await self._share_tombstones()
-        async with aclosing(self._shards.valid_pages(self._job.shard_id)) as pages:
-            async for rows in pages:
-                if self._job.compare_with:
-                    stored_at = self._shards.stored_at(self._job.shard_id)
-                    await self._share_page(_Page(self.last_key, rows, stored_at))
-                self.last_key = last_key(rows)
-                await self._job.report(len(rows))
-        await self._repair_waiting_pages()
-        return ShareResult(dict(+self._sent), dict(+self._withheld))
+        """Raises the errors of `Peers` and `LocalShards`, and of `IntactRows.require_fit_to_give`.
 
-    async def _share_tombstones(self) -> None:
-        """Equal digests say nothing about them."""
+        Other damage of this node's copy is only reported, and the owners get all its intact rows.
+        """
+        sent_tombstones = await self._share_tombstones()
+        async with aclosing(self._shards.valid_pages(self._intact)) as pages:
+            async for rows in pages:
+                await self._share_rows(self.last_key, rows)
+                self.last_key = last_key(rows)
+        if self._job.compare_with:
+            async with aclosing(self._shards.skipped_pages(self._intact)) as pages:
+                async for rows in pages:
+                    await self._share_rows(None, rows)
+        await self._repair_waiting_pages()
+        return ShareResult(dict(+self._sent), dict(+self._withheld), sent_tombstones)
+
+    async def _share_rows(self, after: RowKey | None, rows: Batch) -> None:
+        if rows and self._job.compare_with:
+            await self._share_page(_Page(after, rows, self._shards.stored_at(self._job.shard_id)))
+        await self._job.report(len(rows))
+
+    async def _share_tombstones(self) -> dict[int, int]:
+        """Returns how many each owner has lacked, by the id of its node. Equal digests say nothing about them."""
         own = await self._shards.deletions.list_tombstones(self._job.shard_id, may_be_damaged=True)
         if not own:
-            return
+            return {}
         await run_in_daemon_thread(self._tombstones.update, own)
-        everywhere = set(own)
+        everywhere, counts = set(own), {}
         for owner in self._job.compare_with:
-            everywhere.intersection_update(await self._peers.deletions.list_tombstones(owner, TicketUse.READ))
+            theirs = await self._peers.deletions.list_tombstones(owner, TicketUse.READ)
+            everywhere.intersection_update(theirs)
+            if missing := set(own).difference(theirs):
+                counts[owner.node_id] = len(missing)
         if lacking := [tombstone for tombstone in own if tombstone not in everywhere]:
             for owner in self._job.send_to:
                 await self._peers.deletions.add_tombstones(owner, lacking)
+        return counts
 
     async def _share_page(self, page: _Page) -> None:
         lacking = await self._compare(page)
@@ -142,8 +159,12 @@ class RowSharing:
             await asyncio.sleep(min(seconds_left, self._times.check))
 
     async def _repair(self, rows: Batch, lacking: dict[int, _Lacking]) -> None:
-        if self._has_misplaced_rows():
-            return  # what the owners lack may be a block of another shard, which has valid checksums
+        if not _any_rows(lacking):
+            return
+        if self._job.send_to:
+            self._intact.require_fit_to_give()
+        if self._intact.has_misplaced_rows:
+            return  # A healing must not keep a copy for rows that may be those of another shard.
         # One changed byte in a row without a checksum can make it win, and nothing shows which of two values is right.
         may_spread = rows["checked"]
         if self._job.is_requested:
@@ -175,16 +196,12 @@ class RowSharing:
         return {owner.node_id: await self._compare_with(owner, page) for owner in self._job.compare_with}
 
     async def _compare_with(self, owner: Destination, page: _Page) -> _Lacking:
-        if owner.node_id not in self._old_nodes:
+        if page.after is not None and owner.node_id not in self._old_nodes:
             try:
                 return await self._compare_digests(owner, page)
             except CannotCompare:
                 self._old_nodes.add(owner.node_id)
         return await self._compare_by_reading(owner, page.rows)
-
-    async def lacks_any(self, owner: Destination, rows: Batch) -> bool:
-        """For a page of rows that need not be consecutive."""
-        return bool((await self._compare_by_reading(owner, rows)).rows.true_count)
 
     async def _compare_by_reading(self, owner: Destination, rows: Batch) -> _Lacking:
         lacking = _Lacking(rows, pa.repeat(TRUE, len(rows)))

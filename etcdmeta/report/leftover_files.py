@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from etcdmeta.model.leftover_files_rules import Origin, ShardPlace, find_origin, find_places
+from etcdmeta.model.leftover_files_rules import Origin, ShardPlace, find_origin, find_places, has_given_intact_rows
 from etcdmeta.model.names import format_policy
 from etcdmeta.model.size_totals import SizeTotal
 from etcdmeta.model.snapshot import Snapshot
@@ -139,8 +139,7 @@ PROBLEM_COLUMN: Column[LeftoverRow] = problem_column(lambda row: row.item.proble
 def advise_on_leftovers(snapshot: Snapshot, rows: Sequence[LeftoverRow], now: int) -> list[Advice]:
     """How to free the space. ``now`` is in nanoseconds.
 
-    ``--discard`` is offered only for the first files that cannot be handed over, and not while an owner of their shard
-    is down: once it is back, it can take their points.
+    ``--discard`` is offered only for the first damaged files whose intact rows the owners have got.
     """
     advice = []
     if any(not (row.item.due or row.item.problem) for row in rows):
@@ -151,7 +150,13 @@ def advise_on_leftovers(snapshot: Snapshot, rows: Sequence[LeftoverRow], now: in
         # Other files probably wait for the same nodes, so their start comes before the deletion.
         advice = advise_on_down_nodes(snapshot, down, now) + advice
         advice.append(Advice(f"etcdmeta shard explain {shard_id}", "shows what the shard needs"))
-        if not down:
-            command = format_delete_command({stuck.node_id: [shard_id]})
-            advice.append(Advice(f"{command} --discard", "gives up the points that its owners lack"))
+    for row in rows:
+        if row.item.problem and has_given_intact_rows(snapshot, row.node_id, row.item.shards[0]):
+            return [*advice, advise_discarding(row.node_id, row.item.shards[0])]
     return advice
+
+
+def advise_discarding(node_id: int, shard_id: int) -> Advice:
+    """For damaged leftover files that have given their intact rows."""
+    command = format_delete_command({node_id: [shard_id]})
+    return Advice(f"{command} --discard", "gives up the damaged parts; the owners have the intact rows")

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from etcdmeta.model.entities import Shard
+from etcdmeta.model.leftover_files_rules import has_given_intact_rows
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.verification_record import format_rows_and_tombstones
 from etcdmeta.model.verification_results import find_current_record, findings_of, last_verified
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.items import Id, Item, OptionalText, Time
+from etcdmeta.report.leftover_files import advise_discarding
 from etcdmeta.report.leftover_notices import find_stuck_files
 from etcdmeta.report.text import format_time_to_second, list_some
 
@@ -19,7 +22,7 @@ class ShardFindingItem(Item):
     """What node ``foundBy`` found when it compared its copy with those of the serving owners.
 
     - ``lackingNode``: the owner that lacked rows, or null. It has the ``sentRows`` now. It still lacks the
-      ``withheldRows``, because they have no checksum.
+      ``withheldRows``, because they have no checksum. ``sentTombstones``: how many deletions had not reached it.
     - ``problem``: why the shard is not verified; null if it is.
     """
 
@@ -29,13 +32,18 @@ class ShardFindingItem(Item):
     sent_rows: int
     withheld_rows: int
     problem: OptionalText
+    sent_tombstones: int = 0
 
 
 class BlockedHandOverItem(Item):
-    """A former owner keeps its files of the shard, because it cannot give their rows to the owners."""
+    """A former owner keeps its files of the shard, because it cannot give their rows to the owners.
+
+    ``gaveIntactRows``: the files are damaged, and the owners have got all rows that can be read in them.
+    """
 
     node_id: Id
     problem: str
+    gave_intact_rows: bool = False
 
 
 # --- One shard
@@ -51,7 +59,9 @@ def find_findings(snapshot: Snapshot, shard_id: int) -> list[ShardFindingItem]:
 
 def find_blocked_hand_overs(snapshot: Snapshot, shard_id: int) -> list[BlockedHandOverItem]:
     return [
-        BlockedHandOverItem(node_id=node.id, problem=problem)
+        BlockedHandOverItem(
+            node_id=node.id, problem=problem, gave_intact_rows=has_given_intact_rows(snapshot, node.id, shard_id)
+        )
         for node in snapshot.nodes()
         for problem, shard_ids in find_stuck_files(snapshot, node.id).items()
         if shard_id in shard_ids
@@ -71,8 +81,8 @@ def describe_last_verification(snapshot: Snapshot, shard: Shard) -> str:
 
 def describe_finding(finding: ShardFindingItem) -> str:
     lacking, facts = f"n{finding.lacking_node}", []
-    if finding.sent_rows:
-        facts.append(f"gave {lacking} {pluralize(finding.sent_rows, 'row')} that it lacked")
+    if sent := format_rows_and_tombstones(finding.sent_rows, finding.sent_tombstones):
+        facts.append(f"gave {lacking} {sent} that it lacked")
     if finding.withheld_rows:
         facts.append(f"withheld {pluralize(finding.withheld_rows, 'row')} without a checksum from {lacking}")
     elif finding.problem:  # otherwise the problem only repeats the withheld rows
@@ -103,9 +113,7 @@ def advise_on_checks(
         advice.append(Advice(verify, "tries again now"))
     if hand_overs:
         advice.append(Advice("etcdmeta cluster files", "lists the leftover files"))
-    for blocked in hand_overs:
-        command = f"etcdmeta cluster delete-files {blocked.node_id} --shard {shard_id} --discard"
-        advice.append(Advice(command, f"gives up the points that only n{blocked.node_id} has"))
+    advice += [advise_discarding(blocked.node_id, shard_id) for blocked in hand_overs if blocked.gave_intact_rows]
     return advice
 
 

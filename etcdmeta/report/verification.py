@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from etcdmeta.model.names import pluralize
+from etcdmeta.model.verification_record import format_rows_and_tombstones
 from etcdmeta.report.items import Id, Item, OptionalText
 from etcdmeta.report.listing import GREEN, MAGENTA, RED, Column, LazyItems, Listing, problem_column
 
@@ -28,6 +29,7 @@ class Difference(NamedTuple):
     """The owner ``node_id`` lacked rows that the node ``source`` has.
 
     It has the ``sent_rows`` now. It still lacks the ``withheld_rows``, because nothing proves that they are intact.
+    ``sent_tombstones``: how many deletions had not reached it. It has them now.
     """
 
     shard_id: int
@@ -35,6 +37,7 @@ class Difference(NamedTuple):
     source: int
     sent_rows: int
     withheld_rows: int
+    sent_tombstones: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,13 +65,17 @@ class VerificationResult:
     def sent_rows(self) -> int:
         return sum(difference.sent_rows for difference in self.differences)
 
+    @property
+    def sent_tombstones(self) -> int:
+        return sum(difference.sent_tombstones for difference in self.differences)
+
     def describe(self) -> str:
         """``verified 11 of 12 shards; 900 missing rows were sent``."""
         text = f"verified {len(self.verified):,} of {pluralize(len(self.verified) + len(self.problems), 'shard')}"
         if self.healed:
             text += f"; {len(self.healed):,} had a damaged copy"
-        if self.sent_rows:
-            return f"{text}; sent {pluralize(self.sent_rows, 'missing row')}"
+        if sent := format_rows_and_tombstones(self.sent_rows, self.sent_tombstones, "missing"):
+            return f"{text}; sent {sent}"
         if self.healed:
             return text
         return f"{text}; the owners had the same rows" if self.verified and self.is_complete else text
@@ -78,12 +85,14 @@ class MissingRowsItem(Item):
     """Rows that the owner ``node`` lacked, and that the node ``source`` has.
 
     It has the ``sentRows`` now. It still lacks the ``withheldRows``, because they have no checksum.
+    ``sentTombstones``: how many deletions had not reached it. It has them now.
     """
 
     node: Id
     source: Id
     sent_rows: int
     withheld_rows: int
+    sent_tombstones: int = 0
 
 
 class VerifiedShardItem(Item, kind="ShardVerificationList", plural="shards"):
@@ -125,6 +134,7 @@ def make_verification_listing(result: VerificationResult, *, only_findings: bool
             "verified": len(result.verified),
             "notVerified": len(result.problems),
             "sentRows": result.sent_rows,
+            "sentTombstones": result.sent_tombstones,
         },
         warnings=result.warnings,
     )
@@ -149,8 +159,8 @@ def _describe_missing(item: VerifiedShardItem) -> str:
 
 
 def _describe_rows(rows: MissingRowsItem) -> str:
-    if rows.sent_rows:
-        return f"n{rows.node} lacked {pluralize(rows.sent_rows, 'row')} of n{rows.source}"
+    if sent := format_rows_and_tombstones(rows.sent_rows, rows.sent_tombstones):
+        return f"n{rows.node} lacked {sent} of n{rows.source}"
     return f"n{rows.node} lacks {pluralize(rows.withheld_rows, 'row')} of n{rows.source}"
 
 

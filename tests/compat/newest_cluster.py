@@ -91,13 +91,14 @@ def _verify_shards(store):
     difference, problem = (1, NOW, 2, 900, 0, ""), (2, NOW, 2, 0, 5, "rows without a checksum differ")
     counts = {"done": 2, "compared_rows": 5000, "sent_rows": 900}
     store.execute(AnswerVerification(**sender, **counts, request=1, failed_shards=(2,), findings=(difference, problem)))
-    store.execute(ReportFinding(**sender, shard_id=1, at=NOW, lacking=2, sent_rows=900))
+    store.execute(ReportFinding(**sender, shard_id=1, at=NOW, lacking=2, sent_rows=900, sent_tombstones=1))
     store.execute(ReportVerified(**sender, revision=store.snapshot().revision, at=NOW, spans=((1, 1, NOW),)))
 
 
 def _list_leftovers(store):
     sender = {"node_id": 1, "epoch": store.snapshot().position.epoch}
-    store.execute(ReportLeftovers(**sender, shards=((903,),), delete_at=(NOW,), problems=("no answer",), grace=DAY))
+    batch = {"shards": ((903,),), "delete_at": (NOW,), "problems": ("it is damaged",), "gave_intact_rows": (0,)}
+    store.execute(ReportLeftovers(**sender, **batch, grace=DAY))
     store.execute(DeleteLeftovers(**sender, shard_ids=(903,)))
     store.execute(DiscardShardFiles(**sender, shard_id=904))
 

@@ -104,7 +104,6 @@ def test_screens_say_which_files_stay_and_why(site, monkeypatch):
         "",
         "Next: etcdmeta cluster delete-files  # to free the space now",
         "      etcdmeta shard explain 1  # shows what the shard needs",
-        "      etcdmeta cluster delete-files 1 --shard 1 --discard  # gives up the points that its owners lack",
     ]
     monkeypatch.setenv("COLUMNS", "80")
     screen = re.sub("\x1b\\[[0-9;]*m", "", site.run("cluster", "files", terminal=True).out)

@@ -240,8 +240,19 @@ def test_a_copy_gets_a_tombstone_that_arrives_at_its_source_meanwhile(rig):
 def test_verification_spreads_a_tombstone_although_all_rows_match(rig):
     shard = rig.create_shard(replicas=2, points=3)
     leave_tombstone(shard, shard.owners[0], version=5)
-    rig.do(f"shard verify {shard.id}")
+    having, lacking = (node.node_id for node in shard.owners)
+    said = rig.do(f"shard verify {shard.id}")
     assert has_tombstones(shard, shard.owners[1])
+    assert f"repaired n{lacking} lacked 1 tombstone of n{having}" in said
+    assert said.endswith("verified 1 of 1 shard; sent 1 missing tombstone")
+    assert f"n{having} gave n{lacking} 1 tombstone that it lacked" in rig.do(f"shard explain {shard.id}")
+    assert f"node {lacking} lacked 1 tombstone" in rig.do(f"history --shard {shard.id} -o json")
+
+    leave_tombstone(shard, shard.owners[0], version=6)
+    said = rig.do(f"shard verify {shard.id} -o json")
+    answer = json.loads(said[said.index("{") : said.rindex("}") + 1])
+    assert answer["summary"]["sentTombstones"] == answer["items"][0]["missing"][0]["sentTombstones"] == 1
+    assert "the owners had the same rows" in rig.do(f"shard verify {shard.id}")
 
 
 def test_verification_erases_rows_that_an_older_file_has_brought_back(rig):

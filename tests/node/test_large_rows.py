@@ -81,7 +81,9 @@ def run(storage, scenario):
 
 def read_pages(storage, method="pages"):
     async def read(shards):
-        pages = shards.pages(1, MIN_TIME, MAX_TIME) if method == "pages" else shards.valid_pages(1)
+        pages = (
+            shards.pages(1, MIN_TIME, MAX_TIME) if method == "pages" else shards.valid_pages(shards.open_intact_rows(1))
+        )
         return [to_checked_rows(page) async for page in pages]
 
     return run(storage, read)

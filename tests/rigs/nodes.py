@@ -4,6 +4,7 @@ import io
 import itertools
 import secrets
 import shlex
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from http.client import HTTPConnection
@@ -16,6 +17,8 @@ from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.node import DatabaseNode, DataPoint
+from etcdmeta.records import keys
+from etcdmeta.records.transaction import DeleteRange, Transaction
 from etcdmeta.replication.tickets import make_destination
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.times import patient_times
@@ -130,6 +133,15 @@ class NodeRig:
         """Waits for a snapshot that has all earlier commits, and for which the predicate is true."""
         self.store.read_consistent()
         wait_until(lambda: predicate(self.store.latest()), describe)
+
+    def restore(self, backup):
+        """Empties the cluster's part of etcd, and restores the file. Stop the nodes first. ``store`` is a new one."""
+        prefix = self.store.keyspace.prefix
+        deletion = Transaction((), (DeleteRange(prefix, keys.prefix_end(prefix)),))
+        self.store.strategy.transact(deletion, deadline=time.monotonic() + TIMEOUT)
+        self.store.close()
+        self.do(f"restore {backup} --yes")
+        self.store = self._resources.enter_context(MetaStore.open(self.endpoints, cluster=self.name, timeout=TIMEOUT))
 
     def run(self, line):
         """Runs a command line, given without ``etcdmeta``."""

@@ -85,7 +85,7 @@ def test_background_calls_end_although_writes_always_wait(run):
 
         writers = [asyncio.create_task(keep_writing()) for _ in range(4)]
         await shards.merge_copied(1, from_rows(make_rows(3 * PAGE_ROWS)))
-        assert sum([len(page) async for page in shards.valid_pages(1)]) == 3 * PAGE_ROWS
+        assert sum([len(page) async for page in shards.valid_pages(shards.open_intact_rows(1))]) == 3 * PAGE_ROWS
         assert not any(writer.done() for writer in writers)
 
     run(scenario)
@@ -97,7 +97,8 @@ def test_a_scan_ends_although_writes_append_faster(run, method):
         await shards.merge(1, from_rows(make_rows(25)))
         storage.merge(1, make_rows(1, first=70))  # by an earlier process
         seen, firsts = [], itertools.count(25, 2 * PAGE_ROWS)
-        async for page in shards.pages(1, MIN_TIME, MAX_TIME) if method == "pages" else shards.valid_pages(1):
+        intact = shards.open_intact_rows(1)
+        async for page in shards.pages(1, MIN_TIME, MAX_TIME) if method == "pages" else shards.valid_pages(intact):
             seen += times(to_rows(page))
             assert len(seen) < 1000
             await shards.merge(1, from_rows(make_rows(2 * PAGE_ROWS, first=next(firsts))))

@@ -6,7 +6,7 @@ import asyncio
 import math
 import os
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple
@@ -36,12 +36,12 @@ from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.deletions import LocalDeletions
 from etcdmeta.node.storage.erasure import Erasure
-from etcdmeta.node.storage.forms import ColumnShard
 from etcdmeta.node.storage.full_disk import ProblemReports
 from etcdmeta.node.storage.hangs import LONG_CALL_SECONDS, Call
+from etcdmeta.node.storage.intact_rows import BlockingPages, IntactRows
 from etcdmeta.node.storage.query_calls import QueryCalls
 from etcdmeta.node.storage.room import require_room
-from etcdmeta.node.storage.salvage import Steps, has_valid_rows, read_valid_page, salvage
+from etcdmeta.node.storage.salvage import Steps, has_valid_rows, salvage
 from etcdmeta.node.storage.scan_end import ScanEnd
 from etcdmeta.node.storage.sizes import LocalSizes
 from etcdmeta.node.storage.slices import RangeSlices
@@ -215,23 +215,41 @@ class LocalShards:
             after = step.reached
             yield step.rows
 
-    async def valid_pages(self, shard_id: int) -> AsyncGenerator[Batch, None]:
-        """All rows of a shard that can be read and are intact, even deleted ones. Damage is only reported."""
-        call, end, after = _make_background_scan(shard_id), self.make_scan_end(shard_id), FIRST_KEY
+    def open_intact_rows(self, shard_id: int) -> IntactRows:
+        """Read them with `valid_pages`, `skipped_pages` and `intact_pages`."""
+        count_page_rows = partial(self._count_page_rows, shard_id)
+        return IntactRows(self._checked, shard_id, count_page_rows, self.make_scan_end(shard_id))
 
-        def read_page(after: RowKey) -> Batch:
-            end.narrow()
-            rows = read_valid_page(self._checked, shard_id, after, self._count_page_rows(shard_id))
-            # This only notices rows that need another erasure. They stay in the page, as in the digests of others.
-            self._checked.tombstones(shard_id).hide_deleted(rows)
-            return rows
-
-        while after.time < end.time and (rows := await self._calls.run(call, partial(read_page, after))):
-            after = last_key(rows)
+    async def valid_pages(self, intact: IntactRows) -> AsyncGenerator[Batch, None]:
+        """See `IntactRows.scan`."""
+        call, read_page = _make_background_scan(intact.shard_id), partial(next, intact.scan(), None)
+        is_empty = True
+        while rows := await self._calls.run(call, read_page):
+            is_empty = False
             yield rows
-        if after == FIRST_KEY:
+        if is_empty:
             with suppress(ShardDamaged):
-                await self._calls.run(call, partial(self._checked.check_not_emptied, shard_id))
+                await self._calls.run(call, partial(self._checked.check_not_emptied, intact.shard_id))
+
+    async def skipped_pages(self, intact: IntactRows) -> AsyncGenerator[Batch, None]:
+        """See `IntactRows.read_skipped`. The scans of an intact copy have skipped nothing."""
+        if self._checked.has_failed(intact.shard_id):
+            async with aclosing(self._recover(intact.shard_id, intact.read_skipped())) as pages:
+                async for rows in pages:
+                    yield rows
+
+    def intact_pages(self, intact: IntactRows) -> AsyncGenerator[Batch, None]:
+        """See `IntactRows.read_all`."""
+        return self._recover(intact.shard_id, intact.read_all())
+
+    async def _recover(self, shard_id: int, pages: BlockingPages) -> AsyncGenerator[Batch, None]:
+        call = _make_healing_call(shard_id)
+        try:
+            while (rows := await self._calls.run(call, partial(next, pages, None))) is not None:
+                yield rows
+        finally:
+            with suppress(ShardUnavailable):  # The storage may have a file open.
+                await self._calls.run(call, pages.close)
 
     def make_scan_end(self, shard_id: int, end: int = MAX_TIME) -> ScanEnd:
         return ScanEnd(self._checked, shard_id, end, partial(self._find_newest_time, shard_id))
@@ -325,7 +343,7 @@ class LocalShards:
         """Reads the whole shard, unless this process has found damage in it."""
         if self._checked.has_failed(shard_id):
             return False
-        async with aclosing(self.valid_pages(shard_id)) as pages:
+        async with aclosing(self.valid_pages(self.open_intact_rows(shard_id))) as pages:
             async for _ in pages:
                 if self._checked.has_failed(shard_id):
                     break
@@ -337,26 +355,6 @@ class LocalShards:
 
     async def has_valid_rows(self, shard_id: int) -> bool:
         return await self._calls.run(_make_healing_call(shard_id), partial(has_valid_rows, self._checked, shard_id))
-
-    async def recovered_pages(self, shard_id: int) -> AsyncGenerator[Batch, None]:
-        """The intact blocks of a shard of columns, in no order. One damaged file can hide all others from a scan."""
-
-        def recover() -> Iterator[Batch]:
-            if isinstance(form := self._checked.form(shard_id), ColumnShard):
-                yield from form.recover(iter(()), self._count_page_rows(shard_id))
-
-        read_page = partial(next, recover(), None)
-        while rows := await self._calls.run(_make_healing_call(shard_id), read_page):
-            yield rows
-
-    def watch_misplaced_rows(self, shard_id: int) -> Callable[[], bool]:
-        """The result says whether rows that `valid_pages` has returned since may be those of another shard.
-
-        It still says so after the shard has healed, because the caller may have kept these rows.
-        """
-        count_before = self._checked.misplacements[shard_id]
-        was_known = shard_id in self._checked.misplaced
-        return lambda: was_known or self._checked.misplacements[shard_id] > count_before
 
     # --- Removing. The gate must keep all requests away from the shard, except for `drop_set_aside`.
 

@@ -229,8 +229,9 @@ async def _receive_rows(owner: Destination, response: ClientResponse, decode_jso
             yield NO_ROWS
             continue
         try:
+            questions.raise_if_failure(page)
             rows = decode(page)
-        except PointsRefused:
+        except (PointsRefused, ValueError):
             raise ShardUnavailable(f"{owner.host} sent invalid rows") from None
         if rows:
             yield rows

@@ -85,13 +85,18 @@ def encode_failure(error: EtcdMetaError) -> bytes:
     return _ERROR + _encode(_ErrorBody(reason=error.reason, error=encoding.format_error(error)))
 
 
+def raise_if_failure(page: bytes) -> None:
+    """For a page of `encode_failure`, raises what `owner_error` returns, or a ValueError if it is invalid."""
+    if page.startswith(_ERROR):
+        failure = _ErrorBody.model_validate_json(page.removeprefix(_ERROR))
+        raise owner_error(failure.reason, failure.error)
+
+
 async def receive_answer(stream: StreamReader) -> Answering:
     """Raises what `owner_error` returns, EOFError if the answer is cut off, and a ValueError if it is invalid."""
     pieces: list[bytes] = []
     while page := await encoding.receive_page(stream):
-        if page.startswith(_ERROR):
-            failure = _ErrorBody.model_validate_json(page.removeprefix(_ERROR))
-            raise owner_error(failure.reason, failure.error)
+        raise_if_failure(page)
         if page.startswith(_ANSWER):
             pieces.append(page.removeprefix(_ANSWER))
         yield None

@@ -23,7 +23,7 @@ from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, N
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import row_arrow, row_json
 from etcdmeta.node.batches import Batch
-from etcdmeta.node.owner import Differences, GuardedShards, Pages
+from etcdmeta.node.owner import Differences, ExportIncomplete, GuardedShards, Pages
 from etcdmeta.node.owner_deletions import TicketUse
 from etcdmeta.node.pages import split_batch
 from etcdmeta.node.queries import Answering, Question
@@ -347,11 +347,15 @@ async def _stream(
             await response.prepare(request)
             if beginning:
                 await response.write(beginning)
-            while page is not None:
-                for content in encode(page):
-                    await response.write(encoding.frame(content))
-                page = await anext(pages, None)
-            await response.write(encoding.END_OF_PAGES)
+            try:
+                while page is not None:
+                    for content in encode(page):
+                        await response.write(encoding.frame(content))
+                    page = await anext(pages, None)
+            except ExportIncomplete as error:
+                await response.write(encoding.frame(questions.encode_failure(error)))
+            else:
+                await response.write(encoding.END_OF_PAGES)
     return response
 
 

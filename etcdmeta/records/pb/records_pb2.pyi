@@ -242,20 +242,22 @@ class VerifiedSpan(_message.Message):
     def __init__(self, first_shard: _Optional[int] = ..., last_shard: _Optional[int] = ..., time: _Optional[int] = ...) -> None: ...
 
 class Finding(_message.Message):
-    __slots__ = ("shard_id", "time", "node_id", "sent_rows", "withheld_rows", "problem")
+    __slots__ = ("shard_id", "time", "node_id", "sent_rows", "withheld_rows", "problem", "sent_tombstones")
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     SENT_ROWS_FIELD_NUMBER: _ClassVar[int]
     WITHHELD_ROWS_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    SENT_TOMBSTONES_FIELD_NUMBER: _ClassVar[int]
     shard_id: int
     time: int
     node_id: int
     sent_rows: int
     withheld_rows: int
     problem: str
-    def __init__(self, shard_id: _Optional[int] = ..., time: _Optional[int] = ..., node_id: _Optional[int] = ..., sent_rows: _Optional[int] = ..., withheld_rows: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
+    sent_tombstones: int
+    def __init__(self, shard_id: _Optional[int] = ..., time: _Optional[int] = ..., node_id: _Optional[int] = ..., sent_rows: _Optional[int] = ..., withheld_rows: _Optional[int] = ..., problem: _Optional[str] = ..., sent_tombstones: _Optional[int] = ...) -> None: ...
 
 class VerificationAnswer(_message.Message):
     __slots__ = ("request", "done", "total", "compared_rows", "sent_rows", "is_finished", "failed_shards", "findings")
@@ -292,14 +294,16 @@ class Leftovers(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., batches: _Optional[_Iterable[_Union[LeftoverBatch, _Mapping]]] = ..., due: _Optional[_Iterable[int]] = ..., discarded: _Optional[_Iterable[int]] = ..., grace: _Optional[int] = ...) -> None: ...
 
 class LeftoverBatch(_message.Message):
-    __slots__ = ("delete_at", "shards", "problem")
+    __slots__ = ("delete_at", "shards", "problem", "gave_intact_rows")
     DELETE_AT_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    GAVE_INTACT_ROWS_FIELD_NUMBER: _ClassVar[int]
     delete_at: int
     shards: _containers.RepeatedScalarFieldContainer[int]
     problem: str
-    def __init__(self, delete_at: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ...) -> None: ...
+    gave_intact_rows: bool
+    def __init__(self, delete_at: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ..., gave_intact_rows: bool = ...) -> None: ...
 
 class SizeReport(_message.Message):
     __slots__ = ("shards", "sizes")

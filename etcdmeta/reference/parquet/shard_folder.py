@@ -181,10 +181,18 @@ def make_empty_folder(path: Path, shard_id: int) -> None:
 
 def read_intact_rows(path: Path, shard_id: int) -> Iterator[Batch]:
     """Of each file of this shard, the row groups that match their checksums, whatever the list says."""
+    seen: set[str] = set()
+    has_file_vanished = True
     with suppress(ShardDamaged):
-        for name in sorted(filter(_is_data_file, _list_names(path, shard_id))):
-            if groups := _read_intact_groups(path / name, shard_id):
-                yield join_batches(groups)
+        # A write between two steps may compact files that were not read yet. Their rows are then in new ones.
+        while has_file_vanished:
+            has_file_vanished = False
+            for name in sorted(filter(_is_data_file, _list_names(path, shard_id) - seen)):
+                seen.add(name)
+                if not os.path.lexists(path / name):
+                    has_file_vanished = True
+                elif groups := _read_intact_groups(path / name, shard_id):
+                    yield join_batches(groups)
 
 
 def _read_intact_groups(path: Path, shard_id: int) -> list[Batch]:

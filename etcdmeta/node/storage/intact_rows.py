@@ -1,0 +1,149 @@
+"""`IntactRows`: reads all that is left of a copy which may be damaged. Salvages, pushes and merges use it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+
+import pyarrow.compute as pc
+
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node.batches import NO_ROWS, Batch, find_zeroed_keys, int64, keep_newest, last_key
+from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
+from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.rescue_file import load_pages
+from etcdmeta.node.storage.scan_end import ScanEnd
+
+BlockingPages = Generator[Batch, None, None]
+"""Each step blocks, and needs the shard's turn. So does closing it."""
+
+
+class IntactRows:
+    """One reading of a shard. Damage is reported, and raises no error.
+
+    Scans alone do not find all intact rows: one damaged file hides all others of the same time. So the storage is also
+    asked to recover rows. ``count_page_rows`` may block. ``end``: for a shard that takes writes meanwhile.
+    """
+
+    def __init__(
+        self, checked: CheckedStorage, shard_id: int, count_page_rows: Callable[[], int], end: ScanEnd | None = None
+    ) -> None:
+        self.shard_id = shard_id
+        self._checked = checked
+        self._count_page_rows = count_page_rows
+        self._end = end or ScanEnd(checked, shard_id, MAX_TIME, lambda: MIN_TIME)
+        self._was_misplaced = shard_id in checked.misplaced
+        self._earlier_misplacements = checked.misplacements[shard_id]
+        self._tombstone_damage = ""
+        self._reached = FIRST_KEY
+        self._first_damaged_time, self._last_damaged_time = MAX_TIME, MIN_TIME
+        """Between these times, the scans may have skipped rows."""
+
+    # --- Whether the rows can be trusted. A healing changes no answer, because the caller may still have the rows.
+
+    @property
+    def has_misplaced_rows(self) -> bool:
+        """Whether the rows so far may include a block of another shard, which has valid checksums."""
+        return self._was_misplaced or self._checked.misplacements[self.shard_id] > self._earlier_misplacements
+
+    def require_fit_to_give(self) -> None:
+        """Raises `ShardDamaged` if no other node may get the rows so far. This does not block."""
+        if self._tombstone_damage:
+            reason = self._tombstone_damage  # Any row may be a deleted one.
+        elif self.has_misplaced_rows:
+            reason = "some are out of order, and may be those of another shard"
+        else:
+            return
+        raise ShardDamaged(f"the copy is damaged, and gives no rows: {reason}", value=self.shard_id)
+
+    # --- Reading
+
+    def read_all(self) -> BlockingPages:
+        """All intact rows that are not deleted. The pages have no order, may repeat rows, and may be empty."""
+        yield from self._recover(self.scan())
+
+    def scan(self) -> BlockingPages:
+        """The intact rows that scans reach, in the order of their keys. They include deleted ones, as digests do."""
+        self._reached = FIRST_KEY
+        while self._reached.time < self._end.time:
+            self._end.narrow()
+            rows = self._scan_page()
+            if not rows:
+                return
+            self._reached = last_key(rows)
+            self._hide_deleted(rows)  # This only notices rows that need another erasure.
+            yield rows
+
+    def read_skipped(self) -> BlockingPages:
+        """What `read_all` adds to a finished `scan`. It leaves out the times that were scanned without an error."""
+        for rows in self._recover(iter(())):
+            times = rows["time"]
+            is_near_damage = pc.and_(
+                pc.greater_equal(times, int64(self._first_damaged_time)),
+                pc.less_equal(times, int64(self._last_damaged_time)),
+            )
+            is_behind_scan = pc.greater_equal(times, int64(self._reached.time))
+            yield keep_newest(rows.filter(pc.or_(is_near_damage, is_behind_scan)))
+
+    def _recover(self, scanned: Iterator[Batch]) -> BlockingPages:
+        for rows in self._find_blocks(scanned):
+            yield self._hide_deleted(rows.filter(pc.invert(find_zeroed_keys(rows))))
+
+    def _find_blocks(self, scanned: Iterator[Batch]) -> BlockingPages:
+        checked = self._checked
+        yield from checked.form(self.shard_id).recover(scanned, self._count_page_rows())
+        if checked.rescued.has(self.shard_id):  # An interrupted salvage may have set the shard's files aside already.
+            yield from load_pages(checked.rescued.file(self.shard_id))
+
+    def _hide_deleted(self, rows: Batch) -> Batch:
+        tombstones = self._checked.tombstones(self.shard_id)
+        self._tombstone_damage = self._tombstone_damage or tombstones.damage
+        return tombstones.hide_deleted(rows)
+
+    # --- Scanning past damage
+
+    def _scan_page(self) -> Batch:
+        """Empty at the end of the shard."""
+        limit = self._count_page_rows()
+        try:
+            return self._checked.scan(self.shard_id, self._reached, MAX_TIME, limit)
+        except ShardDamaged:
+            self._first_damaged_time = min(self._first_damaged_time, self._reached.time)
+        rows = self._scan_up_to_damage(limit) or self._scan_behind_damage()
+        self._last_damaged_time = last_key(rows).time if rows else MAX_TIME
+        return rows
+
+    def _scan_up_to_damage(self, limit: int) -> Batch:
+        while limit:  # A shorter page may end before the damage.
+            if rows := self._try_to_scan(self._reached, limit):
+                return rows
+            limit //= 4
+        return NO_ROWS
+
+    def _scan_behind_damage(self) -> Batch:
+        """Looks for the earliest later time from which the storage can read: in doubling steps, then by bisection."""
+        damaged, step = self._reached.time, 1
+        while True:
+            readable = min(damaged + step, MAX_TIME)
+            rows = self._try_to_scan(key_before(readable), 1)
+            if rows is not None:
+                break
+            if readable == MAX_TIME:
+                return NO_ROWS
+            damaged, step = readable, 2 * step
+        while readable - damaged > 1:
+            middle = (damaged + readable) // 2
+            earlier = self._try_to_scan(key_before(middle), 1)
+            if earlier is None:
+                damaged = middle
+            else:
+                readable, rows = middle, earlier
+        return rows
+
+    def _try_to_scan(self, after: RowKey, limit: int) -> Batch | None:
+        """Empty at the end of the shard, and None if there is only damage."""
+        try:
+            valid = self._checked.scan_valid(self.shard_id, after, limit)
+        except ShardDamaged:
+            return None
+        return valid.rows if valid.rows or valid.is_end else None
