@@ -15,6 +15,12 @@ from etcdmeta.report.advice import Advice
 from etcdmeta.report.leftover_notices import find_hand_over_warnings, find_stuck_files, name_shards
 from etcdmeta.report.text import list_some
 
+_REPEAT_DELETIONS = (
+    "repeat the deletions of points that are newer than the restored metadata, because their points can be back; "
+    "see `etcdmeta help recovery`"
+)
+"""A deletion reaches only the shards that the metadata has at that time. The hold refuses it, so it comes last."""
+
 
 def advise_on_hold(snapshot: Snapshot) -> list[Advice]:
     """Return the steps that are left until the release; none if the cluster is not held."""
@@ -22,9 +28,11 @@ def advise_on_hold(snapshot: Snapshot) -> list[Advice]:
         return []
     if not any(node.uses_gate for node in snapshot.nodes()):
         return [Advice("etcdmeta cluster release", "when the owners have all points")]
+    last = Advice(remark=f"After the release, {_REPEAT_DELETIONS}.")
     if merge_status(snapshot).is_complete:
-        return [Advice("etcdmeta cluster release", "all copies are merged")]
-    return [Advice("etcdmeta cluster merge", "gives owners the points they lack"), Advice("etcdmeta cluster release")]
+        return [Advice("etcdmeta cluster release", "all copies are merged"), last]
+    merge = Advice("etcdmeta cluster merge", "gives owners the points they lack")
+    return [merge, Advice("etcdmeta cluster release"), last]
 
 
 def find_file_warnings(snapshot: Snapshot) -> Iterator[str]:
@@ -82,6 +90,8 @@ def describe_release(snapshot: Snapshot) -> list[str]:
         risks.append(f"{pluralize(len(plans), 'plan')} will continue: {list_some(plans)}")
     if expired := sum(1 for _ in expired_groups(snapshot, time.time_ns())):
         risks.append(f"retention will delete {pluralize(expired, 'shard group')}, by the restored policies")
+    if any(node.uses_gate for node in snapshot.nodes()):
+        risks.append(f"after the release, {_REPEAT_DELETIONS}")
     return risks
 
 

@@ -94,6 +94,33 @@ def test_a_value_stays_deleted_through_a_return_a_move_a_verification_and_a_heal
     assert not has_secret(cluster.folder)
 
 
+def test_a_deletion_that_a_restore_has_undone_can_be_repeated_and_the_screens_say_so(cluster):
+    node = ReferenceNode(cluster, grace=DAY)
+    shard = cluster.create_shard(replicas=1, points=40)
+    write(node, shard, SECRET)
+    cluster.do(f"backup {cluster.folder / 'backup'}")
+    cluster.store.drop_policy(shard.database, "autogen")
+    cluster.store.create_policy(shard.database, "short", duration="7d", default=True)
+    delete(node, shard)
+    node.stop()
+    cluster.restore(cluster.folder / "backup")
+    node.start(grace=DAY)
+
+    step = "repeat the deletions of points"
+    assert step in cluster.run("health").text
+    assert step in cluster.do("cluster files")
+    cluster.do("cluster merge")
+    with pytest.raises(errors.ClusterHeld):
+        delete(node, shard)
+    assert step in cluster.do("cluster release --yes")
+    assert read_notes(node, shard) == [SECRET]
+
+    assert delete(node, shard).remaining == ()
+    assert times(node.database.read(shard.database)) == times(make_points(40))
+    node.stop()
+    assert not has_secret(cluster.folder)
+
+
 @on_both_storages
 def test_files_that_were_set_aside_lose_the_value(cluster, storage):
     node, other = (ReferenceNode(cluster, storage) for _ in range(2))
