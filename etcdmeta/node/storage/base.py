@@ -116,7 +116,7 @@ class ShardStorage(BaseStorage):
     def recover(self, shard_id: int) -> Iterable[Row]:  # noqa: ARG002 - overrides use it
         """Return rows of a damaged shard that `scan` cannot reach, in any order. The node checks them.
 
-        By default there are none. The iteration may continue in another thread.
+        By default there are none. The iteration may continue in another thread, and after other calls for the shard.
         """
         return ()
 
@@ -185,9 +185,10 @@ class ColumnStorage(BaseStorage):
         raise NotImplementedError
 
     def recover(self, shard_id: int) -> Iterable[pa.RecordBatch] | None:  # noqa: ARG002 - overrides use it
-        """Return all intact blocks of a damaged shard, in any order. The iteration may continue in another thread.
+        """Return all intact blocks of a damaged shard, in any order.
 
-        A salvage then keeps only these. By default this returns None, and it keeps what `scan` can reach.
+        A salvage then keeps only these, and other nodes get them, too. By default this returns None, and the node uses
+        what `scan` can reach. The iteration may continue in another thread, and after other calls for the shard.
         """
         return None
 
