@@ -185,7 +185,14 @@ def add_group(
         earliest = max(free.compare_from - policy.group_duration, MIN_TIME)
         span = keys.groups_starting_between(database_id, policy.id, earliest, free.end)
         require_readable_range(snapshot, *span, _cannot_create(policy))
-    owners = _choose_owners(context, policy, load)
+    if not any(node.takes_shards for node in snapshot.nodes()):
+        raise NodesRequired(
+            _cannot_create(policy),
+            value=0,
+            rule="a shard group needs at least one node that is joined and not draining",
+            remedy="add a node; `etcdmeta node join --help` shows how",
+        )
+    owners = choose_new_owners(snapshot, policy.replicas, policy.shards_per_group, load, context.now)
     ids = context.ids.take(group=1, shard=len(owners))
     fields: dict[str, Any] = {
         "id": ids["group"][0],
@@ -211,20 +218,17 @@ def add_group(
     return group
 
 
-def _choose_owners(context: CommandContext, policy: PolicyView, load: Mapping[int, int]) -> tuple[tuple[int, ...], ...]:
-    """Liveness and disks are only preferences, so they are not compared (I3). Raises `NodesRequired`."""
-    snapshot, replicas = context.snapshot, policy.replicas
+def choose_new_owners(
+    snapshot: Snapshot, replicas: int, shards_per_group: int, load: Mapping[int, int], now: int
+) -> tuple[tuple[int, ...], ...]:
+    """Returns the owners of each shard of a new group. At least one node must take shards.
+
+    Liveness and disks are only preferences, so they are not compared (I3).
+    """
     nodes = [node for node in snapshot.nodes() if node.takes_shards]
-    if not nodes:
-        raise NodesRequired(
-            _cannot_create(policy),
-            value=0,
-            rule="a shard group needs at least one node that is joined and not draining",
-            remedy="add a node; `etcdmeta node join --help` shows how",
-        )
     zones = {node.id: node.zone() for node in nodes}
     weights = {node.id: weight_of(node) for node in nodes}
-    down = {node for node in zones if snapshot.is_live(node) is False} - find_returning_nodes(snapshot, context.now)
+    down = {node for node in zones if snapshot.is_live(node) is False} - find_returning_nodes(snapshot, now)
     troubled = {node for node in zones if snapshot.storage_problems(node)}
     disks = {node: disk for node in zones if (disk := snapshot.disk_usage(node))}
     failing = {node.id for node in nodes if node.copies_failed_at}
@@ -234,7 +238,7 @@ def _choose_owners(context: CommandContext, policy: PolicyView, load: Mapping[in
     zones = usable_nodes(zones, troubled, replicas, relative_load)
     zones = nodes_with_room(zones, disks, replicas)
     zones = without_failing_nodes(zones, failing, replicas)
-    return choose_group_owners(zones, replicas, snapshot.generation, load, weights, policy.shards_per_group)
+    return choose_group_owners(zones, replicas, snapshot.generation, load, weights, shards_per_group)
 
 
 def require_nodes_unchanged(builder: TransactionBuilder, snapshot: Snapshot, node_ids: set[int]) -> None:

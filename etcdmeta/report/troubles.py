@@ -28,6 +28,7 @@ from etcdmeta.report.disks import find_filling_disks, name_filling_disks
 from etcdmeta.report.etcd_alarms import advise_on_alarms, describe_alarm
 from etcdmeta.report.etcd_troubles import find_cache_troubles, find_endpoint_troubles
 from etcdmeta.report.hold_notices import advise_on_hold
+from etcdmeta.report.idle_nodes import advise_on_idle_nodes, find_idle_nodes, warn_of_idle_nodes
 from etcdmeta.report.leftover_notices import name_nodes
 from etcdmeta.report.node_advice import advise_on_down_nodes, advise_on_flapping
 from etcdmeta.report.plan_troubles import LackOfSpace, PlanTrouble, find_plan_troubles
@@ -222,6 +223,18 @@ def _other_etcd(facts: Facts) -> Iterator[Trouble]:
         yield Trouble(TroubleKind.OTHER_ETCD, Health.OK, split.warning)
 
 
+def _idle_nodes(facts: Facts) -> Iterator[Trouble]:
+    """Only a warning: no point is at risk, and scripts rely on the exit code of such a cluster."""
+
+    def truncate() -> list[Advice]:
+        return advise_on_idle_nodes(find_idle_nodes(facts.snapshot, facts.now))
+
+    for words in warn_of_idle_nodes(facts.snapshot, facts.now) if facts.health else ():
+        yield Trouble(TroubleKind.PLACEMENT, Health.OK, words)
+    if facts.shards and facts.shards.worst is Health.OK and not facts.filtered:
+        yield Trouble(TroubleKind.PLACEMENT, Health.OK, "", truncate, Screen.SHARD_STATUS)
+
+
 def _underused_nodes(facts: Facts) -> Iterator[Trouble]:
     """Only if nothing else counts. Shards that are not ok need the copies first, and the lines of the screen."""
 
@@ -338,6 +351,7 @@ _FINDERS = (
     _hold,
     _copies,
     _plans,
+    _idle_nodes,
     _underused_nodes,
     _warnings,
 )

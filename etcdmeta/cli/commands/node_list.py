@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
 from etcdmeta.cli.display.next_steps import next_lines
@@ -16,6 +18,7 @@ from etcdmeta.model.outages import RESTORED_DATA, describe_old_data
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.report.advice import CHECK_ETCD
+from etcdmeta.report.idle_nodes import warn_of_idle_nodes
 from etcdmeta.report.items import Item
 from etcdmeta.report.listing import Listing, SnapshotInfo
 from etcdmeta.report.nodes import NodeItem, make_node_listing
@@ -99,6 +102,8 @@ class NodeListScreen(WatchedScreen[NodesView, _NodeRow]):
         if self._by_size:
             nodes.sort(key=lambda node: rank_by_size(snapshot.node_size(node.id)))
         listing = make_node_listing(snapshot, nodes, is_current=not old_data)
+        if not old_data:
+            listing = replace(listing, warnings=[*listing.warnings, *warn_of_idle_nodes(snapshot, time.time_ns())])
         return NodesView(listing, SnapshotInfo.of(snapshot, freshness.age), old_data, snapshot.has_unaccepted_restore)
 
     def draw(self, view: NodesView) -> list[str]:

@@ -34,6 +34,7 @@ from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import PlanDraft
 from etcdmeta.placement.plan_space import require_space
 from etcdmeta.report.disk_advice import find_rebalance_warnings
+from etcdmeta.report.idle_nodes import warn_of_idle_nodes
 from etcdmeta.report.plan_disks import find_space_warnings
 from etcdmeta.report.plan_review import (
     removal_question,
@@ -190,6 +191,8 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
     )
     notices = describe_other_plans(snapshot, draft)
     warnings = find_rebalance_warnings(snapshot, time.time_ns()) if draft.kind == PlanKind.REBALANCE else []
+    if draft.kind == PlanKind.REBALANCE and is_empty:
+        warnings += warn_of_idle_nodes(snapshot, time.time_ns())
     if not (options.starts and output.is_table):  # Otherwise `confirm_plan` has shown them.
         warnings += find_space_warnings(snapshot, draft.moves, draft)
     will_run = plan is not None and options.starts

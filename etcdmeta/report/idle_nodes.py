@@ -1,0 +1,95 @@
+"""The live nodes that get no writes of a policy, because its current shard group was created without them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import cache
+from typing import NamedTuple
+
+from etcdmeta.commands.group import choose_new_owners
+from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.quoting import quote_arguments
+from etcdmeta.report.advice import Advice
+from etcdmeta.report.leftover_notices import name_nodes
+from etcdmeta.report.text import format_time_to_second
+
+_MAX_POLICIES_NAMED = 3
+
+
+class IdleNodes(NamedTuple):
+    """These nodes own no shard of the policy's group that ends at ``until``. A new group would use more nodes."""
+
+    policy: str
+    node_ids: tuple[int, ...]
+    until: int
+
+
+def find_idle_nodes(snapshot: Snapshot, now: int) -> list[IdleNodes]:
+    """One item for each policy whose writes `etcdmeta group truncate` would spread. It reads only the current groups.
+
+    There are none while a plan is active, because that may move the current shards.
+    """
+    if not _can_create_groups(snapshot) or any(plan.is_active for plan in snapshot.plans()):
+        return []
+    live = {node.id for node in snapshot.nodes() if node.takes_shards and snapshot.is_live(node.id)}
+
+    @cache
+    def place(replicas: int, shards_per_group: int, *, with_load: bool) -> set[int]:
+        load = snapshot.owner_counts() if with_load else {}
+        return set[int]().union(*choose_new_owners(snapshot, replicas, shards_per_group, load, now))
+
+    def check(policy: PolicyView, group_id: int) -> IdleNodes | None:
+        stored = snapshot.tables.groups[group_id][0]
+        current = snapshot.decoder.count_owners([stored]).keys()
+        idle = live - current
+        if not idle:
+            return None
+        if len(place(policy.replicas, policy.shards_per_group, with_load=False)) <= len(current):
+            return None  # Only the loads could add a node: a light one, which by design gets a shard in some groups.
+        new = place(policy.replicas, policy.shards_per_group, with_load=True)
+        if idle.isdisjoint(new):
+            return None
+        shards = snapshot.decoder.group_placements(stored)
+        missing_copies = sum(max(0, policy.replicas - len(owners)) for _, owners in shards)
+        if len(new) <= len(current) + missing_copies:
+            return None  # A repair brings the writes to as many nodes.
+        name = format_policy(policy.database.name, policy.name)
+        return IdleNodes(name, tuple(sorted(idle)), until=snapshot.part_of_group(group_id).effective_end)
+
+    policies = (policy for database in snapshot.databases() for policy in database.policies())
+    found = (check(policy, group_id) for policy in policies if (group_id := policy.group_id_at(now)) is not None)
+    return list(filter(None, found))
+
+
+def _can_create_groups(snapshot: Snapshot) -> bool:
+    """Whether the cluster is in order so far that an operator should end a group."""
+    if snapshot.cluster is None or snapshot.cluster.read_only or snapshot.unreadable:
+        return False
+    return not (snapshot.is_held or snapshot.has_unaccepted_restore)
+
+
+def advise_on_idle_nodes(found: Sequence[IdleNodes]) -> list[Advice]:
+    """A step for each policy, or one for all if they are many. Its remark says what is wrong."""
+    if len(found) > _MAX_POLICIES_NAMED:
+        policies = pluralize(len(found), "policy", "policies")
+        node_ids = {node_id for each in found for node_id in each.node_ids}
+        remark = f"in {policies}, some of {name_nodes(node_ids)} get no writes until the current shard group ends"
+        return [Advice("etcdmeta group truncate --at now", remark)]
+    return [
+        Advice(
+            f"etcdmeta group truncate {quote_arguments(each.policy, options='--at now')}",
+            f"{_name_idle(each.node_ids)} of {each.policy} until its group ends at {format_time_to_second(each.until)}",
+        )
+        for each in found
+    ]
+
+
+def warn_of_idle_nodes(snapshot: Snapshot, now: int) -> list[str]:
+    """The steps as sentences, for the screens that have only warnings."""
+    steps = advise_on_idle_nodes(find_idle_nodes(snapshot, now))
+    return [f"{step.remark}; to spread the writes now, run `{step.command}`" for step in steps]
+
+
+def _name_idle(node_ids: Collection[int]) -> str:
+    return f"{name_nodes(node_ids)} {'gets' if len(node_ids) == 1 else 'get'} no writes"
