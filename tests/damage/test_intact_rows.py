@@ -4,6 +4,8 @@ import itertools
 
 import pytest
 
+from etcdmeta.copies.commits import Commits
+from etcdmeta.errors import InvalidInput
 from etcdmeta.node import Row, Selection
 from etcdmeta.node.batches import from_rows
 from etcdmeta.reference.parquet import ParquetStorage
@@ -174,6 +176,13 @@ def lose_new_copy(cluster, shard, new):
     return cluster.run(f"shard repair {shard.id} --yes")
 
 
+def lose_tombstones(node, shard):
+    node.stop()
+    for folder in "gate.tombstones", "gate.erased":
+        (node.folder / "shards" / folder / str(shard.id)).unlink()
+    node.start()
+
+
 def wait_for_failed_hand_over(cluster, node, problem):
     cluster.wait_for(lambda now: any(problem in batch.problem for batch in now.leftovers(node.id).batches))
 
@@ -206,6 +215,23 @@ def test_a_repair_brings_all_intact_rows_of_leftover_files(cluster, storage, rng
     assert offer_discard(cluster, shard) == [True, True]
 
 
+def test_an_older_agent_still_gets_the_reports_without_their_new_fields(cluster, rng, monkeypatch):
+    def execute_like_older_agent(commits, *commands, **options):
+        if any(command.model_dump().get(name) for command in commands for name in new_fields):
+            raise InvalidInput("unknown field")
+        return execute(commits, *commands, **options)
+
+    execute, new_fields = Commits.execute, ("sent_tombstones", "gave_intact_rows")
+    monkeypatch.setattr(Commits, "execute", execute_like_older_agent)
+    shard, old, new = leave_files(cluster, ParquetStorage, lambda shard, node: delete_points(shard, node, 50, 60))
+    intact = damage(shard, old, rng)
+    lose_tombstones(new, shard)
+
+    lose_new_copy(cluster, shard, new)
+    assert shard.read(new) == intact
+    wait_for_failed_hand_over(cluster, old, "is damaged")
+
+
 @pytest.mark.parametrize("storage", [ParquetStorage, soak(Storage)])
 def test_damaged_leftover_files_bring_no_deleted_row_back(cluster, storage, rng, delete_without_erasure):
     shard, old, new = leave_files(cluster, storage, delete_without_erasure)
@@ -219,12 +245,9 @@ def test_damaged_leftover_files_bring_no_deleted_row_back(cluster, storage, rng,
 def test_leftover_files_with_unreadable_tombstones_give_nothing(cluster, delete_without_erasure):
     shard, old, new = leave_files(cluster, ParquetStorage, delete_without_erasure)
     old.stop()
-    new.stop()
-    for folder in "gate.tombstones", "gate.erased":
-        (new.folder / "shards" / folder / str(shard.id)).unlink()
     faults.empty(old.folder / "shards" / "gate.tombstones" / str(shard.id))
     old.start(grace=DAY)
-    new.start()
+    lose_tombstones(new, shard)
 
     lose_new_copy(cluster, shard, new)
     assert shard.read(new) == {}

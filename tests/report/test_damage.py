@@ -217,6 +217,9 @@ def test_findings_and_blocked_hand_overs_have_a_way_out_and_are_counted():
     with_verification(cluster, 2, withheld, Finding(shard_id=99, problem="of a shard that is gone"), time=0)
     batch = LeftoverBatch(shards=(1,), problem="its file is unreadable")
     cluster.put(keys.leftovers(3), Leftovers(node_id=3, epoch=1, batches=(batch,)))
+    assert not [command for command in explain(cluster).next if "--discard" in command]
+    batch = batch.model_copy(update={"gave_intact_rows": True})
+    cluster.put(keys.leftovers(3), Leftovers(node_id=3, epoch=1, batches=(batch,)))
     cluster.put(keys.leftovers(4), Leftovers(node_id=4, epoch=1, batches=(batch,), discarded=(1,)))
     text = " ".join(explain(cluster).verification)
     for words in ("n1 gave n2 3 rows", "n2 withheld 2 rows", "n3 keeps leftover files", "its file is unreadable"):

@@ -25,12 +25,13 @@ def test_verify_says_what_was_missing_and_what_is_not_verified(etcd_cli, etcd_cl
 
         two.points[different].add(-1)
         result = etcd_cli("shard", "verify", "2", "3", "-o", "json")
-        missing = {"node": "1", "source": "2", "sentRows": 1, "withheldRows": 0}
+        missing = {"node": "1", "source": "2", "sentRows": 1, "withheldRows": 0, "sentTombstones": 0}
         assert result.items == [
             {"shard": "2", "verified": True, "missing": [missing], "problem": None},
             {"shard": "3", "verified": False, "missing": [], "problem": "no owner serves the shard"},
         ]
-        assert result.json["summary"] == {"complete": False, "verified": 1, "notVerified": 1, "sentRows": 1}
+        sent = {"sentRows": 1, "sentTombstones": 0}
+        assert result.json["summary"] == {"complete": False, "verified": 1, "notVerified": 1, **sent}
 
         two.points[different].add(-2)
         result = etcd_cli("shard", "verify", "2", "-o", "csv")
