@@ -34,6 +34,7 @@ _MAX_DICTIONARY_BYTES = 1 << 30
 """Beyond this limit, the writer would spell out a long series key for each of its rows."""
 _SHORT_VALUE_BYTES = 256
 _SAMPLED_VALUES = 2000
+_SAMPLED_VERSIONS = 16_384
 _FILLERS = pa.array(map(str, range(129)), pa.string())
 """From this size of a dictionary on, Parquet needs eight bits for an index."""
 
@@ -44,11 +45,15 @@ class FileStyle(NamedTuple):
     group_rows: int
     series_codec: str
     zstd_level: int
+    version_encodings: tuple[str, ...]
+    """The one that takes the least space is used. ``BYTE_STREAM_SPLIT`` is not for integers in DuckDB 1.5."""
 
 
-FRESH = FileStyle(group_rows=131_072, series_codec="lz4", zstd_level=1)
+FRESH = FileStyle(group_rows=131_072, series_codec="lz4", zstd_level=1, version_encodings=("PLAIN",))
 """Saves time, because the file of one write is soon replaced."""
-COMPACTED = FileStyle(group_rows=32_768, series_codec="zstd", zstd_level=5)
+COMPACTED = FileStyle(
+    group_rows=32_768, series_codec="zstd", zstd_level=5, version_encodings=("DELTA_BINARY_PACKED", "PLAIN")
+)
 
 
 class EncodedFile(NamedTuple):
@@ -90,7 +95,7 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
         use_dictionary=dictionary_columns,
         max_rows_per_page=style.group_rows,
         dictionary_pagesize_limit=_MAX_DICTIONARY_BYTES,
-        column_encoding={"time": "DELTA_BINARY_PACKED", "version": "BYTE_STREAM_SPLIT"},
+        column_encoding={"time": "DELTA_BINARY_PACKED", "version": _choose_version_encoding(rows, style)},
         write_statistics=["time"],
         write_batch_size=8192,
         store_schema=False,
@@ -128,6 +133,20 @@ def _measure_values(values: pa.Array) -> int:
     """Long texts count three times, because Parquet's reader and writer keep copies of them."""
     size: int = values.nbytes
     return size + 2 * max(0, size - _SHORT_VALUE_BYTES * len(values))
+
+
+def _choose_version_encoding(rows: Batch, style: FileStyle) -> str:
+    """Differences take less space if the series arrive in a fixed order, and up to three times as much if not."""
+    if len(style.version_encodings) == 1:
+        return style.version_encodings[0]
+    sample = pa.table({"version": rows["version"][:_SAMPLED_VERSIONS]})
+
+    def measure(encoding: str) -> int:
+        sink = io.BytesIO()
+        pq.write_table(sample, sink, compression="zstd", use_dictionary=False, column_encoding=encoding)
+        return sink.tell()
+
+    return min(style.version_encodings, key=measure)
 
 
 def _do_values_repeat(values: pa.Array) -> bool:
