@@ -1,4 +1,4 @@
-"""Merges files, so that a shard has few of them, and a scan needs few at a time. One step reads a bounded amount.
+"""Merges files, so that a shard has few of them, and a scan needs few at a time. One step needs bounded memory.
 
 All sizes are those of rows in memory, which decide how long a step takes. A compacted file is sorted by series. That
 compresses better, and puts a series into few of its row groups.
@@ -18,10 +18,13 @@ from etcdmeta.agent.disk_space import read_space
 from etcdmeta.node.batches import Batch
 from etcdmeta.reference.parquet.data_file import COMPACTED, measure_memory
 from etcdmeta.reference.parquet.file_list import ListedFile
+from etcdmeta.reference.parquet.overwritten import OverwrittenRows, read_remaining_rows
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.sorting import BY_SERIES, BY_TIME, sort_newest
 
 _FILES_PER_TIER = 8
+_PURGES_PER_FILE = 2
+"""One would only keep pace with the new files, and never catch up."""
 _ROOM_FACTOR = 4
 """A merge claims this many times the size of the old files, so that most of the free space stays for writes."""
 
@@ -30,10 +33,22 @@ _claims: list[int] = []
 _claims_lock = threading.Lock()
 
 
-def compact(folder: ShardFolder, file_bytes: int, known_damage: Collection[str]) -> None:
-    """Does the first step that is due and for which the disk has room. ``file_bytes`` is the size of a full file.
+def compact(
+    folder: ShardFolder, file_bytes: int, known_damage: Collection[str], overwritten: OverwrittenRows, new_files: int
+) -> None:
+    """Does the steps that go with a write of ``new_files`` files. ``file_bytes`` is the size of a full file."""
+    files_before = folder.files
+    _merge(folder, file_bytes, known_damage)
+    if folder.files is not files_before:
+        new_files += len(set(folder.files).difference(files_before))
+    for _ in range(_PURGES_PER_FILE * new_files):
+        _purge(folder, file_bytes, known_damage, overwritten)
 
-    A step that does not fit must not hold up smaller ones, or the files of small writes would fill the disk.
+
+def _merge(folder: ShardFolder, file_bytes: int, known_damage: Collection[str]) -> None:
+    """Does the first merge that is due and for which the disk has room.
+
+    A merge that does not fit must not hold up smaller ones, or the files of small writes would fill the disk.
     """
     intact = [file for file in folder.files if file.name not in known_damage]
     for chosen in filter(None, _propose_merges(intact, file_bytes)):
@@ -41,6 +56,22 @@ def compact(folder: ShardFolder, file_bytes: int, known_damage: Collection[str])
             if has_room:
                 folder.add(_merge_files(folder, chosen, file_bytes), COMPACTED, replaced=chosen)
                 return
+
+
+def _purge(folder: ShardFolder, file_bytes: int, known_damage: Collection[str], overwritten: OverwrittenRows) -> None:
+    """Takes the overwritten rows out of one large file, if that is due. Small files lose theirs in a merge."""
+    large = [file for file in folder.files if _is_large(file, file_bytes) and file.name not in known_damage]
+    due = overwritten.find_purge(folder, large, file_bytes)
+    if due is None:
+        return
+    with _claim_room(folder.path, _ROOM_FACTOR * due.file.disk_bytes) as has_room:
+        if has_room:
+            rows = sort_newest([read_remaining_rows(folder, due)], BY_SERIES)
+            folder.add([rows] if rows else [], COMPACTED, replaced=[due.file])
+
+
+def _is_large(file: ListedFile, file_bytes: int) -> bool:
+    return file.memory_bytes >= file_bytes // 3
 
 
 @contextmanager
@@ -72,10 +103,9 @@ def _merge_files(folder: ShardFolder, files: Sequence[ListedFile], file_bytes: i
 
 def _propose_merges(files: Sequence[ListedFile], file_bytes: int) -> Iterator[list[ListedFile]]:
     """The files of each possible step, the most useful one first. A step that is not due has none."""
-    min_large_bytes = file_bytes // 3
     by_time = sorted(files, key=attrgetter("first_time"))
-    small = [file for file in by_time if file.memory_bytes < min_large_bytes]
-    large = [file for file in by_time if file.memory_bytes >= min_large_bytes]
+    small = [file for file in by_time if not _is_large(file, file_bytes)]
+    large = [file for file in by_time if _is_large(file, file_bytes)]
     yield _fill_file(small, file_bytes)
     for tier in _find_full_tiers(small, file_bytes):
         yield tier[: 3 * _FILES_PER_TIER]

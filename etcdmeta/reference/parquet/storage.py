@@ -26,6 +26,7 @@ from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.parquet.compaction import compact
 from etcdmeta.reference.parquet.data_file import FRESH
 from etcdmeta.reference.parquet.erasing import Eraser
+from etcdmeta.reference.parquet.overwritten import OverwrittenRows
 from etcdmeta.reference.parquet.pins import pin_files
 from etcdmeta.reference.parquet.querying import QueryReader
 from etcdmeta.reference.parquet.scanning import Scanner
@@ -55,6 +56,7 @@ class ParquetStorage(ColumnStorage):
         self._known_damage: dict[int, set[str]] = {}
         """Files whose damage a caller was told of. Writes avoid them, because a shard's only copy must take writes."""
         self._erasers: dict[int, Eraser] = {}
+        self._overwritten: dict[int, OverwrittenRows] = {}
 
     def shard_path(self, shard_id: int) -> Path:
         """The folder with the shard's Parquet files. They may have a key several times."""
@@ -87,7 +89,7 @@ class ParquetStorage(ColumnStorage):
             folder.clean_up()
             if rows:
                 # Compaction comes first, so that damage that it finds does not fail a write that is already durable.
-                compacted = self._try_to_compact(folder, known_damage)
+                compacted = self._try_to_compact(folder, known_damage, new_files=len(starts))
                 compacted.add([rows.slice(start, FRESH.group_rows) for start in starts], FRESH)
 
     def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> pa.RecordBatch:
@@ -208,10 +210,11 @@ class ParquetStorage(ColumnStorage):
             known_damage.update(folder.damaged)
             raise
 
-    def _try_to_compact(self, folder: ShardFolder, known_damage: Collection[str]) -> ShardFolder:
+    def _try_to_compact(self, folder: ShardFolder, known_damage: Collection[str], new_files: int) -> ShardFolder:
         """Returns the folder as it is afterwards."""
+        overwritten = self._overwritten.setdefault(folder.shard_id, OverwrittenRows())
         try:
-            compact(folder, self.file_bytes, known_damage)
+            compact(folder, self.file_bytes, known_damage, overwritten, new_files)
         except (OSError, MemoryError, pa.ArrowException) as error:
             level = logging.DEBUG if is_out_of_space(error) else logging.WARNING  # the node reports a full disk
             log.log(level, "cannot compact shard %d, and its next write tries again: %r", folder.shard_id, error)
@@ -237,6 +240,7 @@ class ParquetStorage(ColumnStorage):
         self._scanner.forget(shard_id)
         self._known_damage.pop(shard_id, None)
         self._erasers.pop(shard_id, None)
+        self._overwritten.pop(shard_id, None)
 
     def _has_folder(self, shard_id: int) -> bool:
         return os.path.lexists(self.shard_path(shard_id))
