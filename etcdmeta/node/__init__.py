@@ -9,6 +9,7 @@ shards, from the package `storage`. The package `wire` connects the nodes, and `
 `point_backups` saves reads in the format of `row_streams`, and `restore` writes them back.
 """
 
+from etcdmeta.node import arrow_import  # noqa: F401 - it must be the first to import pyarrow
 from etcdmeta.node.batches import ROW_SCHEMA
 from etcdmeta.node.deletion.results import DeletionResult, RemainingFiles
 from etcdmeta.node.digests import RowDigest

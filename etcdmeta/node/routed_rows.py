@@ -58,7 +58,9 @@ class RoutedRows:
             yield self
             return
         count = len(group.shards)
-        remainders = pc.modulo(self.hashes, pa.scalar(count, pa.uint64())).take(self.rows["series"].indices)
+        divisor = pa.scalar(count, pa.uint64())
+        multiples = pc.multiply(pc.divide(self.hashes, divisor), divisor)  # Older versions of pyarrow lack `modulo`.
+        remainders = pc.subtract(self.hashes, multiples).take(self.rows["series"].indices)
         for remainder in remainders.unique():
             yield RoutedRows(self.rows.filter(pc.equal(remainders, remainder)), self.hashes, remainder.as_py(), count)
 

@@ -17,7 +17,6 @@ Conversion = Callable[[pa.Array], pa.Array]
 
 _TEXT_TYPES = (pa.string(), pa.large_string(), pa.string_view())
 _LARGE_NAMES = pa.dictionary(pa.int32(), pa.large_string())
-_LARGE_MAP = pa.map_(pa.large_string(), pa.large_string())
 
 
 def string(text: str | None) -> pa.Scalar:
@@ -152,7 +151,7 @@ def _join_chunks(chunks: pa.ChunkedArray) -> pa.Array:
         chunks = pa.chunked_array([chunks.combine_chunks().dictionary_encode()])
     kind = chunks.type
     if is_text_map(kind):
-        chunks = pa.chunked_array([trim_map(chunk) for chunk in chunks.chunks if chunk]).cast(_LARGE_MAP)
+        chunks = pa.chunked_array([_enlarge_map(trim_map(chunk)) for chunk in chunks.chunks if chunk])
     elif is_text(kind) and pa.types.is_dictionary(kind):
         chunks = pa.chunked_array([renumber_names(chunk.cast(_LARGE_NAMES)) for chunk in chunks.chunks])
     elif is_text(kind):
@@ -163,3 +162,9 @@ def _join_chunks(chunks: pa.ChunkedArray) -> pa.Array:
         return chunks.combine_chunks()
     chunks.validate(full=True)
     return chunks.chunk(0) if chunks.num_chunks == 1 else chunks.combine_chunks()
+
+
+def _enlarge_map(maps: pa.MapArray) -> pa.MapArray:
+    """Casts the parts, because pyarrow up to at least 25 ends the process if it casts a whole map from DuckDB."""
+    keys, items = maps.keys.cast(pa.large_string()), maps.items.cast(pa.large_string())
+    return pa.MapArray.from_arrays(maps.offsets, keys, items)

@@ -113,7 +113,9 @@ class Aggregation(BaseModel):
 
 def _find_interval_starts(times: pa.Array, every: int) -> pa.Array:
     """The intervals are counted from 1970, in both directions."""
-    starts = pc.subtract(times, pc.modulo(times, int64(every)))
+    length = int64(every)
+    towards_1970 = pc.multiply(pc.divide(times, length), length)
+    starts = pc.if_else(pc.greater(towards_1970, times), pc.subtract(towards_1970, length), towards_1970)
     has_overflowed = pc.greater(starts, times)
     return pc.if_else(has_overflowed, int64(MIN_TIME), starts)
 
