@@ -10,6 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from etcdmeta.model.routing import series_key, split_series_key
+from etcdmeta.node.batches import int64
 from etcdmeta.node.table_column import string
 from etcdmeta.node.wide import SEPARATORS, escape_name
 
@@ -20,6 +21,9 @@ _WELL_FORMED = f"^{_MEASUREMENT}{_TAGS}$"
 """In such a key, no name ends with a backslash."""
 _STAND_INS = {b"\\,": b"\xfe", b"\\=": b"\xff"}
 """Bytes that UTF-8 does not have. While they replace the escapes, each comma and ``=`` in a key is a separator."""
+_FIRST = int64(0)
+_MAX_SEARCHES = 2
+"""To split keys without escapes takes longer than to search them for so many tags."""
 
 
 def has_measurement(keys: pa.StringArray, measurement: str) -> pa.BooleanArray:
@@ -33,9 +37,10 @@ def has_measurement(keys: pa.StringArray, measurement: str) -> pa.BooleanArray:
 
 def find_tag(keys: pa.StringArray, name: str) -> pa.StringArray:
     """The tag's value in each key, or null. Neither ``name`` nor the result is escaped."""
+    has_escapes = pc.any(pc.match_substring_regex(keys, r"\\")).as_py()
+    if not has_escapes:
+        return _extract_plain(keys, name)
     label = re.escape(f",{escape_name(name)}=")
-    if not _has_escapes(keys):  # This pattern is many times faster.
-        return _extract(keys, f"{label}(?P<value>[^,]*)")
     values = _unescape(_extract(keys, f"^{_MEASUREMENT}{_TAGS}{label}(?P<value>{_TEXT}){_TAGS}$"))
     is_well_formed = pc.match_substring_regex(keys, _WELL_FORMED)
     if pc.all(is_well_formed).as_py():
@@ -55,27 +60,35 @@ def make_label(name: str) -> bytes:
 
 
 class SplitKeys:
-    """Answers many questions about the same keys. They are split once, whereas `find_tag` searches them each time."""
+    """Answers many questions about the same keys, which it splits at most once. `find_tag` searches each time."""
 
     def __init__(self, keys: pa.StringArray) -> None:
         self._keys = keys
+        self._values: dict[str, pa.StringArray] = {}
 
     @cached_property
     def measurements(self) -> pa.StringArray:
         """With their escapes, as `series_key` spells them."""
-        return self._restore(pc.list_element(pc.split_pattern(self._protected, ",", max_splits=1), 0))
+        return self._restore(pc.list_element(pc.split_pattern(self._protected, ",", max_splits=1), _FIRST))
 
     def find_labels(self, labels: Set[bytes]) -> set[bytes]:
         """Those of the labels whose tags some key may have."""
+        if len(labels) <= _MAX_SEARCHES:
+            return set(labels)
         found = self._labels & labels
         if self._is_ambiguous is not None:
-            text = b"".join(self._protected.filter(self._is_ambiguous).to_pylist())
-            # Here, the backslashes on both sides of a name need not be escapes.
-            found |= {label for label in labels if label.removesuffix(b"\\") in text}
+            for _, tags in map(split_series_key, self._keys.filter(self._is_ambiguous).to_pylist()):
+                found.update(labels & set(map(make_label, tags)))
         return found
 
     def find_tag(self, name: str) -> pa.StringArray:
         """The result of the function `find_tag`."""
+        if name not in self._values:
+            may_search = not self._has_escapes and len(self._values) < _MAX_SEARCHES
+            self._values[name] = _extract_plain(self._keys, name) if may_search else self._pick_values(name)
+        return self._values[name]
+
+    def _pick_values(self, name: str) -> pa.StringArray:
         prefix, tags = make_label(name) + b"=", self._tags
         has_name = pc.starts_with(tags.dictionary, prefix).take(tags.indices)
         places = pc.index_in(self._key_numbers, value_set=self._keys_of_tags.filter(has_name))
@@ -90,7 +103,9 @@ class SplitKeys:
 
     @cached_property
     def _has_escapes(self) -> bool:
-        return _has_escapes(self._keys)
+        """It may be true for a slice that has none. A pattern would take several times longer."""
+        *_, text = self._keys.buffers()
+        return b"\\" in text.to_pybytes()
 
     @cached_property
     def _is_ambiguous(self) -> pa.BooleanArray | None:
@@ -135,11 +150,14 @@ class SplitKeys:
 
     @cached_property
     def _labels(self) -> set[bytes]:
-        return set(pc.list_element(pc.split_pattern(self._tags.dictionary, "=", max_splits=1), 0).unique().to_pylist())
+        return set(
+            pc.list_element(pc.split_pattern(self._tags.dictionary, "=", max_splits=1), _FIRST).unique().to_pylist()
+        )
 
 
-def _has_escapes(keys: pa.StringArray) -> bool:
-    return bool(pc.any(pc.match_substring_regex(keys, r"\\")).as_py())
+def _extract_plain(keys: pa.StringArray, name: str) -> pa.StringArray:
+    """For keys without escapes. This pattern is many times faster."""
+    return _extract(keys, re.escape(f",{escape_name(name)}=") + "(?P<value>[^,]*)")
 
 
 def _unescape(values: pa.StringArray) -> pa.StringArray:

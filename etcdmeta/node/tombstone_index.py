@@ -14,15 +14,16 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial, reduce
-from itertools import accumulate, compress, repeat
+from itertools import accumulate, chain, compress, repeat, starmap
 from operator import and_, attrgetter, lt, or_, xor
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from etcdmeta.model.routing import series_key
-from etcdmeta.node.batches import Batch, int64, time_range
+from etcdmeta.node.batches import Batch, int64
 from etcdmeta.node.series_keys import SplitKeys, make_label
 from etcdmeta.node.table_column import string
 from etcdmeta.node.tombstones import MAX_TOMBSTONE_BYTES, Tombstone
@@ -34,55 +35,28 @@ _WORD_BITS = 64
 _WORD_BYTES = 8
 _FULL_WORD = 2**_WORD_BITS - 1
 _BITS_OF_WORD = pa.array([1 << bit for bit in range(_WORD_BITS)], pa.uint64())
+_NO_TAG = string("")
+"""As in a `Selection`."""
 
 
 class SearchedRows:
-    """A batch that is not empty. What one index has found out about it also serves the next."""
+    """A batch that is not empty, in the order of its times. What one index finds out about it also serves the next."""
 
     def __init__(self, rows: Batch) -> None:
-        self.series, self.fields = rows["series"], rows["field"]
+        self.times, self.series, self.fields = rows["time"], rows["series"], rows["field"]
         self.keys = SplitKeys(self.series.dictionary)
-        self._rows = rows
-        self._tags: dict[str, pa.StringArray] = {}
-
-    @cached_property
-    def time_range(self) -> tuple[int, int]:
-        return time_range(self._rows)
-
-    def find_tag(self, name: str) -> pa.StringArray:
-        """For each key of the dictionary. A missing tag is empty, as in a `Selection`."""
-        if name not in self._tags:
-            self._tags[name] = pc.coalesce(self.keys.find_tag(name), string(""))
-        return self._tags[name]
+        _, content = self.times.buffers()
+        self.moments = memoryview(content.slice(self.times.offset * _WORD_BYTES, len(rows) * _WORD_BYTES)).cast("q")
+        """The times in a form that `bisect` can search without a copy."""
 
     def count_earlier(self, times: Iterable[int]) -> list[int]:
         """For each time, how many rows are before it."""
-        ordered = self._ordered_times
-        _, content = ordered.buffers()
-        numbers = memoryview(content.slice(ordered.offset * _WORD_BYTES, len(ordered) * _WORD_BYTES)).cast("q")
-        return list(map(partial(bisect_left, numbers), times))
-
-    def number_spans(self, borders: Sequence[int]) -> pa.Array:
-        """For each row, the number of its span. ``borders``: 0, results of `count_earlier`, and the number of rows."""
-        spans = pa.ListArray.from_arrays(pa.array(borders, pa.int32()), self._ordered_times)
-        numbers = pc.list_parent_indices(spans)
-        return numbers if self._order is None else numbers.take(pc.sort_indices(self._order))
-
-    @cached_property
-    def _order(self) -> pa.Array | None:
-        """None if the rows are in the order of their times, as those of a scan are."""
-        times = self._rows["time"]
-        return pc.sort_indices(times) if pc.less(times[1:], times[:-1]).true_count else None
-
-    @cached_property
-    def _ordered_times(self) -> pa.Array:
-        times = self._rows["time"]
-        return times if self._order is None else times.take(self._order)
+        return list(map(partial(bisect_left, self.moments), times))
 
 
 @dataclass(frozen=True)
 class _Masks:
-    """A mask for each row, or for each name. ``places`` says which one of ``distinct`` that is."""
+    """A mask for each name, or for each span of time. ``places`` says which one of ``distinct`` that is."""
 
     places: pa.Array
     distinct: list[int]
@@ -109,14 +83,36 @@ class _Masks:
         other_masks = map(other.distinct.__getitem__, other_places.to_pylist())
         return _Masks(pairs.indices, list(map(and_, own_masks, other_masks)))
 
-    def split_words(self, word_count: int, wanted: Iterable[int]) -> Iterator[pa.Array]:
-        """For each wanted word, its 64 bits in each mask. An array of single words is what Arrow takes fastest."""
-        size = word_count * _WORD_BYTES
-        content = b"".join(map(int.to_bytes, self.distinct, repeat(size), repeat("little")))
-        words = pa.Array.from_buffers(pa.uint64(), len(content) // _WORD_BYTES, [None, pa.py_buffer(content)])
-        firsts = pc.multiply(self.places, int64(word_count))
-        for word in wanted:
-            yield pc.take(words[word:], firsts, boundscheck=False)
+
+class _RowMasks:
+    """A mask for each row, in words. ``indices`` says which one of ``masks`` a row has."""
+
+    def __init__(self, masks: _Masks, indices: pa.Array, word_count: int) -> None:
+        content = b"".join(map(int.to_bytes, masks.distinct, repeat(word_count * _WORD_BYTES), repeat("little")))
+        self._words = pa.Array.from_buffers(pa.uint64(), len(content) // _WORD_BYTES, [None, pa.py_buffer(content)])
+        self._first_words = pc.multiply(masks.places, int64(word_count))
+        self._indices = indices
+
+    def take_word(self, number: int, rows: slice) -> pa.Array:
+        return self._words[number:].take(self._first_words).take(self._indices[rows])
+
+
+class _Word(NamedTuple):
+    """The tombstones of 64 bits. ``start`` and ``end`` enclose their times."""
+
+    mask: int
+    start: int
+    end: int
+    versions: pa.Array
+
+    @classmethod
+    def of(cls, number: int, tombstones: Sequence[Tombstone]) -> _Word:
+        return cls(
+            mask=_FULL_WORD << number * _WORD_BITS,
+            start=min(each.start for each in tombstones),
+            end=max(each.end for each in tombstones),
+            versions=pa.array([each.version for each in tombstones], pa.int64()),
+        )
 
 
 class _Condition:
@@ -172,9 +168,9 @@ class TombstoneIndex:
 
     def __init__(self, tombstones: Sequence[Tombstone]) -> None:
         self.tombstones = tombstones
-        ordered = _assign_bits(tombstones)
-        by_bit = {1 << number: tombstone for number, tombstone in enumerate(ordered)}
-        self._versions = pa.array([each.version for each in ordered], pa.int64())
+        words = _assign_bits(tombstones)
+        by_bit = {1 << number: tombstone for number, tombstone in enumerate(chain(*words))}
+        self._words = list(starmap(_Word.of, enumerate(words)))
         self._covered_versions = _Ranges({bit: range(-(2**63), each.version + 1) for bit, each in by_bit.items()})
         self._times = _Ranges({bit: range(each.start, each.end) for bit, each in by_bit.items()})
         self._fields, self._measurements, self._series = _Condition(), _Condition(), _Condition()
@@ -201,7 +197,7 @@ class TombstoneIndex:
         candidates = self._covered_versions.masks[self._covered_versions.find_span(at_least)]
         if not candidates:
             return
-        borders, time_masks = self._find_spans(rows)
+        span_ends, time_masks = self._find_spans(rows)
         candidates &= reduce(or_, time_masks)
         fields = _Masks.repeat(candidates, len(rows.fields.dictionary))
         if candidates & self._fields.bound:
@@ -210,19 +206,23 @@ class TombstoneIndex:
         candidates = series.union
         if not candidates:
             return
-        conditions = [_Masks(rows.number_spans(borders), time_masks).restrict(candidates)]
+        spans = _Masks(pa.array(range(len(time_masks)), pa.int64()), time_masks).restrict(candidates)
+        span_of_rows = pc.list_parent_indices(
+            pa.ListArray.from_arrays(pa.array([0, *span_ends], pa.int32()), rows.times)
+        )
+        conditions = [_RowMasks(spans, span_of_rows, len(self._words))]
         for masks, names in ((fields, rows.fields), (series, rows.series)):
             if len(masks.distinct) > 1:  # A single mask has all candidates.
-                conditions.append(_Masks(masks.places.take(names.indices), masks.distinct))
-        yield from self._compare_rows(conditions, candidates)
+                conditions.append(_RowMasks(masks, names.indices, len(self._words)))
+        yield from self._compare_rows(rows, conditions, candidates)
 
     def _find_spans(self, rows: SearchedRows) -> tuple[list[int], list[int]]:
-        """The borders and the masks of the spans of time that have rows. See `SearchedRows.number_spans`."""
-        first, last = map(self._times.find_span, rows.time_range)
-        inner_borders = rows.count_earlier(self._times.borders[first:last]) if first < last else []
-        starts, ends = [0, *inner_borders], [*inner_borders, len(rows.series)]
+        """Of each span of time that has rows, before which row it ends, and its mask."""
+        first, last = self._times.find_span(rows.moments[0]), self._times.find_span(rows.moments[-1])
+        borders = rows.count_earlier(self._times.borders[first:last])
+        starts, ends = [0, *borders], [*borders, len(rows.times)]
         has_rows = list(map(lt, starts, ends))
-        return [0, *compress(ends, has_rows)], list(compress(self._times.masks[first : last + 1], has_rows))
+        return list(compress(ends, has_rows)), list(compress(self._times.masks[first : last + 1], has_rows))
 
     def _match_series(self, rows: SearchedRows, candidates: int) -> _Masks:
         """For each key of the dictionary. The keys are split only as far as the remaining candidates need it."""
@@ -237,24 +237,28 @@ class TombstoneIndex:
             found = found.restrict(reduce(and_, map(self._without_tag.__getitem__, absent), candidates))
             for name in map(self._tag_names.__getitem__, present):
                 if found.union & self._tags[name].bound:
-                    found = self._tags[name].narrow(found, rows.find_tag(name))
+                    found = self._tags[name].narrow(found, pc.coalesce(rows.keys.find_tag(name), _NO_TAG))
         return found
 
-    def _compare_rows(self, conditions: Sequence[_Masks], candidates: int) -> Iterator[pa.Array]:
-        word_count = len(range(0, len(self.tombstones), _WORD_BITS))
-        wanted = [word for word in range(word_count) if (candidates >> word * _WORD_BITS) & _FULL_WORD]
-        for word, *parts in zip(wanted, *(masks.split_words(word_count, wanted) for masks in conditions), strict=True):
-            selecting = reduce(pc.bit_wise_and, parts)
+    def _compare_rows(self, rows: SearchedRows, conditions: Sequence[_RowMasks], candidates: int) -> Iterator[pa.Array]:
+        for number, word in enumerate(self._words):
+            if not candidates & word.mask:
+                continue
+            first, end = rows.count_earlier([word.start, word.end])
+            selecting = reduce(pc.bit_wise_and, [masks.take_word(number, slice(first, end)) for masks in conditions])
             if pc.max(selecting).as_py():
                 lowest_bit = pc.bit_wise_and(selecting, pc.negate(selecting))
-                yield self._versions[word * _WORD_BITS :].take(pc.index_in(lowest_bit, value_set=_BITS_OF_WORD))
+                versions = word.versions.take(pc.index_in(lowest_bit, value_set=_BITS_OF_WORD))
+                yield pa.concat_arrays(
+                    [pa.nulls(first, pa.int64()), versions, pa.nulls(len(rows.times) - end, pa.int64())]
+                )
 
 
-def _assign_bits(tombstones: Iterable[Tombstone]) -> list[Tombstone]:
-    """Neighbours in time share a word, so that a page concerns few words. In a word, greater versions come first."""
+def _assign_bits(tombstones: Iterable[Tombstone]) -> list[list[Tombstone]]:
+    """Neighbours in time share a word, so that it concerns few rows. In a word, greater versions come first."""
     by_time = sorted(tombstones, key=attrgetter("start"))
     words = (by_time[first : first + _WORD_BITS] for first in range(0, len(by_time), _WORD_BITS))
-    return [tombstone for word in words for tombstone in sorted(word, key=attrgetter("version"), reverse=True)]
+    return [sorted(word, key=attrgetter("version"), reverse=True) for word in words]
 
 
 _in_use: WeakValueDictionary[tuple[bytes, ...], TombstoneIndex] = WeakValueDictionary()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import reduce
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -44,11 +45,15 @@ class TombstoneSet:
 
     def find_versions(self, rows: Batch, at_least: int = _LEAST_VERSION) -> pa.Array:
         """For each row, up to which version its key is deleted, or null. Versions below ``at_least`` may be missed."""
+        times = rows["time"]
+        if pc.less(times[1:], times[:-1]).true_count:  # Those of a write have any order.
+            order = pc.sort_indices(times)
+            return self.find_versions(rows.take(order), at_least).take(pc.sort_indices(order))
         versions = pa.nulls(len(rows), pa.int64())
-        searched = SearchedRows(rows)
-        for index in self._get_indexes() if rows else ():
-            for found in index.find_versions(searched, at_least):
-                versions = pc.max_element_wise(versions, found)
+        if rows:
+            searched = SearchedRows(rows)
+            for index in self._get_indexes():
+                versions = reduce(pc.max_element_wise, index.find_versions(searched, at_least), versions)
         return versions
 
     def _get_indexes(self) -> list[TombstoneIndex]:
@@ -64,7 +69,9 @@ class TombstoneSet:
         if self._members and rows:
             oldest = pc.min(rows["version"]).as_py()
             if oldest <= self._greatest_version:
-                return pc.less_equal(rows["version"], self.find_versions(rows, oldest)).fill_null(FALSE)
+                versions = self.find_versions(rows, oldest)
+                if versions.null_count < len(rows):
+                    return pc.less_equal(rows["version"], versions).fill_null(FALSE)
         return pa.repeat(FALSE, len(rows))
 
     def remove_covered(self, rows: Batch) -> Batch:

@@ -88,9 +88,10 @@ def test_a_set_covers_what_its_tombstones_cover_one_by_one(some, rows, is_sorted
 def test_keys_that_were_split_have_the_same_measurements_and_tags(some):
     array = pa.array(some)
     split = SplitKeys(array)
+    present = split.find_labels(set(map(make_label, NAMES)))
     for name in NAMES:
         assert split.find_tag(name) == find_tag(array, name)
-        assert split.find_labels({make_label(name)}) or not find_tag(array, name).drop_null()
+        assert make_label(name) in present or not find_tag(array, name).drop_null()
     for name in MEASUREMENTS:
         assert pc.equal(split.measurements, make_key(name, {})) == has_measurement(array, name)
 
