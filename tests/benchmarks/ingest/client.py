@@ -66,17 +66,17 @@ def ask(address: str, path: str, body: bytes | None = None) -> bytes:
         return request(connection, path, body)
 
 
-def read_all(address: str, expected_values: int) -> None:
+def read_all(address: str, expected_values: int, database: str = DATABASE) -> None:
     """Reads the whole database from a node, as Arrow."""
     with connect(address) as connection:
-        connection.request("GET", f"/read?db={DATABASE}&format=arrow")
+        connection.request("GET", f"/read?db={database}&format=arrow")
         answer = connection.getresponse()
         assert answer.status == HTTPStatus.OK, answer.read()
         values = sum(map(len, pa.ipc.open_stream(answer)))
     assert values == expected_values, f"a read has {values:,} of {expected_values:,} values"
 
 
-def write_all(addresses: Sequence[str], bodies: Sequence[bytes]) -> float:
+def write_all(addresses: Sequence[str], bodies: Sequence[bytes], database: str = DATABASE) -> float:
     """Returns the seconds until the last answer. The bodies go out in their order, to the addresses in turn."""
     waiting = enumerate(bodies)
 
@@ -84,7 +84,7 @@ def write_all(addresses: Sequence[str], bodies: Sequence[bytes]) -> float:
         with ExitStack() as stack:
             connections = [stack.enter_context(connect(address)) for address in addresses]
             for number, body in waiting:
-                request(connections[number % len(connections)], WRITE, body)
+                request(connections[number % len(connections)], f"/write?db={database}", body)
 
     with ThreadPoolExecutor(CLIENTS) as clients:
         return seconds(lambda: list(clients.map(run_client, range(CLIENTS))))

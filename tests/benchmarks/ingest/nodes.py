@@ -37,7 +37,7 @@ def start_nodes(count: int = 1, source: Path = ROOT, program: Sequence[str] = RE
 class Nodes:
     def __init__(self, store: MetaStore, unstarted: list[ReferenceNode], command: list[str], source: Path) -> None:
         self.running: list[ReferenceNode] = []
-        self._store = store
+        self.store = store
         self._unstarted = unstarted
         self._command = command
         self._source = source
@@ -59,8 +59,8 @@ class Nodes:
         for _ in range(count):
             self.add_node()
         for database in (DATABASE, "warmup"):
-            self._store.create_database(database, replicas=min(count, 2))
-        (shard,) = self._store.create_shard_group(DATABASE, "", START).shards
+            self.store.create_database(database, replicas=min(count, 2))
+        (shard,) = self.store.create_shard_group(DATABASE, "", START).shards
         self._shard_id = shard.id
         # The first write imports modules. That would slow down a short run, and so hide the growth to a long one.
         for node in self.running:
@@ -71,7 +71,7 @@ class Nodes:
         places = "--data-dir", node.folder.name, "--host", node.host, "--listen", node.agent
         node.launch([*self._command, *places], node.folder.parent, PYTHONPATH=str(self._source))
         node.wait_until_ready()
-        self._store.wait_for(lambda snapshot: snapshot.is_live(node.id))
+        self.store.wait_for(lambda snapshot: snapshot.is_live(node.id))
         self.running.append(node)
         return node
 
@@ -92,14 +92,14 @@ class Nodes:
             return owner.serves
 
         def copy() -> None:
-            self._store.begin_copy(self._shard_id, source.id, target.id)
-            self._store.wait_for(has_ended)
+            self.store.begin_copy(self._shard_id, source.id, target.id)
+            self.store.wait_for(has_ended)
 
         return seconds(copy)
 
     def time_verification(self) -> float:
         def verify() -> None:
-            result = admin.verify_shards(self._store, [self._shard_id], timeout=TIMEOUT)
+            result = admin.verify_shards(self.store, [self._shard_id], timeout=TIMEOUT)
             assert result.is_complete, result
             assert not result.differences, result
 
@@ -120,11 +120,11 @@ class Nodes:
             assert stored == values, f"{folder} has {stored:,} of {values:,} values"
 
     def find_non_owner(self) -> ReferenceNode:
-        shard = self._store.read_consistent().shard(self._shard_id)
+        shard = self.store.read_consistent().shard(self._shard_id)
         return next(node for node in self.running if not shard.owner(node.id))
 
     def find_copies(self) -> list[Path]:
-        shard = self._store.read_consistent().shard(self._shard_id)
+        shard = self.store.read_consistent().shard(self._shard_id)
         return [node.shards / str(shard.id) for node in self.running if shard.owner(node.id)]
 
 
