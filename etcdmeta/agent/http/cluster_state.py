@@ -10,19 +10,16 @@ import copy
 from etcdmeta.cache.continuity import find_emptied_cluster
 from etcdmeta.errors import (
     AccessRefused,
-    ClusterHeld,
     EtcdMetaError,
     InvalidInput,
     NotFound,
     NotInitialised,
-    ReadOnly,
     Refused,
     Unavailable,
 )
 from etcdmeta.model.snapshot import Snapshot
 
 _OF_STATEMENT = (InvalidInput, NotFound, Refused, AccessRefused)
-_PASSING_REFUSALS = (ReadOnly, ClusterHeld)
 
 
 def require_created_cluster(snapshot: Snapshot) -> Snapshot:
@@ -34,15 +31,13 @@ def require_created_cluster(snapshot: Snapshot) -> Snapshot:
 
 def is_fault_of_statement(error: EtcdMetaError) -> bool:
     """Whether the error belongs into the statement's result, which has the status 200."""
-    return isinstance(error, _OF_STATEMENT) and not isinstance(error, _PASSING_REFUSALS)
+    return isinstance(error, _OF_STATEMENT)
 
 
 def make_request_error(error: EtcdMetaError, executed: int) -> EtcdMetaError:
     """The error for the whole request, if it is not the fault of the statement. ``executed``: the earlier ones."""
     if isinstance(error, NotInitialised):
         error = _make_no_cluster_error()
-    elif isinstance(error, _PASSING_REFUSALS):
-        error = Unavailable(error.message, value=error.value, rule=error.rule, remedy=error.remedy)
     if executed:
         error = copy.copy(error)  # The store may raise the same object to other callers.
         error.message = f"statement {executed + 1} has failed, after the earlier ones were executed: {error.message}"

@@ -121,10 +121,9 @@ def test_collectors_get_503_until_the_first_node_has_created_the_cluster(
 
 def test_only_a_fault_of_the_statement_comes_with_200(http_agent: StartAgent, monkeypatch: pytest.MonkeyPatch) -> None:
     store, port = http_agent()
-    store.set_read_only(True)
+    monkeypatch.setattr(store.internal, "submit", Mock(side_effect=errors.Unavailable("no etcd")))
     answer = ask(port, q="SHOW DATABASES; CREATE DATABASE d")
-    assert answer.status == 503
-    assert "statement 2 has failed, after the earlier ones were executed: the cluster is read-only" in answer.text
+    assert "statement 2 has failed, after the earlier ones were executed: no etcd" in answer.text
 
     for kind, status in [
         (errors.Unavailable, 503),
@@ -134,6 +133,7 @@ def test_only_a_fault_of_the_statement_comes_with_200(http_agent: StartAgent, mo
         (errors.StoreClosed, 503),
         (errors.ClusterRestored, 503),
         (errors.DatabaseExists, 200),
+        (errors.ReadOnly, 200),
     ]:
         monkeypatch.setattr(store.internal, "submit", Mock(side_effect=kind("no")))
         assert ask(port, q="CREATE DATABASE d").status == status, kind
