@@ -222,7 +222,7 @@ class _Run:
 
     def list_warnings(self, differences: list[Difference]) -> list[str]:
         warnings = [
-            f"the leftover files of node {node_id} were not compared (shard {list_some(sorted(ids))}): {problem}"
+            f"the leftover files of node {node_id} are not verified (shard {list_some(sorted(ids))}): {problem}"
             for (node_id, problem), ids in self._unshared_leftovers.items()
         ]
         sent = sum(inquiry.count_sent_rows() for inquiry in self._inquiries)

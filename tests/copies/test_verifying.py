@@ -153,7 +153,7 @@ def test_failed_and_former_owners_share_too(make_cluster):
     cluster.set_down(three.id)
     result = verify(cluster)
     assert result.is_complete
-    assert result.warnings == [f"the leftover files of node 3 were not compared (shard {shard}): node 3 is down"]
+    assert result.warnings == [f"the leftover files of node 3 are not verified (shard {shard}): node 3 is down"]
     cluster.set_down(two.id)
     assert verify(cluster).problems == {shard: "node 2 is down"}
 
