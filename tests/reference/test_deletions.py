@@ -135,6 +135,18 @@ def test_a_huge_statement_is_refused_before_its_end_is_read(untouched):
     assert (answer.status, "split it" in answer.text) == (413, True)
 
 
+@pytest.mark.parametrize("user", [None, "writer"])
+def test_clients_of_influxdb_find_the_reason_of_a_refusal(untouched, user):
+    old, new = (
+        untouched.ask(f"POST {path}", bucket=untouched.name, body=b"m v=1 1\nm v=\n", user=user)
+        for path in ("/write", "/api/v2/write")
+    )
+    reason = json.loads(old.text)["error"]
+    assert "line 2" in old.headers["X-Influxdb-Error"]
+    assert json.loads(new.text) == {"code": "invalid", "message": reason, "error": reason}
+    assert "found nonsense" in untouched.ask(q="DELETE nonsense", user=user).headers["X-Influxdb-Error"]
+
+
 def test_only_a_post_deletes_at_the_port_of_the_node(untouched):
     for method in ("GET", "HEAD", "PUT", "DELETE", "OPTIONS"):
         assert untouched.ask(f"{method} /query", q=DELETE_ANN).status == 400

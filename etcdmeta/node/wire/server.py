@@ -15,6 +15,7 @@ from aiohttp.typedefs import Handler
 
 from etcdmeta.agent.http.connection import find_connection, follow_request
 from etcdmeta.agent.http.listener import Listener
+from etcdmeta.agent.http.refusal_reasons import add_reasons
 from etcdmeta.agent.http.server import ServerLog
 from etcdmeta.agent.open_files import NODE_PORT_PART, count_files
 from etcdmeta.agent.threads import run_in_daemon_thread
@@ -71,7 +72,7 @@ class NodeServer:
         self._certificates = certificates
         self._access = access
         self._shards: GuardedShards | None = None
-        middlewares = [follow_request, self._check_request]
+        middlewares = [follow_request, add_reasons, self._check_request]
         application = web.Application(middlewares=middlewares, client_max_size=_MAX_ROUTE_BODY_BYTES)
         application.router.add_post(encoding.WRITE_PATH, self._write)
         application.router.add_get(encoding.READ_PATH, self._read, allow_head=False)
