@@ -311,6 +311,36 @@ def test_a_method_that_erases_nothing_is_noticed(rig, monkeypatch):
     assert "has left a row" in remaining.text
 
 
+@pytest.mark.parametrize("asks_owner", [True, False])
+def test_a_dry_run_names_the_owner_whose_erasure_is_unfinished(rig, monkeypatch, asks_owner):
+    shard = rig.create_shard(replicas=2, points=3)
+    unfinished, other = shard.owners
+    node, erase = unfinished if asks_owner else shard.others[0], unfinished.storage.erase_rows
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            unfinished.storage, "erase_rows", lambda shard_id, keys: shard_id == shard.id or erase(shard_id, keys)
+        )
+        for owner in shard.owners:
+            leave_tombstone(shard, owner, FAR_VERSION)
+        wait_until(lambda: not other.storage.times(shard.id))
+        trial = delete(node, shard.database, dry_run=True)
+    assert trial.values == 0
+    assert (unfinished.node_id, (shard.id,)) in [(each.node_id, each.shard_ids) for each in trial.remaining]
+    wait_until(lambda: not delete(node, shard.database, dry_run=True).remaining)
+    assert unfinished.storage.times(shard.id) == []
+
+
+def test_a_dry_run_names_the_owner_that_could_not_count(rig):
+    shard = rig.create_shard(replicas=2, points=3)
+    node, failing = shard.owners
+    leave_tombstone(shard, node, FAR_VERSION)
+    wait_until(lambda: not node.storage.times(shard.id))
+    failing.storage.fail("scan", OSError(), only_shard=shard.id)
+    trial = delete(node, shard.database, dry_run=True)
+    assert trial.values == 0
+    assert failing.node_id in [each.node_id for each in trial.remaining]
+
+
 def test_writes_pass_a_slow_erasure(rig, monkeypatch):
     shard = rig.create_shard(replicas=2, points=3)
     storage, node = shard.owners[0].storage, shard.others[0]
@@ -357,6 +387,8 @@ def test_a_restart_finishes_the_erasure_and_an_emptied_shard_is_not_damaged(own_
     delete(node, shard.database)
     node = restart(own_rig, node)
     assert node.query(shard.database, b"")["rows"].to_pylist() == [0]
+    (remaining,) = delete(node, shard.database, dry_run=True).remaining
+    assert "until it has erased them" in remaining.text
 
     node = restart(own_rig, node, storage=CountingStorage)
     wait_until(lambda: not list(node.storage.folder.rglob("*.parquet")))

@@ -5,6 +5,7 @@ All shards are on the same nodes, and take turns. A result is in CPU time of the
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from random import Random
@@ -24,6 +25,8 @@ from tests.benchmarks.processes import read_cpu_seconds
 
 GOAL = 0.8
 WITHOUT = "without"
+FIRST = "first"
+"""This shard only takes the first turn, which costs more than the others and would flatter the ratios."""
 
 
 class Deletion(NamedTuple):
@@ -106,9 +109,9 @@ def compare_after_deletions(row: int, load: Load, count: int, rounds: int) -> It
     """Half of the load precedes the deletions. A read need not look up rows that are newer than all tombstones."""
     bodies = make_bodies(load, min(LINES_PER_REQUEST, load.points // (2 * rounds)))
     earlier, later = bodies[: len(bodies) // 2], bodies[len(bodies) // 2 :]
-    kinds = make_kinds(Load(sum(body.count(b"\n") for body in earlier)), count)
+    kinds = make_kinds(replace(load, points=sum(body.count(b"\n") for body in earlier)), count)
     with start_nodes(1) as nodes:
-        shards = {kind: Shard(nodes, kind) for kind in (WITHOUT, *kinds)}
+        shards = {kind: Shard(nodes, kind) for kind in (FIRST, WITHOUT, *kinds)}
         for kind, shard in shards.items():
             shard.write(earlier, load)
             shard.store_tombstones(kinds.get(kind, ()), load)
@@ -121,10 +124,7 @@ def compare_after_deletions(row: int, load: Load, count: int, rounds: int) -> It
             ]
 
         costs = {"reading": measure(*[Shard.read] * rounds)}
-        first_copied = Shard(nodes, "first_copied")  # The first copy imports modules.
-        first_copied.write(earlier[:1], load)
         nodes.add_node()
-        first_copied.copy()
         costs["copying"] = measure(Shard.copy)
         costs["verifying"] = measure(*[Shard.verify] * rounds)
         shares = [later[len(later) * turn // rounds : len(later) * (turn + 1) // rounds] for turn in range(rounds)]
