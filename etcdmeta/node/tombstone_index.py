@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial, reduce
 from itertools import accumulate, chain, compress, repeat, starmap
-from operator import and_, attrgetter, lt, or_, xor
+from operator import and_, attrgetter, lt, methodcaller, or_, xor
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
@@ -88,7 +88,7 @@ class _RowMasks:
     """A mask for each row, in words. ``indices`` says which one of ``masks`` a row has."""
 
     def __init__(self, masks: _Masks, indices: pa.Array, word_count: int) -> None:
-        content = b"".join(map(int.to_bytes, masks.distinct, repeat(word_count * _WORD_BYTES), repeat("little")))
+        content = b"".join(map(methodcaller("to_bytes", word_count * _WORD_BYTES, "little"), masks.distinct))
         self._words = pa.Array.from_buffers(pa.uint64(), len(content) // _WORD_BYTES, [None, pa.py_buffer(content)])
         self._first_words = pc.multiply(masks.places, int64(word_count))
         self._indices = indices
