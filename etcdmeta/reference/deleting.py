@@ -31,7 +31,7 @@ from etcdmeta.errors import (
 from etcdmeta.influxql.deletions import DeletionScope, find_scope
 from etcdmeta.influxql.results import Series, StatementResult, format_json, result_to_dict
 from etcdmeta.influxql.statements import DataAccess, Statement
-from etcdmeta.model.times import MIN_TIME, format_time
+from etcdmeta.model.times import MIN_TIME, CalendarTime, format_time
 from etcdmeta.node import DatabaseNode, DeletionResult, RemainingFiles, Selection
 from etcdmeta.node.tombstones import make_tombstone
 from etcdmeta.node.wire.encoding import encode_error
@@ -121,12 +121,14 @@ class _Deleter:
     has_finished_part: bool = False
 
     async def execute(self, deletion: DeletionScope) -> StatementResult:
+        # The parser has judged the units by how the times were written, so the node must not doubt them again.
+        start, end = CalendarTime(deletion.start), CalendarTime(deletion.end)
         parts = []
         for measurement in _list_measurements(deletion):
             part = await self.node.delete_async(
                 self.database,
-                deletion.start,
-                deletion.end,
+                start,
+                end,
                 selection=Selection(measurement, tags=deletion.tags),
                 policy=None,
                 min_copies=self.min_copies,
