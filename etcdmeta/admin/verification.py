@@ -85,7 +85,10 @@ def verify_shards(
 
 
 def _describe_unmerged_files(snapshot: Snapshot, shard_ids: set[int]) -> dict[int, str]:
-    """Kept files are not pushed. So the owners can agree with each other, and all lack the points of these files."""
+    """Returns a problem for each shard that has kept files which no node has merged.
+
+    Kept files are not pushed. So the owners can agree with each other, and all lack the points of these files.
+    """
     return {
         shard_id: f"node {node_id} keeps files from before the restore that are not merged; "
         "see `etcdmeta cluster files`"

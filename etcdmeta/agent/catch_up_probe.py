@@ -48,7 +48,10 @@ class CatchUpProbe:
         self._log_rest()
 
     def _look(self) -> str:
-        """The cache may lack a mark, so only etcd can say that nothing is missing."""
+        """Returns what the probe still waits for, or an empty text.
+
+        The cache may lack a mark, so only etcd can say that nothing is missing.
+        """
         store = self._info.store
         assert store is not None  # the agent is ready
         try:

@@ -84,7 +84,10 @@ class HandOver:
         return shard
 
     def _note_owners(self, shard: Shard) -> None:
-        """Owners that have changed since the last attempt may lack the rows that it has given."""
+        """Withdraws ``gave_intact_rows`` if the shard has changed since the last attempt.
+
+        New owners may lack the rows that the attempt has given.
+        """
         failure = self.failures.get(shard.id)
         if failure is not None and failure.gave_intact_rows and failure.shard != shard:
             self.failures[shard.id] = failure._replace(gave_intact_rows=False)

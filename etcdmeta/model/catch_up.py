@@ -121,7 +121,10 @@ class CatchUpBacklog(NamedTuple):
 
 
 def find_backlog(snapshot: Snapshot, node_id: int) -> CatchUpBacklog:
-    """A shard that is being moved to the node is no part of its backlog, because no reader relies on that copy yet."""
+    """Returns the shards at which the node must catch up.
+
+    A shard that is being moved to the node is no part of its backlog, because no reader relies on that copy yet.
+    """
     awaited, blocked, activity = set[int](), dict[str, set[int]](), set[tuple[int, int, int]]()
     for status in (OwnerStatus.FAILED, OwnerStatus.COPYING):
         for _, shard, owner in snapshot.shards_of(node_id, status):

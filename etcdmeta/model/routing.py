@@ -179,7 +179,10 @@ def _escape_tag(text: str) -> str:
 
 
 def unescape_measurement(text: str) -> str:
-    """A measurement needs no escape for ``=``, so a backslash before it belongs to the name."""
+    """Removes the escapes of commas and spaces.
+
+    A measurement needs no escape for ``=``, so a backslash before it belongs to the name.
+    """
     return text.replace(r"\,", ",").replace(r"\ ", " ")
 
 

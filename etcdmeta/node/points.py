@@ -119,7 +119,10 @@ def _check_point(point: AnyPoint, number: int) -> int:
 
 
 def _check_backslashes(point: AnyPoint, number: int) -> None:
-    """All keys are checked again as columns. That check does not know the tags, and cannot be as strict."""
+    """Refuses a point whose key would be read as another series.
+
+    All keys are checked again as columns. That check does not know the tags, and cannot be as strict.
+    """
     if isinstance(point, KeyedPoint):
         if not is_series_key(point.series):
             raise refuse_series(number, point.series)

@@ -103,7 +103,10 @@ class SplitKeys:
 
     @cached_property
     def _has_escapes(self) -> bool:
-        """It may be true for a slice that has none. A pattern would take several times longer."""
+        """Whether any key has a backslash.
+
+        It may be true for a slice that has none. A pattern would take several times longer.
+        """
         *_, text = self._keys.buffers()
         return b"\\" in text.to_pybytes()
 
@@ -133,7 +136,10 @@ class SplitKeys:
 
     @cached_property
     def _parts(self) -> pa.ListArray:
-        """The first part of each key begins with a stray byte, so that no measurement is taken for a tag."""
+        """The measurement and the tags of each key.
+
+        The first part of each key begins with a stray byte, so that no measurement is taken for a tag.
+        """
         return pc.split_pattern(pc.binary_replace_slice(self._protected, 0, 0, b"\xfd"), ",")
 
     @cached_property
@@ -156,7 +162,7 @@ class SplitKeys:
 
 
 def _extract_plain(keys: pa.StringArray, name: str) -> pa.StringArray:
-    """For keys without escapes. This pattern is many times faster."""
+    """Like `find_tag`, for keys without escapes. This pattern is many times faster."""
     return _extract(keys, re.escape(f",{escape_name(name)}=") + "(?P<value>[^,]*)")
 
 

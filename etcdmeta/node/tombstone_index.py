@@ -164,7 +164,7 @@ class _Ranges:
 
 
 class TombstoneIndex:
-    """It never changes, so any thread may use it."""
+    """Finds the rows that any of the given tombstones selects. It never changes, so any thread may use it."""
 
     def __init__(self, tombstones: Sequence[Tombstone]) -> None:
         self.tombstones = tombstones
@@ -225,7 +225,10 @@ class TombstoneIndex:
         return list(compress(ends, has_rows)), list(compress(self._times.masks[first : last + 1], has_rows))
 
     def _match_series(self, rows: SearchedRows, candidates: int) -> _Masks:
-        """For each key of the dictionary. The keys are split only as far as the remaining candidates need it."""
+        """Returns for each key of the dictionary the mask of the candidates that select it.
+
+        The keys are split only as far as the remaining candidates need it.
+        """
         found = _Masks.repeat(candidates, len(rows.series.dictionary))
         if found.union & self._measurements.bound:
             found = self._measurements.narrow(found, rows.keys.measurements)
@@ -255,7 +258,10 @@ class TombstoneIndex:
 
 
 def _assign_bits(tombstones: Iterable[Tombstone]) -> list[list[Tombstone]]:
-    """Neighbours in time share a word, so that it concerns few rows. In a word, greater versions come first."""
+    """Groups the tombstones into words, each in the order of its bits.
+
+    Neighbours in time share a word, so that it concerns few rows. In a word, greater versions come first.
+    """
     by_time = sorted(tombstones, key=attrgetter("start"))
     words = (by_time[first : first + _WORD_BITS] for first in range(0, len(by_time), _WORD_BITS))
     return [sorted(word, key=attrgetter("version"), reverse=True) for word in words]
@@ -266,7 +272,10 @@ _in_use: WeakValueDictionary[tuple[bytes, ...], TombstoneIndex] = WeakValueDicti
 
 
 def make_indexes(tombstones: Iterable[Tombstone]) -> list[TombstoneIndex]:
-    """Each has the next tombstones, and all but the last are full."""
+    """Returns indexes for the tombstones, and shares those that another shard already has.
+
+    Each has the next tombstones, and all but the last are full.
+    """
     indexes = []
     for part in _divide(tombstones):
         lines = tuple(tombstone.line for tombstone in part)
@@ -275,7 +284,10 @@ def make_indexes(tombstones: Iterable[Tombstone]) -> list[TombstoneIndex]:
 
 
 def _divide(tombstones: Iterable[Tombstone]) -> Iterator[list[Tombstone]]:
-    """Long lists of names fill an index sooner, because each new tombstone builds the last one again."""
+    """Splits the tombstones into the parts that get one index each.
+
+    Long lists of names fill an index sooner, because each new tombstone builds the last one again.
+    """
     part: list[Tombstone] = []
     size = 0
     for tombstone in tombstones:

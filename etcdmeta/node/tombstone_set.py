@@ -57,7 +57,10 @@ class TombstoneSet:
         return versions
 
     def _get_indexes(self) -> list[TombstoneIndex]:
-        """New tombstones fill up the last index, so a deletion costs the same however many have preceded it."""
+        """Returns the indexes, after it has added the new tombstones to them.
+
+        New tombstones fill up the last index, so a deletion costs the same however many have preceded it.
+        """
         if self._unindexed:
             last = self._indexes[-1].tombstones if self._indexes else ()
             self._indexes[-1:] = make_indexes([*last, *self._unindexed])

@@ -254,7 +254,10 @@ class PointWriter:
         return policy is not None and any(policy.group_id_at(part.time) is None for part in parts)
 
     def _take_expired(self, piece: Piece, options: WriteOptions) -> list[pa.RecordBatch]:
-        """The router would ask etcd again for each batch of them. This blocks."""
+        """Takes the rows out of the piece whose groups would be expired.
+
+        The router would ask etcd again for each batch of them. This blocks.
+        """
         try:
             snapshot = self._store.latest()
             policy = snapshot.policy(options.database, options.policy)

@@ -50,7 +50,10 @@ async def write_arrow(
 async def _run_restore(
     restore: Restore, node: DatabaseNode, request: web.Request, database: str, policy: str, min_copies: int
 ) -> None:
-    """Each step is admitted like a write, so others get turns."""
+    """Feeds the request's body to the restore until that is done.
+
+    Each step is admitted like a write, so others get turns.
+    """
 
     def may_pause() -> bool:
         return write.may_pause()

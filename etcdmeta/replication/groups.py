@@ -45,7 +45,10 @@ def create_groups(store: MetaStore, missing: Sequence[MissingGroup], timeout: Ca
 
 
 def _warn_of_other_unit(created: Sequence[MissingGroup]) -> None:
-    """Such times are not refused, because they may be meant, and a backup may have them."""
+    """Logs a warning if a time that looks like milliseconds or microseconds has created a group.
+
+    Such times are not refused, because they may be meant, and a backup may have them.
+    """
     for group in created:
         if unit := guess_other_unit(group.at):
             log.warning(

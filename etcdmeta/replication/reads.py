@@ -197,7 +197,10 @@ def has_group_before_1971(policy: PolicyView) -> bool:
 
 
 def _check_unit(bound: int, policy: PolicyView) -> None:
-    """A bound in a wrong unit would select all points, or none. But a policy may really have points of that time."""
+    """Refuses a bound that looks like milliseconds or microseconds, unless the policy has a group before 1971.
+
+    A bound in a wrong unit would select all points, or none. But a policy may really have points of that time.
+    """
     unit = guess_other_unit(bound)
     if unit is not None and not has_group_before_1971(policy):
         raise InvalidTime(

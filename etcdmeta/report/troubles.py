@@ -224,7 +224,10 @@ def _other_etcd(facts: Facts) -> Iterator[Trouble]:
 
 
 def _idle_nodes(facts: Facts) -> Iterator[Trouble]:
-    """Only a warning: no point is at risk, and scripts rely on the exit code of such a cluster."""
+    """Names the live nodes that get no writes.
+
+    Only a warning: no point is at risk, and scripts rely on the exit code of such a cluster.
+    """
 
     def truncate() -> list[Advice]:
         return advise_on_idle_nodes(find_idle_nodes(facts.snapshot, facts.now))

@@ -51,7 +51,10 @@ def format_error_header(reason: str) -> str:
 
 
 def _add_reason(request: web.Request, response: web.Response) -> None:
-    """Keeps all that the route has set itself."""
+    """Copies the reason from the body into the header, and into ``message`` for InfluxDB 2.
+
+    Keeps all that the route has set itself.
+    """
     if request.path not in _PATHS or not isinstance(response.body, bytes):
         return
     if response.prepared or "Content-Encoding" in response.headers:

@@ -103,7 +103,7 @@ class IntactRows:
     # --- Scanning past damage
 
     def _scan_page(self) -> Batch:
-        """Empty at the end of the shard."""
+        """Returns the next intact rows, past any damage. Empty at the end of the shard."""
         limit = self._count_page_rows()
         try:
             return self._checked.scan(self.shard_id, self._reached, MAX_TIME, limit)

@@ -67,7 +67,10 @@ class TombstoneFile:
         return rows
 
     def _get_unerased(self) -> TombstoneSet:
-        """Each page of a read asks while an erasure is pending."""
+        """Returns the tombstones whose rows are not erased yet, as a set that is kept until they change.
+
+        Each page of a read asks while an erasure is pending.
+        """
         counts = _Counts(len(self.all), self._erased)
         if counts != self._unerased_at:
             self._unerased, self._unerased_at = TombstoneSet(self.list_unerased()), counts

@@ -136,7 +136,10 @@ def _measure_values(values: pa.Array) -> int:
 
 
 def _choose_version_encoding(rows: Batch, style: FileStyle) -> str:
-    """Differences take less space if the series arrive in a fixed order, and up to three times as much if not."""
+    """Returns the style's encoding in which a sample of the versions is smallest.
+
+    Differences take less space if the series arrive in a fixed order, and up to three times as much if not.
+    """
     if len(style.version_encodings) == 1:
         return style.version_encodings[0]
     sample = pa.table({"version": rows["version"][:_SAMPLED_VERSIONS]})

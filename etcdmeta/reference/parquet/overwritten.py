@@ -44,7 +44,10 @@ class _NewerRow(NamedTuple):
 
 @dataclass
 class _Sample:
-    """The arrays have an entry for each sampled row. They keep the samples of thousands of files small."""
+    """The keys and versions of some rows of one file.
+
+    The arrays have an entry for each sampled row. They keep the samples of thousands of files small.
+    """
 
     hashes: array[int] = field(default_factory=lambda: array("Q"))
     versions: array[int] = field(default_factory=lambda: array("q"))
@@ -96,7 +99,10 @@ class OverwrittenRows:
         return max(_measure_depths(self._samples).values(), default=1)
 
     def _add(self, file: ListedFile, sample: _Sample) -> None:
-        """Of two rows with the same version, the one in the new file stays. So a purge is never due twice in a row."""
+        """Keeps the sample, and notes which rows of it and of the other samples are overwritten.
+
+        Of two rows with the same version, the one in the new file stays. So a purge is never due twice in a row.
+        """
         versions = sample.to_dict()
         for other_file in select_files(self._samples, file.first_time, file.last_time):
             other = self._samples[other_file]
@@ -158,7 +164,10 @@ def _find_crowded(files: Sequence[ListedFile], usual_depth: int) -> list[ListedF
 
 
 def _take_sample(batches: Iterable[Batch], file_bytes: int) -> _Sample:
-    """The chance of a row grows with its size, so that a few long values count as much as many short ones."""
+    """Draws rows of a file by the hashes of their keys.
+
+    The chance of a row grows with its size, so that a few long values count as much as many short ones.
+    """
     chance_per_byte = int64(max(1, (_SAMPLED_ROWS << _LOT_BITS) // file_bytes))
     sample = _Sample()
     for rows in batches:
