@@ -24,6 +24,7 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.other_etcd import MOVE_STEPS
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
+from etcdmeta.report.hold_notices import warn_of_undone_deletions
 from etcdmeta.store import MetaStore
 
 _GIVE_UP_OTHER_ETCD = "to give up the other etcd and its changes instead, stop it"
@@ -221,6 +222,7 @@ def prepare_restore(
     deadline = store.internal.deadline(READ_TIMEOUT if timeout is None else operator.seconds_left())
     unfinished = check_restorable(store.strategy, store.keyspace, content, deadline, asked.snapshots).marker
     warnings = [expired] if expired else []
+    warnings += warn_of_undone_deletions(snapshot)
     refusal = None
     if content.header.cluster == store.cluster_name and snapshot.cluster is not None:
         found = _compare_etcds(operator, asked, content.header.agents)

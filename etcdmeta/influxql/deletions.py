@@ -216,7 +216,8 @@ def _add_tag(scope: DeletionScope, comparison: _Comparison) -> None:
     if not name.text:
         raise _refusal("a tag without a name")
     if not isinstance(value, str):
-        remedy = f"if that is a tag, write {shown} = '{value.nanoseconds}'"
+        is_number = value.spelling is Spelling.NUMBER
+        remedy = f"if that is a tag, write {shown} = '{value.nanoseconds}'" if is_number else _CONDITION_REMEDY
         raise _refusal(f"a comparison of {shown} with a number", remedy=remedy)
     if operator != "=":
         raise _refusal(f"a comparison of {shown} with {operator}")

@@ -35,6 +35,17 @@ def advise_on_hold(snapshot: Snapshot) -> list[Advice]:
     return [merge, Advice("etcdmeta cluster release"), last]
 
 
+def warn_of_undone_deletions(restored: Snapshot) -> list[str]:
+    """Returns the warning before a restore of this backup. Nodes serve reads from the end of the restore on."""
+    is_move = restored.cluster is not None and restored.cluster.read_only  # Such a cluster deletes nothing.
+    if is_move or not any(node.uses_gate for node in restored.nodes()):
+        return []
+    return [
+        "reads can return points that were deleted after the backup, until you repeat those deletions after the "
+        "release; see `etcdmeta help recovery`"
+    ]
+
+
 def find_file_warnings(snapshot: Snapshot) -> Iterator[str]:
     """Nodes without a report are no warning of their own after the release, because some never report."""
     if snapshot.has_unaccepted_restore:

@@ -74,7 +74,9 @@ def advise_on_idle_nodes(found: Sequence[IdleNodes]) -> list[Advice]:
     if len(found) > _MAX_POLICIES_NAMED:
         policies = pluralize(len(found), "policy", "policies")
         node_ids = {node_id for each in found for node_id in each.node_ids}
-        remark = f"in {policies}, some of {name_nodes(node_ids)} get no writes until the current shard group ends"
+        remark = (
+            f"the current shard groups of {policies} leave out live nodes ({name_nodes(node_ids)}), which get no writes"
+        )
         return [Advice("etcdmeta group truncate --at now", remark)]
     return [
         Advice(

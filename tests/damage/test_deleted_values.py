@@ -103,6 +103,7 @@ def test_a_deletion_that_a_restore_has_undone_can_be_repeated_and_the_screens_sa
     cluster.store.create_policy(shard.database, "short", duration="7d", default=True)
     delete(node, shard)
     node.stop()
+    assert "deleted after the backup" in cluster.do(f"restore {cluster.folder / 'backup'} --dry-run --cluster trial")
     cluster.restore(cluster.folder / "backup")
     node.start(grace=DAY)
 

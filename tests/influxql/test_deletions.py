@@ -92,6 +92,7 @@ REFUSED_CONDITIONS = {
         *("time > -5200w", "time > -3600", "time > -3600000000000", "time > '1970-01-21'"),
     ],
     "customer = '17'": ["customer = 17"],
+    "AND time < now": ["_time > -1h", "_time > now() - 1h"],
     "1677": ["time > 9223372036854775808", "time < now() + 15000w", "time < '3000-01-01'"],
     "write it like '2026": ["time > '2026'", "time > ''", "time < 'now'", "time > '2026-02-30'"],
 }

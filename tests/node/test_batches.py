@@ -8,11 +8,11 @@ from operator import attrgetter
 
 import pyarrow as pa
 import pytest
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from etcdmeta import errors
-from etcdmeta.model.routing import series_key
+from etcdmeta.model.routing import reads_back, series_key
 from etcdmeta.node import DataPoint, Row, batches, row_arrow
 from etcdmeta.node.batches import from_rows, replace_column, to_rows
 from etcdmeta.node.column_digests import RangeMatcher, describe_page, hash_columns
@@ -160,7 +160,9 @@ NAME = st.text("a\\,= ", min_size=1, max_size=3)
 
 @settings(max_examples=examples(200))
 @given(NAME, st.dictionaries(NAME, NAME, max_size=3))
-def test_any_names_of_a_point_give_a_key_that_is_accepted(measurement, tags):
+def test_any_names_that_read_back_give_a_key_that_is_accepted(measurement, tags):
+    """test_selections.py has the points that are refused."""
+    assume(reads_back(measurement, tags))
     (piece,) = read_pieces(open_points([DataPoint(NOW, measurement, tags, {"v": "1"})]))
     (row,) = to_rows(join_parts(piece.take_batch(None, as_rows=True)))
     assert row.series.encode() == series_key(measurement, tags)

@@ -136,4 +136,5 @@ def _check_size(size: int, limit: float) -> None:
 
 
 def _damaged(why: str) -> UnreadableRequest:
-    return UnreadableRequest(f"cannot read the request: {why}", remedy="send it again")
+    remedy = "send it again; if it comes from a file that is damaged, use another copy"
+    return UnreadableRequest(f"cannot read the request: {why}", remedy=remedy)
