@@ -83,8 +83,10 @@ class GuardedShards:
         async with self._gate.read(ticket) as shard_id:
             may_query_files = await shards.may_query_files(shard_id)
             resume = self._gate.prepare_resume(ticket)
-        pages = shards.pages(shard_id, question.start, question.end, selection=question.selection)
-        rows = _join_small_pages(_read_inside_gate(pages, resume), self._keep_alive)
+
+        def read() -> Pages:
+            pages = shards.pages(shard_id, question.start, question.end, selection=question.selection)
+            return _join_small_pages(_read_inside_gate(pages, resume), self._keep_alive)
 
         async def confirm(failure: ShardUnavailable | None) -> None:
             async with resume():
@@ -92,7 +94,7 @@ class GuardedShards:
                     await shards.confirm_query(shard_id, failure)
 
         try:
-            async with aclosing(shards.queries.answer(question, rows, shard_id if may_query_files else None)) as steps:
+            async with aclosing(shards.queries.answer(question, read, shard_id if may_query_files else None)) as steps:
                 while (answer := await anext(steps)) is None:
                     async with resume():
                         await shards.probe(shard_id)

@@ -10,6 +10,7 @@ from functools import partial
 import pyarrow as pa
 
 from etcdmeta.errors import InvalidQuery, QueriesUnsupported, QueryTimedOut
+from etcdmeta.node.answer_memory import report_memory, run_with_room
 from etcdmeta.node.batches import key_at, last_key
 from etcdmeta.node.parallel import map_in_parallel
 from etcdmeta.node.queries import Answering, Question, check_answer_size
@@ -41,7 +42,7 @@ class ClusterQuery:
         deadline = asyncio.timeout(timeout)
         try:
             async with deadline:
-                return await self._ask_all(timeout)
+                return await run_with_room(partial(self._ask_all, timeout))
         except TimeoutError:
             if not deadline.expired():
                 raise
@@ -49,6 +50,7 @@ class ClusterQuery:
             raise QueryTimedOut(f"the query has not ended in {timeout:g} s", value=timeout, remedy=remedy) from None
 
     async def _ask_all(self, timeout: float) -> pa.Table:
+        self._answer_bytes = 0
         whole = Part(await self._reader.find_shards(self._wanted), self._wanted.start, self._wanted.end)
         # Without any shard, the node's own storage answers for no rows. So the result still has its columns.
         parts = await divide(whole, self._trim) or [whole]
@@ -69,6 +71,7 @@ class ClusterQuery:
                 answer = await anext(answering)
         self._answer_bytes += answer.nbytes
         check_answer_size(self._answer_bytes)
+        report_memory(self, self._answer_bytes)
         return answer
 
     def _ask(self, part: Part, timeout: float) -> Answering:
@@ -77,8 +80,8 @@ class ClusterQuery:
             (shard,) = part.shards
             ask_owner = partial(self._peers.query, question=question, timeout=timeout)
             return self._reader.ask_owners(self._wanted, shard, ask_owner)
-        merged = self._reader.read_shards(self._wanted, part.shards, part.start, part.end)
-        return self._own_storage.answer(question, merged)
+        read_merged = partial(self._reader.read_shards, self._wanted, part.shards, part.start, part.end)
+        return self._own_storage.answer(question, read_merged)
 
 
 def _check_request(request: object) -> None:

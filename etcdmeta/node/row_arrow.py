@@ -27,19 +27,32 @@ _DATA_OF_DICTIONARY = 1
 _COMPRESSION_OF_BATCH = 3
 
 
+class _Parts:
+    """A file that only keeps what it is given."""
+
+    closed = False
+
+    def __init__(self) -> None:
+        self.parts: list[bytes | pa.Buffer] = []
+        self.write = self.parts.append
+
+
 def encode_batch(batch: Batch) -> bytes:
-    return encode_table(drop_unused_names(batch))
+    return b"".join(encode_table(drop_unused_names(batch)))
 
 
-def encode_table(table: pa.Table | pa.RecordBatch) -> bytes:
-    sink = pa.BufferOutputStream()
+def encode_table(table: pa.Table | pa.RecordBatch) -> list[bytes | pa.Buffer]:
+    """The parts of the body. They refer to the memory of the table, so a large one is not copied."""
+    sink = _Parts()
     with pa.ipc.new_stream(sink, table.schema, options=_WRITING) as writer:
         writer.write(table)
-    stream = sink.getvalue()
-    return b"".join((stream, zlib.crc32(stream).to_bytes(_CHECKSUM_BYTES)))
+    checksum = 0
+    for part in sink.parts:
+        checksum = zlib.crc32(part, checksum)
+    return [*sink.parts, checksum.to_bytes(_CHECKSUM_BYTES)]
 
 
-def decode_table(body: bytes) -> pa.Table:
+def decode_table(body: bytes | bytearray) -> pa.Table:
     """For the answer to a query, which has any columns. Raises `PointsRefused`."""
     with _opening(body) as stream:
         if any(map(may_be_compressed, pa.ipc.MessageReader.open_stream(stream))):
@@ -61,7 +74,7 @@ def decode_batch(body: bytes) -> Batch:
 
 
 @contextmanager
-def _opening(body: bytes) -> Iterator[pa.Buffer]:
+def _opening(body: bytes | bytearray) -> Iterator[pa.Buffer]:
     stream = memoryview(body)[:-_CHECKSUM_BYTES]
     if zlib.crc32(stream).to_bytes(_CHECKSUM_BYTES) != body[-_CHECKSUM_BYTES:]:
         raise _refusal("they end with their CRC-32")

@@ -10,7 +10,7 @@
   and `arrow_bodies`. `parsing` combines the fast `simple_lines` with the plain `line_protocol`. `formatting` writes
   the answers.
 - `deleting` serves ``/query``, which deletes points. `senders` finds the author for the history.
-- `aggregates` has the query that the front sends and both storages answer.
+- `aggregates` has the query that the front sends and both storages answer. `sorted_groups` merges its summaries.
 - `check_points` is a program that checks backups.
 
 `main` runs the same program on another storage.

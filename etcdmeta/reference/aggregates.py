@@ -6,7 +6,8 @@ answers. A summary has sums and counts in place of means, because means cannot b
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Iterable, Iterator
 from typing import Literal, Self, get_args
 
 import pyarrow as pa
@@ -15,17 +16,19 @@ from pydantic import BaseModel, ConfigDict, PositiveInt, ValidationError
 
 from etcdmeta.errors import InvalidQuery, QueriesUnsupported
 from etcdmeta.model.times import MIN_TIME
-from etcdmeta.node.batches import NO_ROWS, int64
+from etcdmeta.node.answer_memory import report_memory
+from etcdmeta.node.batches import int64
 from etcdmeta.node.queries import check_answer_size
 from etcdmeta.node.series_keys import find_tag
 from etcdmeta.node.table_column import find_inconvertible
+from etcdmeta.reference.sorted_groups import SortedGroups, find_parts, split_groups
 
 Function = Literal["count", "sum", "min", "max", "mean"]
 FUNCTIONS: tuple[Function, ...] = get_args(Function)
 
 _MERGED_BY = {"count": "sum", "sum": "sum", "min": "min", "max": "max"}
 """For each column of a summary, the function that joins two summaries."""
-_MIN_MERGED_ROWS = 100_000
+_GROUPED_ROWS = 65_536
 _EXCERPT_CHARACTERS = 80
 
 
@@ -55,32 +58,39 @@ class Aggregation(BaseModel):
 
     def summarize(self, batches: Iterable[pa.RecordBatch]) -> pa.Table:
         """A storage's answer. The rows may have any order. Raises `InvalidQuery`."""
-        summaries = [self._summarize_batch(NO_ROWS)]
-        room = _MIN_MERGED_ROWS
+        groups = SortedGroups(self._keys, self._merge)
+        groups.add(self._make_empty_summary())
         for rows in batches:
-            summary = self._summarize_batch(rows)
-            summaries.append(summary)
-            room -= len(summary)
-            if room < 0:
-                merged = self._merge(pa.concat_tables(summaries))
-                check_answer_size(merged.nbytes)
-                summaries, room = [merged], max(_MIN_MERGED_ROWS, len(merged))
-        return self._merge(pa.concat_tables(summaries))
+            for summary in self._summarize_batch(rows):
+                groups.add(summary)
+                check_answer_size(groups.merged_bytes)
+                report_memory(Aggregation, groups.merged_bytes)
+        return pa.concat_tables(groups.take_parts())
 
     def combine(self, answers: pa.Table) -> pa.Table:
         """The result, from the summaries of all storages. It has a row for each group with values, in their order."""
+        return pa.concat_tables(self.combine_in_parts(answers))
+
+    def combine_in_parts(self, answers: pa.Table) -> Iterator[pa.Table]:
+        """Yields the result of `combine` in one or more small tables. Keep no reference to ``answers`` meanwhile."""
         if answers.column_names != [*self._keys, *self._summarized]:
             raise QueriesUnsupported(
                 f"the storages have answered an aggregation with the columns {answers.column_names}",
                 value=answers.column_names,
                 remedy="let answer_query pass on the requests that it does not know; see `etcdmeta help queries`",
             )
-        result = self._merge(answers)
-        if "mean" in self.functions:
-            result = result.append_column("mean", pc.divide(result["sum"], result["count"]))
-        if self._keys:
-            result = result.sort_by([(key, "ascending") for key in self._keys])
-        return result.select([*self._keys, *dict.fromkeys(self.functions)])
+        groups = SortedGroups(self._keys, self._merge)
+        groups.add(answers.schema.empty_table())
+        # The memory of each batch is freed as soon as it is merged.
+        batches = deque(answers.to_batches())
+        del answers
+        while batches:
+            for summary in split_groups(pa.table(batches.popleft())):
+                groups.add(summary)
+        for part in groups.take_parts():
+            means = {"mean": pc.divide(part["sum"], part["count"])} if "mean" in self.functions else {}
+            columns = {name: part[name] for name in part.column_names} | means
+            yield pa.table({name: columns[name] for name in (*self._keys, *self.functions)})
 
     @property
     def _keys(self) -> list[str]:
@@ -93,14 +103,26 @@ class Aggregation(BaseModel):
             needed.add("sum")
         return [name for name in _MERGED_BY if name in needed]
 
-    def _summarize_batch(self, rows: pa.RecordBatch) -> pa.Table:
+    def _make_empty_summary(self) -> pa.Table:
+        types = {"time": pa.int64(), "tag": pa.string(), "count": pa.int64()}
+        return pa.schema({name: types.get(name, pa.float64()) for name in self._keys + self._summarized}).empty_table()
+
+    def _summarize_batch(self, rows: pa.RecordBatch) -> Iterator[pa.Table]:
+        """Yields small summaries. A tag is spelled out only for each group, because it can be long."""
         needs_numbers = self._summarized != ["count"]
         columns = {"value": _parse_numbers(rows) if needs_numbers else rows["time"]}
+        tags = None
         if self.every is not None:
             columns["time"] = _find_interval_starts(rows["time"], self.every)
         if self.by is not None:
-            columns["tag"] = find_tag(rows["series"].dictionary, self.by).take(rows["series"].indices)
-        return self._group(pa.table(columns), [("value", name) for name in self._summarized])
+            encoded = find_tag(rows["series"].dictionary, self.by).dictionary_encode()
+            tags, columns["tag"] = encoded.dictionary, encoded.indices.take(rows["series"].indices)
+        for some_rows in pa.table(columns).to_batches(_GROUPED_ROWS):
+            summary = self._group(pa.table(some_rows), [("value", name) for name in self._summarized])
+            if tags is None:
+                yield summary
+            else:
+                yield from _spell_out_tags(summary, tags)
 
     def _merge(self, summaries: pa.Table) -> pa.Table:
         merged = self._group(summaries, [(name, _MERGED_BY[name]) for name in self._summarized])
@@ -109,6 +131,14 @@ class Aggregation(BaseModel):
     def _group(self, table: pa.Table, aggregates: list[tuple[str, str]]) -> pa.Table:
         grouped = table.group_by(self._keys, use_threads=False).aggregate(aggregates)
         return grouped.rename_columns([*self._keys, *self._summarized])
+
+
+def _spell_out_tags(summary: pa.Table, tags: pa.StringArray) -> Iterator[pa.Table]:
+    """The summary has indexes into ``tags``. Yields it in parts."""
+    position = summary.schema.get_field_index("tag")
+    for start, end in find_parts(pc.binary_length(tags).take(summary["tag"])):
+        part = summary[start:end]
+        yield part.set_column(position, "tag", tags.take(part["tag"]))
 
 
 def _find_interval_starts(times: pa.Array, every: int) -> pa.Array:

@@ -4,7 +4,8 @@ Names and values are stored with their escapes, and need none in a line.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterable
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator
+from io import BytesIO
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -61,21 +62,35 @@ def _format_lines(rows: pa.RecordBatch) -> bytes:
     return bytes(text.as_buffer())
 
 
-async def format_json(table: pa.Table) -> AsyncGenerator[bytes, None]:
-    """Yields a list with an object for each row, each on its own line."""
-    separator = b",\n "
+async def format_json(tables: AsyncIterable[pa.Table]) -> AsyncGenerator[bytes, None]:
+    """Yields one list with an object for each row, each on its own line."""
+    separator, has_begun = b",\n ", False
     yield b"["
-    for start in range(0, len(table), _JSON_ROWS_AT_A_TIME):
-        if start:
-            yield separator
-        rows = table.slice(start, _JSON_ROWS_AT_A_TIME).to_pylist()
-        yield separator.join(to_json(row, inf_nan_mode="null") for row in rows)
-        await asyncio.sleep(0)
+    async for table in tables:
+        for start in range(0, len(table), _JSON_ROWS_AT_A_TIME):
+            if has_begun:
+                yield separator
+            has_begun = True
+            rows = table.slice(start, _JSON_ROWS_AT_A_TIME).to_pylist()
+            yield separator.join(to_json(row, inf_nan_mode="null") for row in rows)
+            await asyncio.sleep(0)
     yield b"]\n"
 
 
-def format_arrow_table(table: pa.Table) -> bytes:
-    sink = pa.BufferOutputStream()
-    with pa.ipc.new_stream(sink, table.schema) as writer:
-        writer.write_table(table)
-    return bytes(sink.getvalue())
+async def format_arrow_tables(tables: AsyncIterator[pa.Table]) -> AsyncGenerator[bytes, None]:
+    """Yields one stream. There must be a table, which gives the stream its columns."""
+    sink = BytesIO()
+    first = await anext(tables)
+    with pa.ipc.new_stream(sink, first.schema) as writer:
+        writer.write_table(first)
+        async for table in tables:
+            yield _drain(sink)
+            writer.write_table(table)
+    yield _drain(sink)
+
+
+def _drain(sink: BytesIO) -> bytes:
+    content = sink.getvalue()
+    sink.seek(0)
+    sink.truncate()
+    return content

@@ -12,14 +12,16 @@ A handler may raise any `EtcdMetaError`. The node answers it with a fitting stat
 import asyncio
 import copy
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from http import HTTPStatus
 from typing import Any
 
+import pyarrow as pa
 from aiohttp import web
 
+from etcdmeta.agent.http.connection import find_connection
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, get_write_parameters
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import (
@@ -35,13 +37,14 @@ from etcdmeta.errors import (
     WaitTimedOut,
 )
 from etcdmeta.node import DatabaseNode
+from etcdmeta.node.answer_memory import AnswerMemory, Place
 from etcdmeta.node.reading import WantedRows
 from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.node.write_queue import LOOK_SECONDS
 from etcdmeta.reference.arrow_bodies import ARROW_TYPE, format_arrow, write_arrow
 from etcdmeta.reference.bodies import ParserThreads, has_left, receive_body
 from etcdmeta.reference.deleting import delete_points
-from etcdmeta.reference.formatting import format_arrow_table, format_batches, format_json
+from etcdmeta.reference.formatting import format_arrow_tables, format_batches, format_json
 from etcdmeta.reference.line_protocol import TimeScale
 from etcdmeta.reference.parameters import (
     get_aggregation,
@@ -62,6 +65,7 @@ INCOMPLETE_HEADER = "X-May-Be-Incomplete"
 SELECTS_HEADER = "X-Selects"
 """Shows a client that the node knows selections. One of an earlier release ignores them."""
 
+_SLOW_CLIENT_SECONDS = 15.0
 _LINES_TYPE = "text/plain; charset=utf-8"
 _CACHE_REMEDY = "add &consistent=false to read without etcd, and accept that points may be missing"
 _METHODS = {WRITE_PATH: "POST", WRITE_V2_PATH: "POST", "/read": "GET", "/aggregate": "GET"}
@@ -87,6 +91,7 @@ class Front:
     def __init__(self, node: DatabaseNode) -> None:
         self._node = node
         self._parsers = ParserThreads()
+        self._answer_memory = AnswerMemory()
 
     async def write(self, request: web.Request) -> web.Response:
         parameters = get_write_parameters(request)
@@ -136,12 +141,13 @@ class Front:
         aggregation = get_aggregation(request)
         timeout = get_timeout(request)
         as_arrow = wants_arrow(request, default_format="json")
-        async with _answering(request, wanted):
-            answers = await self._node.query_async(request=aggregation.encode(), timeout=timeout, **wanted._asdict())
-        result = await run_in_daemon_thread(aggregation.combine, answers)
-        if as_arrow:
-            return web.Response(body=format_arrow_table(result), headers=_make_headers(wanted, ARROW_TYPE))
-        return await _stream(request, format_json(result), _make_headers(wanted, "application/json"))
+        ask = partial(self._node.query_async, request=aggregation.encode(), timeout=timeout, **wanted._asdict())
+        with self._answer_memory.open_place() as place:
+            async with _answering(request, wanted), _giving_way(request, place):
+                tables = _fetch_in_threads(aggregation.combine_in_parts(await ask()))
+                if as_arrow:
+                    return await _stream(request, format_arrow_tables(tables), _make_headers(wanted, ARROW_TYPE))
+                return await _stream(request, format_json(tables), _make_headers(wanted, "application/json"))
 
 
 # --- Answers
@@ -168,6 +174,33 @@ async def _cancel_when_client_leaves(request: web.Request, handler: asyncio.Task
         await asyncio.sleep(LOOK_SECONDS)
     if handler is not None:
         handler.cancel()
+
+
+@asynccontextmanager
+async def _giving_way(request: web.Request, place: Place) -> AsyncIterator[None]:
+    watching = asyncio.create_task(_drop_slow_client(request, place))
+    try:
+        yield
+    finally:
+        watching.cancel()
+
+
+async def _drop_slow_client(request: web.Request, place: Place) -> None:
+    """A client may take any time to fetch its answer, unless other queries wait for the memory of that answer."""
+    patience = _SLOW_CLIENT_SECONDS
+    while patience > 0:
+        await asyncio.sleep(LOOK_SECONDS)
+        waits_for_client = request.transport is not None and request.transport.get_write_buffer_size() > 0
+        if waits_for_client and place.keeps_others_waiting:
+            patience -= LOOK_SECONDS
+    log.warning("a large aggregate for %s is cut off, because it is fetched slowly and others wait", request.remote)
+    if (connection := find_connection(request)) is not None:
+        connection.drop()
+
+
+async def _fetch_in_threads(tables: Iterator[pa.Table]) -> AsyncIterator[pa.Table]:
+    while (table := await run_in_daemon_thread(next, tables, None)) is not None:
+        yield table
 
 
 def _make_headers(wanted: WantedRows, content_type: str) -> dict[str, str]:

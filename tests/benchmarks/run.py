@@ -32,7 +32,7 @@ from tests.benchmarks import (
     startup,
     writes,
 )
-from tests.benchmarks.ingest import deletions, queries
+from tests.benchmarks.ingest import deletions, queries, query_memory
 from tests.benchmarks.ingest import goals as ingest
 from tests.benchmarks.measure import FULL, QUICK, Result, Scale
 from tests.benchmarks.report import as_json, as_line, as_markdown
@@ -47,6 +47,7 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "writes": writes.run,
     "ingest": ingest.run,
     "queries": queries.run,
+    "query_memory": query_memory.run,
     "deletions": deletions.run,
     "catching_up": catching_up.run,
     "large_rows": large_rows.run,
@@ -94,7 +95,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         type=int,
         metavar="N",
         help="number of groups; for shards, scattered and sized, of shards; for catching_up, a tenth of the rows; "
-        "for ingest, queries and deletions, a twentieth of the points",
+        "for ingest, queries and deletions, a twentieth of the points; for query_memory, a tenth of the groups",
     )
     options = parser.parse_args(arguments)
     scale = QUICK if options.quick else FULL

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from contextvars import copy_context
 from functools import partial
 
 import pyarrow as pa
 
 from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidQuery, QueriesUnsupported, ShardDamaged
+from etcdmeta.node.answer_memory import AnswerMemory, NoRoom
 from etcdmeta.node.batches import ROW_SCHEMA, Batch
 from etcdmeta.node.calls import LoopCalls
 from etcdmeta.node.queries import Answering, Question, ShardQuery, check_answer_size
@@ -23,6 +25,10 @@ from etcdmeta.node.times import NodeTimes
 
 MAX_RUNNING_QUERIES = 12
 """It is more than `MAX_PARALLEL_SHARDS`, so that one query cannot take all threads."""
+_MIN_BATCH_BYTES = 100_000
+"""Smaller batches of an answer are joined. For large ones, that would only double the memory."""
+
+_ReadPages = Callable[[], AsyncGenerator[Batch, None]]
 
 
 class QueryCalls:
@@ -33,6 +39,7 @@ class QueryCalls:
         self._calls = calls
         self._times = times
         self._threads = StorageThreads(MAX_RUNNING_QUERIES)
+        self._memory = AnswerMemory()
         self._is_closed = False
 
     def close(self) -> None:
@@ -43,28 +50,39 @@ class QueryCalls:
         """Blocks until no query is in the storage. An engine can crash if the process ends under it."""
         self._threads.join()
 
-    async def answer(
-        self, question: Question, pages: AsyncGenerator[Batch, None], shard_id: int | None = None
-    ) -> Answering:
-        """Raises the errors of ``pages``, `InvalidQuery`, `QueriesUnsupported` and `ShardUnavailable`."""
+    async def answer(self, question: Question, read: _ReadPages, shard_id: int | None = None) -> Answering:
+        """Raises the errors of the pages, `InvalidQuery`, `QueriesUnsupported` and `ShardUnavailable`."""
         self._require_open()
-        rows = _RowFeed(pages)
-        query = ShardQuery(**question._asdict(), rows=rows.open(), shard_id=shard_id)
         has_begun = threading.Event()
-        result = submit_call(self._threads, partial(self._run, query, rows, has_begun))
+        result = asyncio.create_task(self._answer_in_place(partial(self._attempt, question, read, shard_id, has_begun)))
         shown_at = time.monotonic()
         try:
+            while not await self._wait_for(result):
+                # Without a thread, it is silent for so long that the asker tries another owner as well.
+                if has_begun.is_set() or time.monotonic() - shown_at >= self._times.page_timeout / 2:
+                    shown_at = time.monotonic()
+                    yield None
+            yield result.result()
+        finally:
+            result.cancel()
+            await asyncio.gather(result, return_exceptions=True)
+
+    async def _answer_in_place(self, attempt: Callable[[], Awaitable[pa.Table]]) -> pa.Table:
+        with self._memory.open_place() as place:
+            return await place.run(attempt)
+
+    async def _attempt(
+        self, question: Question, read: _ReadPages, shard_id: int | None, has_begun: threading.Event
+    ) -> pa.Table:
+        self._require_open()
+        pages = read()
+        rows = _RowFeed(pages)
+        query = ShardQuery(**question._asdict(), rows=rows.open(), shard_id=shard_id)
+        try:
             with rows.calls.closing(pages):
-                while not await self._wait_for(result):
-                    # Without a thread, it is silent for so long that the asker tries another owner as well.
-                    if has_begun.is_set() or time.monotonic() - shown_at >= self._times.page_timeout / 2:
-                        shown_at = time.monotonic()
-                        yield None
-                yield result.result()
+                return await submit_call(self._threads, partial(copy_context().run, self._run, query, rows, has_begun))
         finally:
             query.ended.set()
-            if not result.cancel() and not result.cancelled():
-                result.exception()  # Otherwise asyncio would log an error that nobody has waited for.
             await rows.close()
 
     async def _wait_for(self, result: asyncio.Future[pa.Table]) -> bool:
@@ -81,6 +99,8 @@ class QueryCalls:
         try:
             with self._calls.timing("answer_query"):
                 answer = _load_answer(self._storage.answer_query(query))
+        except NoRoom:
+            raise
         except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
             rows.raise_failure()
             raise self._explain(error, query) from error
@@ -155,4 +175,11 @@ def _load_answer(answer: object) -> pa.Table:
             size += batch.nbytes
             check_answer_size(size)
             batches.append(batch)
-        return pa.Table.from_batches(batches, stream.schema).combine_chunks()
+        table = pa.Table.from_batches(batches, stream.schema)
+    has_small_batches = size < len(batches) * _MIN_BATCH_BYTES
+    return table.combine_chunks() if has_small_batches or _shares_buffers(table) else table
+
+
+def _shares_buffers(table: pa.Table) -> bool:
+    """On the wire, each batch would repeat its dictionaries, or all texts that its views refer to."""
+    return not all(pa.types.is_primitive(kind) or pa.types.is_string(kind) for kind in table.schema.types)

@@ -11,8 +11,9 @@ from pydantic import BaseModel, PositiveFloat
 
 from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidQuery, QueriesUnsupported
 from etcdmeta.node import row_arrow
+from etcdmeta.node.answer_memory import report_memory
 from etcdmeta.node.pages import PAGE_BYTES
-from etcdmeta.node.queries import Answering, Question
+from etcdmeta.node.queries import Answering, Question, check_answer_size
 from etcdmeta.node.selection import Selection
 from etcdmeta.node.selection_json import SelectionBody
 from etcdmeta.node.wire import encoding
@@ -76,9 +77,18 @@ def _decode(kind: type[_Body], body: bytes) -> _Body:
 
 def encode_answer(answer: pa.Table) -> Iterator[bytes]:
     """The contents of its pages. There are several, so that a slow network does not look like a silent owner."""
-    encoded = row_arrow.encode_table(answer)
-    for start in range(0, len(encoded), PAGE_BYTES):
-        yield _ANSWER + encoded[start : start + PAGE_BYTES]
+    page = bytearray()
+    for part in row_arrow.encode_table(answer):
+        rest = memoryview(part)
+        while rest:
+            room = PAGE_BYTES - len(page)
+            page += rest[:room]
+            rest = rest[room:]
+            if len(page) == PAGE_BYTES:
+                yield _ANSWER + page
+                page.clear()
+    if page:
+        yield _ANSWER + page
 
 
 def encode_failure(error: EtcdMetaError) -> bytes:
@@ -94,13 +104,20 @@ def raise_if_failure(page: bytes) -> None:
 
 async def receive_answer(stream: StreamReader) -> Answering:
     """Raises what `owner_error` returns, EOFError if the answer is cut off, and a ValueError if it is invalid."""
-    pieces: list[bytes] = []
-    while page := await encoding.receive_page(stream):
-        raise_if_failure(page)
-        if page.startswith(_ANSWER):
-            pieces.append(page.removeprefix(_ANSWER))
-        yield None
-    yield row_arrow.decode_table(b"".join(pieces))
+    body = bytearray()
+    try:
+        while page := await encoding.receive_page(stream):
+            if page.startswith(_ERROR):
+                failure = _ErrorBody.model_validate_json(page.removeprefix(_ERROR))
+                raise owner_error(failure.reason, failure.error)
+            if page.startswith(_ANSWER):
+                body += page.removeprefix(_ANSWER)
+                # An answer may count twice, if its first owner has stalled and another one sends it again.
+                check_answer_size(report_memory(stream, len(body)) // 2)
+            yield None
+    finally:
+        report_memory(stream, 0)
+    yield row_arrow.decode_table(body)
 
 
 def owner_error(reason: str, message: str) -> EtcdMetaError:

@@ -6,8 +6,10 @@ that overlap are merged, by a scan.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError
+from contextlib import contextmanager
 from dataclasses import dataclass
 from operator import attrgetter
 
@@ -23,6 +25,9 @@ from etcdmeta.reference.parquet.selecting import SelectedFiles
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 
 _PAGE_ROWS = 131_072
+_MAX_UNCROWDED_FILES = 3
+
+_crowded_scan = threading.Lock()
 
 
 @dataclass
@@ -67,7 +72,8 @@ class QueryReader:
         end = min(span.end, self._query.end)
         while True:
             self._raise_if_ended()
-            page = scanner.scan_selected(self._selected, after, end, _PAGE_ROWS)
+            with self._limiting_memory(span, after.time):
+                page = scanner.scan_selected(self._selected, after, end, _PAGE_ROWS)
             if isinstance(page, RowKey):
                 after = page
             elif page:
@@ -75,6 +81,18 @@ class QueryReader:
                 yield page.select(self._columns)
             else:
                 return
+
+    @contextmanager
+    def _limiting_memory(self, span: _Span, time: int) -> Iterator[None]:
+        """Where many files share a time, a scan briefly needs the memory of several. So queries take turns there."""
+        crowding_bytes = sum(file.memory_bytes for file in select_files(span.files, time, time))
+        if crowding_bytes <= _MAX_UNCROWDED_FILES * self._file_bytes:
+            yield
+            return
+        with _crowded_scan:
+            self._raise_if_ended()
+            pa.default_memory_pool().release_unused()  # Otherwise the holes that each turn leaves would add up.
+            yield
 
     def _raise_if_ended(self) -> None:
         if self._query.ended.is_set():

@@ -1,0 +1,122 @@
+"""`SortedGroups`: merges summaries in little more memory than the result takes."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from etcdmeta.node.batches import int64
+
+_PART_BYTES = 2_000_000
+_BYTES_WITHOUT_TAG = 40
+"""About those of a group, with its time and four numbers."""
+_MAX_UNMERGED_BYTES = 8_000_000
+_MAX_UNSORTED_BYTES = 5_000_000
+"""So few groups are sorted only at the end, which takes a third of the time."""
+_MEASURED_ROWS = 200_000
+
+
+class SortedGroups:
+    """Keeps the groups in small tables, in the order of their ``keys``, and replaces one table at a time.
+
+    ``merge`` joins the rows with equal keys in a table. For all groups at once, it would need several times their size.
+    """
+
+    def __init__(self, keys: Sequence[str], merge: Callable[[pa.Table], pa.Table]) -> None:
+        self.merged_bytes = 0
+        """The result has at least this size."""
+        self._keys = keys
+        self._merge = merge
+        self._parts: deque[pa.Table] = deque()
+        self._unmerged: list[pa.Table] = []
+        self._unmerged_bytes = 0
+
+    def add(self, summary: pa.Table) -> None:
+        self._unmerged.append(summary)
+        self._unmerged_bytes += summary.nbytes
+        if self._unmerged_bytes <= min(max(self.merged_bytes, _PART_BYTES), _MAX_UNMERGED_BYTES):
+            return
+        if self._parts or self.merged_bytes > _MAX_UNSORTED_BYTES:
+            self._merge_new_rows()
+        else:
+            merged = self._merge(pa.concat_tables(self._unmerged))
+            self._unmerged, self._unmerged_bytes, self.merged_bytes = [merged], 0, merged.nbytes
+
+    def take_parts(self) -> Iterator[pa.Table]:
+        """Yields one or more tables, and forgets each. A summary must have been added, even if it has no rows."""
+        if self._unmerged:
+            self._merge_new_rows()
+        while self._parts:
+            yield self._parts.popleft()
+
+    def _merge_new_rows(self) -> None:
+        self._release_holes()
+        new = self._merge_and_sort(self._unmerged)
+        self._unmerged, self._unmerged_bytes = [], 0
+        old_parts, self._parts = self._parts, deque()
+        if not old_parts:
+            self._append(new)
+        while old_parts:
+            part = old_parts.popleft()
+            count = self._count_until(new, self._key_at(part, len(part) - 1)) if old_parts else len(new)
+            if count:
+                self._append(self._merge_and_sort([part, new[:count]]))
+                new = new[count:]
+            else:
+                self._parts.append(part)
+        self.merged_bytes = sum(part.nbytes for part in self._parts)
+        self._release_holes()
+
+    def _release_holes(self) -> None:
+        """The parts lie between the holes that other work leaves, which otherwise grow to twice the memory in use."""
+        if self.merged_bytes > _PART_BYTES:
+            pa.default_memory_pool().release_unused()
+
+    def _merge_and_sort(self, tables: Sequence[pa.Table]) -> pa.Table:
+        merged = self._merge(pa.concat_tables(tables)).combine_chunks()
+        return merged.sort_by([(key, "ascending") for key in self._keys]) if self._keys else merged
+
+    def _append(self, groups: pa.Table) -> None:
+        """The parts are copies, because a slice would keep the whole table in memory."""
+        if groups.nbytes <= 2 * _PART_BYTES:
+            self._parts.append(groups)
+            return
+        for start, end in find_parts(_measure_tags(groups)):
+            self._parts.append(groups.take(pa.arange(start, end)))
+
+    def _count_until(self, groups: pa.Table, key: list[tuple[bool, object]]) -> int:
+        return bisect_right(range(len(groups)), key, key=partial(self._key_at, groups))
+
+    def _key_at(self, groups: pa.Table, index: int) -> list[tuple[bool, object]]:
+        """Compares as Arrow sorts, with null at the end."""
+        values = (groups[key][index].as_py() for key in self._keys)
+        return [(value is None, value) for value in values]
+
+
+def split_groups(groups: pa.Table) -> Iterator[pa.Table]:
+    """Yields small slices."""
+    for offset in range(0, len(groups), _MEASURED_ROWS):
+        measured = groups.slice(offset, _MEASURED_ROWS)
+        for start, end in find_parts(_measure_tags(measured)):
+            yield measured[start:end]
+
+
+def _measure_tags(groups: pa.Table) -> pa.Array | pa.ChunkedArray:
+    return pc.binary_length(groups["tag"]) if "tag" in groups.column_names else pa.nulls(len(groups), pa.int32())
+
+
+def find_parts(tag_lengths: pa.Array | pa.ChunkedArray) -> Iterator[tuple[int, int]]:
+    """Yields the start and the end of each part, for groups whose tags have these lengths. A group of any size fits."""
+    sizes = pc.add(tag_lengths.fill_null(pa.scalar(0, pa.int32())), int64(_BYTES_WITHOUT_TAG))
+    totals = pc.cumulative_sum(sizes)
+    start = 0
+    while start < len(totals):
+        limit = totals[start].as_py() + _PART_BYTES
+        end = bisect_right(totals, limit, lo=start, key=lambda total: total.as_py())
+        yield start, end
+        start = end
