@@ -107,9 +107,7 @@ async def receive_answer(stream: StreamReader) -> Answering:
     body = bytearray()
     try:
         while page := await encoding.receive_page(stream):
-            if page.startswith(_ERROR):
-                failure = _ErrorBody.model_validate_json(page.removeprefix(_ERROR))
-                raise owner_error(failure.reason, failure.error)
+            raise_if_failure(page)
             if page.startswith(_ANSWER):
                 body += page.removeprefix(_ANSWER)
                 # An answer may count twice, if its first owner has stalled and another one sends it again.
