@@ -186,7 +186,7 @@ def count_groups(aggregation, key, batches):
     print(groups, pa.default_memory_pool().max_memory())
 
 count_groups(Aggregation(by="host"), "m,host=" + "x" * 8000, 1)
-count_groups(Aggregation(every=1), "m", 50)
+count_groups(Aggregation(every=1), "m", 100)
 """
 
 
@@ -194,7 +194,7 @@ def test_memory_follows_the_answer():
     """It has a process of its own, because Arrow cannot reset its peak."""
     output = subprocess.run([sys.executable, "-c", PEAK_PROGRAM], capture_output=True, check=True).stdout
     long_tag, peak_of_long_tag, intervals, peak_of_intervals = map(int, output.split())
-    assert (long_tag, intervals) == (1, 1_000_000)
+    assert (long_tag, intervals) == (1, 2_000_000)
     assert peak_of_long_tag < 5_000_000
     assert peak_of_intervals < 2.5 * 40 * intervals
 
