@@ -44,12 +44,13 @@ if TYPE_CHECKING:
     from etcdmeta.report.plan_transfer import PlanTransfer
     from etcdmeta.report.shard_status import ShardFilter
     from etcdmeta.report.stop_check import StopCheck
-    from etcdmeta.report.verification import Difference, VerificationProgress, VerificationResult
+    from etcdmeta.report.verification import Difference, MissedDeletions, VerificationProgress, VerificationResult
 
 __all__ = [
     "AgentTls",
     "Difference",
     "HealthReport",
+    "MissedDeletions",
     "NodeChange",
     "PlanLimits",
     "PlanProgress",
@@ -99,6 +100,7 @@ __all__ = [
 _MODULES = {
     "AgentTls": "admin.operator",
     "Difference": "report.verification",
+    "MissedDeletions": "report.verification",
     "HealthReport": "admin.status",
     "NodeChange": "admin.nodes",
     "PlanLimits": "model.plans",

@@ -20,7 +20,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.verification_record import MAX_REQUESTED_SHARDS, Finding, Verification, VerificationAnswer
 from etcdmeta.model.verification_results import find_current_record
 from etcdmeta.report.text import list_some
-from etcdmeta.report.verification import Difference, VerificationProgress, VerificationResult
+from etcdmeta.report.verification import Difference, MissedDeletions, VerificationProgress, VerificationResult
 from etcdmeta.store import MetaStore
 from etcdmeta.store.reading import require_cluster
 
@@ -75,13 +75,31 @@ def verify_shards(
     verified = sorted(selected.difference(problems, deleted))
     if shard_ids is not None:  # otherwise retention could make any long run incomplete
         problems.update(dict.fromkeys(deleted, "the shard was deleted"))
-    differences = run.list_differences(snapshot)
+    findings = run.list_findings(snapshot)
+    differences = _list_differences(findings)
     warnings = run.list_warnings(differences)
     differences = [each for each in differences if each.shard_id in selected]
+    missed = [each for each in _list_missed_deletions(findings) if each.shard_id in selected]
     damage = run.find_damage(repeated.intersection(verified))
     warnings += [_describe_damage(node_id, damaged) for node_id, damaged in damage.items()]
     healed = sorted(set().union(*damage.values()))
-    return VerificationResult(verified, dict(sorted(problems.items())), differences, warnings, healed)
+    return VerificationResult(verified, dict(sorted(problems.items())), differences, warnings, healed, missed)
+
+
+def _list_differences(findings: Collection[tuple[int, Finding]]) -> list[Difference]:
+    return sorted(
+        Difference(each.shard_id, each.node_id, source, each.sent_rows, each.withheld_rows)
+        for source, each in findings
+        if each.sent_rows or each.withheld_rows
+    )
+
+
+def _list_missed_deletions(findings: Collection[tuple[int, Finding]]) -> list[MissedDeletions]:
+    return sorted(
+        MissedDeletions(each.shard_id, each.node_id, source, each.sent_tombstones)
+        for source, each in findings
+        if each.sent_tombstones
+    )
 
 
 def _describe_unmerged_files(snapshot: Snapshot, shard_ids: set[int]) -> dict[int, str]:
@@ -212,16 +230,15 @@ class _Run:
                 remedy="run `etcdmeta shard verify` again when the cluster is released",
             )
 
-    def list_differences(self, snapshot: Snapshot) -> list[Difference]:
-        """Includes what nodes have sent in the background meanwhile, because their answers cannot have it."""
+    def list_findings(self, snapshot: Snapshot) -> set[tuple[int, Finding]]:
+        """Returns each finding with the id of the node that has made it.
+
+        That includes what nodes have sent in the background meanwhile, because their answers cannot have it.
+        """
         earlier = set(_list_recorded_differences(self._start))
         found = set(_list_recorded_differences(snapshot)) - earlier
         found.update((inquiry.node_id, each) for inquiry in self._inquiries for each in inquiry.findings())
-        return sorted(
-            Difference(each.shard_id, each.node_id, source, each.sent_rows, each.withheld_rows, each.sent_tombstones)
-            for source, each in found
-            if each.is_repair or each.withheld_rows
-        )
+        return found
 
     def list_warnings(self, differences: list[Difference]) -> list[str]:
         warnings = [

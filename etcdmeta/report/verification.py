@@ -29,7 +29,6 @@ class Difference(NamedTuple):
     """The owner ``node_id`` lacked rows that the node ``source`` has.
 
     It has the ``sent_rows`` now. It still lacks the ``withheld_rows``, because nothing proves that they are intact.
-    ``sent_tombstones``: how many deletions had not reached it. It has them now.
     """
 
     shard_id: int
@@ -37,7 +36,15 @@ class Difference(NamedTuple):
     source: int
     sent_rows: int
     withheld_rows: int
-    sent_tombstones: int = 0
+
+
+class MissedDeletions(NamedTuple):
+    """The owner ``node_id`` lacked tombstones, and the node ``source`` has sent them."""
+
+    shard_id: int
+    node_id: int
+    source: int
+    sent_tombstones: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +55,7 @@ class VerificationResult:
     - ``problems``: for each other shard, why it is not verified.
     - ``warnings``: former owners that could not push their rows, and differences that are too many to be listed.
     - ``healed``: the verified shards of which a copy was found damaged meanwhile. The ``warnings`` name the nodes.
+    - ``missed_deletions``: like ``differences``, for tombstones instead of rows.
     """
 
     verified: Sequence[int]
@@ -55,6 +63,7 @@ class VerificationResult:
     differences: Sequence[Difference]
     warnings: Sequence[str] = ()
     healed: Sequence[int] = ()
+    missed_deletions: Sequence[MissedDeletions] = ()
 
     @property
     def is_complete(self) -> bool:
@@ -67,7 +76,7 @@ class VerificationResult:
 
     @property
     def sent_tombstones(self) -> int:
-        return sum(difference.sent_tombstones for difference in self.differences)
+        return sum(each.sent_tombstones for each in self.missed_deletions)
 
     def describe(self) -> str:
         """``verified 11 of 12 shards; 900 missing rows were sent``."""
@@ -108,7 +117,9 @@ def make_verification_listing(result: VerificationResult, *, only_findings: bool
     """``only_findings``: leave out the verified shards of which no row was missing."""
     missing: defaultdict[int, list[MissingRowsItem]] = defaultdict(list)
     for difference in result.differences:
-        missing[difference.shard_id].append(MissingRowsItem.of(difference, node=difference.node_id))
+        missing[difference.shard_id].append(MissingRowsItem.of(difference, node=difference.node_id, sent_tombstones=0))
+    for missed in result.missed_deletions:
+        missing[missed.shard_id].append(MissingRowsItem.of(missed, node=missed.node_id, sent_rows=0, withheld_rows=0))
     shard_ids = {*result.problems, *(missing if only_findings else result.verified)}
     sources = [
         {
