@@ -13,6 +13,7 @@ from typing import NamedTuple
 from urllib.parse import urlencode
 
 from etcdmeta import admin
+from etcdmeta.model.leftover_files_rules import find_listed_leftovers
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Selection
 from etcdmeta.node.tombstones import encode_tombstones, make_tombstone
@@ -126,6 +127,9 @@ def compare_after_deletions(row: int, load: Load, count: int, rounds: int) -> It
         costs = {"reading": measure(*[Shard.read] * rounds)}
         nodes.add_node()
         costs["copying"] = measure(Shard.copy)
+        for _ in range(rounds - 1):
+            _undo_copies(nodes)
+            costs["copying"] += measure(Shard.copy)
         costs["verifying"] = measure(*[Shard.verify] * rounds)
         shares = [later[len(later) * turn // rounds : len(later) * (turn + 1) // rounds] for turn in range(rounds)]
         costs["writing"] = measure(*(partial(Shard.write, bodies=share, load=load) for share in shares))
@@ -136,6 +140,17 @@ def compare_after_deletions(row: int, load: Load, count: int, rounds: int) -> It
             what = f"{action} after {count:,} deletions ({kind}) ÷ without"
             goal = GOAL if action in ("reading", "writing", "copying") else None
             yield ratio(row, what, str(load), pairs, unit="/CPU s", goal=goal, at_least=True)
+
+
+def _undo_copies(nodes: Nodes) -> None:
+    """Takes all shards from the second node, and waits until their files are gone."""
+    store, (_, target) = nodes.store, nodes.running
+    shard_ids = {shard.id for _, shard, _ in store.read_consistent().shards_of(target.id)}
+    for shard_id in shard_ids:
+        store.remove_owner(shard_id, target.id)
+    store.wait_for(lambda snapshot: find_listed_leftovers(snapshot, target.id).keys() == shard_ids, TIMEOUT)
+    admin.prepare_file_deletion(store, target.id, discard=True).run()
+    store.wait_for(lambda snapshot: not find_listed_leftovers(snapshot, target.id), TIMEOUT)
 
 
 def _measure_cpu(nodes: Nodes, action: Callable[[], None]) -> float:
