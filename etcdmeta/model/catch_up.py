@@ -123,7 +123,7 @@ class CatchUpBacklog(NamedTuple):
 def find_backlog(snapshot: Snapshot, node_id: int) -> CatchUpBacklog:
     """Returns the shards at which the node must catch up.
 
-    A shard that is being moved to the node is no part of its backlog, because no reader relies on that copy yet.
+    A shard that is being moved to the node is not in its backlog, because no reader relies on that copy yet.
     """
     awaited, blocked, activity = set[int](), dict[str, set[int]](), set[tuple[int, int, int]]()
     for status in (OwnerStatus.FAILED, OwnerStatus.COPYING):

@@ -39,7 +39,7 @@ class Differences(NamedTuple):
 
 
 class ExportIncomplete(ShardUnavailable):
-    """A damaged copy has given a merge all that it can. Its receiver is told so, although the answer has begun."""
+    """A damaged copy has given a merge all that it can. The receiver gets this error even after the first rows."""
 
 
 class GuardedShards:
