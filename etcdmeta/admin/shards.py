@@ -10,7 +10,7 @@ from etcdmeta.admin.hints import names_cluster
 from etcdmeta.admin.maintenance import OnWait, wait_until_nothing_is_missing
 from etcdmeta.admin.operator import Operator
 from etcdmeta.admin.prepared import PreparedChange
-from etcdmeta.admin.verification import verify_shards
+from etcdmeta.admin.verification import verify_in_rounds
 from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.commands.shard import AssignOwner, BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import InvalidInput, NodeUnavailable
@@ -18,6 +18,7 @@ from etcdmeta.model.catch_up import NoCatchUp, why_no_catch_up
 from etcdmeta.model.damage import must_step_back
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
 from etcdmeta.model.entities import Shard, ShardOwner
+from etcdmeta.model.health import is_copy_advancing
 from etcdmeta.model.leftover_files_rules import find_discarded, find_places
 from etcdmeta.model.moves import describe_down
 from etcdmeta.model.names import pluralize
@@ -198,42 +199,50 @@ def merge_after_damage(
 ) -> VerificationResult:
     """Wait until the owners have removed the damaged parts that were given up. Then bring all copies together.
 
+    It also waits for the copies of these shards that make progress, such as the catch-up of another owner.
     Returns the result of `verify_shards`, which names the shards that could not be merged. The wait ends early for
-    an owner that goes down. ``on_wait`` is told the progress of both steps.
+    an owner that goes down. ``on_wait`` is told the progress of all steps.
     Raises `InvalidInput`, `ShardNotFound`, `WaitTimedOut`.
     """
     _check_shard_ids(shards)
     operator = Operator(store, timeout)
-    wait_until_nothing_is_missing(store, partial(_describe_unhealed, shards), timeout, on_wait)
+
+    def wait_for_owners() -> Snapshot:
+        describe = partial(_describe_awaited, shards)
+        return wait_until_nothing_is_missing(store, describe, operator.seconds_left(), on_wait)
 
     def report(progress: VerificationProgress) -> None:
         if on_wait is not None:
             on_wait(progress.describe())
 
-    return verify_shards(store, shards, report=report, timeout=operator.seconds_left())
+    snapshot = wait_for_owners()
+    # The healed owner is a source again, so a copy that has waited for one can begin during the verification.
+    return verify_in_rounds(operator, snapshot, shards, read_after_round=wait_for_owners, report=report)
 
 
-def _describe_unhealed(shard_ids: Collection[int], snapshot: Snapshot) -> str:
+def _describe_awaited(shard_ids: Collection[int], snapshot: Snapshot) -> str:
     shards = filter(None, map(snapshot.find_shard, shard_ids))
     waiting = {shard.id: owner for shard in shards for owner in shard.owners if _is_awaited(snapshot, shard, owner)}
     if not waiting:
         return ""
     if all(owner.status == OwnerStatus.COPYING for owner in waiting.values()):
-        return f"an owner that was damaged is still copying {describe_shard_data(snapshot, waiting)}"
+        return f"an owner is still copying {describe_shard_data(snapshot, waiting)}"
     text = f"the damaged parts of {describe_shard_data(snapshot, waiting)} are not removed yet"
     problems = {f"n{owner.node_id}: {owner.healing_problem}" for owner in waiting.values() if owner.healing_problem}
     return f"{text} ({list_some(sorted(problems))})" if problems else text
 
 
 def _is_awaited(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> bool:
-    """Whether the copies cannot be merged before this owner has done something about its damage.
+    """Whether the copies cannot be merged before this owner has done something about its damage, or ended its copy.
 
     A second damaged owner must step back, because nothing can be compared with it while it serves. Then it must remove
     its damaged parts, because it can send no rows meanwhile. Its copy begins directly after that, and a shard does not
-    count as verified until a copy has ended.
+    count as verified until a copy has ended. That holds for the copy of an undamaged owner, too.
     """
-    if not owner.damage or snapshot.is_live(owner.node_id) is False:
+    if snapshot.is_live(owner.node_id) is False:
         return False
+    if not owner.damage:
+        return is_copy_advancing(snapshot, shard, owner, time.time_ns())
     if owner.serves:
         return owner.damage_accepted or must_step_back(snapshot, shard, owner)
     if owner.status == OwnerStatus.COPYING:

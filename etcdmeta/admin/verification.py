@@ -49,6 +49,25 @@ def verify_shards(
     _check_arguments(shard_ids, patience)
     operator = Operator(store, timeout)
     snapshot = require_cluster(store, store.read_consistent(timeout))
+    return verify_in_rounds(
+        operator, snapshot, shard_ids, read_after_round=store.read_consistent, report=report, patience=patience
+    )
+
+
+def verify_in_rounds(
+    operator: Operator,
+    snapshot: Snapshot,
+    shard_ids: Collection[int] | None,
+    *,
+    read_after_round: Callable[[], Snapshot],
+    report: Callable[[VerificationProgress], object],
+    patience: float = PATIENCE_SECONDS,
+) -> VerificationResult:
+    """Verifies shards like `verify_shards`, beginning with the owners that the consistent ``snapshot`` shows.
+
+    A shard gets another round if its owners have changed during the last one. ``read_after_round`` returns the
+    consistent snapshot that decides this, and may first wait for copies.
+    """
     for shard_id in shard_ids or ():
         snapshot.row_of_shard(shard_id)
     run = _Run(operator, snapshot, patience, report)
@@ -59,7 +78,8 @@ def verify_shards(
     repeated: set[int] = set()
     for _ in range(_MAX_ROUNDS):
         failures = run.ask_all(snapshot, shards)
-        snapshot = run.read_current()
+        snapshot = read_after_round()
+        run.require_same_epoch(snapshot)
         current = _read_selected(snapshot, shards)
         deleted |= shards.keys() - current.keys()
         changed = {i: shard for i, shard in current.items() if shard.intact_attempts() != shards[i].intact_attempts()}
@@ -181,7 +201,7 @@ class _Run:
     def _wait_for_answers(self) -> None:
         shown = None
         for snapshot in self._operator.watch_snapshots():
-            self._require_same_epoch(snapshot)
+            self.require_same_epoch(snapshot)
             for inquiry in self._inquiries:
                 inquiry.advance(snapshot)
             if (progress := self._sum_progress()) != shown:
@@ -203,11 +223,6 @@ class _Run:
             compared_rows=sum(part.compared_rows for part in parts),
         )
 
-    def read_current(self) -> Snapshot:
-        snapshot = self._operator.store.read_consistent()
-        self._require_same_epoch(snapshot)
-        return snapshot
-
     def find_damage(self, shard_ids: set[int]) -> dict[int, set[int]]:
         """By node id, those of these shards whose copies were damaged during the run.
 
@@ -223,7 +238,7 @@ class _Run:
                 damaged[entry.result["node_id"]].add(entry.result["shard_id"])
         return {node_id: ids & shard_ids for node_id, ids in sorted(damaged.items()) if ids & shard_ids}
 
-    def _require_same_epoch(self, snapshot: Snapshot) -> None:
+    def require_same_epoch(self, snapshot: Snapshot) -> None:
         if snapshot.position.epoch != self._start.position.epoch:
             raise Refused(
                 "the cluster was restored during the verification",

@@ -416,9 +416,7 @@ class ShardStatusBuilder:
         serves = owner.has_intact_copy and availability in _MAY_BE_UP and not is_unusable
         progress, stalled = None, False
         if owner.status == OwnerStatus.COPYING:
-            progress = self._reports.progress(shard.id, owner.node_id)
-            if progress is not None and progress.attempt != owner.attempt:
-                progress = None  # it belongs to an earlier attempt
+            progress = _find_progress(self._reports, shard, owner)
             last = _last_progress(owner, progress)
             lacks_space = progress is not None and progress.missing_bytes > 0
             should_advance = availability in _MAY_BE_UP and not self._stale and not lacks_space
@@ -542,6 +540,23 @@ class ShardStatusBuilder:
 
     def _format_time_since(self, since: int | None) -> str:
         return "" if since is None else f" for {format_seconds((self._now - since) / SECOND)}"
+
+
+def is_copy_advancing(reports: NodeReports, shard: Shard, owner: ShardOwner, now: int) -> bool:
+    """Whether the owner is copying, and neither waits for disk space nor has stalled."""
+    if owner.status != OwnerStatus.COPYING:
+        return False
+    progress = _find_progress(reports, shard, owner)
+    if progress is not None and progress.missing_bytes:
+        return False
+    last = _last_progress(owner, progress)
+    return last is not None and now - last <= COPY_STALL_TIMEOUT
+
+
+def _find_progress(reports: NodeReports, shard: Shard, owner: ShardOwner) -> CopyProgress | None:
+    """The last report of a copying owner. None if it belongs to an earlier attempt."""
+    progress = reports.progress(shard.id, owner.node_id)
+    return progress if progress is not None and progress.attempt == owner.attempt else None
 
 
 def _last_progress(owner: ShardOwner, progress: CopyProgress | None) -> int | None:

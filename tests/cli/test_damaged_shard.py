@@ -1,6 +1,8 @@
 """`shard repair` for the last serving copy, the history of findings, and the log of a node that cannot catch up."""
 
 import logging
+import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,13 +10,15 @@ from etcdmeta import MetaStore
 from etcdmeta.admin.shards import merge_after_damage, prepare_damage_acceptance
 from etcdmeta.commands.damage import CountStart, ReportDamage
 from etcdmeta.commands.leftovers import ReportHandOver
-from etcdmeta.commands.replication import MarkMissedWrites
+from etcdmeta.commands.replication import BeginCatchUp, MarkMissedWrites
 from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.copies.context import JobContext
-from etcdmeta.copies.copy_requests import RequestedCopies
+from etcdmeta.copies.copy_progress import ProgressReporter
+from etcdmeta.copies.copy_requests import RequestedCopies, find_requested_copy
 from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.errors import InvalidInput, ShardNotFound, WaitTimedOut
 from etcdmeta.model.catch_up import NoCatchUp
+from etcdmeta.model.health import COPY_STALL_TIMEOUT
 from etcdmeta.model.leftover_files_rules import find_listed_leftovers
 from tests.rigs.nodes import HOUR, TIMEOUT, NodeRig, make_points, times
 
@@ -58,6 +62,23 @@ def test_damage_is_accepted_only_for_the_last_copy_and_with_consent(store, etcd_
     assert not prepare_damage_acceptance(store).commands
     with pytest.raises(WaitTimedOut):  # no node removes the damaged parts
         merge_after_damage(store, [1], timeout=0)
+
+
+@pytest.mark.parametrize(("silent_for", "missing_bytes"), [(2 * COPY_STALL_TIMEOUT, 0), (0, 100)])
+def test_a_merge_waits_for_a_copy_until_it_stalls_or_lacks_space(store, silent_for, missing_bytes):
+    def halt_the_copy(text):
+        if "still copying" in text:
+            awaited.append(text)
+            clock = SimpleNamespace(now=lambda: time.time_ns() - silent_for)
+            copy = find_requested_copy(store.latest(), 2, 1)
+            ProgressReporter(store, copy, 2, clock, time.monotonic).write(0, 100, missing_bytes)
+
+    awaited = []
+    mark(store, 1)
+    store.execute(BeginCatchUp(shard_id=1, source=1, target=2))
+    result = merge_after_damage(store, [1], timeout=TIMEOUT / 2, on_wait=halt_the_copy)
+    assert len(awaited) == 1
+    assert list(result.problems) == [1]
 
 
 def test_the_history_of_a_shard_and_of_a_node_has_what_touched_neither(store, etcd_cli):

@@ -227,18 +227,26 @@ def test_two_copies_without_checksums_that_are_damaged_in_other_places_lose_noth
     shard.wait_until_complete_on(first, second)
 
 
-@on_both_storages
-def test_a_repair_of_two_damaged_copies_waits_until_the_second_has_caught_up(cluster, storage, rng, monkeypatch):
+@pytest.fixture
+def may_copy(monkeypatch):
+    """Copies transfer nothing until this event is set."""
+
     async def copy_later(transfer, job):
-        await asyncio.to_thread(may_copy.wait, TIMEOUT)
+        await asyncio.to_thread(event.wait, TIMEOUT)
         await copy(transfer, job)
 
+    event, copy = threading.Event(), RowTransfer.copy
+    monkeypatch.setattr(RowTransfer, "copy", copy_later)
+    yield event
+    event.set()
+
+
+@on_both_storages
+def test_a_repair_of_two_damaged_copies_waits_until_the_second_has_caught_up(cluster, storage, rng, may_copy):
     def on_wait(text):
         if "copying" in text:
             may_copy.set()
 
-    may_copy, copy = threading.Event(), RowTransfer.copy
-    monkeypatch.setattr(RowTransfer, "copy", copy_later)
     shard, first, second = make_shard(cluster, 2, storage)
     shard.change_value(first, 100, rng)
     shard.change_value(second, 200, rng)
@@ -246,12 +254,36 @@ def test_a_repair_of_two_damaged_copies_waits_until_the_second_has_caught_up(clu
     cluster.wait_for(lambda now: all(owner.damage for owner in now.shard(shard.id).owners))
 
     cluster.store.execute(AcceptDamage(shard_id=shard.id, node_id=second.id))
-    try:
-        result = merge_after_damage(cluster.store, [shard.id], timeout=TIMEOUT, on_wait=on_wait)
-    finally:
-        may_copy.set()
+    result = merge_after_damage(cluster.store, [shard.id], timeout=TIMEOUT, on_wait=on_wait)
     assert result.problems == {}
     assert first.stored(shard) == second.stored(shard) == shard.acknowledged
+
+
+def test_a_repair_waits_for_a_catch_up_that_begins_during_its_verification(cluster, rng, may_copy, monkeypatch):
+    def find_next_later(job):
+        return find_next(job) if may_catch_up.is_set() else None
+
+    def on_wait(text):
+        if "verifying" in text and not may_catch_up.is_set():
+            may_catch_up.set()
+            cluster.wait_for(lambda now: now.shard(shard.id).owner(behind.id).status == "copying")
+        if "copying" in text:
+            may_copy.set()
+
+    may_catch_up, find_next = threading.Event(), CatchingUp.find_next
+    monkeypatch.setattr(CatchingUp, "find_next", find_next_later)
+    shard, victim, behind = make_shard(cluster, 2)
+    behind.stop()
+    shard.write(victim, range(POINTS, POINTS + 10))
+    shard.change_value(victim, 100, rng)
+    try_to_read(shard, victim, time_of(90), time_of(110))
+    cluster.wait_for(lambda now: now.shard(shard.id).owner(victim.id).damage)
+    behind.start()
+
+    cluster.store.execute(AcceptDamage(shard_id=shard.id, node_id=victim.id))
+    result = merge_after_damage(cluster.store, [shard.id], timeout=TIMEOUT, on_wait=on_wait)
+    assert result.problems == {}
+    assert victim.stored(shard) == behind.stored(shard) == shard.acknowledged
 
 
 def test_a_file_of_which_no_row_can_be_read_stays_until_another_owner_has_checked_its_own(cluster, rng, monkeypatch):
