@@ -219,6 +219,27 @@ def test_damage_that_the_catch_up_of_the_other_owner_finds(cluster, storage, rng
     shard.wait_until_complete_on(victim, behind)
 
 
+def test_a_repair_does_not_call_points_lost_that_an_owner_which_is_down_still_has(cluster, rng):
+    shard, victim, behind = make_shard(cluster, 2)
+    behind.stop()
+    shard.write(victim, [POINTS])
+    shard.change_value(victim, DAMAGED_POINT, rng)
+    with pytest.raises(errors.ShardUnavailable):
+        shard.read(victim)
+    wait_until_reported(shard, victim)
+
+    repair = cluster.run(f"shard repair {shard.id} --yes")
+    assert repair.code == 8
+    assert f"node {behind.id} is down" in repair.text
+    assert "reads can lack points" in repair.text
+    assert "are lost" not in repair.text
+
+    behind.start()
+    shard.wait_until_served_by(victim, behind)
+    cluster.do(f"shard verify {shard.id}")
+    shard.check_reads()
+
+
 @pytest.mark.parametrize(
     ("storage", "column"), [(ParquetStorage, "value"), soak(Storage, "value"), (Storage, "checksum")]
 )

@@ -330,7 +330,10 @@ def _accept_damage(session: CliSession, shards: set[int] | None) -> set[int]:
 
 def _merge_copies(session: CliSession, shard_ids: set[int]) -> bool:
     """Returns whether the copies of all these shards were merged."""
-    session.note("waiting until the damaged parts are removed; after Ctrl-C, `etcdmeta shard verify` merges the copies")
+    session.note(
+        "waiting until the damaged parts are removed, running copies have ended, and all copies are merged; "
+        "after Ctrl-C, `etcdmeta shard verify` merges them"
+    )
     try:
         result = merge_after_damage(
             session.store(), shard_ids, timeout=session.remaining_seconds(), on_wait=session.status_line.draw
@@ -342,10 +345,14 @@ def _merge_copies(session: CliSession, shard_ids: set[int]) -> bool:
     if result.problems:
         first, count = min(result.problems), pluralize(len(result.problems), "shard")
         command = " ".join(["etcdmeta shard verify", *map(str, result.problems if len(result.problems) == 1 else ())])
-        text = f"the copies of {count} are not merged (shard {first}: {result.problems[first]}); later, run `{command}`"
-        session.note(text, level="warning")
+        session.note(
+            f"the copies of {count} are not merged (shard {first}: {result.problems[first]}), so reads can lack points "
+            f"that another node still has; remove the cause, and then run `{command}`",
+            level="warning",
+        )
     if session.output.is_table:
-        session.output.print_message(f"{result.describe()}; points that no node had intact are lost")
+        loss = "; points that no node had intact are lost" if result.is_complete else ""
+        session.output.print_message(result.describe() + loss)
     return result.is_complete
 
 
