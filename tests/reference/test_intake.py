@@ -1,6 +1,7 @@
 """Writes wait for their turn in bounded memory, and neither a hanging shard nor a stalled upload stops the others."""
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -9,6 +10,8 @@ import pytest
 from etcdmeta.errors import NodeBusy, Unavailable
 from etcdmeta.node import intake
 from etcdmeta.reference.bodies import receive_body
+from etcdmeta.replication.backlog import Backlog
+from tests.rigs.simulated_time import SimulatedLoop, TickingClock
 
 TIMEOUT = 30
 MEGABYTE = 1_000_000
@@ -38,10 +41,16 @@ class Writes:
 
 @pytest.fixture
 def run_scenario(monkeypatch):
+    """In real time, a stall lets the timer of one request wake it before another that got its turn earlier."""
+    clock = TickingClock()
+    monkeypatch.setattr(intake, "time", clock)
+    monkeypatch.setattr(intake, "Backlog", partial(Backlog, monotonic=clock.monotonic))
+
     def run(scenario, stuck_seconds=0.01, max_wait=TIMEOUT):
         monkeypatch.setattr(intake, "_STUCK_SECONDS", stuck_seconds)
         monkeypatch.setattr(intake, "MAX_WAIT_SECONDS", max_wait)
-        asyncio.run(asyncio.wait_for(scenario(Writes()), TIMEOUT))
+        with asyncio.Runner(loop_factory=lambda: SimulatedLoop(clock)) as runner:
+            runner.run(asyncio.wait_for(scenario(Writes()), TIMEOUT))
 
     return run
 

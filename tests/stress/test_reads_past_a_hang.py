@@ -18,6 +18,7 @@ from etcdmeta.node.slow_owners import MAX_EXTRA_REQUESTS, SlowOwners
 from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.replication import Destination, Router, ShardRead, Ticket
 from tests.rigs.nodes import HOUR, NOW, PAGE_ROWS, TIMEOUT, NodeRig, make_points, shared_rig, times
+from tests.rigs.simulated_time import Clock, SimulatedLoop
 from tests.rigs.times import patient_times
 
 pytestmark = pytest.mark.xdist_group("reads-past-a-hang")
@@ -139,29 +140,6 @@ class Owners:
             if owner.node_id in self.failing:
                 raise errors.ShardUnavailable("it has failed")
             yield from_rows([Row(time, "cpu", "load", 1, "1")])
-
-
-class Clock:
-    def __init__(self):
-        self.now = 0.0
-
-    def monotonic(self):
-        return self.now
-
-
-class SimulatedLoop(asyncio.SelectorEventLoop):
-    """Its time jumps to the next timer, so nothing depends on the speed of the machine."""
-
-    def __init__(self, clock):
-        super().__init__()
-        self.time = clock.monotonic
-
-        def jump(seconds):
-            assert seconds is not None, "all tasks wait forever"
-            clock.now += seconds
-            return []
-
-        self._selector.select = jump
 
 
 @pytest.fixture
