@@ -201,7 +201,7 @@ def merge_after_damage(
 
     It also waits for the copies of these shards that make progress, such as the catch-up of another owner.
     Returns the result of `verify_shards`, which names the shards that could not be merged. The wait ends early for
-    an owner that goes down. ``on_wait`` is told the progress of all steps.
+    an owner that goes down. ``on_wait`` is called with the progress of each step.
     Raises `InvalidInput`, `ShardNotFound`, `WaitTimedOut`.
     """
     _check_shard_ids(shards)
