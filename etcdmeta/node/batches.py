@@ -43,6 +43,11 @@ def int64(number: int) -> pa.Scalar:
     return pa.scalar(number, pa.int64())
 
 
+def string(text: str | None) -> pa.Scalar:
+    """Makes a scalar for Arrow's functions, like `int64`."""
+    return pa.scalar(text, pa.string())
+
+
 def replace_column(batch: Batch, name: str, column: pa.Array) -> Batch:
     return batch.set_column(batch.schema.get_field_index(name), name, column)
 

@@ -13,10 +13,8 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.routing import may_be_series_key
-from etcdmeta.node.batches import TRUE
-from etcdmeta.node.series_keys import find_tag, has_measurement
-from etcdmeta.node.table_column import string
-from etcdmeta.node.wide import escape_name
+from etcdmeta.node.batches import TRUE, string
+from etcdmeta.node.series_keys import escape_name, find_tag, has_measurement
 
 _Texts: TypeAlias = str | Iterable[str]
 

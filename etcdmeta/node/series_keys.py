@@ -10,10 +10,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from etcdmeta.model.routing import series_key, split_series_key
-from etcdmeta.node.batches import int64
-from etcdmeta.node.table_column import string
-from etcdmeta.node.wide import SEPARATORS, escape_name
+from etcdmeta.node.batches import int64, string
 
+SEPARATORS = ", ="
+"""In a tag, and in the name of a field, each of these gets a backslash."""
 _MEASUREMENT = r"(?:\\,|[^,])*(?:\\,|[^,\\])"
 _TEXT = r"(?:(?:\\[,=]|[^,=])*(?:\\[,=]|[^,=\\]))?"
 _TAGS = f"(?:,{_TEXT}={_TEXT})*"
@@ -24,6 +24,13 @@ _STAND_INS = {b"\\,": b"\xfe", b"\\=": b"\xff"}
 _FIRST = int64(0)
 _MAX_SEARCHES = 2
 """To split keys without escapes takes longer than to search them for so many tags."""
+
+
+def escape_name(name: str) -> str:
+    """Escapes the name of a tag or a field."""
+    for separator in SEPARATORS:
+        name = name.replace(separator, "\\" + separator)
+    return name
 
 
 def has_measurement(keys: pa.StringArray, measurement: str) -> pa.BooleanArray:

@@ -19,11 +19,6 @@ _TEXT_TYPES = (pa.string(), pa.large_string(), pa.string_view())
 _LARGE_NAMES = pa.dictionary(pa.int32(), pa.large_string())
 
 
-def string(text: str | None) -> pa.Scalar:
-    """For Arrow's functions, like `int64`."""
-    return pa.scalar(text, pa.string())
-
-
 def is_text(kind: pa.DataType) -> bool:
     return (kind.value_type if pa.types.is_dictionary(kind) else kind) in _TEXT_TYPES
 

@@ -23,11 +23,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from etcdmeta.model.routing import series_key
-from etcdmeta.node.batches import Batch, int64
-from etcdmeta.node.series_keys import SplitKeys, make_label
-from etcdmeta.node.table_column import string
+from etcdmeta.node.batches import Batch, int64, string
+from etcdmeta.node.series_keys import SplitKeys, escape_name, make_label
 from etcdmeta.node.tombstones import MAX_TOMBSTONE_BYTES, Tombstone
-from etcdmeta.node.wide import escape_name
 
 _MAX_TOMBSTONES = 1024
 """The memory of an index grows with the square of this."""

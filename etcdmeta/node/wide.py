@@ -12,8 +12,6 @@ import pyarrow as pa
 from etcdmeta.errors import InvalidInput
 from etcdmeta.node.wide_values import FIELD_TYPE_RULE, find_spelling
 
-SEPARATORS = ", ="
-"""In a tag, and in the name of a field, each of these gets a backslash."""
 UNSPELLABLE = r"\n|\\([, =]|$)"
 """The line protocol has no escape for these. Such a name would be read as other tags, or as a further point."""
 UNSPELLABLE_RULE = "a name or tag has no newline, and no backslash at its end or before a comma, space or ="
@@ -58,13 +56,6 @@ def find_broken_name_rule(name: object) -> str | None:
     if name.startswith(_SKIPPED_AT_THE_START):
         return "a name does not begin with a tab, CR, NUL or byte order mark"
     return UNSPELLABLE_RULE if re.search(UNSPELLABLE, name) else None
-
-
-def escape_name(name: str) -> str:
-    """For the name of a tag or a field."""
-    for separator in SEPARATORS:
-        name = name.replace(separator, "\\" + separator)
-    return name
 
 
 def _copy_tags(tags: object) -> tuple[str, ...]:

@@ -10,12 +10,22 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.routing import split_series_key
-from etcdmeta.node.batches import NO_ROWS, TRUE, Batch, drop_unused_names, int64, join_batches, key_at, renumber_names
+from etcdmeta.node.batches import (
+    NO_ROWS,
+    TRUE,
+    Batch,
+    drop_unused_names,
+    int64,
+    join_batches,
+    key_at,
+    renumber_names,
+    string,
+)
 from etcdmeta.node.selection import Selection
-from etcdmeta.node.series_keys import has_measurement
+from etcdmeta.node.series_keys import escape_name, has_measurement
 from etcdmeta.node.series_memo import SeriesMemo
-from etcdmeta.node.table_column import find_inconvertible, string
-from etcdmeta.node.wide import TableLayout, escape_name
+from etcdmeta.node.table_column import find_inconvertible
+from etcdmeta.node.wide import TableLayout
 from etcdmeta.node.wide_values import parse_values
 
 _TIMES = pa.timestamp("ns", "UTC")

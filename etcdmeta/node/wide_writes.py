@@ -9,15 +9,14 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import PointsRefused
 from etcdmeta.model.routing import series_key
-from etcdmeta.node.batches import int64
+from etcdmeta.node.batches import int64, string
 from etcdmeta.node.points import POINT_SCHEMA
-from etcdmeta.node.table_column import TableColumn, is_text, string
+from etcdmeta.node.series_keys import SEPARATORS, escape_name
+from etcdmeta.node.table_column import TableColumn, is_text
 from etcdmeta.node.wide import (
-    SEPARATORS,
     UNSPELLABLE,
     UNSPELLABLE_RULE,
     TableLayout,
-    escape_name,
     find_broken_name_rule,
 )
 from etcdmeta.node.wide_values import spell_values
