@@ -9,11 +9,12 @@ from aiohttp import web
 
 from etcdmeta.agent.http.body import read_body
 from etcdmeta.agent.threads import run_in_daemon_thread
-from etcdmeta.node import DatabaseNode, Row, row_json
-from etcdmeta.node.batches import from_rows, to_rows
-from etcdmeta.node.intake import Intake
-from etcdmeta.node.points import POINT_SCHEMA, open_points
-from etcdmeta.node.rows import AnyPoint
+from etcdmeta.node import DatabaseNode, Row
+from etcdmeta.node.asking.intake import Intake
+from etcdmeta.node.data import row_json
+from etcdmeta.node.data.batches import from_rows, to_rows
+from etcdmeta.node.data.points import POINT_SCHEMA, open_points
+from etcdmeta.node.data.rows import AnyPoint
 from etcdmeta.reference.bodies import MAX_WRITE_BYTES
 
 _POINTS_AT_A_TIME = 1000

@@ -13,7 +13,7 @@ from pydantic import FailFast, Field, TypeAdapter
 from etcdmeta._compat.reference_storage import Row
 from etcdmeta.errors import PointsRefused
 from etcdmeta.model.routing import series_key
-from etcdmeta.node.rows import DataPoint
+from etcdmeta.node.data.rows import DataPoint
 from etcdmeta.reference.bodies import MAX_WRITE_BYTES
 
 MAX_ROWS_BYTES = 500_000_000

@@ -16,10 +16,10 @@ from prometheus_client import CollectorRegistry, Counter, Histogram
 from etcdmeta import errors
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH
 from etcdmeta.agent.metrics import DURATION_BUCKETS
-from etcdmeta.node.batches import count_points, last_key
-from etcdmeta.node.intake import take_admission_time
+from etcdmeta.node.asking.intake import take_admission_time
+from etcdmeta.node.data.batches import count_points, last_key
 from etcdmeta.node.load_meter import LoadMeter
-from etcdmeta.node.owner import Pages
+from etcdmeta.node.owner.shards import Pages
 from etcdmeta.node.wire.busy_answers import BusyAnswers
 from etcdmeta.node.wire.encoding import is_busy
 

@@ -23,35 +23,35 @@ from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import NodeLoad
 from etcdmeta.model.names import is_loopback
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
-from etcdmeta.node.batches import NO_ROWS, Batch, to_rows
-from etcdmeta.node.calls import LoopCalls, make_stopping_error
-from etcdmeta.node.deletion.request import DeletionRequest
-from etcdmeta.node.deletion.results import DeletionResult
-from etcdmeta.node.deletion.run import Deletion
-from etcdmeta.node.intake import AdmittedWrite, Intake
+from etcdmeta.node.asking.deletion.request import DeletionRequest
+from etcdmeta.node.asking.deletion.results import DeletionResult
+from etcdmeta.node.asking.deletion.run import Deletion
+from etcdmeta.node.asking.intake import AdmittedWrite, Intake
+from etcdmeta.node.asking.querying import ClusterQuery
+from etcdmeta.node.asking.reading import RowReader, WantedRows
+from etcdmeta.node.asking.routed_rows import RoutedRows, join_parts
+from etcdmeta.node.asking.versions import Versions
+from etcdmeta.node.asking.writing import PointWriter, WriteOptions
+from etcdmeta.node.data.batches import NO_ROWS, Batch, to_rows
+from etcdmeta.node.data.pages import split_batch
+from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
+from etcdmeta.node.data.rows import AnyPoint, Row
+from etcdmeta.node.data.selection import Selection, check_selection
 from etcdmeta.node.load_meter import LoadMeter
+from etcdmeta.node.loop_calls import LoopCalls, make_stopping_error
 from etcdmeta.node.metrics import NodeMetrics
-from etcdmeta.node.owner import GuardedShards, Pages
-from etcdmeta.node.pages import split_batch
-from etcdmeta.node.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
-from etcdmeta.node.querying import ClusterQuery
-from etcdmeta.node.reading import RowReader, WantedRows
-from etcdmeta.node.routed_rows import RoutedRows, join_parts
-from etcdmeta.node.rows import AnyPoint, Row
-from etcdmeta.node.selection import Selection, check_selection
+from etcdmeta.node.owner.shards import GuardedShards, Pages
+from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.node.storage.full_disk import FullDiskCheck
 from etcdmeta.node.storage.missing_disk import MissingDiskCheck
 from etcdmeta.node.storage.shards import LocalShards
-from etcdmeta.node.tables import make_shaper, open_table
+from etcdmeta.node.tables.conversion import make_shaper, open_table
+from etcdmeta.node.tables.wide import TableLayout
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
-from etcdmeta.node.transfer import RowTransfer
-from etcdmeta.node.versions import Versions
-from etcdmeta.node.wide import TableLayout
 from etcdmeta.node.wire.access import PortAccess, check_own_certificate
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.node.wire.server import NodeServer
-from etcdmeta.node.writing import PointWriter, WriteOptions
 from etcdmeta.page import page_routes
 from etcdmeta.replication import AsyncRouter, Destination, Gate
 from etcdmeta.replication.gate_start import ShardFiles

@@ -16,11 +16,11 @@ import pyarrow as pa
 
 from etcdmeta.durable_files import write_atomically
 from etcdmeta.errors import PointsRefused
-from etcdmeta.node.batches import TRUE, has_nulls, to_batch
+from etcdmeta.node.data.batches import TRUE, has_nulls, to_batch
 from etcdmeta.node.node import DatabaseNode
 from etcdmeta.node.restore import Restore
-from etcdmeta.node.row_streams import ANOTHER_COPY, GZIP_MARK, STREAM_SCHEMA, StreamDecoder, StreamEncoder
-from etcdmeta.node.table_sources import count_rows, load_table, open_stream
+from etcdmeta.node.tables.row_streams import ANOTHER_COPY, GZIP_MARK, STREAM_SCHEMA, StreamDecoder, StreamEncoder
+from etcdmeta.node.tables.table_sources import count_rows, load_table, open_stream
 
 _CHUNK_BYTES = 2**18
 

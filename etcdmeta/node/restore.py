@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pyarrow as pa
 
 from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidTime, NodeBusy, NotAcknowledged, NotFound, PointsRefused
-from etcdmeta.node.row_streams import STREAM_SCHEMA, StreamDecoder
+from etcdmeta.node.tables.row_streams import STREAM_SCHEMA, StreamDecoder
 
 STEP_BYTES = 2_000_000
 """So much of the stream is read before each write. Small batches then share a write, and its commits in etcd."""

@@ -16,11 +16,11 @@ from pydantic import BaseModel, ConfigDict, PositiveInt, ValidationError
 
 from etcdmeta.errors import InvalidQuery, QueriesUnsupported
 from etcdmeta.model.times import MIN_TIME
-from etcdmeta.node.answer_memory import report_memory
-from etcdmeta.node.batches import int64
-from etcdmeta.node.queries import check_answer_size
-from etcdmeta.node.series_keys import find_tag
-from etcdmeta.node.table_column import find_inconvertible
+from etcdmeta.node.data.batches import int64
+from etcdmeta.node.data.queries import check_answer_size
+from etcdmeta.node.data.series_keys import find_tag
+from etcdmeta.node.storage.answer_memory import report_memory
+from etcdmeta.node.tables.table_column import find_inconvertible
 from etcdmeta.reference.sorted_groups import SortedGroups, find_parts, split_groups
 
 Function = Literal["count", "sum", "min", "max", "mean"]

@@ -14,7 +14,7 @@ from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import PointsRefused
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.restore import Restore
-from etcdmeta.node.row_streams import StreamEncoder
+from etcdmeta.node.tables.row_streams import StreamEncoder
 from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.reference.bodies import has_left
 

@@ -10,7 +10,7 @@ import pyarrow as pa
 from aiohttp import web
 
 from etcdmeta.agent.http.body import read_body
-from etcdmeta.node.intake import SMALL_BYTES, AdmittedWrite
+from etcdmeta.node.asking.intake import SMALL_BYTES, AdmittedWrite
 from etcdmeta.reference.line_protocol import TimeScale
 from etcdmeta.reference.parsing import join_pieces, parse_pieces
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import Row, RowKey
-from etcdmeta.node.rows import is_intact
+from etcdmeta.node.data.rows import is_intact
 from etcdmeta.reference.schema import TIME_CHECK, ChecksumColumns
 
 _NOT_DAMAGE = frozenset(

@@ -33,7 +33,7 @@ from etcdmeta.influxql.results import Series, StatementResult, format_json, resu
 from etcdmeta.influxql.statements import DataAccess, Statement
 from etcdmeta.model.times import MIN_TIME, CalendarTime, format_time
 from etcdmeta.node import DatabaseNode, DeletionResult, RemainingFiles, Selection
-from etcdmeta.node.tombstones import make_tombstone
+from etcdmeta.node.data.tombstones import make_tombstone
 from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.reference.parameters import check_deletion_parameters, get_database, get_min_copies
 from etcdmeta.reference.senders import find_actor, is_from_web_page

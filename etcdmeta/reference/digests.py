@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import RowDigest, RowKey
-from etcdmeta.node.digests import VERSION_MODULUS
+from etcdmeta.node.data.digests import VERSION_MODULUS
 from etcdmeta.reference.schema import find_checksum_columns
 
 _LATER_KEY = """

@@ -11,9 +11,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pydantic_core import to_json
 
-from etcdmeta.node.batches import TRUE, key_at, last_key, renumber_names
-from etcdmeta.node.pages import split_batch
-from etcdmeta.node.rows import RowKey
+from etcdmeta.node.data.batches import TRUE, key_at, last_key, renumber_names
+from etcdmeta.node.data.pages import split_batch
+from etcdmeta.node.data.rows import RowKey
 
 _SPACE, _COMMA, _EQUALS, _LINE_END = (pa.scalar(text, pa.string()) for text in " ,=\n")
 _JSON_ROWS_AT_A_TIME = 2000

@@ -37,10 +37,10 @@ from etcdmeta.errors import (
     WaitTimedOut,
 )
 from etcdmeta.node import DatabaseNode
-from etcdmeta.node.answer_memory import AnswerMemory, Place
-from etcdmeta.node.reading import WantedRows
+from etcdmeta.node.asking.reading import WantedRows
+from etcdmeta.node.owner.write_queue import LOOK_SECONDS
+from etcdmeta.node.storage.answer_memory import AnswerMemory, Place
 from etcdmeta.node.wire.encoding import encode_error
-from etcdmeta.node.write_queue import LOOK_SECONDS
 from etcdmeta.reference.arrow_bodies import ARROW_TYPE, format_arrow, write_arrow
 from etcdmeta.reference.bodies import ParserThreads, has_left, receive_body
 from etcdmeta.reference.deleting import delete_points

@@ -13,9 +13,9 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import SECOND, parse_typed_duration
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, CalendarTime, parse_typed_time
 from etcdmeta.node import Selection
-from etcdmeta.node.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
-from etcdmeta.node.reading import WantedRows
-from etcdmeta.node.series_keys import find_tag
+from etcdmeta.node.asking.reading import WantedRows
+from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
+from etcdmeta.node.data.series_keys import find_tag
 from etcdmeta.reference.aggregates import FUNCTIONS, Aggregation
 
 _Choice = TypeVar("_Choice", bound=str)

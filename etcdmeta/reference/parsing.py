@@ -12,8 +12,8 @@ import pyarrow.compute as pc
 from etcdmeta.errors import MessageTooLarge
 from etcdmeta.model.routing import series_key
 from etcdmeta.node import DataPoint, KeyedPoint
-from etcdmeta.node.batches import int64
-from etcdmeta.node.points import MAX_POINT_BYTES, convert_points
+from etcdmeta.node.data.batches import int64
+from etcdmeta.node.data.points import MAX_POINT_BYTES, convert_points
 from etcdmeta.reference.line_protocol import PlainParser, TimeScale
 from etcdmeta.reference.simple_lines import PARSED_SCHEMA, SimpleLines, parse_simple_lines
 

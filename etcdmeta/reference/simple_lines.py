@@ -13,9 +13,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node.batches import int64
-from etcdmeta.node.points import POINT_SCHEMA
-from etcdmeta.node.series_memo import SeriesMemo
+from etcdmeta.node.data.batches import int64
+from etcdmeta.node.data.points import POINT_SCHEMA
+from etcdmeta.node.data.series_memo import SeriesMemo
 from etcdmeta.reference.line_protocol import MAX_POINT_FIELDS, TimeScale
 
 PARSED_SCHEMA = POINT_SCHEMA.remove(POINT_SCHEMA.get_field_index("version"))

@@ -10,7 +10,7 @@ from functools import partial
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.batches import int64
+from etcdmeta.node.data.batches import int64
 
 _PART_BYTES = 2_000_000
 _BYTES_WITHOUT_TAG = 40

@@ -15,7 +15,7 @@ from pathlib import Path
 from time import monotonic
 
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
-from etcdmeta.node.rows import is_intact
+from etcdmeta.node.data.rows import is_intact
 from etcdmeta.reference.sqlite_pages import (
     INTERIOR,
     LEAF,

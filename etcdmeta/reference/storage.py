@@ -15,7 +15,7 @@ from etcdmeta.agent.disk_space import measure_file
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import Row, RowDigest, RowKey, ShardQuery, ShardStorage
-from etcdmeta.node.rows import is_intact, key_before
+from etcdmeta.node.data.rows import is_intact, key_before
 from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.damage import check_neighbours, check_place, check_row_count, explain_damage
 from etcdmeta.reference.digests import make_digests

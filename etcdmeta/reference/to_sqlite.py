@@ -25,9 +25,9 @@ from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, NodeAlreadyRunning, Refused, ShardDamaged
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node.batches import Batch, int64, last_key, to_checked_rows
-from etcdmeta.node.pages import MAX_PAGE_ROWS, split_batch
-from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node.data.batches import Batch, int64, last_key, to_checked_rows
+from etcdmeta.node.data.pages import MAX_PAGE_ROWS, split_batch
+from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.parquet.scanning import Scanner
 from etcdmeta.reference.parquet.shard_folder import ShardFolder

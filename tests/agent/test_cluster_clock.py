@@ -7,7 +7,7 @@ from etcdmeta.agent.heartbeat import MAX_UPDATE_INTERVAL_SECONDS, Heartbeat
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.model.clocks import find_clock_offsets
 from etcdmeta.model.durations import DAY, MINUTE, SECOND
-from etcdmeta.node.versions import Versions
+from etcdmeta.node.asking.versions import Versions
 from etcdmeta.services.clock import agreed_time
 from etcdmeta.testing.stores import local_store
 from tests.agent.test_liveness import NOW

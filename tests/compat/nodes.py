@@ -9,7 +9,7 @@ import pytest
 
 from etcdmeta import MetaStore, admin
 from etcdmeta.demo.nodes import reference_nodes
-from etcdmeta.node.rows import Row, compute_checksum
+from etcdmeta.node.data.rows import Row, compute_checksum
 from etcdmeta.reference.schema import TIME_CHECK
 from tests.compat.counting_node import COUNTING_PROGRAM, count_stored_rows
 from tests.compat.mixed_nodes import MixedNodes, make_lines, open_sqlite, read_parquet

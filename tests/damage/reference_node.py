@@ -10,7 +10,7 @@ from etcdmeta.demo.nodes import NodeProcess
 from etcdmeta.demo.shard_files import UNREADABLE, find_shard, is_sqlite, open_sqlite
 from etcdmeta.embedded.reaper import Reaper
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.batches import to_rows
+from etcdmeta.node.data.batches import to_rows
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.parquet.shard_folder import read_intact_rows
 from etcdmeta.reference.storage import Storage

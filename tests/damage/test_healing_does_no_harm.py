@@ -13,8 +13,8 @@ from etcdmeta.admin.shards import merge_after_damage
 from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.node import DataPoint, ShardStorage
-from etcdmeta.node.sharing import RowSharing
-from etcdmeta.node.transfer import RowTransfer
+from etcdmeta.node.repair.sharing import RowSharing
+from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults

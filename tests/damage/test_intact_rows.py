@@ -7,7 +7,7 @@ import pytest
 from etcdmeta.copies.commits import Commits
 from etcdmeta.errors import InvalidInput
 from etcdmeta.node import Row, Selection
-from etcdmeta.node.batches import from_rows
+from etcdmeta.node.data.batches import from_rows
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults

@@ -8,10 +8,10 @@ import pytest
 
 from etcdmeta import errors
 from etcdmeta.node import Row
-from etcdmeta.node.batches import from_rows, key_at
-from etcdmeta.node.digests import Comparison
-from etcdmeta.node.owner import GuardedShards
-from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node.data.batches import from_rows, key_at
+from etcdmeta.node.data.digests import Comparison
+from etcdmeta.node.data.rows import FIRST_KEY
+from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.storage.shards import PAGE_ROWS, LocalShards
 from etcdmeta.replication import Gate
 from etcdmeta.replication.tickets import make_destination

@@ -4,7 +4,7 @@ import pytest
 
 from etcdmeta.errors import NotAcknowledged, PointsRefused
 from etcdmeta.node import DataPoint, Row
-from etcdmeta.node.batches import from_rows
+from etcdmeta.node.data.batches import from_rows
 from tests.docs.pages import DUCKDB_PAGE, load_program
 from tests.docs.walkthrough import TUTORIAL, read_section
 from tests.rigs.nodes import NOW, NodeRig

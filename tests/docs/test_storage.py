@@ -5,8 +5,8 @@ import pytest
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row, Selection
-from etcdmeta.node.batches import from_rows, to_batch, to_rows
-from etcdmeta.node.rows import key_before
+from etcdmeta.node.data.batches import from_rows, to_batch, to_rows
+from etcdmeta.node.data.rows import key_before
 from tests.docs.pages import ROOT, load_program
 
 pytestmark = pytest.mark.long

@@ -13,14 +13,15 @@ from hypothesis import strategies as st
 
 from etcdmeta import errors
 from etcdmeta.model.routing import reads_back, series_key
-from etcdmeta.node import DataPoint, Row, batches, row_arrow
-from etcdmeta.node.batches import from_rows, replace_column, to_rows
-from etcdmeta.node.column_digests import RangeMatcher, describe_page, hash_columns
-from etcdmeta.node.pieces import read_pieces
-from etcdmeta.node.points import open_points
-from etcdmeta.node.routed_rows import join_parts, split_parts
-from etcdmeta.node.rows import FIRST_KEY, find_misplaced
-from etcdmeta.node.series_memo import SeriesMemo
+from etcdmeta.node import DataPoint, Row
+from etcdmeta.node.asking.pieces import read_pieces
+from etcdmeta.node.asking.routed_rows import join_parts, split_parts
+from etcdmeta.node.data import batches, row_arrow
+from etcdmeta.node.data.batches import from_rows, replace_column, to_rows
+from etcdmeta.node.data.column_digests import RangeMatcher, describe_page, hash_columns
+from etcdmeta.node.data.points import open_points
+from etcdmeta.node.data.rows import FIRST_KEY, find_misplaced
+from etcdmeta.node.data.series_memo import SeriesMemo
 from tests.rigs.nodes import HOUR, NOW
 from tests.sizes import examples
 
@@ -68,7 +69,7 @@ def test_the_digest_of_columns_is_that_of_the_wire():
 def test_exactly_the_ranges_with_the_same_rows_are_equal(theirs, added, removed, page_rows):
     ours = newest([*theirs[:removed], *theirs[removed + 1 :], *added])
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("etcdmeta.node.column_digests.RANGE_ROWS", 3)
+        patch.setattr("etcdmeta.node.data.column_digests.RANGE_ROWS", 3)
         comparison = describe_page(FIRST_KEY, from_rows(theirs), 8, as_columns=True)
     matcher = RangeMatcher(comparison)
     while not matcher.is_done:
@@ -169,7 +170,7 @@ def test_any_names_that_read_back_give_a_key_that_is_accepted(measurement, tags)
 
 
 def test_a_full_memo_stays_bounded_and_learns_new_series(monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.series_memo._MAX_BYTES", 1000)
+    monkeypatch.setattr("etcdmeta.node.data.series_memo._MAX_BYTES", 1000)
     memo = SeriesMemo(int)
     assert memo.map(pa.array(map(str, range(200))), pa.int64()).to_pylist() == list(range(200))
     assert len(memo) < 10

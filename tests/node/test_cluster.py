@@ -16,7 +16,7 @@ from aiohttp import web
 
 from etcdmeta import errors
 from etcdmeta.node import DataPoint, KeyedPoint, Row
-from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node.data.rows import FIRST_KEY
 from tests.rigs.nodes import HOUR, NOW, PAGE_ROWS, TIMEOUT, make_points, shared_rig, times
 from tests.sizes import soak
 from tests.store.worlds import wait_until
@@ -199,7 +199,7 @@ def test_member_of_an_enum_counts_as_its_text(site):
 
 
 def test_invalid_point_in_a_later_batch_stores_nothing(site, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.pages.PAGE_BYTES", 100)
+    monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_BYTES", 100)
     shard = site.create_shard(replicas=3)
     with pytest.raises(errors.PointsRefused, match="point 11 "):
         write(site.nodes[0], shard, [*make_points(10), DataPoint(NOW, "cpu", {}, {"load": 0.5})])
@@ -223,7 +223,7 @@ def test_huge_write_and_huge_points(site, monkeypatch):
 
 
 def test_only_refused_points_are_not_acknowledged(site, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.pages.PAGE_BYTES", 100)
+    monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_BYTES", 100)
     database, node = site.create_database(replicas=2, duration="36500d"), site.nodes[0]
     good = make_points(4)
     expired = [DataPoint(-(2**62) + number, "cpu", {}, {"a": "x" * 99, "b": "x" * 99}) for number in range(2)]
@@ -236,7 +236,7 @@ def test_only_refused_points_are_not_acknowledged(site, monkeypatch):
 
 
 def test_write_ends_at_the_first_batch_that_times_out(site, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.pages.PAGE_BYTES", 1)
+    monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_BYTES", 1)
     shard, points = site.create_shard(replicas=1), make_points(400)
     with shard.owners[0].storage.hold("merge"), pytest.raises(errors.NotAcknowledged) as raised:
         site.background.submit(shard.others[0].write, shard.database, points, timeout=0.2).result(TIMEOUT)

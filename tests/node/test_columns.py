@@ -10,9 +10,10 @@ import pytest
 
 from etcdmeta import admin, errors
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node import ROW_SCHEMA, ColumnStorage, KeyedPoint, Row, row_arrow, row_json
-from etcdmeta.node.batches import from_rows, replace_column, to_checked_rows
-from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node import ROW_SCHEMA, ColumnStorage, KeyedPoint, Row
+from etcdmeta.node.data import row_arrow, row_json
+from etcdmeta.node.data.batches import from_rows, replace_column, to_checked_rows
+from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.salvage import salvage
 from etcdmeta.node.storage.shards import LocalShards
@@ -132,7 +133,7 @@ def test_a_peer_that_goes_back_and_is_upgraded_again_is_not_marked(own_site, mon
 
 
 def test_batches_are_large_only_while_all_owners_keep_columns(own_site, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.pages.PAGE_BYTES", 750)
+    monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_BYTES", 750)
     router, peer = own_site.start_nodes(2, storage=Columns, verify_every=None)
     shard = own_site.create_shard(replicas=2)
     router.write(shard.database, make_points(40), timeout=TIMEOUT)
@@ -149,7 +150,7 @@ def test_batches_are_large_only_while_all_owners_keep_columns(own_site, monkeypa
 def test_a_write_over_many_groups_finishes_or_says_how_to_split_it(site, monkeypatch):
     # Like the timeout on a busy machine, these calls are enough for one batch, but not for the whole write.
     monkeypatch.setattr("etcdmeta.replication.write.MAX_ETCD_CALLS", 2)
-    monkeypatch.setattr("etcdmeta.node.writing.MAX_NEW_GROUPS", 96)
+    monkeypatch.setattr("etcdmeta.node.asking.writing.MAX_NEW_GROUPS", 96)
     node, database = site.nodes[0], site.create_database(replicas=2)
     node.store.read_consistent()
     points = [make_points(1)[0]._replace(time=NOW - number * WEEK) for number in range(100)]
@@ -161,7 +162,7 @@ def test_a_write_over_many_groups_finishes_or_says_how_to_split_it(site, monkeyp
 
 
 def test_an_invalid_point_in_a_later_piece_stores_nothing(site, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.points._PIECE_BYTES", 1)
+    monkeypatch.setattr("etcdmeta.node.data.points._PIECE_BYTES", 1)
     node, database = site.nodes[0], site.create_database(replicas=2)
     with pytest.raises(errors.PointsRefused, match="point 3 "):
         node.write(database, [*make_points(2), KeyedPoint(NOW, "m,b=1,a=2", {"v": "1"})])
@@ -174,8 +175,8 @@ def make_table(count, series="m"):
 
 
 def test_the_error_of_a_stream_has_all_rows_that_were_taken_from_it(site, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.tables.PIECE_VALUES", 8)
-    monkeypatch.setattr("etcdmeta.node.writing.MAX_NEW_GROUPS", 0)
+    monkeypatch.setattr("etcdmeta.node.tables.conversion.PIECE_VALUES", 8)
+    monkeypatch.setattr("etcdmeta.node.asking.writing.MAX_NEW_GROUPS", 0)
     node, database, stream = site.nodes[0], site.create_database(replicas=2), make_table(10).to_reader(7)
     node.store.read_consistent()
     with pytest.raises(errors.NotAcknowledged, match="not read beyond its first 7 points") as caught:

@@ -11,8 +11,8 @@ import pytest
 from etcdmeta import errors
 from etcdmeta.model.deletions import can_delete_points
 from etcdmeta.node import DataPoint, Selection, ShardStorage
-from etcdmeta.node.tombstones import make_tombstone
-from etcdmeta.node.transfer import RowTransfer
+from etcdmeta.node.data.tombstones import make_tombstone
+from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import HOUR, NOW, PAGE_ROWS, NodeRig, make_points, shared_rig, times

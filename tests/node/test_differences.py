@@ -12,9 +12,10 @@ import pytest
 from etcdmeta import admin, errors
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node import Row, RowDigest, sharing
-from etcdmeta.node.batches import from_rows, to_checked_rows
-from etcdmeta.node.rows import FIRST_KEY, compute_checksum
+from etcdmeta.node import Row, RowDigest
+from etcdmeta.node.data.batches import from_rows, to_checked_rows
+from etcdmeta.node.data.rows import FIRST_KEY, compute_checksum
+from etcdmeta.node.repair import sharing
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.salvage import salvage
 from tests.rigs.memory_storage import MemoryStorage
@@ -138,9 +139,9 @@ def test_a_salvage_on_a_full_disk_sets_the_shard_aside_only_once(checked, monkey
 @pytest.fixture(scope="module")
 def site(etcd_cluster, tmp_path_factory):
     with (
-        patch("etcdmeta.node.transfer.RANGE_ROWS", RANGE_ROWS),
-        patch("etcdmeta.node.transfer._RANGES_PER_REQUEST", 8),
-        patch("etcdmeta.node.column_digests.RANGE_ROWS", RANGE_ROWS),
+        patch("etcdmeta.node.repair.transfer.RANGE_ROWS", RANGE_ROWS),
+        patch("etcdmeta.node.repair.transfer._RANGES_PER_REQUEST", 8),
+        patch("etcdmeta.node.data.column_digests.RANGE_ROWS", RANGE_ROWS),
         shared_rig(etcd_cluster, tmp_path_factory, times=patient_times(settle=0)) as site,
     ):
         site.start_nodes(2, verify_every=None)

@@ -12,10 +12,11 @@ import pytest
 from etcdmeta import admin
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import Row, RowDigest, row_arrow
-from etcdmeta.node.batches import from_rows, to_checked_rows
-from etcdmeta.node.digests import Comparison
-from etcdmeta.node.rows import FIRST_KEY, compute_checksum
+from etcdmeta.node import Row, RowDigest
+from etcdmeta.node.data import row_arrow
+from etcdmeta.node.data.batches import from_rows, to_checked_rows
+from etcdmeta.node.data.digests import Comparison
+from etcdmeta.node.data.rows import FIRST_KEY, compute_checksum
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.shards import PAGE_ROWS, LocalShards
 from tests.rigs.memory_storage import MemoryStorage

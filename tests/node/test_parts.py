@@ -12,14 +12,15 @@ from hypothesis import strategies as st
 
 from etcdmeta import errors, point_hash
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import DataPoint, KeyedPoint, Row, row_arrow, row_json
-from etcdmeta.node.batches import from_rows, to_rows
-from etcdmeta.node.owner import GuardedShards
-from etcdmeta.node.pieces import read_pieces
-from etcdmeta.node.points import open_points
-from etcdmeta.node.reading import merge_streams
-from etcdmeta.node.routed_rows import join_parts
-from etcdmeta.node.rows import compute_checksum
+from etcdmeta.node import DataPoint, KeyedPoint, Row
+from etcdmeta.node.asking.pieces import read_pieces
+from etcdmeta.node.asking.reading import merge_streams
+from etcdmeta.node.asking.routed_rows import join_parts
+from etcdmeta.node.data import row_arrow, row_json
+from etcdmeta.node.data.batches import from_rows, to_rows
+from etcdmeta.node.data.points import open_points
+from etcdmeta.node.data.rows import compute_checksum
+from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.wire import encoding
 from etcdmeta.replication import Gate
@@ -163,7 +164,7 @@ def make_batches(points, version_base):
     ],
 )
 def test_invalid_points_are_refused(point, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.points.MAX_POINT_BYTES", 1000)
+    monkeypatch.setattr("etcdmeta.node.data.points.MAX_POINT_BYTES", 1000)
     extremes = [POINT._replace(time=MIN_TIME, version=-(2**63)), POINT._replace(time=MAX_TIME - 1, version=2**63 - 1)]
     with pytest.raises(errors.PointsRefused, match="point 3 "):
         make_batches([*extremes, point], 0)
@@ -186,7 +187,7 @@ def test_batches_have_each_row_once_and_a_bounded_size(value_lengths):
         for lengths in value_lengths
     ]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("etcdmeta.node.pages.PAGE_BYTES", 500)
+        patch.setattr("etcdmeta.node.data.pages.PAGE_BYTES", 500)
         batches = [join_parts(batch) for batch in make_batches(points, 100)]
     assert [row for batch in batches for row in to_rows(batch)] == [
         Row(NOW, "cpu,host=a", field, 100 + position, value)

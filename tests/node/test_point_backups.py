@@ -8,9 +8,9 @@ import pyarrow as pa
 import pytest
 
 from etcdmeta.errors import PointsRefused, ShardUnavailable
-from etcdmeta.node import row_streams
 from etcdmeta.node.point_backups import check_points, save_points
-from etcdmeta.node.row_streams import STREAM_SCHEMA, StreamDecoder, StreamEncoder
+from etcdmeta.node.tables import row_streams
+from etcdmeta.node.tables.row_streams import STREAM_SCHEMA, StreamDecoder, StreamEncoder
 from etcdmeta.reference.check_points import main
 
 ROWS = [

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from etcdmeta import errors
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.node import ColumnStorage, DataPoint, Selection
-from etcdmeta.node.batches import from_rows, to_rows
-from etcdmeta.node.parallel import MAX_PARALLEL_SHARDS, map_in_parallel
-from etcdmeta.node.query_parts import Part, divide
+from etcdmeta.node.asking.parallel import MAX_PARALLEL_SHARDS, map_in_parallel
+from etcdmeta.node.asking.query_parts import Part, divide
+from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.storage.query_calls import MAX_RUNNING_QUERIES
 from tests.node.test_columns import Columns
 from tests.rigs.nodes import HOUR, NOW, TIMEOUT, NodeRig, make_points, shared_rig, times
@@ -225,7 +225,7 @@ def test_answers_must_agree_and_fit(site, answer_with, monkeypatch):
     answer_with(site.nodes, lambda _: pa.table({"n": pa.arange(0, 200_000)}))
     assert len(node.query(database, b"")) == 600_000
     with monkeypatch.context() as patch:
-        patch.setattr("etcdmeta.node.queries.MAX_ANSWER_BYTES", 4_000_000)
+        patch.setattr("etcdmeta.node.data.queries.MAX_ANSWER_BYTES", 4_000_000)
         with pytest.raises(errors.InvalidQuery, match="at most 4,000,000 bytes"):
             node.query(database, b"")
     answer_with([node], lambda _: pa.table({"other": [1]}))

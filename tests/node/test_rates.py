@@ -15,11 +15,11 @@ from etcdmeta import errors
 from etcdmeta.model.entities import NodeLoad
 from etcdmeta.model.load import find_busy_nodes
 from etcdmeta.node import DataPoint, TableLayout
-from etcdmeta.node.batches import from_rows
-from etcdmeta.node.intake import Intake
+from etcdmeta.node.asking.intake import Intake
+from etcdmeta.node.data.batches import from_rows
+from etcdmeta.node.data.rows import Row
 from etcdmeta.node.load_meter import LoadMeter
 from etcdmeta.node.metrics import NodeMetrics
-from etcdmeta.node.rows import Row
 from etcdmeta.reference.front import make_routes
 from etcdmeta.report.busy_nodes import warn_of_busy_nodes
 from tests.alerts.promtool import IS_EXPECTED
@@ -145,8 +145,8 @@ def test_the_screens_name_a_busy_node_and_the_owner_that_holds_it_up(etcd_cluste
                 router.write(shard.database, make_points(1))
             for _ in range(2):  # The router refuses the first one, and the intake the second.
                 router.request("POST", f"/write?db={shard.database}", f"cpu,host=a load=1 {NOW}")
-                monkeypatch.setattr("etcdmeta.node.intake.MAX_BYTES", 0)
-                monkeypatch.setattr("etcdmeta.node.intake.SMALL_BYTES", -1)
+                monkeypatch.setattr("etcdmeta.node.asking.intake.MAX_BYTES", 0)
+                monkeypatch.setattr("etcdmeta.node.asking.intake.SMALL_BYTES", -1)
         first.result()
         assert counted() == {"refused_requests_total write busy": 3}
         site.wait_for(lambda now: [load.refused_fraction for load in find_busy_nodes(now).values()] == [0.75])

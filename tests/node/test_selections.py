@@ -10,10 +10,11 @@ from hypothesis import strategies as st
 
 from etcdmeta import errors
 from etcdmeta.model.routing import series_key
-from etcdmeta.node import DataPoint, Selection, TableLayout, row_arrow
-from etcdmeta.node.points import open_points
-from etcdmeta.node.series_keys import find_tag
-from etcdmeta.node.wide import find_broken_name_rule
+from etcdmeta.node import DataPoint, Selection, TableLayout
+from etcdmeta.node.data import row_arrow
+from etcdmeta.node.data.points import open_points
+from etcdmeta.node.data.series_keys import find_tag
+from etcdmeta.node.tables.wide import find_broken_name_rule
 from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.server import NodeServer
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, shared_rig

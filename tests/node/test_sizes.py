@@ -10,7 +10,7 @@ import pytest
 from etcdmeta.agent.disk_space import measure_file
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.node import Row, Selection
-from etcdmeta.node.batches import from_rows
+from etcdmeta.node.data.batches import from_rows
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage

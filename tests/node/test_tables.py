@@ -11,11 +11,12 @@ from hypothesis import strategies as st
 
 from etcdmeta.errors import InvalidInput, PointsRefused
 from etcdmeta.model.routing import is_series_key, series_key
-from etcdmeta.node import Row, TableLayout, tables
-from etcdmeta.node.batches import NAMES, from_rows
-from etcdmeta.node.points import POINT_SCHEMA, convert_points
-from etcdmeta.node.tables import make_shaper, open_table
-from etcdmeta.node.wide import find_broken_name_rule
+from etcdmeta.node import Row, TableLayout
+from etcdmeta.node.data.batches import NAMES, from_rows
+from etcdmeta.node.data.points import POINT_SCHEMA, convert_points
+from etcdmeta.node.tables import conversion as tables
+from etcdmeta.node.tables.conversion import make_shaper, open_table
+from etcdmeta.node.tables.wide import find_broken_name_rule
 from etcdmeta.reference.line_protocol import parse
 from tests.sizes import examples
 

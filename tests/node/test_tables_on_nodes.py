@@ -11,7 +11,8 @@ import pyarrow as pa
 import pytest
 
 from etcdmeta.errors import InvalidInput, InvalidTime, NotAcknowledged, PointsRefused
-from etcdmeta.node import DataPoint, Selection, TableLayout, tables
+from etcdmeta.node import DataPoint, Selection, TableLayout
+from etcdmeta.node.tables import conversion as tables
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.rigs.nodes import HOUR, NOW, shared_rig

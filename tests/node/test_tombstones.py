@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 
 from etcdmeta.model.routing import series_key
 from etcdmeta.node import Row, Selection
-from etcdmeta.node.batches import from_rows, to_rows
-from etcdmeta.node.selection import CheckedKeys
-from etcdmeta.node.series_keys import SplitKeys, find_tag, has_measurement, make_label
+from etcdmeta.node.data.batches import from_rows, to_rows
+from etcdmeta.node.data.selection import CheckedKeys
+from etcdmeta.node.data.series_keys import SplitKeys, find_tag, has_measurement, make_label
+from etcdmeta.node.data.tombstone_set import TombstoneSet
+from etcdmeta.node.data.tombstones import make_tombstone
 from etcdmeta.node.storage.tombstone_file import TombstoneFile
-from etcdmeta.node.tombstone_set import TombstoneSet
-from etcdmeta.node.tombstones import make_tombstone
 from tests.sizes import examples
 
 VALUES = ["", "x", "x,", ",x", "é"]

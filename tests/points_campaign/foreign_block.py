@@ -5,8 +5,8 @@ from pathlib import Path
 
 from etcdmeta.demo.shard_files import LIST_NAME
 from etcdmeta.model.durations import DAY
-from etcdmeta.node.batches import from_rows
-from etcdmeta.node.rows import Row, compute_checksum
+from etcdmeta.node.data.batches import from_rows
+from etcdmeta.node.data.rows import Row, compute_checksum
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.damage.faults import BLOCK_BYTES, put_back

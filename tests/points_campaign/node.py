@@ -20,17 +20,18 @@ from etcdmeta import errors
 from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.model.routing import Route
-from etcdmeta.node import pages, querying, row_json
-from etcdmeta.node.deletion.survey import Survey
-from etcdmeta.node.healing import RowHealing
-from etcdmeta.node.owner import GuardedShards
-from etcdmeta.node.sharing import RowSharing
+from etcdmeta.node.asking import querying
+from etcdmeta.node.asking.deletion.survey import Survey
+from etcdmeta.node.data import pages, row_json
+from etcdmeta.node.data.tombstone_set import TombstoneSet
+from etcdmeta.node.owner.shards import GuardedShards
+from etcdmeta.node.repair.healing import RowHealing
+from etcdmeta.node.repair.sharing import RowSharing
+from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.node.storage import base as storage
 from etcdmeta.node.storage import checked as checked_storage
 from etcdmeta.node.storage import forms, shards
 from etcdmeta.node.storage.erasure import Erasure
-from etcdmeta.node.tombstone_set import TombstoneSet
-from etcdmeta.node.transfer import RowTransfer
 from etcdmeta.reference import damage, main, schema
 from etcdmeta.reference.front import Front
 from etcdmeta.reference.parquet import ParquetStorage, shard_folder

@@ -10,7 +10,7 @@ import pytest
 from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.demo import census, shard_files
 from etcdmeta.node import Row
-from etcdmeta.node.batches import from_rows
+from etcdmeta.node.data.batches import from_rows
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.points_campaign.checker import Checker, find_unsettled

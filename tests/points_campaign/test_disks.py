@@ -4,10 +4,10 @@ import pyarrow as pa
 import pytest
 
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node.batches import ROW_SCHEMA, from_rows
-from etcdmeta.node.queries import ShardQuery
-from etcdmeta.node.rows import FIRST_KEY, Row
-from etcdmeta.node.selection import Selection
+from etcdmeta.node.data.batches import ROW_SCHEMA, from_rows
+from etcdmeta.node.data.queries import ShardQuery
+from etcdmeta.node.data.rows import FIRST_KEY, Row
+from etcdmeta.node.data.selection import Selection
 from etcdmeta.reference.aggregates import Aggregation
 from tests.points_campaign import disks
 from tests.points_campaign.disks import Disk, DiskFault, ParquetOnDisk, SqliteOnDisk

@@ -5,8 +5,8 @@ import pytest
 from etcdmeta.demo.shard_files import read_shard_file
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node.batches import from_rows
-from etcdmeta.node.rows import FIRST_KEY, Row
+from etcdmeta.node.data.batches import from_rows
+from etcdmeta.node.data.rows import FIRST_KEY, Row
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.damage import faults
 from tests.points_campaign.disks import Disk

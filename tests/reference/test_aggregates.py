@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 
 from etcdmeta.model.times import MIN_TIME
 from etcdmeta.node import Row
-from etcdmeta.node.answer_memory import NoRoom, report_memory
-from etcdmeta.node.batches import from_rows
+from etcdmeta.node.data.batches import from_rows
+from etcdmeta.node.storage.answer_memory import NoRoom, report_memory
 from etcdmeta.node.storage.query_calls import MAX_RUNNING_QUERIES
 from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.front import make_routes
@@ -202,8 +202,8 @@ def test_memory_follows_the_answer():
 @pytest.fixture
 def large(nodes, monkeypatch):
     """With ``by``, an answer is large, and no two fit. The first that is large stays so until ``large.may_end``."""
-    monkeypatch.setattr("etcdmeta.node.answer_memory.SMALL_BYTES", 1000)
-    monkeypatch.setattr("etcdmeta.node.answer_memory.SHARED_BYTES", 2000)
+    monkeypatch.setattr("etcdmeta.node.storage.answer_memory.SMALL_BYTES", 1000)
+    monkeypatch.setattr("etcdmeta.node.storage.answer_memory.SHARED_BYTES", 2000)
     state = SimpleNamespace(has_room=SimpleQueue(), may_end=Event())
 
     def summarize(aggregation, batches, summarize=Aggregation.summarize):
@@ -251,7 +251,7 @@ def test_large_queries_wait_for_each_other_and_small_ones_pass(nodes, large, end
 
 def test_a_client_that_does_not_fetch_a_large_answer_gives_way(nodes, monkeypatch):
     monkeypatch.setattr("etcdmeta.reference.front._SLOW_CLIENT_SECONDS", 0.5)
-    monkeypatch.setattr("etcdmeta.node.answer_memory.SHARED_BYTES", 1)
+    monkeypatch.setattr("etcdmeta.node.storage.answer_memory.SHARED_BYTES", 1)
     answer = pa.table({"tag": [f"{number:04}{'x' * 8000}" for number in range(3000)], "count": [1] * 3000})
     for node in nodes:
         monkeypatch.setattr(node.storage, "answer_query", lambda _: answer)

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from etcdmeta.errors import NodeBusy, Unavailable
-from etcdmeta.node import intake
+from etcdmeta.node.asking import intake
 from etcdmeta.reference.bodies import receive_body
 from etcdmeta.replication.backlog import Backlog
 from tests.rigs.simulated_time import SimulatedLoop, TickingClock

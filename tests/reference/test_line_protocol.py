@@ -5,7 +5,7 @@ import pytest
 from etcdmeta.errors import PointsRefused
 from etcdmeta.model.routing import series_key
 from etcdmeta.node import Row
-from etcdmeta.node.batches import from_rows
+from etcdmeta.node.data.batches import from_rows
 from etcdmeta.reference.formatting import format_batches
 from etcdmeta.reference.line_protocol import MAX_POINT_FIELDS, MAX_SERIES_BYTES, parse
 

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row, RowKey
-from etcdmeta.node.batches import from_rows, keep_newest, last_key, replace_column, to_checked_rows
-from etcdmeta.node.rows import FIRST_KEY, compute_checksum, key_before
+from etcdmeta.node.data.batches import from_rows, keep_newest, last_key, replace_column, to_checked_rows
+from etcdmeta.node.data.rows import FIRST_KEY, compute_checksum, key_before
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.parquet.data_file import COMPACTED
 from etcdmeta.reference.parquet.shard_folder import ShardFolder

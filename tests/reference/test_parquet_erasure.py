@@ -8,9 +8,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.batches import from_rows, keep_newest, to_checked_rows
-from etcdmeta.node.rows import FIRST_KEY
-from etcdmeta.node.selection import Selection
+from etcdmeta.node.data.batches import from_rows, keep_newest, to_checked_rows
+from etcdmeta.node.data.rows import FIRST_KEY
+from etcdmeta.node.data.selection import Selection
 from etcdmeta.reference.parquet import ParquetStorage, erasing
 from etcdmeta.reference.parquet.data_file import COMPACTED
 from etcdmeta.reference.parquet.pins import pin_files

@@ -13,8 +13,8 @@ import pytest
 
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node.batches import from_rows, to_checked_rows
-from etcdmeta.node.rows import FIRST_KEY, key_before
+from etcdmeta.node.data.batches import from_rows, to_checked_rows
+from etcdmeta.node.data.rows import FIRST_KEY, key_before
 from etcdmeta.reference.parquet import ParquetStorage, compaction
 from etcdmeta.reference.parquet.data_file import COMPACTED
 from etcdmeta.reference.parquet.shard_folder import ShardFolder

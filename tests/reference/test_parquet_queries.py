@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import RowKey
-from etcdmeta.node.batches import from_rows, last_key, to_checked_rows
-from etcdmeta.node.queries import ShardQuery
-from etcdmeta.node.rows import FIRST_KEY, key_before
-from etcdmeta.node.selection import EVERYTHING, Selection
+from etcdmeta.node.data.batches import from_rows, last_key, to_checked_rows
+from etcdmeta.node.data.queries import ShardQuery
+from etcdmeta.node.data.rows import FIRST_KEY, key_before
+from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.parquet import ParquetStorage, compaction, scanning
 from etcdmeta.reference.parquet.data_file import COMPACTED, DataFile

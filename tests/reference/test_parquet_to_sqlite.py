@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.reference import to_sqlite
 from etcdmeta.reference.storage import Storage
 from etcdmeta.replication.gate_file import GateFile

@@ -13,8 +13,9 @@ import pytest
 
 from etcdmeta.errors import DatabaseNotFound, NodeBusy, NotAcknowledged, PointsRefused, ShardUnavailable
 from etcdmeta.model.durations import DAY
-from etcdmeta.node import KeyedPoint, restore, writing
-from etcdmeta.node.intake import AdmittedWrite
+from etcdmeta.node import KeyedPoint, restore
+from etcdmeta.node.asking import writing
+from etcdmeta.node.asking.intake import AdmittedWrite
 from etcdmeta.node.point_backups import restore_points, save_points
 from etcdmeta.reference.arrow_bodies import ARROW_TYPE
 from etcdmeta.reference.front import make_routes

@@ -9,7 +9,7 @@ import pytest
 
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.node import Row
-from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.reference import sqlite_wipe, statements
 from etcdmeta.reference.schema import CREATE
 from etcdmeta.reference.sqlite_pages import PAGE_BYTES

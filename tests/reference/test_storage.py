@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import Row, RowKey, ShardStorage
-from etcdmeta.node.rows import FIRST_KEY, compute_checksum, is_intact, key_before
+from etcdmeta.node.data.rows import FIRST_KEY, compute_checksum, is_intact, key_before
 from etcdmeta.reference.damage import explain_damage
 from etcdmeta.reference.storage import Storage
 from tests.points_campaign.foreign_block import _make_leaf, _replace_leaf

@@ -19,7 +19,7 @@ from tests.stress.full_disks import small_disk
 GROUPS = 6
 WITH_A_FAULT = """
 import runpy
-from etcdmeta.node.transfer import RowTransfer
+from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.reference.parquet.storage import ParquetStorage
 
 async def as_at_the_start(self):

@@ -16,7 +16,7 @@ from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.demo.shard_files import find_shard
 from etcdmeta.demo.writer import ask_node
 from etcdmeta.model.entities import StorageProblemKind
-from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.full_disk import LOOKS_WITH_ROOM, FullDiskCheck
 from etcdmeta.reference.storage import Storage

@@ -14,7 +14,7 @@ from etcdmeta import errors
 from etcdmeta.model.catch_up import NoCatchUp
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row
-from etcdmeta.node.batches import from_rows, to_rows
+from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.storage import calls as storage_calls
 from etcdmeta.node.storage import hangs
 from etcdmeta.node.storage.shards import LocalShards

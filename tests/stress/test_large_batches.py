@@ -9,7 +9,7 @@ import pytest
 from etcdmeta import MetaStore
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.node import Row
-from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.reference.storage import Storage
 from tests.benchmarks.load import START, Clients, Target
 

@@ -11,10 +11,11 @@ from aiohttp import web
 
 from etcdmeta import errors
 from etcdmeta.model.entities import Shard, ShardGroup, StorageProblemKind
-from etcdmeta.node import Row, failover, slow_owners
-from etcdmeta.node.batches import from_rows, to_rows
-from etcdmeta.node.shard_reader import ShardReader
-from etcdmeta.node.slow_owners import MAX_EXTRA_REQUESTS, SlowOwners
+from etcdmeta.node import Row
+from etcdmeta.node.asking import failover, slow_owners
+from etcdmeta.node.asking.shard_reader import ShardReader
+from etcdmeta.node.asking.slow_owners import MAX_EXTRA_REQUESTS, SlowOwners
+from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.replication import Destination, Router, ShardRead, Ticket
 from tests.rigs.nodes import HOUR, NOW, PAGE_ROWS, TIMEOUT, NodeRig, make_points, shared_rig, times

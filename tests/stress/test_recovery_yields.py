@@ -21,12 +21,12 @@ from etcdmeta.copies.times import CopyTimes
 from etcdmeta.model.catch_up import NoCatchUp
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row
-from etcdmeta.node.batches import from_rows, to_rows
-from etcdmeta.node.digests import Comparison
-from etcdmeta.node.owner import GuardedShards
-from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node.data.batches import from_rows, to_rows
+from etcdmeta.node.data.digests import Comparison
+from etcdmeta.node.data.rows import FIRST_KEY
+from etcdmeta.node.owner.shards import GuardedShards
+from etcdmeta.node.owner.write_queue import WriteQueue
 from etcdmeta.node.storage.shards import LocalShards
-from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.replication.marks import commit_marks
 from etcdmeta.replication.tickets import make_destination
 from tests.rigs.memory_storage import MemoryStorage
@@ -144,8 +144,8 @@ def site(etcd_cluster, tmp_path_factory):
 
 @pytest.mark.parametrize("old_rows", [soak(4), 12, soak(20)])
 def test_a_catch_up_ends_although_writes_append_faster(site, monkeypatch, old_rows):
-    monkeypatch.setattr("etcdmeta.node.transfer.RANGE_ROWS", 2)
-    monkeypatch.setattr("etcdmeta.node.transfer._RANGES_PER_REQUEST", 4)
+    monkeypatch.setattr("etcdmeta.node.repair.transfer.RANGE_ROWS", 2)
+    monkeypatch.setattr("etcdmeta.node.repair.transfer._RANGES_PER_REQUEST", 4)
     shard = site.create_shard(replicas=2, points=old_rows)
     source, target = shard.owners
     site.store.fail_owner(shard.id, target.node_id, "away")

@@ -13,11 +13,11 @@ import pytest
 from aiohttp import web
 
 from etcdmeta import errors
-from etcdmeta.node import row_json
-from etcdmeta.node.batches import from_rows
-from etcdmeta.node.rows import Row
+from etcdmeta.node.data import row_json
+from etcdmeta.node.data.batches import from_rows
+from etcdmeta.node.data.rows import Row
+from etcdmeta.node.owner.write_queue import WriteQueue
 from etcdmeta.node.wire import encoding
-from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.reference.front import make_routes
 from etcdmeta.replication.sends import DEFAULT_SEND_TIMEOUT_SECONDS
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points
@@ -124,7 +124,7 @@ def test_owner_that_is_far_slower_than_its_peer_is_marked(site, monkeypatch):
 
 
 def test_full_owner_refuses_only_routers_that_can_wait(site, accepted, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.write_queue.MAX_WAITING_BYTES", 1)
+    monkeypatch.setattr("etcdmeta.node.owner.write_queue.MAX_WAITING_BYTES", 1)
     (node,) = site.start_nodes(1)
     shard = site.create_shard(replicas=1, points=1)
     with node.storage.hold("merge") as is_held:
@@ -195,10 +195,12 @@ def test_accepted_write_without_a_result_is_not_stored(site, body, monkeypatch):
         shard.others[0].write(shard.database, make_points(1), timeout=0.5)
 
 
-@pytest.mark.parametrize("limit", ["etcdmeta.node.intake.MAX_BYTES", "etcdmeta.replication.sends.MAX_SENDS_PER_NODE"])
+@pytest.mark.parametrize(
+    "limit", ["etcdmeta.node.asking.intake.MAX_BYTES", "etcdmeta.replication.sends.MAX_SENDS_PER_NODE"]
+)
 def test_client_beyond_the_backlog_gets_503_with_retry_after(site, limit, monkeypatch, caplog):
     monkeypatch.setattr(limit, 1)
-    monkeypatch.setattr("etcdmeta.node.intake.SMALL_BYTES", 0)
+    monkeypatch.setattr("etcdmeta.node.asking.intake.SMALL_BYTES", 0)
     (node,) = site.start_nodes(1, routes=make_routes, config={"metrics_listen": "127.0.0.1:0"})
     shard = site.create_shard(replicas=1, points=1)
 

@@ -77,7 +77,7 @@ async def stream_body(
 
 
 def _begins_backup(chunk: bytes) -> bool:
-    """See `etcdmeta.node.row_streams`, which an agent cannot import without loading Arrow."""
+    """See `etcdmeta.node.tables.row_streams`, which an agent cannot import without loading Arrow."""
     return chunk.startswith(b"\xff\xff\xff\xff") and b"etcdmeta.format" in chunk
 
 

@@ -11,11 +11,11 @@ from typing import Any, TypeAlias
 import pyarrow as pa
 
 from etcdmeta.errors import QueriesUnsupported, ShardDamaged
-from etcdmeta.node.digests import RowDigest, digest_scans
-from etcdmeta.node.pages import PageReader
-from etcdmeta.node.queries import ShardQuery
-from etcdmeta.node.rows import Row, RowKey, is_intact
-from etcdmeta.node.selection import Selection
+from etcdmeta.node.data.digests import RowDigest, digest_scans
+from etcdmeta.node.data.pages import PageReader
+from etcdmeta.node.data.queries import ShardQuery
+from etcdmeta.node.data.rows import Row, RowKey, is_intact
+from etcdmeta.node.data.selection import Selection
 
 
 class BaseStorage(ABC):

@@ -15,10 +15,10 @@ from typing import TypeVar
 from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.errors import EtcdMetaError, ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node.batches import NO_ROWS, Batch, time_range
-from etcdmeta.node.digests import Comparison, RowDigest, digest_scans
-from etcdmeta.node.rows import Row, RowKey
-from etcdmeta.node.selection import EVERYTHING, Selection
+from etcdmeta.node.data.batches import NO_ROWS, Batch, time_range
+from etcdmeta.node.data.digests import Comparison, RowDigest, digest_scans
+from etcdmeta.node.data.rows import Row, RowKey
+from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.node.storage.base import AnyStorage, BaseStorage, ColumnStorage
 from etcdmeta.node.storage.forms import ColumnShard, RowShard, ValidRows, out_of_order
 from etcdmeta.node.storage.full_disk import is_full

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 
 from etcdmeta.errors import ShardUnavailable
+from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.storage.base import find_missing_method
 from etcdmeta.node.storage.calls import StorageCalls, make_stopping_refusal
 from etcdmeta.node.storage.checked import CheckedStorage
@@ -15,7 +16,6 @@ from etcdmeta.node.storage.erasure import REPEAT_SECONDS, Erasure, Step
 from etcdmeta.node.storage.hangs import LONG_CALL_SECONDS, Call
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import NodeTimes
-from etcdmeta.node.tombstones import Tombstone
 
 _MAX_RUNNING_ERASURES = 2
 """Each may have a file of its shard in memory."""

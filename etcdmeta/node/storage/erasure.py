@@ -8,12 +8,12 @@ from enum import Enum, auto
 
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node.batches import NO_ROWS, Batch, last_key, replace_column
-from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
-from etcdmeta.node.selection import EVERYTHING, CheckedKeys, Selection
+from etcdmeta.node.data.batches import NO_ROWS, Batch, last_key, replace_column
+from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
+from etcdmeta.node.data.selection import EVERYTHING, CheckedKeys, Selection
+from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.scan_end import ScanEnd
-from etcdmeta.node.tombstone_set import TombstoneSet
 
 REPEAT_SECONDS = 0.1
 """A storage that asks for another call sooner than this is waiting for something, such as the end of a query."""

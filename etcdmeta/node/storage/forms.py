@@ -10,9 +10,9 @@ import pyarrow as pa
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node import batches
-from etcdmeta.node.batches import Batch
-from etcdmeta.node.pages import (
+from etcdmeta.node.data import batches
+from etcdmeta.node.data.batches import Batch
+from etcdmeta.node.data.pages import (
     COLUMN_FACTOR,
     FIRST_LIMIT,
     LIMIT_GROWTH,
@@ -21,8 +21,8 @@ from etcdmeta.node.pages import (
     split_batch,
     split_pages,
 )
-from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact
-from etcdmeta.node.selection import Selection
+from etcdmeta.node.data.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact
+from etcdmeta.node.data.selection import Selection
 from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
 
 _GROWING_BYTES = 3_000_000

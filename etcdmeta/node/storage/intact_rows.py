@@ -8,8 +8,8 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node.batches import NO_ROWS, Batch, find_zeroed_keys, int64, keep_newest, last_key
-from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
+from etcdmeta.node.data.batches import NO_ROWS, Batch, find_zeroed_keys, int64, keep_newest, last_key
+from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.rescue_file import load_pages
 from etcdmeta.node.storage.scan_end import ScanEnd

@@ -12,10 +12,10 @@ from functools import partial
 import pyarrow as pa
 
 from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidQuery, QueriesUnsupported, ShardDamaged
-from etcdmeta.node.answer_memory import AnswerMemory, NoRoom
-from etcdmeta.node.batches import ROW_SCHEMA, Batch
-from etcdmeta.node.calls import LoopCalls
-from etcdmeta.node.queries import Answering, Question, ShardQuery, check_answer_size
+from etcdmeta.node.data.batches import ROW_SCHEMA, Batch
+from etcdmeta.node.data.queries import Answering, Question, ShardQuery, check_answer_size
+from etcdmeta.node.loop_calls import LoopCalls
+from etcdmeta.node.storage.answer_memory import AnswerMemory, NoRoom
 from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.node.storage.calls import StorageCalls, make_stopping_refusal, submit_call
 from etcdmeta.node.storage.hangs import Call

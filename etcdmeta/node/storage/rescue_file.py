@@ -18,8 +18,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from etcdmeta.errors import PointsRefused
-from etcdmeta.node import row_json
-from etcdmeta.node.batches import Batch, renumber_names, replace_column, to_batch
+from etcdmeta.node.data import row_json
+from etcdmeta.node.data.batches import Batch, renumber_names, replace_column, to_batch
 
 log = logging.getLogger("etcdmeta.node")
 

@@ -8,8 +8,8 @@ from collections.abc import Generator, Iterable
 from etcdmeta.durable_files import sync_folder, write_atomically
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node.batches import Batch
-from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node.data.batches import Batch
+from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.node.storage.base import ColumnStorage
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.intact_rows import IntactRows

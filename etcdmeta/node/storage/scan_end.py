@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.rows import key_before
+from etcdmeta.node.data.rows import key_before
 from etcdmeta.node.storage.checked import CheckedStorage
 
 

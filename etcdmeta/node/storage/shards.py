@@ -16,7 +16,7 @@ import pyarrow as pa
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import EtcdMetaError, ShardDamaged, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node.batches import (
+from etcdmeta.node.data.batches import (
     NO_ROWS,
     TRUE,
     Batch,
@@ -26,11 +26,11 @@ from etcdmeta.node.batches import (
     replace_column,
     time_range,
 )
-from etcdmeta.node.column_digests import RANGES_FOR_COPY, RangeMatcher, describe_page
-from etcdmeta.node.digests import Comparison, RowDigest
-from etcdmeta.node.pages import COLUMN_FACTOR, split_batch
-from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
-from etcdmeta.node.selection import EVERYTHING, Selection
+from etcdmeta.node.data.column_digests import RANGES_FOR_COPY, RangeMatcher, describe_page
+from etcdmeta.node.data.digests import Comparison, RowDigest
+from etcdmeta.node.data.pages import COLUMN_FACTOR, split_batch
+from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
+from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.node.storage.base import AnyStorage, ColumnStorage
 from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.checked import CheckedStorage

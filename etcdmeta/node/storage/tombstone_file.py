@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from etcdmeta.durable_files import sync_folder, write_atomically
 from etcdmeta.errors import InvalidInput
-from etcdmeta.node.batches import Batch
-from etcdmeta.node.tombstone_set import TombstoneSet
-from etcdmeta.node.tombstones import Tombstone, decode_tombstone
+from etcdmeta.node.data.batches import Batch
+from etcdmeta.node.data.tombstone_set import TombstoneSet
+from etcdmeta.node.data.tombstones import Tombstone, decode_tombstone
 from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.markers import MarkerFolder
 

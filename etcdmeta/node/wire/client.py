@@ -25,10 +25,10 @@ from pydantic import ValidationError
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
 from etcdmeta.model.outages import Silence, note_silence
-from etcdmeta.node.owner_deletions import TombstonesFirst
-from etcdmeta.node.queries import Answering
+from etcdmeta.node.data.queries import Answering
+from etcdmeta.node.owner.deletions import TombstonesFirst
+from etcdmeta.node.owner.write_queue import Reports
 from etcdmeta.node.wire import encoding, questions
-from etcdmeta.node.write_queue import Reports
 from etcdmeta.replication import Destination, remote_error
 
 _SILENCE = ClientTimeout(sock_connect=5, sock_read=15)

@@ -9,13 +9,13 @@ from pydantic import ValidationError
 
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import InvalidInput, PointsRefused, ShardUnavailable
-from etcdmeta.node.batches import Batch
-from etcdmeta.node.owner import GuardedShards
-from etcdmeta.node.owner_deletions import Inventory, TicketUse
-from etcdmeta.node.queries import Answering
-from etcdmeta.node.selection import Selection
-from etcdmeta.node.tombstone_set import TombstoneSet
-from etcdmeta.node.tombstones import Tombstone, decode_tombstones, encode_tombstones
+from etcdmeta.node.data.batches import Batch
+from etcdmeta.node.data.queries import Answering
+from etcdmeta.node.data.selection import Selection
+from etcdmeta.node.data.tombstone_set import TombstoneSet
+from etcdmeta.node.data.tombstones import Tombstone, decode_tombstones, encode_tombstones
+from etcdmeta.node.owner.deletions import Inventory, TicketUse
+from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.client import (
     NodeClient,

@@ -16,9 +16,9 @@ from aiohttp import StreamReader, web
 from pydantic import BaseModel, FailFast, Field, TypeAdapter
 
 from etcdmeta import errors
-from etcdmeta.node.digests import Comparison, RowDigest
-from etcdmeta.node.row_json import Int64, encode_json
-from etcdmeta.node.rows import RowKey
+from etcdmeta.node.data.digests import Comparison, RowDigest
+from etcdmeta.node.data.row_json import Int64, encode_json
+from etcdmeta.node.data.rows import RowKey
 
 WRITE_PATH = "/shard/write"
 READ_PATH = "/shard/read"

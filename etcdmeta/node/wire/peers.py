@@ -16,14 +16,14 @@ from etcdmeta.agent.open_files import PAUSED_READS_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import PointsRefused, QueriesUnsupported, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import row_arrow, row_json
-from etcdmeta.node.batches import NO_ROWS, Batch, drop_unused_names, find_misplaced_time, last_key
-from etcdmeta.node.digests import Comparison
-from etcdmeta.node.owner import Differences, GuardedShards, Pages
-from etcdmeta.node.pages import count_first_page
-from etcdmeta.node.queries import Answering, Question
-from etcdmeta.node.rows import key_before
-from etcdmeta.node.selection import EVERYTHING, Selection
+from etcdmeta.node.data import row_arrow, row_json
+from etcdmeta.node.data.batches import NO_ROWS, Batch, drop_unused_names, find_misplaced_time, last_key
+from etcdmeta.node.data.digests import Comparison
+from etcdmeta.node.data.pages import count_first_page
+from etcdmeta.node.data.queries import Answering, Question
+from etcdmeta.node.data.rows import key_before
+from etcdmeta.node.data.selection import EVERYTHING, Selection
+from etcdmeta.node.owner.shards import Differences, GuardedShards, Pages
 from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.client import (
     JSON_TYPE,

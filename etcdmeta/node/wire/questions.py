@@ -10,12 +10,12 @@ from aiohttp import StreamReader
 from pydantic import BaseModel, PositiveFloat
 
 from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidQuery, QueriesUnsupported
-from etcdmeta.node import row_arrow
-from etcdmeta.node.answer_memory import report_memory
-from etcdmeta.node.pages import PAGE_BYTES
-from etcdmeta.node.queries import Answering, Question, check_answer_size
-from etcdmeta.node.selection import Selection
-from etcdmeta.node.selection_json import SelectionBody
+from etcdmeta.node.data import row_arrow
+from etcdmeta.node.data.pages import PAGE_BYTES
+from etcdmeta.node.data.queries import Answering, Question, check_answer_size
+from etcdmeta.node.data.selection import Selection
+from etcdmeta.node.data.selection_json import SelectionBody
+from etcdmeta.node.storage.answer_memory import report_memory
 from etcdmeta.node.wire import encoding
 from etcdmeta.replication import remote_error
 

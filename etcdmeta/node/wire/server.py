@@ -22,17 +22,17 @@ from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, NodeBusy, PermissionDenied, Unavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import row_arrow, row_json
-from etcdmeta.node.batches import Batch
-from etcdmeta.node.owner import Differences, ExportIncomplete, GuardedShards, Pages
-from etcdmeta.node.owner_deletions import TicketUse
-from etcdmeta.node.pages import split_batch
-from etcdmeta.node.queries import Answering, Question
-from etcdmeta.node.selection import Selection
-from etcdmeta.node.tombstones import decode_tombstones, encode_tombstones
+from etcdmeta.node.data import row_arrow, row_json
+from etcdmeta.node.data.batches import Batch
+from etcdmeta.node.data.pages import split_batch
+from etcdmeta.node.data.queries import Answering, Question
+from etcdmeta.node.data.selection import Selection
+from etcdmeta.node.data.tombstones import decode_tombstones, encode_tombstones
+from etcdmeta.node.owner.deletions import TicketUse
+from etcdmeta.node.owner.shards import Differences, ExportIncomplete, GuardedShards, Pages
+from etcdmeta.node.owner.write_queue import LOOK_SECONDS, Reports, WriteQueue
 from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.access import PortAccess
-from etcdmeta.node.write_queue import LOOK_SECONDS, Reports, WriteQueue
 from etcdmeta.replication import Ticket
 
 log = logging.getLogger("etcdmeta.node")

@@ -15,7 +15,7 @@ from operator import attrgetter
 from pathlib import Path
 
 from etcdmeta.agent.disk_space import read_space
-from etcdmeta.node.batches import Batch
+from etcdmeta.node.data.batches import Batch
 from etcdmeta.reference.parquet.data_file import COMPACTED, measure_memory
 from etcdmeta.reference.parquet.file_list import ListedFile
 from etcdmeta.reference.parquet.overwritten import OverwrittenRows, read_remaining_rows

@@ -22,7 +22,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.batches import ROW_SCHEMA, Batch, renumber_names, replace_column, time_range
+from etcdmeta.node.data.batches import ROW_SCHEMA, Batch, renumber_names, replace_column, time_range
 from etcdmeta.reference.parquet.file_list import FileName
 from etcdmeta.replication.gate_file import READ_ERRORS
 

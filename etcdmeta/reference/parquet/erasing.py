@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.batches import (
+from etcdmeta.node.data.batches import (
     FALSE,
     Batch,
     count_until,
@@ -25,7 +25,7 @@ from etcdmeta.node.batches import (
     match_keys,
     time_range,
 )
-from etcdmeta.node.rows import key_before
+from etcdmeta.node.data.rows import key_before
 from etcdmeta.reference.parquet.data_file import COMPACTED, DataFile, EncodedFile, encode_file, measure_memory
 from etcdmeta.reference.parquet.file_list import ListedFile, select_files
 from etcdmeta.reference.parquet.shard_folder import ShardFolder

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.batches import FALSE, Batch, drop_unused_names, int64, join_batches, match_keys
+from etcdmeta.node.data.batches import FALSE, Batch, drop_unused_names, int64, join_batches, match_keys
 from etcdmeta.reference.parquet.file_list import ListedFile, select_files
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 

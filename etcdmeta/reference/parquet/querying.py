@@ -16,9 +16,9 @@ from operator import attrgetter
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.batches import int64, last_key
-from etcdmeta.node.queries import ShardQuery
-from etcdmeta.node.rows import RowKey, key_before
+from etcdmeta.node.data.batches import int64, last_key
+from etcdmeta.node.data.queries import ShardQuery
+from etcdmeta.node.data.rows import RowKey, key_before
 from etcdmeta.reference.parquet.file_list import ListedFile, select_files
 from etcdmeta.reference.parquet.scanning import Scanner
 from etcdmeta.reference.parquet.selecting import SelectedFiles

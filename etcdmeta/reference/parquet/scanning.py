@@ -16,9 +16,9 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node.batches import NO_ROWS, Batch, count_until, drop_unused_names, int64, last_key
-from etcdmeta.node.rows import RowKey, key_before
-from etcdmeta.node.selection import EVERYTHING, Selection
+from etcdmeta.node.data.batches import NO_ROWS, Batch, count_until, drop_unused_names, int64, last_key
+from etcdmeta.node.data.rows import RowKey, key_before
+from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.reference.parquet.data_file import measure_memory
 from etcdmeta.reference.parquet.file_list import ListedFile, select_files
 from etcdmeta.reference.parquet.selecting import SelectedFiles

@@ -8,8 +8,8 @@ from functools import lru_cache, reduce
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.batches import NO_ROWS, ROW_SCHEMA, Batch, drop_unused_names, join_batches, to_batch
-from etcdmeta.node.selection import EVERYTHING, Selection
+from etcdmeta.node.data.batches import NO_ROWS, ROW_SCHEMA, Batch, drop_unused_names, join_batches, to_batch
+from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.reference.parquet.data_file import DataFile
 from etcdmeta.reference.parquet.file_list import ListedFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.batches import Batch, join_batches
+from etcdmeta.node.data.batches import Batch, join_batches
 from etcdmeta.reference.parquet.data_file import DataFile, EncodedFile, FileStyle, encode_file, noticing_damage
 from etcdmeta.reference.parquet.file_list import LIST_NAME, FileList, FileName, ListedFile, decode_list, encode_list
 from etcdmeta.reference.parquet.pins import is_pinned

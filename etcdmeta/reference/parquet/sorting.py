@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.batches import (
+from etcdmeta.node.data.batches import (
     KEY_COLUMNS,
     NAMES,
     NO_ROWS,

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from etcdmeta.node.batches import ROW_SCHEMA, Batch
+from etcdmeta.node.data.batches import ROW_SCHEMA, Batch
 from etcdmeta.reference.parquet.data_file import (
     COMPACTED,
     EncodedFile,

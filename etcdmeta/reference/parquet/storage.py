@@ -17,11 +17,11 @@ from etcdmeta.agent.disk_space import measure_file
 from etcdmeta.durable_files import is_out_of_space, sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import ColumnStorage, RowKey, ShardStorage
-from etcdmeta.node.batches import from_rows, to_batch
-from etcdmeta.node.pages import split_pages
-from etcdmeta.node.queries import ShardQuery
-from etcdmeta.node.rows import is_intact
-from etcdmeta.node.selection import EVERYTHING, Selection
+from etcdmeta.node.data.batches import from_rows, to_batch
+from etcdmeta.node.data.pages import split_pages
+from etcdmeta.node.data.queries import ShardQuery
+from etcdmeta.node.data.rows import is_intact
+from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.parquet.compaction import compact
 from etcdmeta.reference.parquet.data_file import FRESH

@@ -16,7 +16,7 @@ from etcdmeta import admin
 from etcdmeta.model.leftover_files_rules import find_listed_leftovers
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Selection
-from etcdmeta.node.tombstones import encode_tombstones, make_tombstone
+from etcdmeta.node.data.tombstones import encode_tombstones, make_tombstone
 from etcdmeta.replication.tickets import make_destination
 from tests.benchmarks.ingest.client import TIMEOUT, ask, connect, read_all, wait_until_idle, write_all
 from tests.benchmarks.ingest.nodes import Nodes, start_nodes

@@ -12,9 +12,9 @@ from urllib.parse import urlencode
 
 import pyarrow as pa
 
-from etcdmeta.node.batches import NO_ROWS
-from etcdmeta.node.queries import ShardQuery
-from etcdmeta.node.selection import Selection
+from etcdmeta.node.data.batches import NO_ROWS
+from etcdmeta.node.data.queries import ShardQuery
+from etcdmeta.node.data.selection import Selection
 from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.benchmarks.ingest.baselines import Influxd

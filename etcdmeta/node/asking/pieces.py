@@ -1,0 +1,133 @@
+"""`Piece`: checks some of the points of a write, and cuts their rows into batches. All of it blocks."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from functools import cached_property
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from etcdmeta.model.routing import may_be_series_key, to_series_hash
+from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node.asking.routed_rows import ROUTED_SCHEMA, RoutedRows, split_parts
+from etcdmeta.node.data.batches import TRUE, int64, time_range
+from etcdmeta.node.data.pages import count_first_page
+from etcdmeta.node.data.points import PointSource, refuse_series, refuse_time
+from etcdmeta.node.data.series_memo import SeriesMemo
+from etcdmeta.replication.groups import GROUPS_PER_COMMIT
+
+_LISTS_OF_FIELDS = pa.list_(pa.field("entries", pa.struct({"key": pa.string(), "value": pa.string()})))
+"""Arrow's functions for lists do not take maps."""
+
+_hashes = SeriesMemo(lambda series: to_series_hash(series) if may_be_series_key(series) else None)
+
+
+class Piece:
+    """Points with `POINT_SCHEMA`, from the position ``start`` in their write on. Raises `PointsRefused`."""
+
+    def __init__(self, points: pa.RecordBatch, start: int) -> None:
+        self.start = start
+        self.end = start + len(points)
+        self.version_base = 0
+        """Set this before the first batch. A point without a version gets it, plus its position."""
+        self._points = points
+        self._hashes = _hashes.map(points["series"].dictionary, pa.uint64())
+        self._check_series()
+        self._check_times()
+
+    def _check_series(self) -> None:
+        if not self._hashes.null_count:
+            return
+        series = self._points["series"]
+        index = pc.index(self._hashes.is_null().take(series.indices), TRUE).as_py()
+        if index >= 0:
+            raise refuse_series(self.start + index + 1, series[index].as_py())
+
+    def _check_times(self) -> None:
+        for time in time_range(self._points):
+            if not MIN_TIME <= time < MAX_TIME:
+                raise refuse_time(self.start + pc.index(self._points["time"], int64(time)).as_py() + 1, time)
+
+    @cached_property
+    def unsent(self) -> deque[pa.RecordBatch]:
+        """The rows that no batch has taken, with `ROUTED_SCHEMA`."""
+        points = self._points
+        lists = points["fields"].view(_LISTS_OF_FIELDS)
+        names, values = lists.flatten().flatten()
+        point_of_row = lists.value_parent_indices()
+        first_version = self.version_base + self.start
+        versions = pc.coalesce(points["version"], pa.arange(first_version, first_version + len(points)))
+        columns = {
+            "time": points["time"].take(point_of_row),
+            "series": points["series"].take(point_of_row),
+            "field": names.dictionary_encode(),
+            "version": versions.take(point_of_row),
+            "value": values,
+            "checked": pa.repeat(TRUE, len(values)),
+            "position": pc.add(point_of_row, int64(self.start)),
+        }
+        rows = pa.record_batch(columns, ROUTED_SCHEMA)
+        return deque([rows] if rows else [])
+
+    def has_own_versions(self, rows: pa.RecordBatch) -> bool:
+        """Whether the caller has chosen the versions of all these rows, which are from `take_batch`."""
+        return not self._points["version"].take(pc.subtract(rows["position"], int64(self.start))).null_count
+
+    def take_without_group(self, policy: PolicyView, end: int) -> list[pa.RecordBatch]:
+        """Takes the unsent rows before ``end`` for which no shard group exists."""
+        taken, kept = [], []
+        for rows in self.unsent:
+            lacks_group = _find_times_without_group(rows, policy, end)
+            taken.append(rows.filter(lacks_group))
+            kept.append(rows.filter(pc.invert(lacks_group)) if lacks_group.true_count else rows)
+        self.unsent = deque(filter(None, kept))
+        return taken
+
+    def take_batch(self, policy: PolicyView | None, *, as_rows: bool) -> list[RoutedRows]:
+        """As many rows and shard groups as their owners can store within one timeout, split by their shards.
+
+        The router would split them, too, but on the event loop. ``policy`` is None if the cache does not have it.
+        """
+        if not self.unsent:
+            return []
+        rows = self.unsent.popleft()
+        count = count_first_page(rows, as_rows=as_rows)
+        if count < len(rows):
+            self.unsent.appendleft(rows[count:])
+        batch = RoutedRows(rows[:count], self._hashes)
+        if policy is None:
+            return [batch]
+        parts = list(batch.split_by_group(policy, GROUPS_PER_COMMIT))
+        if len(parts) > GROUPS_PER_COMMIT:
+            self.unsent.appendleft(parts.pop().rows)
+        return split_parts(policy, parts)
+
+
+def _find_times_without_group(rows: pa.RecordBatch, policy: PolicyView, end: int) -> pa.BooleanArray:
+    times = rows["time"]
+    first, last = time_range(rows)
+    lacks_group = pc.less(times, int64(end))
+    for group in policy.groups_between(first, min(last, end - 1)) if first < end else ():
+        is_outside = pc.or_(pc.less(times, int64(group.start)), pc.greater_equal(times, int64(group.effective_end)))
+        lacks_group = pc.and_(lacks_group, is_outside)
+    return lacks_group
+
+
+def read_pieces(source: PointSource) -> Iterator[Piece]:
+    """Unless the source is a stream, all its points are checked before the first piece comes."""
+    if source.total is not None:
+        for piece in _check_pieces(source):
+            if piece.end - piece.start == source.total:
+                yield piece
+                return
+    yield from _check_pieces(source)
+
+
+def _check_pieces(source: PointSource) -> Iterator[Piece]:
+    start = 0
+    for points in filter(None, source.read()):
+        yield Piece(points, start)
+        start += len(points)

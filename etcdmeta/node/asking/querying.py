@@ -1,0 +1,119 @@
+"""`ClusterQuery`: gets one answer for each part of a query, and joins the answers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import aclosing
+from functools import partial
+
+import pyarrow as pa
+
+from etcdmeta.errors import InvalidQuery, QueriesUnsupported, QueryTimedOut
+from etcdmeta.node.asking.parallel import map_in_parallel
+from etcdmeta.node.asking.query_parts import Part, divide
+from etcdmeta.node.asking.reading import RowReader, WantedRows
+from etcdmeta.node.data.batches import key_at, last_key
+from etcdmeta.node.data.queries import Answering, Question, check_answer_size
+from etcdmeta.node.storage.answer_memory import report_memory, run_with_room
+from etcdmeta.node.storage.query_calls import QueryCalls
+from etcdmeta.node.wire.peers import Peers
+from etcdmeta.replication.sends import check_positive
+
+MAX_REQUEST_BYTES = 1_000_000
+
+
+class ClusterQuery:
+    """One call of `DatabaseNode.query`. It runs on the node's event loop."""
+
+    def __init__(
+        self, reader: RowReader, peers: Peers, own_storage: QueryCalls, wanted: WantedRows, request: bytes
+    ) -> None:
+        _check_request(request)
+        self._reader = reader
+        self._peers = peers
+        self._own_storage = own_storage
+        self._wanted = wanted
+        self._request = request
+        self._answer_bytes = 0
+
+    async def run(self, timeout: float) -> pa.Table:
+        check_positive("timeout", timeout)
+        deadline = asyncio.timeout(timeout)
+        try:
+            async with deadline:
+                return await run_with_room(partial(self._ask_all, timeout))
+        except TimeoutError:
+            if not deadline.expired():
+                raise
+            remedy = "select fewer points, or give it a longer timeout"
+            raise QueryTimedOut(f"the query has not ended in {timeout:g} s", value=timeout, remedy=remedy) from None
+
+    async def _ask_all(self, timeout: float) -> pa.Table:
+        self._answer_bytes = 0
+        whole = Part(await self._reader.find_shards(self._wanted), self._wanted.start, self._wanted.end)
+        # Without any shard, the node's own storage answers for no rows. So the result still has its columns.
+        parts = await divide(whole, self._trim) or [whole]
+        return _join_answers(await map_in_parallel(partial(self._collect_answer, timeout=timeout), parts))
+
+    async def _trim(self, part: Part) -> Part | None:
+        trimmed = None
+        async with aclosing(self._reader.read_shards(self._wanted, part.shards, part.start, part.end)) as pages:
+            async for page in pages:
+                start = key_at(page, 0).time if trimmed is None else trimmed.start
+                trimmed = Part(part.shards, start, last_key(page).time + 1)
+        return trimmed
+
+    async def _collect_answer(self, part: Part, timeout: float) -> pa.Table:
+        answer = None
+        async with aclosing(self._ask(part, timeout)) as answering:
+            while answer is None:
+                answer = await anext(answering)
+        self._answer_bytes += answer.nbytes
+        check_answer_size(self._answer_bytes)
+        report_memory(self, self._answer_bytes)
+        return answer
+
+    def _ask(self, part: Part, timeout: float) -> Answering:
+        question = Question(self._request, part.start, part.end, self._wanted.selection)
+        if len(part.shards) == 1:
+            (shard,) = part.shards
+            ask_owner = partial(self._peers.query, question=question, timeout=timeout)
+            return self._reader.ask_owners(self._wanted, shard, ask_owner)
+        read_merged = partial(self._reader.read_shards, self._wanted, part.shards, part.start, part.end)
+        return self._own_storage.answer(question, read_merged)
+
+
+def _check_request(request: object) -> None:
+    if not isinstance(request, bytes):
+        kind = type(request).__name__
+        remedy = "encode it, for example with json.dumps(request).encode()"
+        raise InvalidQuery(f"the request has the type {kind}", value=kind, rule="it is bytes", remedy=remedy)
+    if len(request) > MAX_REQUEST_BYTES:
+        raise InvalidQuery(
+            f"the request has {len(request):,} bytes",
+            value=len(request),
+            rule=f"it has at most {MAX_REQUEST_BYTES:,}",
+            remedy="name the series in the selection, or split the query",
+        )
+
+
+def _join_answers(answers: Sequence[pa.Table]) -> pa.Table:
+    """An answer without rows does not count, because a storage may have had to guess its types."""
+    first, *others = [answer for answer in answers if answer] or answers[:1]
+    for other in others:
+        if other.column_names != first.column_names:  # Arrow would fill a missing column with nulls.
+            raise _disagreement(f"{first.column_names} and {other.column_names}")
+    try:
+        return pa.concat_tables([first, *others], promote_options="default")
+    except (pa.ArrowInvalid, pa.ArrowTypeError) as error:
+        raise _disagreement(str(error)) from None
+
+
+def _disagreement(what: str) -> QueriesUnsupported:
+    return QueriesUnsupported(
+        f"the storages have answered with different columns: {what}",
+        value=what,
+        rule="all answers to a query have the same names and types of columns",
+        remedy="give the answer fixed types, and run the same program on all nodes",
+    )

@@ -1,0 +1,85 @@
+"""`RoutedRows`: many rows that the router treats as one point."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from operator import methodcaller
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from etcdmeta.model.retention import group_window
+from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.node.data.batches import ROW_SCHEMA, Batch, join_batches, time_range
+
+ROUTED_SCHEMA = ROW_SCHEMA.append(pa.field("position", pa.int64()))
+"""``position``: of the row's point in its write."""
+
+
+class RoutedRows:
+    """At least one row with `ROUTED_SCHEMA`. ``hashes``: of each entry in the dictionary of its series.
+
+    After `split_by_shard`, ``time`` and ``series_hash`` lead the router to the shard of all the rows.
+    """
+
+    def __init__(self, rows: pa.RecordBatch, hashes: pa.Array, series_hash: int = 0, shard_count: int = 1) -> None:
+        self.rows = rows
+        self.hashes = hashes
+        self.time, self._last_time = time_range(rows)
+        self.series_hash = series_hash
+        self._shard_count = shard_count
+        """The hash of each row leaves the remainder ``series_hash`` when it is divided by this number."""
+
+    def with_rows(self, rows: pa.RecordBatch) -> RoutedRows:
+        """For a part of the rows."""
+        return RoutedRows(rows, self.hashes, self.series_hash, self._shard_count)
+
+    def split_by_group(self, policy: PolicyView, limit: int | None = None) -> Iterator[RoutedRows]:
+        """One part for each shard group, existing or missing. After ``limit`` parts, one more has all later rows."""
+        if self._last_time < _find_end_of_group(policy, self.time):
+            yield self
+            return
+        rest = self.rows.take(pc.sort_indices(self.rows["time"]))
+        parts = 0
+        while rest and parts != limit:
+            end = _find_end_of_group(policy, rest["time"][0].as_py())
+            count = bisect_left(rest["time"], end, key=methodcaller("as_py"))
+            yield self.with_rows(rest[:count])
+            rest = rest[count:]
+            parts += 1
+        if rest:
+            yield self.with_rows(rest)
+
+    def split_by_shard(self, policy: PolicyView) -> Iterator[RoutedRows]:
+        """The rows must be those of one group. They stay together while that is missing."""
+        group = policy.group_at(self.time)
+        if group is None or len(group.shards) == self._shard_count:
+            yield self
+            return
+        count = len(group.shards)
+        divisor = pa.scalar(count, pa.uint64())
+        multiples = pc.multiply(pc.divide(self.hashes, divisor), divisor)  # Older versions of pyarrow lack `modulo`.
+        remainders = pc.subtract(self.hashes, multiples).take(self.rows["series"].indices)
+        for remainder in remainders.unique():
+            yield RoutedRows(self.rows.filter(pc.equal(remainders, remainder)), self.hashes, remainder.as_py(), count)
+
+
+def _find_end_of_group(policy: PolicyView, time: int) -> int:
+    """The times from this one up to the result have the same group, or lack the same one."""
+    group = policy.group_at(time)
+    if group is not None:
+        return group.effective_end
+    _, end = group_window(time, policy.group_duration)
+    later_starts = [other.start for other in policy.groups_between(time, end - 1) if other.start > time]
+    return min(later_starts, default=end)
+
+
+def split_parts(policy: PolicyView, parts: Sequence[RoutedRows]) -> list[RoutedRows]:
+    """For the router. It does no work on the rows of a part that already fits one shard."""
+    of_groups = [of_group for part in parts for of_group in part.split_by_group(policy)]
+    return [of_shard for of_group in of_groups for of_shard in of_group.split_by_shard(policy)]
+
+
+def join_parts(parts: Sequence[RoutedRows]) -> Batch:
+    return join_batches([part.rows.select(ROW_SCHEMA.names) for part in parts])

@@ -1,0 +1,256 @@
+"""Rows as Arrow record batches, which is how they travel from the router to the storage, and through every copy.
+
+A *batch* has `ROW_SCHEMA` and no nulls. Each has its own dictionaries, which may be unsorted and have unused entries.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, TypeAlias
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from etcdmeta.node.data.rows import Row, RowKey, compute_checksum
+
+Batch: TypeAlias = pa.RecordBatch
+
+NAMES = pa.dictionary(pa.int32(), pa.string())
+"""For series and fields. A long series key is in memory once, however many rows it has."""
+
+ROW_SCHEMA = pa.schema(
+    {
+        "time": pa.int64(),
+        "series": NAMES,
+        "field": NAMES,
+        "version": pa.int64(),
+        "value": pa.string(),
+        "checked": pa.bool_(),
+    }
+)
+"""The columns of `Row`. ``checked`` is false if the row was once stored without a checksum, and so may have changed."""
+
+KEY_COLUMNS = ("time", "series", "field")
+NO_ROWS: Batch = pa.RecordBatch.from_pylist([], ROW_SCHEMA)
+TRUE = pa.scalar(True, pa.bool_())
+FALSE = pa.scalar(False, pa.bool_())
+
+
+def int64(number: int) -> pa.Scalar:
+    """For Arrow's functions. To guess the type of a plain number takes them longer than to work on a small batch."""
+    return pa.scalar(number, pa.int64())
+
+
+def string(text: str | None) -> pa.Scalar:
+    """Makes a scalar for Arrow's functions, like `int64`."""
+    return pa.scalar(text, pa.string())
+
+
+def replace_column(batch: Batch, name: str, column: pa.Array) -> Batch:
+    return batch.set_column(batch.schema.get_field_index(name), name, column)
+
+
+def has_nulls(batch: Batch) -> bool:
+    columns = (*batch.columns, batch["series"].dictionary, batch["field"].dictionary)
+    return any(column.null_count for column in columns)
+
+
+def find_zeroed_keys(batch: Batch) -> pa.BooleanArray:
+    """Whether zeros seem to have replaced the end of a row without a checksum, beginning within its key.
+
+    No other copy has that key, so none would ever correct the row.
+    """
+    fields = batch["field"]
+    return pc.and_not(pc.ends_with(fields.dictionary, "\0").take(fields.indices), batch["checked"])
+
+
+# --- Conversions
+
+
+def to_batch(table: Any) -> Batch:
+    """Converts a table or record batch that has the columns of `ROW_SCHEMA`, perhaps in other types.
+
+    Raises KeyError and Arrow's errors. Nulls stay.
+    """
+    if isinstance(table, pa.RecordBatch) and table.schema == ROW_SCHEMA:
+        return table
+    columns = []
+    for wanted in ROW_SCHEMA:
+        column = table[wanted.name]
+        if isinstance(column, pa.ChunkedArray):
+            column = column.combine_chunks()
+        if wanted.type == NAMES and not pa.types.is_dictionary(column.type):
+            column = column.cast(pa.string()).dictionary_encode()
+        columns.append(column if column.type == wanted.type else column.cast(wanted.type))
+    return pa.RecordBatch.from_arrays(columns, schema=ROW_SCHEMA)
+
+
+def from_rows(rows: Sequence[Row]) -> Batch:
+    """The rows must be intact. Those with a checksum count as checked."""
+    if not rows:
+        return NO_ROWS
+    times, series, fields, versions, values, checksums = zip(*rows, strict=True)
+    checked = [checksum is not None for checksum in checksums]
+    columns = zip((times, series, fields, versions, values, checked), ROW_SCHEMA.types, strict=True)
+    return pa.RecordBatch.from_arrays([pa.array(items, kind) for items, kind in columns], schema=ROW_SCHEMA)
+
+
+def to_rows(batch: Batch) -> list[Row]:
+    """Without checksums."""
+    return list(map(Row, *_to_lists(batch)))
+
+
+def to_checked_rows(batch: Batch) -> list[Row]:
+    """Each row that counts as checked gets its checksum."""
+    rows = zip(to_rows(batch), batch["checked"].to_pylist(), strict=True)
+    return [Row(*row[:-1], compute_checksum(row)) if is_checked else row for row, is_checked in rows]
+
+
+def _to_lists(batch: Batch) -> list[list[Any]]:
+    times, versions, values = (batch[name].to_pylist() for name in ("time", "version", "value"))
+    return [times, _list_names(batch["series"]), _list_names(batch["field"]), versions, values]
+
+
+def _list_names(column: pa.DictionaryArray) -> list[str]:
+    """Equal names are one object."""
+    if len(column.dictionary) > len(column):
+        column = _drop_unused(column)
+    return list(map(column.dictionary.to_pylist().__getitem__, column.indices.to_pylist()))
+
+
+# --- Dictionaries
+
+
+def drop_unused_names(batch: Batch) -> Batch:
+    """A part of a batch still has the dictionaries of the whole. Call this before it is sent or stored."""
+    for name in ("series", "field"):
+        batch = replace_column(batch, name, _drop_unused(batch[name]))
+    return batch
+
+
+def _drop_unused(column: pa.DictionaryArray) -> pa.DictionaryArray:
+    if len(column.dictionary) <= 1:
+        return column
+    used = column.indices.dictionary_encode()
+    if len(used.dictionary) == len(column.dictionary):
+        return column
+    return pa.DictionaryArray.from_arrays(used.indices, column.dictionary.take(used.dictionary), safe=False)
+
+
+def renumber_names(column: pa.DictionaryArray) -> pa.DictionaryArray:
+    """The dictionary has each name once, in the order of its first row. So equal columns have equal bytes."""
+    used = column.indices.dictionary_encode()
+    names = column.dictionary.take(used.dictionary).dictionary_encode()
+    return pa.DictionaryArray.from_arrays(names.indices.take(used.indices), names.dictionary, safe=False)
+
+
+def rank_names(column: pa.DictionaryArray) -> pa.Array:
+    """For each row a number from 1 on. The numbers compare as the names do."""
+    return pc.rank(column.dictionary, tiebreaker="dense").view(pa.int64()).take(column.indices)
+
+
+def join_batches(batches: Sequence[Batch]) -> Batch:
+    """All their rows, in the given order."""
+    filled = [batch for batch in batches if batch]
+    if len(filled) > 1:
+        return pa.concat_batches(filled)
+    return filled[0] if filled else NO_ROWS
+
+
+# --- Keys
+
+
+def key_at(batch: Batch, index: int) -> RowKey:
+    return RowKey(*(batch[name][index].as_py() for name in KEY_COLUMNS))
+
+
+def count_points(batch: Batch, after: RowKey | None) -> int:
+    """How many points begin in a sorted batch that is not empty. ``after``: the key of the row before it."""
+    times, series = batch["time"], batch["series"]
+    numbers = series.indices
+    begins_point = pc.or_(pc.not_equal(times[1:], times[:-1]), pc.not_equal(numbers[1:], numbers[:-1]))
+    continues_point = after is not None and after[:2] == (times[0].as_py(), series[0].as_py())
+    return int(begins_point.true_count) + (0 if continues_point else 1)
+
+
+def last_key(batch: Batch) -> RowKey:
+    return key_at(batch, len(batch) - 1)
+
+
+def count_until(batch: Batch, key: RowKey) -> int:
+    """How many rows of an ordered batch have this key or an earlier one."""
+    if not batch or key_at(batch, 0) > key:
+        return 0
+    if last_key(batch) <= key:
+        return len(batch)
+    return bisect_right(range(len(batch)), key, key=partial(key_at, batch))
+
+
+def time_range(batch: Batch) -> tuple[int, int]:
+    """The least and the greatest time. There must be a row."""
+    extremes = pc.min_max(batch["time"]).as_py()
+    return extremes["min"], extremes["max"]
+
+
+def find_misplaced_time(batch: Batch, after: RowKey, end: int) -> int | None:
+    """The time of a row that is outside of the range, or does not follow its predecessor. None if there is none."""
+    if not batch:
+        return None
+    first, last = key_at(batch, 0), last_key(batch)
+    if first <= after:
+        return first.time
+    if last.time >= end:
+        return last.time
+    follows = _follows_predecessor(batch["time"], rank_series_and_field(batch))
+    if follows.false_count:
+        return key_at(batch, pc.index(follows, FALSE).as_py() + 1).time
+    return None
+
+
+def rank_series_and_field(batch: Batch) -> pa.Array:
+    fields = batch["field"]
+    return pc.add(pc.multiply(rank_names(batch["series"]), int64(len(fields.dictionary))), rank_names(fields))
+
+
+def _follows_predecessor(times: pa.Array, names: pa.Array) -> pa.BooleanArray:
+    """For each row but the first, whether its key is greater than that of the row before it."""
+    has_same_time = pc.equal(times[1:], times[:-1])
+    return pc.if_else(has_same_time, pc.greater(names[1:], names[:-1]), pc.greater(times[1:], times[:-1]))
+
+
+def keep_newest(batch: Batch) -> Batch:
+    """The rows in the order of their keys. Of those with the same key, the greatest version and value stays."""
+    if len(batch) <= 1:
+        return batch
+    times, names = batch["time"], rank_series_and_field(batch)
+    if not _follows_predecessor(times, names).false_count:
+        return batch
+    order = _sort({"time": times, "names": names})
+    follows = _follows_predecessor(times.take(order), names.take(order))
+    if follows.false_count:
+        ties = {name: batch[name] for name in ("version", "value", "checked")}
+        is_last_of_key = pa.concat_arrays([follows, pa.repeat(TRUE, 1)])
+        order = _sort({"time": times, "names": names, **ties}).filter(is_last_of_key)
+    return batch.take(order)
+
+
+def _sort(columns: dict[str, pa.Array]) -> pa.Array:
+    return pc.sort_indices(pa.record_batch(columns), sort_keys=[(name, "ascending") for name in columns])
+
+
+def match_keys(page: Batch, others: Batch) -> pa.Array:
+    """For each row of a page, the index of the row with its key among ``others``, or null."""
+    own_keys = other_keys = int64(0)
+    for name in KEY_COLUMNS:
+        # Each part of a key becomes one digit of a number. A page has too few rows for that number to overflow.
+        if name == "time":
+            own, other = page[name].dictionary_encode(), others[name].dictionary_encode()
+        else:
+            own, other = renumber_names(page[name]), others[name]
+        other_digits = pc.index_in(other.dictionary, value_set=own.dictionary).take(other.indices)
+        base = int64(len(own.dictionary))
+        own_keys = pc.add(pc.multiply_checked(own_keys, base), own.indices)
+        other_keys = pc.add(pc.multiply_checked(other_keys, base), other_digits)
+    return pc.index_in(own_keys, value_set=other_keys)

@@ -1,0 +1,189 @@
+"""Finds the measurement and the tags in an array of series keys. Pass a dictionary, which has each key once."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Set
+from functools import cached_property
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from etcdmeta.model.routing import series_key, split_series_key
+from etcdmeta.node.data.batches import int64, string
+
+SEPARATORS = ", ="
+"""In a tag, and in the name of a field, each of these gets a backslash."""
+_MEASUREMENT = r"(?:\\,|[^,])*(?:\\,|[^,\\])"
+_TEXT = r"(?:(?:\\[,=]|[^,=])*(?:\\[,=]|[^,=\\]))?"
+_TAGS = f"(?:,{_TEXT}={_TEXT})*"
+_WELL_FORMED = f"^{_MEASUREMENT}{_TAGS}$"
+"""In such a key, no name ends with a backslash."""
+_STAND_INS = {b"\\,": b"\xfe", b"\\=": b"\xff"}
+"""Bytes that UTF-8 does not have. While they replace the escapes, each comma and ``=`` in a key is a separator."""
+_FIRST = int64(0)
+_MAX_SEARCHES = 2
+"""To split keys without escapes takes longer than to search them for so many tags."""
+
+
+def escape_name(name: str) -> str:
+    """Escapes the name of a tag or a field."""
+    for separator in SEPARATORS:
+        name = name.replace(separator, "\\" + separator)
+    return name
+
+
+def has_measurement(keys: pa.StringArray, measurement: str) -> pa.BooleanArray:
+    """``measurement`` is not escaped."""
+    spelled = series_key(measurement, {}).decode()
+    without_tags = pc.equal(keys, string(spelled))
+    if spelled.endswith("\\"):  # A comma after it is a part of another measurement's name.
+        return without_tags
+    return pc.or_(without_tags, pc.starts_with(keys, spelled + ","))
+
+
+def find_tag(keys: pa.StringArray, name: str) -> pa.StringArray:
+    """The tag's value in each key, or null. Neither ``name`` nor the result is escaped."""
+    has_escapes = pc.any(pc.match_substring_regex(keys, r"\\")).as_py()
+    if not has_escapes:
+        return _extract_plain(keys, name)
+    label = re.escape(f",{escape_name(name)}=")
+    values = _unescape(_extract(keys, f"^{_MEASUREMENT}{_TAGS}{label}(?P<value>{_TEXT}){_TAGS}$"))
+    is_well_formed = pc.match_substring_regex(keys, _WELL_FORMED)
+    if pc.all(is_well_formed).as_py():
+        return values
+    # A pattern could match the others in several ways, but a key must have one meaning.
+    others = pc.filter(keys, pc.invert(is_well_formed)).unique()
+    other_values = pa.array([_read_tag(key, name) for key in others.to_pylist()], values.type)
+    return pc.if_else(is_well_formed, values, other_values.take(pc.index_in(keys, value_set=others)))
+
+
+def make_label(name: str) -> bytes:
+    """The form in which `SplitKeys` has the name of a tag."""
+    label = escape_name(name).encode()
+    for escape, stand_in in _STAND_INS.items():
+        label = label.replace(escape, stand_in)
+    return label
+
+
+class SplitKeys:
+    """Answers many questions about the same keys, which it splits at most once. `find_tag` searches each time."""
+
+    def __init__(self, keys: pa.StringArray) -> None:
+        self._keys = keys
+        self._values: dict[str, pa.StringArray] = {}
+
+    @cached_property
+    def measurements(self) -> pa.StringArray:
+        """With their escapes, as `series_key` spells them."""
+        return self._restore(pc.list_element(pc.split_pattern(self._protected, ",", max_splits=1), _FIRST))
+
+    def find_labels(self, labels: Set[bytes]) -> set[bytes]:
+        """Those of the labels whose tags some key may have."""
+        if len(labels) <= _MAX_SEARCHES:
+            return set(labels)
+        found = self._labels & labels
+        if self._is_ambiguous is not None:
+            for _, tags in map(split_series_key, self._keys.filter(self._is_ambiguous).to_pylist()):
+                found.update(labels & set(map(make_label, tags)))
+        return found
+
+    def find_tag(self, name: str) -> pa.StringArray:
+        """The result of the function `find_tag`."""
+        if name not in self._values:
+            may_search = not self._has_escapes and len(self._values) < _MAX_SEARCHES
+            self._values[name] = _extract_plain(self._keys, name) if may_search else self._pick_values(name)
+        return self._values[name]
+
+    def _pick_values(self, name: str) -> pa.StringArray:
+        prefix, tags = make_label(name) + b"=", self._tags
+        has_name = pc.starts_with(tags.dictionary, prefix).take(tags.indices)
+        places = pc.index_in(self._key_numbers, value_set=self._keys_of_tags.filter(has_name))
+        found = tags.dictionary.take(tags.indices.filter(has_name).take(places))
+        values = self._restore(pc.binary_replace_slice(found, 0, len(prefix), b""))
+        if self._has_escapes:
+            values = _unescape(values)
+        if self._is_ambiguous is not None:
+            searched = find_tag(self._keys.filter(self._is_ambiguous), name)
+            values = pc.replace_with_mask(values, self._is_ambiguous, searched)
+        return values
+
+    @cached_property
+    def _has_escapes(self) -> bool:
+        """Whether any key has a backslash.
+
+        It may be true for a slice that has none. A pattern would take several times longer.
+        """
+        *_, text = self._keys.buffers()
+        return b"\\" in text.to_pybytes()
+
+    @cached_property
+    def _is_ambiguous(self) -> pa.BooleanArray | None:
+        """For each key, whether a backslash in it may not be an escape. None if there is no such key."""
+        if not self._has_escapes:
+            return None
+        is_ambiguous = pc.and_not(
+            pc.match_substring_regex(self._keys, r"\\"), pc.match_substring_regex(self._keys, _WELL_FORMED)
+        )
+        return is_ambiguous if is_ambiguous.true_count else None
+
+    @cached_property
+    def _protected(self) -> pa.BinaryArray:
+        keys = self._keys.cast(pa.binary())
+        if self._has_escapes:
+            for escape, stand_in in _STAND_INS.items():
+                keys = pc.replace_substring(keys, escape, stand_in)
+        return keys
+
+    def _restore(self, texts: pa.BinaryArray) -> pa.StringArray:
+        if self._has_escapes:
+            for escape, stand_in in _STAND_INS.items():
+                texts = pc.replace_substring(texts, stand_in, escape)
+        return texts.view(pa.string())
+
+    @cached_property
+    def _parts(self) -> pa.ListArray:
+        """The measurement and the tags of each key.
+
+        The first part of each key begins with a stray byte, so that no measurement is taken for a tag.
+        """
+        return pc.split_pattern(pc.binary_replace_slice(self._protected, 0, 0, b"\xfd"), ",")
+
+    @cached_property
+    def _tags(self) -> pa.DictionaryArray:
+        return self._parts.flatten().dictionary_encode()
+
+    @cached_property
+    def _keys_of_tags(self) -> pa.Array:
+        return pc.list_parent_indices(self._parts)
+
+    @cached_property
+    def _key_numbers(self) -> pa.Array:
+        return pc.indices_nonzero(self._keys.is_valid()).view(pa.int64())
+
+    @cached_property
+    def _labels(self) -> set[bytes]:
+        return set(
+            pc.list_element(pc.split_pattern(self._tags.dictionary, "=", max_splits=1), _FIRST).unique().to_pylist()
+        )
+
+
+def _extract_plain(keys: pa.StringArray, name: str) -> pa.StringArray:
+    """Like `find_tag`, for keys without escapes. This pattern is many times faster."""
+    return _extract(keys, re.escape(f",{escape_name(name)}=") + "(?P<value>[^,]*)")
+
+
+def _unescape(values: pa.StringArray) -> pa.StringArray:
+    for separator in SEPARATORS:
+        values = pc.replace_substring(values, "\\" + separator, separator)
+    return values
+
+
+def _read_tag(key: str, name: str) -> str | None:
+    _, tags = split_series_key(key)
+    return tags.get(name)
+
+
+def _extract(keys: pa.StringArray, pattern: str) -> pa.StringArray:
+    (values,) = pc.extract_regex(keys, pattern).flatten()
+    return values

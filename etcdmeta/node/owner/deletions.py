@@ -1,0 +1,83 @@
+"""`GuardedDeletions`: what a node does for the deletions of this node and of others."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import aclosing
+from enum import StrEnum
+
+import pyarrow as pa
+from pydantic import BaseModel
+
+from etcdmeta.errors import NodeBusy, ShardUnavailable, StaleRoute, WaitTimedOut
+from etcdmeta.node.data.queries import Answering
+from etcdmeta.node.data.tombstones import Tombstone
+from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.replication import Gate, Ticket
+
+
+class TicketUse(StrEnum):
+    """The kind of request for which the asker has made its ticket."""
+
+    WRITE = "write"
+    READ = "read"
+    EXPORT = "export"
+
+
+class Inventory(BaseModel):
+    """``shards``: those of which a node has files. ``missing_method``: what its storage lacks for deletions."""
+
+    shards: list[int]
+    missing_method: str = ""
+
+
+class TombstonesFirst(ShardUnavailable):
+    """The asker of an export has not fetched the shard's tombstones."""
+
+
+class GuardedDeletions:
+    """The methods raise the errors of `Admission` and of `LocalShards`."""
+
+    def __init__(self, gate: Gate, shards: LocalShards) -> None:
+        self._gate = gate
+        self._shards = shards
+
+    async def add_tombstones(self, ticket: Ticket, tombstones: Sequence[Tombstone]) -> None:
+        async with self._gate.admit(ticket) as shard_id:
+            await self._shards.deletions.add(shard_id, tombstones)
+
+    async def list_tombstones(self, ticket: Ticket, use: TicketUse) -> list[Tombstone]:
+        gate = self._gate
+        ask_gate = {TicketUse.WRITE: gate.admit, TicketUse.READ: gate.read, TicketUse.EXPORT: gate.export}[use]
+        try:
+            async with ask_gate(ticket) as shard_id:
+                return await self._shards.deletions.list_tombstones(shard_id, may_be_damaged=use is TicketUse.WRITE)
+        except WaitTimedOut as error:
+            raise NodeBusy(error.message, value=ticket.shard_id, remedy=error.remedy) from error
+
+    async def require_no_tombstones(self, ticket: Ticket) -> None:
+        """Before an export to an asker that has fetched none. Later ones go to it as they go to this node."""
+        if await self.list_tombstones(ticket, TicketUse.EXPORT):
+            raise TombstonesFirst(
+                f"shard {ticket.shard_id} has deleted points, and the asking node does not know deletions",
+                value=ticket.shard_id,
+                remedy="upgrade that node",
+            )
+
+    async def await_erasure(self, ticket: Ticket) -> Answering:
+        """The answer is an empty table. This is outside of the gate, so that it keeps no healing waiting."""
+        self._require_own(ticket)
+        async with aclosing(self._shards.deletions.await_erasure(ticket.shard_id)) as steps:
+            async for _ in steps:
+                yield None
+        yield pa.table({})
+
+    async def take_inventory(self, ticket: Ticket) -> Inventory:
+        self._require_own(ticket)
+        return Inventory(
+            shards=await self._shards.list_ids(), missing_method=self._shards.deletions.find_missing_method()
+        )
+
+    def _require_own(self, ticket: Ticket) -> None:
+        if ticket.node_id != self._gate.node_id:
+            raise StaleRoute(f"this is node {self._gate.node_id}, not node {ticket.node_id}", value=str(ticket))

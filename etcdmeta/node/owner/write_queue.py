@@ -1,0 +1,110 @@
+"""`WriteQueue`: the writes that an owner has accepted, and how they move on."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from etcdmeta.errors import NodeBusy
+from etcdmeta.node.data.batches import NO_ROWS, Batch
+from etcdmeta.node.data.pages import split_batch
+from etcdmeta.replication import Ticket
+from etcdmeta.replication.backlog import Backlog
+
+LOOK_SECONDS = 0.25
+MAX_WAITING_BYTES = 32_000_000
+"""Of rows on the wire."""
+_ROWS_PER_STEP = 500
+"""A large write counts as several steps of progress. Otherwise a node would seem slow to the sender of a small one."""
+
+Reports = AsyncGenerator[int | None, None]
+
+
+@dataclass(slots=True, eq=False)
+class _Waiting:
+    since: float
+    unreported_progress: int | None = None
+
+
+class WriteQueue:
+    """Belongs to one event loop. ``write`` stores rows inside the gate."""
+
+    def __init__(
+        self,
+        node_id: int,
+        write: Callable[[Ticket, Batch], Awaitable[None]],
+        has_columns: Callable[[Ticket], bool],
+        send_timeout: float,
+    ) -> None:
+        self.progress = 0
+        """Grows with each write that is stored."""
+        self._node_id = node_id
+        self._write = write
+        self._has_columns = has_columns
+        self._send_timeout = send_timeout
+        self._backlog = Backlog(max_bytes=MAX_WAITING_BYTES)
+        self._waiting: dict[asyncio.Task[None], _Waiting] = {}
+
+    def find_refusal(self) -> NodeBusy | None:
+        """None if there is room for another write."""
+        try:
+            self._backlog.require_room(self._node_id)
+        except NodeBusy as refusal:
+            return refusal
+        return None
+
+    def store(self, ticket: Ticket, rows: Batch, size: int) -> Reports:
+        """Ends when the rows are durable, and raises the errors of ``write``. Closing it gives the write up.
+
+        Until then it yields every `LOOK_SECONDS`: `progress` if the write has come closer to its turn, or else None.
+        """
+        return self._report(partial(self._store, ticket, rows, size))
+
+    def follow(self, write: Callable[[], Awaitable[None]]) -> Reports:
+        """Like `store`, for a write of something other than rows."""
+
+        async def store(own: _Waiting) -> None:
+            await write()
+            self._note_stored(NO_ROWS, own)
+
+        return self._report(store)
+
+    async def _report(self, store: Callable[[_Waiting], Coroutine[Any, Any, None]]) -> Reports:
+        waiting = _Waiting(time.monotonic())
+        task = asyncio.create_task(store(waiting))
+        self._waiting[task] = waiting
+        task.add_done_callback(self._forget)
+        try:
+            while not task.done():
+                await asyncio.wait([task], timeout=LOOK_SECONDS)
+                if not task.done():
+                    progress, waiting.unreported_progress = waiting.unreported_progress, None
+                    yield progress
+            task.result()
+        finally:
+            task.cancel()  # it is not awaited, because it continues until a running call of the storage returns
+
+    async def _store(self, ticket: Ticket, rows: Batch, size: int, own: _Waiting) -> None:
+        # A router sends a full batch of columns until it learns that this shard keeps rows.
+        pages = split_batch(rows, as_rows=True) if rows and not self._has_columns(ticket) else [rows]
+        with self._backlog.holding(size):
+            for page in pages:
+                await self._write(ticket, page)
+                self._note_stored(page, own)
+
+    def _note_stored(self, rows: Batch, own: _Waiting) -> None:
+        self.progress += max(1, math.ceil(len(rows) / _ROWS_PER_STEP))
+        for other in self._waiting.values():
+            # A write that is overtaken by much later ones waits for a shard that hangs.
+            if own.since < other.since + self._send_timeout:
+                other.unreported_progress = self.progress
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        del self._waiting[task]
+        if not task.cancelled():
+            task.exception()  # otherwise asyncio would log the error of a write that was given up
