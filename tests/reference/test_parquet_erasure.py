@@ -1,6 +1,7 @@
 """`ParquetStorage.erase_rows`: the values leave every file, also across crashes, writes and queries."""
 
 import shutil
+from pathlib import Path
 
 import duckdb
 import polars
@@ -104,21 +105,35 @@ def make_row_groups(folder, rows):
 
 
 @pytest.mark.parametrize("distinct_values", [2, 400])
-def test_other_row_groups_are_copied_and_other_programs_read_the_result(tmp_path, distinct_values):
+def test_other_programs_read_the_result(tmp_path, distinct_values):
     rows = [row(time, f"host {time // 10}", value=f"{time % distinct_values}i") for time in range(-200, 200)]
     storage = make_row_groups(tmp_path, rows)
     for erased in (rows[:30], rows[202:220], rows[370:]):
         erase(storage, keys_of(erased))
         rows = [each for each in rows if each not in erased]
     assert read(storage) == recover(storage) == rows
-    selected = storage.scan_selected(SHARD, FIRST_KEY, 200, 400, Selection(fields="v"))
-    assert to_checked_rows(selected) == rows  # The row group with two rows has no dictionary of values.
     [listed], [path] = listed_files(storage), data_files(storage)
     assert (listed.first_time, listed.last_time) == (-170, 169)
-    metadata = pq.read_metadata(path)
-    assert (metadata.num_row_groups, metadata.num_rows) == (18, len(rows))
+    assert pq.read_metadata(path).num_rows == len(rows)
     expected = [(*each[:5], True) for each in rows]
     assert duckdb.read_parquet(str(path)).fetchall() == polars.read_parquet(path).rows() == expected
+
+
+def test_a_file_with_uneven_row_groups_can_be_read_and_erased_from(tmp_path):
+    """Commit a45ab2f2 wrote this shard. Its row groups have 10, 2, 20 and 11 rows, which `encode_file` cannot produce.
+
+    Only the second has no dictionary of values.
+    """
+    storage = ParquetStorage(tmp_path)
+    shutil.copytree(Path(__file__).with_name("uneven_row_groups"), storage.shard_path(SHARD))
+    kept = [row(time, f"host {time // 10}", value=f"{time % 2}i") for time in (*range(30, 42), *range(60, 90))]
+    secret = ERASED[90]
+    selected = storage.scan_selected(SHARD, FIRST_KEY, 200, 400, Selection(fields="v"))
+    assert to_checked_rows(selected) == kept
+    assert read(storage) == recover(storage) == [*kept, secret]
+    erase(storage, keys_of([secret]))
+    assert read(storage) == recover(storage) == kept
+    assert not find_secrets(storage)
 
 
 def test_a_value_leaves_the_dictionaries_of_other_row_groups(tmp_path):

@@ -4,7 +4,7 @@ In reading order: `storage` has the class. `shard_folder` changes the files of o
 `file_list` and `data_file` are the two formats. `scanning` merges files for a reader, and `compaction` merges them on
 the disk; both use `sorting`. `overwritten` finds the files that are mostly obsolete. `selecting` finds the selected
 rows in a file. `querying` reads the rows of a query, while `pins` keeps its files on the disk. `erasing` takes deleted
-rows out of the files, with `splicing` and `thrift`.
+rows out of the files.
 """
 
 from etcdmeta.reference.parquet.storage import ParquetStorage

@@ -2,6 +2,8 @@
 
 Parquet's own checksums leave out the footer and the headers of pages. So the file's name has the CRC-32 of the footer,
 and the footer has that of each row group. A reader can check one row group without reading the others.
+
+A reader must accept row groups that differ in their size, and in whether they have a dictionary of values.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ class RowGroup(NamedTuple):
 
 
 def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
-    """Keeps the order of the rows."""
+    """Encodes the rows as a Parquet file, in the given order."""
     sink = io.BytesIO()
     groups: list[RowGroup] = []
     memory_bytes = _measure_values(rows["value"])
@@ -107,21 +109,11 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
             memory_bytes += group.drop_columns("value").nbytes
             groups.append(RowGroup(start, sink.tell(), zlib.crc32(sink.getvalue()[start:])))
             start = sink.tell()
-        writer.add_key_value_metadata({_METADATA_KEY: encode_metadata(shard_id, groups)})
+        writer.add_key_value_metadata({_METADATA_KEY: json.dumps({"shard": shard_id, "row_groups": groups})})
     content = sink.getvalue()
-    if find_footer(content) != start:  # such a file would be acknowledged, and then count as damaged
+    if _find_footer(content) != start:  # such a file would be acknowledged, and then count as damaged
         raise RuntimeError(f"pyarrow {pa.__version__} does not write a row group at once: install another version")
     return EncodedFile(content, zlib.crc32(content[start:]), memory_bytes, *time_range(rows))
-
-
-def encode_metadata(shard_id: int, groups: Sequence[RowGroup]) -> bytes:
-    """What the storage adds to the footer."""
-    return json.dumps({"shard": shard_id, "row_groups": groups}).encode()
-
-
-def decode_metadata(content: bytes) -> tuple[int, list[RowGroup]]:
-    metadata = json.loads(content)
-    return metadata["shard"], [RowGroup(*group) for group in metadata["row_groups"]]
 
 
 def measure_memory(rows: Batch) -> int:
@@ -193,7 +185,7 @@ def _minimize_dictionary(column: pa.DictionaryArray) -> pa.DictionaryArray:
     return column
 
 
-def find_footer(content: bytes | memoryview) -> int:
+def _find_footer(content: bytes | memoryview) -> int:
     metadata_bytes = int.from_bytes(content[-_TRAILER_BYTES:][:4], "little")
     return max(0, len(content) - _TRAILER_BYTES - metadata_bytes)
 
@@ -222,9 +214,10 @@ class DataFile:
         """Has the parts that were read, each in its place. Arrow decodes the very bytes that were checked."""
         self._load_footer(FileName.parse(name))
         self._parquet = pq.ParquetFile(pa.BufferReader(self._content), read_dictionary=_NAME_COLUMNS, pre_buffer=False)
-        found_id, self._groups = decode_metadata(self._parquet.metadata.metadata[_METADATA_KEY])
-        if found_id != shard_id:
+        metadata = json.loads(self._parquet.metadata.metadata[_METADATA_KEY])
+        if metadata["shard"] != shard_id:
             raise ShardDamaged(f"{self._what} is that of another shard", value=shard_id)
+        self._groups = [RowGroup(*group) for group in metadata["row_groups"]]
         self._loaded: set[RowGroup] = set()
 
     @property
@@ -233,7 +226,7 @@ class DataFile:
 
     def check(self) -> None:
         """Reads and checks all bytes, but decodes no rows."""
-        if self._groups[-1].end != find_footer(self._content):
+        if self._groups[-1].end != _find_footer(self._content):
             raise self._mismatch()
         for group in self._groups:
             self._load_group(group)
@@ -242,14 +235,6 @@ class DataFile:
         """All rows, in the order of the file."""
         self.check()
         return self._decode(self.row_groups)
-
-    def read_bytes(self) -> bytes:
-        self.check()
-        return bytes(self._content)
-
-    def has_dictionary_of_values(self) -> bool:
-        """That of one row group can also have the values of the others."""
-        return any(self._describe_column(index, "value").has_dictionary_page for index in self.row_groups)
 
     def read_row_group(self, index: int) -> list[Batch]:
         self._load_group(self._groups[index])
@@ -292,7 +277,7 @@ class DataFile:
         if name is None or size < _TRAILER_BYTES:
             raise self._mismatch()
         self._load(size - _TRAILER_BYTES, size)
-        if zlib.crc32(self._load(find_footer(self._content), size)) != name.checksum:
+        if zlib.crc32(self._load(_find_footer(self._content), size)) != name.checksum:
             raise self._mismatch()
 
     def _load_group(self, group: RowGroup) -> None:

@@ -33,7 +33,7 @@ _SUFFIXES = (_NEW, "", _OLD)
 class ShardFolder:
     """Serves one call of the storage, so that each call sees what is on the disk. Raises `ShardDamaged` and OSError.
 
-    Only `clean_up`, `add` and `add_encoded` change files. The others may overlap a change if their files are pinned.
+    Only `clean_up` and `add` change files. The others may overlap a change if their files are pinned.
     """
 
     def __init__(self, path: Path, shard_id: int) -> None:
@@ -129,17 +129,18 @@ class ShardFolder:
             if not is_pinned(self.path, name):
                 (self.path / (name + _OLD)).unlink()
 
-    def add(self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()) -> None:
-        """Durably adds a file for each batch, and deletes ``replaced``. After an error, open the folder again."""
-        self.add_encoded((encode_file(self.shard_id, rows, style) for rows in batches), replaced)
+    def add(
+        self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()
+    ) -> list[ListedFile]:
+        """Durably adds a file for each batch, and deletes ``replaced``. Returns the new lines of the list.
 
-    def add_encoded(self, files: Iterable[EncodedFile], replaced: Collection[ListedFile]) -> list[ListedFile]:
-        """Like `add`. Returns the new lines of the list."""
+        After an error, open the folder again.
+        """
         added: list[ListedFile] = []
         new_list = self.path / (LIST_NAME + _NEW)
         try:
-            for number, encoded in enumerate(files, self._list.next_number):
-                added.append(self._write_data_file(number, encoded))
+            for number, rows in enumerate(batches, self._list.next_number):
+                added.append(self._write_data_file(number, encode_file(self.shard_id, rows, style)))
             kept = [file for file in self.files if file not in replaced]
             changed = FileList(self._list.next_number + len(added), (*kept, *added))
             _write_durably(new_list, encode_list(self.shard_id, changed))
