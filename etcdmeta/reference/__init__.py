@@ -1,4 +1,7 @@
-"""A small clustered time-series database on etcdmeta, as an example to copy: ``python -m etcdmeta.reference --help``.
+"""A small clustered time-series database on etcdmeta, to run or extend: ``python -m etcdmeta.reference --help``.
+
+To extend it, pass more routes or a subclass of `ParquetStorage` to `main`. Do not copy this package, because it imports
+names that are not public. ``etcdmeta help duckdb`` has a database to copy.
 
 `etcdmeta.node.DatabaseNode` does everything between nodes. This package adds what a database must bring itself:
 
@@ -12,8 +15,6 @@
 - `deleting` serves ``/query``, which deletes points. `senders` finds the author for the history.
 - `aggregates` has the query that the front sends and both storages answer. `sorted_groups` merges its summaries.
 - `check_points` is a program that checks backups.
-
-`main` runs the same program on another storage.
 """
 
 import os
