@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
+
+from etcdmeta.clock import monotonic
 
 
 class Throttle:
@@ -23,7 +24,7 @@ class Throttle:
         *,
         shortest: float = 0.0,
         longest: float = math.inf,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic,
     ) -> None:
         self._rest_per_work = rest_per_work
         self._shortest = shortest

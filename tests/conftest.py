@@ -14,6 +14,7 @@ from etcdmeta.embedded import Binaries, Cluster
 from etcdmeta.records.transaction import DeleteRange, Transaction
 from etcdmeta.store import passwords
 from tests.docker.leftovers import remove_dead_projects
+from tests.rigs.simulated_time import Clock, use_clock
 
 pytest_plugins = ["etcdmeta.testing.plugin", "tests.sizes"]
 
@@ -110,6 +111,13 @@ def etcd_cluster(etcd_binaries: Binaries) -> Iterator[Cluster]:
     """Replaces the plugin's three members by one, which costs less and holds no election when the machine is busy."""
     with Cluster(1, unsafe_no_fsync=True, binaries=etcd_binaries) as cluster:
         yield cluster
+
+
+@pytest.fixture
+def simulated_clock() -> Iterator[Clock]:
+    """The clock of `node`, `copies` and `replication` stands still in the test's thread, until the test moves it."""
+    with use_clock(Clock()) as clock:
+        yield clock
 
 
 @pytest.fixture

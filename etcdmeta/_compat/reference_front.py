@@ -8,7 +8,6 @@ import pyarrow as pa
 from aiohttp import web
 
 from etcdmeta.agent.http.body import read_body
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.node import DatabaseNode, Row
 from etcdmeta.node.asking.intake import Intake
 from etcdmeta.node.data import row_json
@@ -16,6 +15,7 @@ from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.data.points import POINT_SCHEMA, open_points
 from etcdmeta.node.data.rows import AnyPoint
 from etcdmeta.reference.bodies import MAX_WRITE_BYTES
+from etcdmeta.threads import run_in_thread
 
 _POINTS_AT_A_TIME = 1000
 
@@ -47,7 +47,7 @@ class BatchWriter:
     ) -> None:
         with self._intake.admit(self._node.node_id, body_bytes) as write:
             await write.wait_for_turn(has_left)
-            table = await run_in_daemon_thread(_make_table, parse_body())
+            table = await run_in_thread(_make_table, parse_body())
             await self._node.write_columns_async(database, table, policy=policy, min_copies=min_copies)
 
 

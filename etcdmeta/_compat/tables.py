@@ -90,7 +90,6 @@ MODULES: dict[str, str] = {
     "node.table_column": "node.tables.table_column",
     "node.table_sources": "node.tables.table_sources",
     "node.tables": "node.tables.conversion",
-    "node.threads": "node.storage.threads",
     "node.tombstone_index": "node.data.tombstone_index",
     "node.tombstone_set": "node.data.tombstone_set",
     "node.tombstones": "node.data.tombstones",
@@ -143,9 +142,11 @@ _EXPORT = "etcdmeta.influxdb.export_data"
 _RESTORE, _IMPORT = "etcdmeta's commands `backup` and `restore`", "etcdmeta's command `import`"
 _READ, _METADATA = "etcdmeta.influxdb.read_metadata", "etcdmeta.cache.metadata.ClusterMetadata"
 _ROW_JSON = "etcdmeta's wire as `etcdmeta help wire` describes it"
+_THREADS = "etcdmeta's internal module threads, or better a thread of your own"
 _DURABLE_FILES = "etcdmeta's internal module durable_files, or better a function of your own"
 
 NAMES: dict[str, Successor] = {
+    "agent.threads:run_in_daemon_thread": ("internals:run_in_thread", _THREADS),
     "archive.backup:Header": ("archive:Header", _RESTORE),
     "archive.backup:Summary": ("archive:Summary", _RESTORE),
     "archive:ArchiveDamaged": ("archive:ArchiveDamaged", "etcdmeta.errors.InvalidInput"),
@@ -197,6 +198,7 @@ NAMES: dict[str, Successor] = {
     "influxdb:hand_on": ("incoming:hand_on", _READ),
     "influxdb:likely_dialects": ("exporting:likely_dialects", "etcdmeta.influxdb.Data"),
     "influxdb:what_is_lost": ("exporting:what_is_lost", _EXPORT),
+    "influxql.deletions:check_comments": ("internals:check_comments", "etcdmeta's own check while it parses a query"),
     "model.entities:Cluster": "model.entities:ClusterRecord",
     "model.entities:Labels": ("members:Labels", "etcdmeta.Node.labels"),
     "model.entities:LivenessView": "model.entities:LivenessLookup",

@@ -58,7 +58,6 @@ from etcdmeta.agent.sources import (
 )
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.targets import ScrapeTargets
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.times import DEFAULT_TIMES, AgentTimes
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.cache.config import FollowerConfig
@@ -69,6 +68,7 @@ from etcdmeta.model.entities import NodeLoad, StorageProblem, StorageProblemKind
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.store import Fence, MetaStore
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -224,7 +224,7 @@ class Agent:
         if self._certificates is None:
             log.info("there are no certificates to reload: the agent does not use TLS")
             return
-        await run_in_daemon_thread(self._certificates.reload)
+        await run_in_thread(self._certificates.reload)
 
     # --- on the caller's event loop
 
@@ -384,7 +384,7 @@ class Agent:
             if self._failure is not None or heartbeat.problem is not None:
                 return
             await asyncio.sleep(self._times.look)
-        await run_in_daemon_thread(self._clock.wait_until_checked, self._times.attempt)
+        await run_in_thread(self._clock.wait_until_checked, self._times.attempt)
 
     def _load_certificates(self) -> ServerCertificates:
         """Only for an agent with TLS. Raises `ConfigurationInvalid`."""
@@ -439,9 +439,7 @@ class Agent:
         )
         if response is not None:
             etcd = tuple(response.etcd_endpoints)
-            if etcd and not await run_in_daemon_thread(
-                can_use_etcd, config, etcd, response.cluster_id, self._times.attempt
-            ):
+            if etcd and not await run_in_thread(can_use_etcd, config, etcd, response.cluster_id, self._times.attempt):
                 etcd = ()
             return MetadataSources(etcd, tuple(dict.fromkeys((*response.agents, *config.join))))
         assert saved is not None  # otherwise _retry would not have given up
@@ -457,7 +455,7 @@ class Agent:
             return
         cluster_id = self._membership.identity.cluster_id
         check = self._other_etcd = OtherEtcdCheck(self.config, self._directory, self._sources, cluster_id, self._times)
-        await run_in_daemon_thread(check.check_move)
+        await run_in_thread(check.check_move)
         self._open_store()
         self._create_task(check.watch(self.store, self._info))
 
@@ -551,9 +549,9 @@ class Agent:
             )
             heartbeat.start()
             self._create_task(self._stay_member(membership))
-            if not await run_in_daemon_thread(heartbeat.wait_live, self._times.attempt):
+            if not await run_in_thread(heartbeat.wait_live, self._times.attempt):
                 log.warning("node %d is not live yet; the agent keeps trying", node_id)
-            elif not await run_in_daemon_thread(self._clock.wait_until_checked, self._times.attempt):
+            elif not await run_in_thread(self._clock.wait_until_checked, self._times.attempt):
                 log.warning("node %d uses its own clock until other nodes have answered with theirs", node_id)
         if self._service_names and self._sources.etcd:
             services = [SERVICE_CLASSES[name]() for name in self._service_names]
@@ -606,7 +604,7 @@ class Agent:
         started_at, failures = time.monotonic(), 0
         while True:
             try:
-                result = await run_in_daemon_thread(attempt)
+                result = await run_in_thread(attempt)
             except EtcdMetaError as error:
                 if not (is_retryable(error) if self._membership is None else self._membership.is_retryable(error)):
                     raise
@@ -628,13 +626,13 @@ class Agent:
     async def _keep_incident_files(self, files: IncidentFiles) -> None:
         while True:
             if files.find_unsaved() is not None:
-                await run_in_daemon_thread(files.save)
+                await run_in_thread(files.save)
             await asyncio.sleep(CHECK_INTERVAL_SECONDS)
 
     async def _keep_targets_file(self) -> None:
         while True:
             if self._targets.has_unsaved_changes:
-                await run_in_daemon_thread(self._targets.save)
+                await run_in_thread(self._targets.save)
             await asyncio.sleep(CHECK_INTERVAL_SECONDS)
 
     async def _stay_member(self, membership: NodeMembership) -> None:
@@ -647,7 +645,7 @@ class Agent:
             await asyncio.sleep(self._times.longest_retry_pause if last_reason else CHECK_INTERVAL_SECONDS)
             try:
                 if membership.must_join_again(self.store.latest()):
-                    await run_in_daemon_thread(membership.join_again, self.store, self._times.attempt)
+                    await run_in_thread(membership.join_again, self.store, self._times.attempt)
                 last_reason = ""
             except EtcdMetaError as error:
                 if error.reason != last_reason:
@@ -719,6 +717,6 @@ class Agent:
     async def _run_with_timeout(self, action: str, work: Callable[[], None], seconds: float) -> None:
         try:
             async with asyncio.timeout(seconds + 0.1):
-                await run_in_daemon_thread(work)
+                await run_in_thread(work)
         except TimeoutError:
             log.warning("%s takes more than %g s: not waiting any longer", action, seconds)

@@ -8,12 +8,12 @@ import math
 import time
 
 from etcdmeta.agent.status import AgentInfo
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.catch_up import CatchUpBacklog, find_backlog
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.threads import run_in_thread
 from etcdmeta.throttle import Throttle
 
 log = logging.getLogger("etcdmeta.agent")
@@ -41,7 +41,7 @@ class CatchUpProbe:
         throttle = Throttle(shortest=self._times.look, longest=self._times.longest_retry_pause)
         while True:
             throttle.begin_work()
-            self.waiting_for = await run_in_daemon_thread(self._look)
+            self.waiting_for = await run_in_thread(self._look)
             if not self.waiting_for:
                 break
             await asyncio.sleep(throttle.end_work())

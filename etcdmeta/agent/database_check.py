@@ -22,8 +22,8 @@ from typing import NamedTuple
 
 import aiohttp
 
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.times import AgentTimes
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -93,7 +93,7 @@ class DatabaseMonitor:
         if inspect.iscoroutinefunction(check):  # in a thread, a stop could leave its coroutine unawaited
             result = check()
         elif self._free_threads.acquire(blocking=False):
-            result = await run_in_daemon_thread(call)
+            result = await run_in_thread(call)
         else:
             return f"{MAX_HANGING_CALLS} checks have not returned"
         if inspect.isawaitable(result):

@@ -7,9 +7,9 @@ import logging
 from collections.abc import Callable
 
 from etcdmeta.agent.disk_monitor import DiskMonitor
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.hang_timer import HangTimer
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -62,7 +62,7 @@ class DiskWatch:
             self._running[part] = asyncio.ensure_future(self._run_part(part, on_problem))
 
     async def _run_part(self, part: _Part, on_problem: Callable[[str], None]) -> None:
-        looking = asyncio.ensure_future(run_in_daemon_thread(part))
+        looking = asyncio.ensure_future(run_in_thread(part))
         timer = HangTimer(looking, lambda: self._times.disk_hang, self._times.look)
         timer.hung.add_done_callback(lambda _: on_problem("a look at it hangs"))
         try:

@@ -15,7 +15,6 @@ from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.datadir import DataDirectory
 from etcdmeta.agent.sources import MAX_PEERS_ASKED, MetadataSources, connect_agents, connect_etcd, load_sources
 from etcdmeta.agent.status import AgentInfo, live_agent_addresses
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.backup.other_etcd import (
     EtcdComparison,
@@ -35,6 +34,7 @@ from etcdmeta.model.states import NodeState
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.store import MetaStore
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -103,7 +103,7 @@ class OtherEtcdCheck:
         async with self._repeating:
             while self._is_move_unchecked:
                 await asyncio.sleep(self._times.look)
-                await run_in_daemon_thread(self.check_move)
+                await run_in_thread(self.check_move)
 
     def _judge_move(self, found: EtcdComparison) -> None:
         other_ways = (
@@ -169,7 +169,7 @@ class OtherEtcdCheck:
         untried = sorted(absent.difference(asked))
         asked += random.sample(untried, min(len(untried), MAX_PEERS_ASKED - len(asked)))
         connect = self._connect_agents(asked)
-        found = await run_in_daemon_thread(
+        found = await run_in_thread(
             partial(compare_etcds, store.strategy, self._keyspace, connect, timeout=self._times.attempt)
         )
         return select_cluster(found.others, snapshot.cluster.cluster_id)
@@ -179,7 +179,7 @@ class OtherEtcdCheck:
         if elsewhere and (cluster := snapshot.cluster) is not None:
             # The epochs decide, and not the generations: a late commit here must not lift the protection.
             is_successor = any(supersedes(other.cluster, cluster) for other in elsewhere.values())
-            node_ids = await run_in_daemon_thread(partial(self._ask_node_ids, list(elsewhere)))
+            node_ids = await run_in_thread(partial(self._ask_node_ids, list(elsewhere)))
             report = OtherEtcdReport(node_ids=node_ids, is_successor=is_successor)
         if report != info.other_etcd_report:
             info.other_etcd_report = report

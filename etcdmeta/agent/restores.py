@@ -7,11 +7,11 @@ import logging
 import random
 from contextlib import suppress
 
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -42,8 +42,8 @@ async def _report(store: MetaStore) -> None:
     failures, last_reason = 0, ""
     while True:
         try:
-            command = await run_in_daemon_thread(store.internal.restore_report)
-            outcome = None if command is None else await run_in_daemon_thread(store.execute, command)
+            command = await run_in_thread(store.internal.restore_report)
+            outcome = None if command is None else await run_in_thread(store.execute, command)
         except EtcdMetaError as error:
             if error.reason != last_reason:
                 log.warning("cannot record the restore in etcd yet: %s", error.message)

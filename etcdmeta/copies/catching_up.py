@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import random
 from collections import defaultdict
@@ -94,7 +93,7 @@ class CatchingUp(NodeJob):
         node, now = context.store.latest().find_node(context.node_id), context.monotonic()
         if node is not None and not node.uses_gate and self._announce_at <= now:
             self._announce_at = now + self._turn_seconds
-            await asyncio.to_thread(announce_gate, context.store, context.node_id)
+            await self._context.threads.run(announce_gate, context.store, context.node_id)
 
     def find_next(self) -> BeginCatchUp | None:
         """The copy to begin now, if any. It counts as tried. If there is none, the log says why."""

@@ -24,6 +24,7 @@ from etcdmeta.errors import (
 )
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Outcome
+from etcdmeta.threads import Threads
 
 log = logging.getLogger(__name__)
 
@@ -32,15 +33,21 @@ _PASSING_REFUSALS = (ReadOnly, DeadlineInvalid, OperationIdInvalid, UnreadableRe
 
 
 class Commits:
-    """``fence``: see `Copying`. All methods raise `StoreClosed`."""
+    """Commits the commands of a node's jobs. ``fence``: see `Copying`. All methods raise `StoreClosed`."""
 
     def __init__(
-        self, store: MetaStore, node_id: int, fence: Callable[[], Fence | None] | None, times: CopyTimes
+        self,
+        store: MetaStore,
+        node_id: int,
+        fence: Callable[[], Fence | None] | None,
+        times: CopyTimes,
+        threads: Threads,
     ) -> None:
         self.fence = fence
         self._store = store
         self._node_id = node_id
         self._times = times
+        self._threads = threads
         self._last_problems: dict[str, str] = {}
         """By the name of a command, why `try_once` has failed last."""
 
@@ -55,7 +62,7 @@ class Commits:
         """
         for failures in itertools.count(1):
             try:
-                await asyncio.to_thread(self.execute, *commands)
+                await self._threads.run(self.execute, *commands)
                 return
             except StoreClosed:
                 raise

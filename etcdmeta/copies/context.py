@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 from etcdmeta.cache.state import FollowerState
+from etcdmeta.clock import monotonic
 from etcdmeta.copies.commits import Commits
 from etcdmeta.copies.pace import CountWrites
 from etcdmeta.copies.reservations import Reservations
@@ -20,6 +20,9 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
+from etcdmeta.threads import Threads
+
+_MAX_THREADS = 32
 
 
 @runtime_checkable
@@ -38,8 +41,11 @@ class DamageGate(Protocol):
 
 
 class JobContext:
-    """The arguments are those of `Copying`. Only this class deals with the parts that a gate or a transfer may lack.
+    """What all jobs of one node share. The arguments are those of `Copying`.
 
+    Only this class deals with the parts that a gate or a transfer may lack.
+
+    - ``threads``: for the long or blocking parts of steps. The jobs have ended only when these have.
     - ``damage_gate``: the gate, unless it is a stand-in that has only what deletions need.
     - ``sharing``: gives the owners of a shard this node's rows. None if the database cannot do that.
     - ``can_check_files``: whether the transfer has `ShardTransfer.check_files`.
@@ -56,7 +62,7 @@ class JobContext:
         gate: DropGate | None = None,
         fence: Callable[[], Fence | None] | None = None,
         clock: Clock | None = None,
-        monotonic: Callable[[], float] = time.monotonic,
+        monotonic: Callable[[], float] = monotonic,
         times: CopyTimes = DEFAULT_TIMES,
     ) -> None:
         self.store = store
@@ -66,7 +72,8 @@ class JobContext:
         self.clock = clock or store.internal.clock
         self.monotonic = monotonic
         self.times = times
-        self.commits = Commits(store, node_id, fence, times)
+        self.threads = Threads("jobs", _MAX_THREADS)
+        self.commits = Commits(store, node_id, fence, times, self.threads)
         self.reservations = Reservations()
         self.damage_gate = _as_damage_gate(gate)
         # The gate of a database in another process does not see its writes.

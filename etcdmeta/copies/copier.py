@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from contextlib import suppress
 from functools import partial
 
+from etcdmeta import clock
 from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy
 from etcdmeta.copies.cancellation import cancel_all, cancel_once
@@ -68,7 +68,7 @@ class Copier(NodeJob):
     async def step(self) -> Sleep:
         """Cancels the copies that are no longer requested, and starts others."""
         requested = {copy.key: copy for copy in self._requested.find_all()}
-        snapshot, now = self._context.store.latest(), time.monotonic()
+        snapshot, now = self._context.store.latest(), clock.monotonic()
         if self._context.gate is not None and snapshot.has_unaccepted_restore:
             requested = {}  # the gates of the sources would refuse
         self._last_reports = {key: at for key, at in self._last_reports.items() if key in requested}
@@ -103,7 +103,7 @@ class Copier(NodeJob):
         if task.cancelled():
             return
         # The next step forgets it if the request has ended.
-        self._retries.note_failure(copy.key, time.monotonic(), circumstances=disk)
+        self._retries.note_failure(copy.key, clock.monotonic(), circumstances=disk)
         error = task.exception()
         if error is not None and not isinstance(error, StoreClosed):
             log.error("copying shard %d ended with an unexpected error", copy.shard.id, exc_info=error)
@@ -142,7 +142,7 @@ class Copier(NodeJob):
         if self._context.commits.fence is None:
             return False
         # The node can have its new lease while its cache is still replaying how the old ones lapsed.
-        fence = await asyncio.to_thread(self._context.commits.fence)
+        fence = await self._context.threads.run(self._context.commits.fence)
         return fence is None or snapshot.revision < fence.create_revision
 
     async def _change_source(self, copy: RequestedCopy, other_source: int) -> None:
@@ -185,6 +185,7 @@ class Copier(NodeJob):
             last_report_at=self._last_reports.get(copy.key),
             fence=context.commits.require_fence,
             interval=context.times.progress,
+            threads=context.threads,
         )
         claim = Claim.of(snapshot, copy, context.node_id)
         failure = await self._fetch(snapshot, copy, reporter, claim)
@@ -207,7 +208,7 @@ class Copier(NodeJob):
         try:
             if not copy.progress_revision:
                 # The record was deleted manually, or lost in a restore. The limits of plans count these records.
-                await asyncio.to_thread(reporter.write, None, None)
+                await self._context.threads.run(reporter.write, None, None)
             if context.gate is None:
                 await self._inventory.require_replaceable(copy.shard.id)
             if not context.find_damage(copy.shard.id):

@@ -7,8 +7,6 @@ was not, the record is created again, for example if an operator has deleted it.
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Callable
 
 from etcdmeta.consensus.base import Ambiguous
@@ -22,6 +20,7 @@ from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Compare, Put, Read, Transaction
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
+from etcdmeta.threads import Threads
 
 _MAX_TRIES = 3
 _NOTABLE_PART = 0.1
@@ -46,7 +45,9 @@ class ProgressReporter:
         last_report_at: float | None = None,
         fence: Callable[[], Fence | None] = lambda: None,
         interval: float = DEFAULT_TIMES.progress,
+        threads: Threads | None = None,
     ) -> None:
+        self._threads = threads or Threads("progress")
         self._interval = interval
         self._store = store
         self._copy = copy
@@ -70,7 +71,7 @@ class ProgressReporter:
         self._check_requested(self._store.latest())
         if self.is_due:
             self.last_report_at = self._monotonic()  # before the write, so that concurrent calls do not write, too
-            await asyncio.to_thread(self.write, done, total)
+            await self._threads.run(self.write, done, total)
 
     async def report_wait(self, done: int | None, total: int | None, missing_bytes: int) -> bool:
         """Write that the copy waits for space, or with 0 that it does not. Returns whether that was news.
@@ -81,7 +82,7 @@ class ProgressReporter:
         stored_missing = 0 if stored is None else stored.missing_bytes
         is_news = abs(missing_bytes - stored_missing) > _NOTABLE_PART * stored_missing
         if is_news:
-            await asyncio.to_thread(self.write, done, total, missing_bytes)
+            await self._threads.run(self.write, done, total, missing_bytes)
         return is_news
 
     def write(self, done: int | None, total: int | None, missing_bytes: int = 0) -> None:
@@ -130,7 +131,7 @@ class ProgressReporter:
             if fence is not None:
                 compares.append(Compare.create_revision(absolute(fence.key), fence.create_revision))
             txn = Transaction(tuple(compares), (Put(key, encode_record(record)),), (Read(key),))
-            result = self._store.strategy.transact(txn, deadline=time.monotonic() + _CALL_TIMEOUT_SECONDS)
+            result = self._store.strategy.transact(txn, deadline=self._store.internal.deadline(_CALL_TIMEOUT_SECONDS))
             if result.succeeded:
                 self._create_revision = self._create_revision or result.header.revision
                 return

@@ -10,6 +10,7 @@ A copy that is stopped keeps its files, and holds nothing at its source while it
 from __future__ import annotations
 
 import asyncio
+import math
 import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -123,7 +124,7 @@ class CopyRoom:
                 while True:
                     await asyncio.sleep(self._context.times.check)
                     await self._check(claim, knows_remaining=False)
-            deadline.reschedule(asyncio.get_running_loop().time())
+            deadline.reschedule(-math.inf)  # This ends the work at once.
 
         async with asyncio.timeout(None) as deadline:
             watching = asyncio.ensure_future(watch())
@@ -179,7 +180,7 @@ class CopyRoom:
         if self._reported is None or context.gate_path is None:
             return self._reported
         try:
-            space = await asyncio.to_thread(shutil.disk_usage, context.gate_path.parent)
+            space = await self._context.threads.run(shutil.disk_usage, context.gate_path.parent)
         except OSError:
             return self._reported
         return DiskUsage(used_bytes=space.used, free_bytes=space.free) if space.total else self._reported

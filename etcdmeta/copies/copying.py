@@ -15,31 +15,20 @@ another owner. `Copying` follows the metadata and calls the database's own code 
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 
+from etcdmeta.clock import monotonic
 from etcdmeta.copies.agent_fence import AgentFence
-from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.copies.context import JobContext
-from etcdmeta.copies.copier import Copier
 from etcdmeta.copies.copy_failure import SourceFailed
-from etcdmeta.copies.copy_requests import RequestedCopies
-from etcdmeta.copies.file_checking import FileChecking
-from etcdmeta.copies.file_deletion import FileDeletion
-from etcdmeta.copies.file_inventory import FileInventory
-from etcdmeta.copies.healing import Healing
-from etcdmeta.copies.job import NodeJob, run_jobs
-from etcdmeta.copies.merging import ShardMerger
+from etcdmeta.copies.node_jobs import NodeJobs
 from etcdmeta.copies.shard_transfer import CopyJob, CopySource, DropGate, ShardTransfer
 from etcdmeta.copies.sharing import ShareJob, ShareResult
-from etcdmeta.copies.size_reporting import SizeReporting
-from etcdmeta.copies.start_count import StartCount
 from etcdmeta.copies.times import DEFAULT_TIMES, MAX_RETRY_DELAY_SECONDS, CopyTimes
-from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, Verifying, check_period
-from etcdmeta.errors import ConfigurationInvalid, StoreClosed
+from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
+from etcdmeta.errors import ConfigurationInvalid
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
 
@@ -58,8 +47,6 @@ __all__ = [
     "ShareResult",
     "SourceFailed",
 ]
-
-log = logging.getLogger(__name__)
 
 DEFAULT_MAX_COPIES = 2
 DEFAULT_GRACE_SECONDS = 24 * 3600.0
@@ -105,7 +92,7 @@ class Copying:
         look_every: float = DROP_INTERVAL_SECONDS,
         fence: Callable[[], Fence | None] | None = None,
         clock: Clock | None = None,
-        monotonic: Callable[[], float] = time.monotonic,
+        monotonic: Callable[[], float] = monotonic,
         gate: DropGate | None = None,
         verify_every: float | None = DEFAULT_VERIFY_EVERY_SECONDS,
         times: CopyTimes = DEFAULT_TIMES,
@@ -115,14 +102,13 @@ class Copying:
         context = JobContext(
             store, node_id, transfer, gate=gate, fence=fence, clock=clock, monotonic=monotonic, times=times
         )
-        self._store = store
-        self._node_id = node_id
-        self._jobs = _make_jobs(context, at_once=at_once, grace=grace, look_every=look_every, verify_every=verify_every)
+        self._jobs = NodeJobs(context, at_once=at_once, grace=grace, look_every=look_every, verify_every=verify_every)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._must_stop = False
         """For a `stop` that comes before the thread has its loop."""
-        self._stopped = asyncio.Event()
-        self._thread = threading.Thread(target=self._run, name=f"etcdmeta-copying-{node_id}", daemon=True)
+        # A program that uses this class has no loop to share, so this is the one place that makes one.
+        name = f"etcdmeta-copying-{node_id}"
+        self._thread = threading.Thread(target=self._run_thread, name=name, daemon=True)  # noqa: TID251
 
     @property
     def is_running(self) -> bool:
@@ -138,44 +124,17 @@ class Copying:
         self._must_stop = True
         if self._loop is not None:
             with suppress(RuntimeError):  # the loop is closed already
-                self._loop.call_soon_threadsafe(self._stopped.set)
+                self._loop.call_soon_threadsafe(self._jobs.stop)
         if self._thread.ident is not None:
             self._thread.join(timeout)
 
-    def _run(self) -> None:
-        try:
-            asyncio.run(self._run_jobs())
-        except StoreClosed:
-            log.info("node %d stops copying shards, because the store was closed", self._node_id)
-        except Exception:
-            log.exception("node %d stops copying shards, because of an unexpected error", self._node_id)
-            raise
+    def _run_thread(self) -> None:
+        asyncio.run(self._run_jobs())  # noqa: TID251
 
     async def _run_jobs(self) -> None:
-        self._loop = asyncio.get_running_loop()
+        self._loop = asyncio.get_running_loop()  # noqa: TID251
         if not self._must_stop:
-            await run_jobs(self._store, self._jobs, self._stopped)
-
-
-def _make_jobs(
-    context: JobContext, *, at_once: int, grace: float | None, look_every: float, verify_every: float | None
-) -> list[NodeJob]:
-    """The jobs that the node's gate and transfer allow."""
-    requested = RequestedCopies(context.store, context.node_id)
-    inventory = FileInventory(context)
-    jobs = [Copier(context, requested, inventory, at_once), FileDeletion(context, inventory, grace, look_every)]
-    jobs.append(SizeReporting(context))
-    if context.gate is not None:
-        jobs.append(CatchingUp(context, requested, at_once))
-        jobs.append(ShardMerger(context, inventory, at_once))
-    if context.damage_gate is not None:
-        jobs.append(Healing(context, context.damage_gate))
-        if context.sharing is not None:
-            jobs.append(StartCount(context, context.damage_gate))
-            jobs.append(Verifying(context, context.sharing, verify_every))
-            if context.can_check_files:
-                jobs.append(FileChecking(context, context.damage_gate))
-    return jobs
+            await self._jobs.run()
 
 
 def _check_gate(store: MetaStore, node_id: int, gate: DropGate | None) -> None:

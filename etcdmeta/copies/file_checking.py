@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 
 from etcdmeta.commands.file_check import AnswerFileCheck
@@ -45,9 +44,9 @@ class FileChecking(NodeJob):
             self._unsent = AnswerFileCheck(node_id=context.node_id, request=request, problem=problem)
             self._unsent_epoch = epoch
             return Sleep(0)
-        if await asyncio.to_thread(self._has_unreported_damage, snapshot):
+        if await self._context.threads.run(self._has_unreported_damage, snapshot):
             return Sleep(context.times.check, rest=context.times.check / 10)
-        await asyncio.to_thread(context.commits.execute, self._unsent)
+        await self._context.threads.run(context.commits.execute, self._unsent)
         self._unsent = None
         return Sleep(0)
 
@@ -63,7 +62,7 @@ class FileChecking(NodeJob):
 
     async def _check_files(self, snapshot: Snapshot) -> str:
         """Returns why the database could not look at all shards that the node serves, or ""."""
-        shard_ids = await asyncio.to_thread(self._list_intact_copies, snapshot)
+        shard_ids = await self._context.threads.run(self._list_intact_copies, snapshot)
         try:
             await fail_if_cancelled_within(self._context.transfer.check_files(shard_ids))
         except StoreClosed:

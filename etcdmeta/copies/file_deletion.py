@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from collections.abc import Callable, Collection, Hashable, Mapping
 from typing import NamedTuple
 
@@ -103,12 +102,12 @@ class FileDeletion(NodeJob):
         if news.is_by_operator:
             self._list.allow_reports()
         findings = await self._inventory.take()
-        self._decision = await asyncio.to_thread(self._decide, findings, record, news)
+        self._decision = await self._context.threads.run(self._decide, findings, record, news)
         next_retry = self._start_tasks()
         rest = self._throttle.end_work()
-        await asyncio.to_thread(self._list.discard, self._decision.epoch, self._decision.to_discard)
+        await self._context.threads.run(self._list.discard, self._decision.epoch, self._decision.to_discard)
         if self._decision.epoch == seen.position.epoch:
-            await asyncio.to_thread(self._list.store, self._decision.epoch, record, self._find_fates())
+            await self._context.threads.run(self._list.store, self._decision.epoch, record, self._find_fates())
         interval = self._find_interval(is_reported=findings.is_reported)
         return Sleep(min(next_retry, interval), rest=min(rest, interval))
 
@@ -190,7 +189,7 @@ class FileDeletion(NodeJob):
                 return
             try:
                 # Check again for each shard, because deleting the previous ones may have taken a long time.
-                snapshot = await asyncio.to_thread(context.read_as_member)
+                snapshot = await self._context.threads.run(context.read_as_member)
             except StoreClosed:
                 raise
             except EtcdMetaError as error:
@@ -249,7 +248,7 @@ class UnownedShards:
         if unowned is None or epoch != self.epoch:
             self._periods, self.epoch = {}, epoch  # etcd was restored: the grace period starts again
         now, length = self._monotonic(), _to_nanoseconds(self._grace)
-        new = _GracePeriod(now, None if length is None else time.time_ns() + length)
+        new = _GracePeriod(now, None if length is None else self._store.internal.clock.now() + length)
         self._periods = {shard_id: self._periods.get(shard_id, new) for shard_id in unowned or ()}
         return [shard_id for shard_id, period in self._periods.items() if now - period.start >= self._grace]
 
@@ -259,6 +258,6 @@ class UnownedShards:
             self._periods.pop(shard_id, None)
 
     def delete_at(self, shard_id: int) -> int | None:
-        """When the shard's grace period ends, by the system clock. None if it has not begun, or never ends."""
+        """When the shard's grace period ends, as a time of day. None if it has not begun, or never ends."""
         period = self._periods.get(shard_id)
         return None if period is None else period.end

@@ -61,7 +61,7 @@ class FileInventory:
     async def take(self) -> Findings:
         """Look at the files. Raises the errors of `JobContext.read_as_member` and of the transfer."""
         async with self._lock:
-            return await asyncio.to_thread(self._judge, set(await self._context.transfer.shards()))
+            return await self._context.threads.run(self._judge, set(await self._context.transfer.shards()))
 
     async def require_replaceable(self, shard_id: int) -> None:
         """Raises `Refused` if a copy that replaces the shard's files would destroy kept ones. Waits until it knows."""

@@ -74,7 +74,7 @@ class HandOver:
             outcome = await task
         finally:
             del self._running[shard_id]
-        await asyncio.to_thread(self._tell_history, shard_id, outcome.result)
+        await self._context.threads.run(self._tell_history, shard_id, outcome.result)
         if outcome.problem:
             self._note_failure(shard, outcome)
             return None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
@@ -86,7 +85,7 @@ class Healing(NodeJob):
             return Sleep(check)
         self._throttle.begin_work()
         self._start_tasks(await self._find_work())
-        await asyncio.to_thread(self._report)
+        await self._context.threads.run(self._report)
         return Sleep(check, rest=self._throttle.end_work())
 
     def find_longest_pause(self) -> float:
@@ -129,7 +128,7 @@ class Healing(NodeJob):
         await self._adopt_recorded_damage(snapshot)
         damaged = self._gate.damaged_shards()
         self._leftovers.intersection_update(damaged)
-        return await asyncio.to_thread(self._sort_damaged_shards, snapshot, damaged)
+        return await self._context.threads.run(self._sort_damaged_shards, snapshot, damaged)
 
     async def _adopt_recorded_damage(self, snapshot: Snapshot) -> None:
         """Only a shard that the gate calls damaged is healed.
@@ -138,12 +137,12 @@ class Healing(NodeJob):
         owner to active before it has caught up.
         """
         if self._scanned_in != snapshot.position.epoch:
-            self._unhealed |= await asyncio.to_thread(_find_shards_with_damage, snapshot)
+            self._unhealed |= await self._context.threads.run(_find_shards_with_damage, snapshot)
             self._scanned_in = snapshot.position.epoch
         # A running task may be about to commit the end of the damage. So the shards are chosen in the loop, and the
         # snapshot is read after that.
         forgotten = [i for i in self._unhealed.difference(self._gate.damaged_shards()) if i not in self._tasks]
-        await asyncio.to_thread(self._adopt_or_forget, forgotten)
+        await self._context.threads.run(self._adopt_or_forget, forgotten)
 
     def _adopt_or_forget(self, shard_ids: list[int]) -> None:
         snapshot = self._context.store.latest()
@@ -204,7 +203,7 @@ class Healing(NodeJob):
         owner = find_owner(context.store.latest(), context.node_id, shard_id)
         if owner is not None and owner.damage and owner.healing_problem != problem:
             report = ReportHealingProblem(shard_id=shard_id, node_id=context.node_id, problem=problem)
-            await asyncio.to_thread(context.commits.try_once, report)
+            await self._context.threads.run(context.commits.try_once, report)
 
     async def _heal(self, shard_id: int) -> None:
         """If an older agent does not know `EndDamage`, the damage stays recorded, and the shard heals again later."""
@@ -213,7 +212,7 @@ class Healing(NodeJob):
             if not is_reserved or not context.find_damage(shard_id):
                 return
             # Check again, because the shards before this one may have taken a long time.
-            snapshot = await asyncio.to_thread(context.read_as_member)
+            snapshot = await self._context.threads.run(context.read_as_member)
             owner = find_owner(snapshot, context.node_id, shard_id)
             if owner is None or not self._may_salvage(snapshot, shard_id):
                 return

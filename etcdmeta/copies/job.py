@@ -3,7 +3,7 @@
 A job repeats one step: it looks at the metadata and the node, does or starts what is due, and says how long it may
 sleep. News from the metadata wakes it earlier. If a step fails, the job logs that and repeats it after a pause.
 
-To add a job, derive from `NodeJob`, write `NodeJob.step` and `NodeJob.notice`, and list it in `copying._make_jobs`.
+To add a job, derive from `NodeJob`, write `NodeJob.step` and `NodeJob.notice`, and list it in `node_jobs._make_jobs`.
 """
 
 from __future__ import annotations
@@ -12,17 +12,14 @@ import asyncio
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
 from contextlib import suppress
 from enum import IntEnum
-from functools import partial
 from typing import ClassVar, NamedTuple
 
 from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.retries import choose_pause
 from etcdmeta.errors import EtcdMetaError, Fenced, StoreClosed, Unavailable
-from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
 
 log = logging.getLogger(__name__)
@@ -50,7 +47,11 @@ class Urgency(IntEnum):
 
 
 class NodeJob(ABC):
-    """All jobs of a node run in one event loop. Only `notice` is called by another thread."""
+    """One job of a node. Only `notice` is called outside of the event loop.
+
+    In a `DatabaseNode`, that loop also serves writes and reads. So whatever blocks, or looks at all shards, belongs in
+    the threads of the `JobContext`.
+    """
 
     NAME: ClassVar[str]
     """Completes "… will be tried again" in the log."""
@@ -153,30 +154,3 @@ class NodeJob(ABC):
     def _take_news(self) -> None:
         for alarm in self._alarms.values():
             alarm.clear()
-
-
-async def run_jobs(store: MetaStore, jobs: Sequence[NodeJob], stopped: asyncio.Event) -> None:
-    """Runs the jobs until ``stopped`` is set. If one of them raises an error, all end, and this raises it."""
-    unsubscribe = store.internal.tap(partial(_pass_on, jobs, asyncio.get_running_loop()))
-    tasks: list[asyncio.Task[object]] = [asyncio.ensure_future(job.run()) for job in jobs]
-    tasks.append(asyncio.ensure_future(stopped.wait()))
-    try:
-        ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for task in ended:
-            task.result()
-    finally:
-        unsubscribe()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def _pass_on(jobs: Sequence[NodeJob], loop: asyncio.AbstractEventLoop, publication: Publication) -> None:
-    for job in jobs:
-        try:
-            urgency = job.notice(publication)
-        except Exception:  # the thread of the cache must go on
-            log.exception("%s cannot follow a change of the metadata", job.NAME)
-            urgency = Urgency.USUAL
-        if urgency is not Urgency.NONE:
-            loop.call_soon_threadsafe(job.wake, urgency)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
+from etcdmeta import clock
 from etcdmeta.commands.leftovers import DiscardShardFiles, ReportLeftovers
 from etcdmeta.copies.context import JobContext
 from etcdmeta.errors import InvalidInput
@@ -32,7 +32,7 @@ class LeftoverList:
         self._grace = grace
         self._interval = interval
         self._reports_left = float(REPORTS_IN_A_ROW)
-        self._counted_at = time.monotonic()
+        self._counted_at = clock.monotonic()
         self._requested: set[int] = set()
         self._outdated: set[int] = set()
         """Shards whose requests were meant for earlier files. They are not listed until the record has lost those."""
@@ -73,7 +73,7 @@ class LeftoverList:
             context.commits.try_once(command.model_copy(update={"gave_intact_rows": ()}))
 
     def _may_report(self) -> bool:
-        now = time.monotonic()
+        now = clock.monotonic()
         earned = (now - self._counted_at) / self._interval if self._interval > 0 else math.inf
         self._reports_left, self._counted_at = min(REPORTS_IN_A_ROW, self._reports_left + earned), now
         if self._reports_left < 1:

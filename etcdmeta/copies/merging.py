@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 
+from etcdmeta import clock
 from etcdmeta.commands.hold import HoldCluster, ReportMerge, RequestMerge
 from etcdmeta.copies.cancellation import cancel_all
 from etcdmeta.copies.context import JobContext
@@ -55,7 +55,7 @@ def merge_copies(
 
     Raises `Refused`, and `WaitTimedOut` after ``timeout`` seconds; the nodes continue then.
     """
-    deadline = math.inf if timeout is None else time.monotonic() + timeout
+    deadline = math.inf if timeout is None else clock.monotonic() + timeout
     epoch = require_mergeable(store.read_consistent())
     store.execute(HoldCluster(epoch=epoch))
     asked: set[int] = set()
@@ -70,7 +70,7 @@ def merge_copies(
         asked |= new
         if new:
             continue
-        now = time.monotonic()
+        now = clock.monotonic()
         last_heard = {n: heard for n, heard in last_heard.items() if heard[0] == snapshot.file_report(n)}
         silent = {node_id for node_id, (_, since) in last_heard.items() if now - since >= patience}
         status = merge_status(snapshot, silent)
@@ -83,7 +83,7 @@ def merge_copies(
                 f"only {status.done} of {status.total} copies are merged so far",
                 remedy="the nodes continue; `etcdmeta cluster merge` waits for them again",
             )
-        time.sleep(_POLL_SECONDS)
+        clock.sleep(_POLL_SECONDS)
 
 
 def require_mergeable(snapshot: Snapshot) -> int:
@@ -136,7 +136,7 @@ class ShardMerger(NodeJob):
             if (await self._inventory.take()).is_reported:
                 await self._report(report.epoch, {})
         elif state != self._idle_at:
-            if steps := await asyncio.to_thread(self._find_steps, snapshot, report):
+            if steps := await self._context.threads.run(self._find_steps, snapshot, report):
                 await self._do_steps(report.epoch, steps)
             else:
                 self._idle_at = state
@@ -202,7 +202,7 @@ class ShardMerger(NodeJob):
     async def _report(self, epoch: int, results: Mapping[MergeStep, str]) -> None:
         for command in merge_reports(self._context.node_id, epoch, results):
             # A report of 100,000 shards can take longer than the default timeout of a store.
-            await asyncio.to_thread(self._context.commits.execute, command, timeout=PATIENCE_SECONDS)
+            await self._context.threads.run(self._context.commits.execute, command, timeout=PATIENCE_SECONDS)
 
 
 def merge_reports(node_id: int, epoch: int, results: Mapping[MergeStep, str]) -> Iterator[ReportMerge]:

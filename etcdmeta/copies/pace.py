@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Mapping
 
+from etcdmeta import clock
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.throttle import Throttle
 
@@ -23,9 +23,9 @@ class Pace:
         self._throttle = Throttle(times.yield_per_work, longest=times.longest_yield)
 
     async def yield_to_writes(self) -> None:
-        """Returns at once if no write waits. Any event loop may call this."""
-        until = time.monotonic() + self._throttle.end_work()
-        while self._are_writes_waiting() and (left := until - time.monotonic()) > 0:
+        """Pauses the job while writes wait."""
+        until = clock.monotonic() + self._throttle.end_work()
+        while self._are_writes_waiting() and (left := until - clock.monotonic()) > 0:
             await asyncio.sleep(min(left, _CHECK_SECONDS))
         self.resume()
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from functools import partial
 from typing import NamedTuple
 
+from etcdmeta import clock
 from etcdmeta.copies.cancellation import cancel_all
 from etcdmeta.copies.retries import Retries, Retry
 from etcdmeta.errors import StoreClosed
@@ -73,7 +73,7 @@ class ShardTasks:
                 return retry.circumstances == shards[shard_id]
             return shard_id in self._running
 
-        now = time.monotonic()
+        now = clock.monotonic()
         self._wanted = shards
         self._retries.keep_only(still_counts)
         # New shards come first, so that those which always fail cannot hold them up.
@@ -96,14 +96,14 @@ class ShardTasks:
         while self._waiting and self._has_room():
             shard_id = self._waiting.popleft()
             task = asyncio.ensure_future(self._work(shard_id))
-            self._running[shard_id] = _Running(task, time.monotonic())
+            self._running[shard_id] = _Running(task, clock.monotonic())
             task.add_done_callback(partial(self._on_ended, shard_id, self._wanted[shard_id]))
 
     def _has_room(self) -> bool:
         if len(self._running) < self._at_once:
             return True
         last_start = max(running.began_at for running in self._running.values())
-        return time.monotonic() - last_start >= self._stall * len(self._running)
+        return clock.monotonic() - last_start >= self._stall * len(self._running)
 
     def _on_ended(self, shard_id: int, circumstances: Hashable, task: asyncio.Task[None]) -> None:
         del self._running[shard_id]
@@ -113,7 +113,7 @@ class ShardTasks:
         elif error is not None:
             log.error("%s of shard %d failed and will be tried again", self._name, shard_id, exc_info=error)
         self._retries.longest = max(self._longest_pause, _SECONDS_PER_SHARD * len(self._retries))
-        self._retries.note_failure(shard_id, time.monotonic(), circumstances)
+        self._retries.note_failure(shard_id, clock.monotonic(), circumstances)
         self._start_tasks()
         if not self._running:
             self._on_idle()

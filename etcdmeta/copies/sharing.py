@@ -5,7 +5,6 @@ This is all that verification and hand-over need of a database. The metadata lay
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -25,6 +24,7 @@ from etcdmeta.replication.gate_start import read_current
 from etcdmeta.replication.marks import format_reason, shorten_reason
 from etcdmeta.replication.tickets import Destination, make_destination
 from etcdmeta.store import MetaStore
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger(__name__)
 
@@ -111,11 +111,11 @@ class Sharing:
         """
         result = ShareResult()
         try:
-            before = await asyncio.to_thread(read_current, self._store, None)
+            before = await run_in_thread(read_current, self._store, None)
             job = self._make_job(before, shard_id, is_requested, on_progress)
             had_damage = self._find_damage(shard_id)
             result = await self._run(job)
-            after = await asyncio.to_thread(read_current, self._store, None)
+            after = await run_in_thread(read_current, self._store, None)
             self._check_unchanged(before, after, shard_id)
             if damage := had_damage or self._find_damage(shard_id):
                 problem = shorten_reason(f"the copy on node {self._node_id} is damaged: {damage}")

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
-import time
 from collections.abc import Iterable, Mapping
 from copy import copy
 
+from etcdmeta import clock
 from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
@@ -76,7 +75,7 @@ class SizeReporting(NodeJob):
                 return await self._follow_disk(snapshot.position.epoch)
             # The sizes that an earlier storage has reported would stay for ever.
             if outdated := snapshot.copy_sizes(context.node_id):
-                await asyncio.to_thread(self._commit, snapshot.position.epoch, outdated)
+                await self._context.threads.run(self._commit, snapshot.position.epoch, outdated)
             return Sleep()
         except ReadOnly:
             return Sleep(context.times.idle_measure)
@@ -91,9 +90,9 @@ class SizeReporting(NodeJob):
         schedule = copy(self._schedule)  # A report that fails must not use up the allowance.
         nodes = len(context.store.latest().tables.liveness)
         if self._change.shard_ids and schedule.take_turn(
-            time.monotonic(), nodes, is_large=self._change.is_large, is_at_rest=self._is_at_rest
+            clock.monotonic(), nodes, is_large=self._change.is_large, is_at_rest=self._is_at_rest
         ):
-            await asyncio.to_thread(self._commit, epoch, self._change.shard_ids)
+            await self._context.threads.run(self._commit, epoch, self._change.shard_ids)
             self._schedule, self._change = schedule, SizeChange()
         return Sleep(self._busy.rest_seconds, rest=self._busy.rest_seconds)
 
@@ -102,16 +101,16 @@ class SizeReporting(NodeJob):
         return self._has_news or has_stored_rows or not self._is_at_rest or not self._idle.is_resting
 
     async def _look(self) -> None:
-        context, began = self._context, time.monotonic()
+        context, began = self._context, clock.monotonic()
         has_news, self._has_news = self._has_news, False
         self._counted_changes = context.count_changes()
-        await asyncio.to_thread(self._shards.follow, context.store.latest())
+        await self._context.threads.run(self._shards.follow, context.store.latest())
         answer = await context.transfer.measure_shards()
         if has_news or answer != self._answer:
             self._answer = dict(answer)
-            await asyncio.to_thread(self._compare)
+            await self._context.threads.run(self._compare)
         self._is_at_rest = began - self._changed_at >= context.times.sizes_at_rest
-        worked = time.monotonic() - began
+        worked = clock.monotonic() - began
         self._busy.rest_after(worked)
         self._idle.rest_after(worked)
 
@@ -128,7 +127,7 @@ class SizeReporting(NodeJob):
             if is_id and shard_id not in incomplete and (size := to_size(answer)) is not None:
                 actual[shard_id] = size
         if actual != self._actual:
-            self._actual, self._changed_at = actual, time.monotonic()
+            self._actual, self._changed_at = actual, clock.monotonic()
         self._change = compare_sizes(snapshot.copy_sizes(self._context.node_id), actual)
 
     def _commit(self, epoch: int, shard_ids: Iterable[int]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from contextlib import suppress
 
@@ -53,13 +52,13 @@ class StartCount(NodeJob):
         node_id = self._context.node_id
         if self._uncommitted is None:
             changes = self._context.count_changes()  # rows that are stored from now on need another raise
-            self._uncommitted = await asyncio.to_thread(self._count_on_disk)
+            self._uncommitted = await self._context.threads.run(self._count_on_disk)
             self._counted_changes = changes
         if self._is_start_counted:
             command = RaiseStartCount(node_id=node_id, count=self._uncommitted)
-            await asyncio.to_thread(self._context.commits.execute, command)
+            await self._context.threads.run(self._context.commits.execute, command)
         else:
-            await asyncio.to_thread(self._commit_start, self._uncommitted)
+            await self._context.threads.run(self._commit_start, self._uncommitted)
         self._is_start_counted = True
         self._uncommitted = None
 

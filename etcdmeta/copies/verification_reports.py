@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 
 from etcdmeta.commands.base import Command
@@ -116,7 +115,7 @@ class VerificationReports:
         if self._unreported_since is None and not solved:
             return
         times = sorted((shard_id, own.verified_at) for shard_id, own in self._news.schedule.shards.items())
-        spans = await asyncio.to_thread(summarise_times, times)
+        spans = await self._context.threads.run(summarise_times, times)
         command = ReportVerified(
             node_id=self._context.node_id,
             epoch=snapshot.position.epoch,
@@ -139,7 +138,7 @@ class VerificationReports:
 
     async def try_to_commit(self, command: Command) -> bool:
         """For reports that a later one makes up for."""
-        outcome = await asyncio.to_thread(self._context.commits.try_once, command)
+        outcome = await self._context.threads.run(self._context.commits.try_once, command)
         return not isinstance(outcome, EtcdMetaError)
 
     async def _commit(self, command: Command) -> bool:

@@ -92,7 +92,7 @@ class Verifying(NodeJob):
     async def step(self) -> Sleep:
         if not self._is_loaded:
             # A snapshot from the cache file could lack the newest shards.
-            await self._news.load(await asyncio.to_thread(self._context.store.read_consistent))
+            await self._news.load(await self._context.threads.run(self._context.store.read_consistent))
             self._is_loaded = True
         await self._news.apply()
         own, cause = self._news.schedule.find_due(self._clock.now()) or (None, None)
@@ -208,7 +208,7 @@ class Verifying(NodeJob):
 
     async def _has_changed(self, shard_id: int, before: Shard | None) -> bool:
         try:
-            await asyncio.to_thread(self._context.store.read_consistent)
+            await self._context.threads.run(self._context.store.read_consistent)
         except StoreClosed:
             raise
         except EtcdMetaError as error:

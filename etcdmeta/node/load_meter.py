@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from etcdmeta import clock
 from etcdmeta.model.entities import NodeLoad
 from etcdmeta.model.load import is_busy
 
@@ -41,11 +41,10 @@ class _Period:
 class LoadMeter:
     """Averages over the last ``window`` seconds, or since the node was last idle for so long. Any thread may use it."""
 
-    def __init__(self, window: float, monotonic: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, window: float) -> None:
         self._window = window
-        self._monotonic = monotonic
         self._lock = threading.Lock()
-        self._current = _Period(monotonic())
+        self._current = _Period(clock.monotonic())
         self._periods: deque[_Period] = deque()
         self._open_sends: Counter[int] = Counter()
         self._reported = NodeLoad()
@@ -82,7 +81,7 @@ class LoadMeter:
     def measure(self) -> NodeLoad:
         """Call this regularly. It repeats its last result until the load has changed notably."""
         with self._lock:
-            now = self._monotonic()
+            now = clock.monotonic()
             if now - self._current.began >= self._window / _MAX_PERIODS:
                 self._end_period(now)
                 load = self._average(now)

@@ -5,7 +5,6 @@ A request counts at the node that its client has called, and not at the owners. 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 from enum import StrEnum
@@ -13,7 +12,7 @@ from weakref import WeakSet
 
 from prometheus_client import CollectorRegistry, Counter, Histogram
 
-from etcdmeta import errors
+from etcdmeta import clock, errors
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH
 from etcdmeta.agent.metrics import DURATION_BUCKETS
 from etcdmeta.node.asking.intake import take_admission_time
@@ -86,10 +85,11 @@ class NodeMetrics:
     @contextmanager
     def writing(self) -> Iterator[None]:
         """The duration includes the time in the intake, because the client waits for that too."""
-        began = take_admission_time() or time.monotonic()
+        admitted_at = take_admission_time()
+        began = clock.monotonic() if admitted_at is None else admitted_at
         with self._counting_failure(RequestKind.WRITE):
             yield
-        self._durations[RequestKind.WRITE].observe(time.monotonic() - began)
+        self._durations[RequestKind.WRITE].observe(clock.monotonic() - began)
         self._load.count_write(is_refused=False)
 
     def count_written(self, points: int) -> None:
@@ -98,10 +98,10 @@ class NodeMetrics:
 
     @contextmanager
     def querying(self) -> Iterator[None]:
-        began = time.monotonic()
+        began = clock.monotonic()
         with self._counting_failure(RequestKind.QUERY):
             yield
-        self._durations[RequestKind.QUERY].observe(time.monotonic() - began)
+        self._durations[RequestKind.QUERY].observe(clock.monotonic() - began)
 
     async def reading(self, pages: Pages) -> Pages:
         """Passes the pages on. The duration leaves out the time that the client takes between them."""
@@ -109,9 +109,9 @@ class NodeMetrics:
         with self._counting_failure(RequestKind.READ):
             async with aclosing(pages):
                 while True:
-                    asked_at = time.monotonic()
+                    asked_at = clock.monotonic()
                     page = await anext(pages, None)
-                    seconds += time.monotonic() - asked_at
+                    seconds += clock.monotonic() - asked_at
                     if page is None:
                         break
                     if page.num_rows:

@@ -15,9 +15,10 @@ from aiohttp import web
 from etcdmeta.agent.agent import Agent
 from etcdmeta.agent.config import DEFAULT_SERVICES, AgentConfig, parse_host_port
 from etcdmeta.agent.disk_monitor import WatchedDisk
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.tls import ServerCertificates
-from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS, DROP_INTERVAL_SECONDS, Copying
+from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS, DEFAULT_MAX_COPIES, DROP_INTERVAL_SECONDS
+from etcdmeta.copies.node_jobs import NodeJobs
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
 from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import NodeLoad
@@ -57,6 +58,7 @@ from etcdmeta.replication import AsyncRouter, Destination, Gate
 from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 from etcdmeta.store.async_store import AsyncMetaStore
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.node")
 
@@ -140,14 +142,14 @@ class DatabaseNode(Agent):
 
     async def __aenter__(self) -> Self:
         try:
-            await run_in_daemon_thread(self.start)
+            await run_in_thread(self.start)
         except asyncio.CancelledError:
             self.end()
             raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await run_in_daemon_thread(self.stop)
+        await run_in_thread(self.stop)
 
     # --- Writes and reads
 
@@ -334,7 +336,7 @@ class DatabaseNode(Agent):
 
         async with aclosing(self._read_pages_async(wanted)) as pages:
             async for page in pages:
-                for batch in await run_in_daemon_thread(shape, page):
+                for batch in await run_in_thread(shape, page):
                     yield batch
         for batch in shaper.finish():
             yield batch
@@ -489,7 +491,7 @@ class DatabaseNode(Agent):
         """Until its own cache shows that the node is live, it would take itself for down, and begin no catch-up."""
         if self.fence() is not None:  # otherwise it starts without etcd
             with suppress(WaitTimedOut):
-                await run_in_daemon_thread(self.store.wait_for, lambda snapshot: snapshot.is_live(self.node_id))
+                await run_in_thread(self.store.wait_for, lambda snapshot: snapshot.is_live(self.node_id))
 
     async def _open_port(self) -> ServerCertificates | None:
         """Returns the certificates, if the nodes use mutual TLS."""
@@ -513,26 +515,12 @@ class DatabaseNode(Agent):
         store, node_id, parts = self.store, self.node_id, self._parts
         assert self._gate_file is not None
         open_gate = partial(Gate, store, node_id, self._gate_file, shard_files=self._shard_files)
-        gate = self._gate = await run_in_daemon_thread(open_gate)
+        gate = self._gate = await run_in_thread(open_gate)
         guarded = GuardedShards(gate, shards, self._times)
         peers = Peers(node_id, guarded, certificates, lambda other: store.latest().verification(other) is not None)
         parts.push_async_callback(peers.close)
 
-        look_every = min(DROP_INTERVAL_SECONDS, max(_MIN_DROP_INTERVAL_SECONDS, self._grace))
-        transfer = RowTransfer(store, node_id, shards, peers, self._times)
-        copying = Copying(
-            store,
-            node_id,
-            transfer,
-            gate=gate,
-            fence=self.fence,
-            grace=self._grace,
-            look_every=look_every,
-            verify_every=self._verify_every,
-            times=self._times,
-        )
-        copying.start()
-        parts.push_async_callback(run_in_daemon_thread, copying.stop, self._times.drain)
+        self._start_jobs(gate, RowTransfer(store, node_id, shards, peers, self._times))
         parts.callback(asyncio.ensure_future(shards.watch_files()).cancel)
 
         async def send(to: Destination, parts: Sequence[RoutedRows]) -> None:
@@ -544,7 +532,6 @@ class DatabaseNode(Agent):
         )
         versions = Versions(self._clock.version_time)
         writer = PointWriter(store, router, versions, peers.may_meet_rows, self._node_metrics.count_written)
-        parts.callback(writer.close)
         calls = LoopCalls()
         parts.push_async_callback(calls.close, self._times.drain)
         reader = RowReader(router, peers, self._times)
@@ -552,6 +539,23 @@ class DatabaseNode(Agent):
         make_deletion = partial(Deletion, AsyncMetaStore(store), peers.deletions, versions, self._times)
         self._serving = _Serving(guarded, writer, reader, make_query, make_deletion, calls)
         self._has_started.set()
+
+    def _start_jobs(self, gate: Gate, transfer: RowTransfer) -> None:
+        jobs = NodeJobs(
+            JobContext(self.store, self.node_id, transfer, gate=gate, fence=self.fence, times=self._times),
+            at_once=DEFAULT_MAX_COPIES,
+            grace=self._grace,
+            look_every=min(DROP_INTERVAL_SECONDS, max(_MIN_DROP_INTERVAL_SECONDS, self._grace)),
+            verify_every=self._verify_every,
+        )
+        # If the jobs fail, they log that, and the node goes on serving its shards.
+        running = asyncio.gather(jobs.run(), return_exceptions=True)
+
+        async def stop_jobs() -> None:
+            jobs.stop()
+            await asyncio.wait([running], timeout=self._times.drain)
+
+        self._parts.push_async_callback(stop_jobs)
 
     def _measure_load(self) -> NodeLoad:
         return self._load_meter.measure()
@@ -578,7 +582,7 @@ class DatabaseNode(Agent):
         try:
             await self._parts.aclose()
         finally:
-            self._serving = None  # the threads of the router end when nothing refers to it
+            self._serving = None
             await super()._shut_down()
 
     async def _close_storage(self, shards: LocalShards) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gzip
 import os
 import secrets
-import time
 import zlib
 from collections.abc import Iterator
 from io import BufferedReader
@@ -14,6 +13,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from etcdmeta import clock
 from etcdmeta.durable_files import write_atomically
 from etcdmeta.errors import PointsRefused
 from etcdmeta.node.data.batches import TRUE, has_nulls, to_batch
@@ -71,7 +71,7 @@ def restore_points(
             file.seek(0)
         chunks = _read_chunks(file)
         while not restore.is_done:
-            time.sleep(restore.pause)
+            clock.sleep(restore.pause)
             with restore.step():
                 while restore.needs_bytes:
                     restore.add(next(chunks, b""))

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import copy
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pyarrow as pa
 
+from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidTime, NodeBusy, NotAcknowledged, NotFound, PointsRefused
 from etcdmeta.node.tables.row_streams import STREAM_SCHEMA, StreamDecoder
 
@@ -118,9 +118,9 @@ class Restore:
     def _pause_or_give_up(self, cause: EtcdMetaError) -> None:
         """A restore that has not begun is refused like any write, so that no new ones pile up in a busy node."""
         if self._failing_since is None:
-            self._failing_since = time.monotonic()
+            self._failing_since = clock.monotonic()
         has_begun = self.stored_rows + self._refused_rows > 0
-        is_overdue = time.monotonic() - self._failing_since >= PATIENCE_SECONDS
+        is_overdue = clock.monotonic() - self._failing_since >= PATIENCE_SECONDS
         if is_overdue or not has_begun:
             raise self._explain(cause) from cause
         self.pause = PAUSE_SECONDS

@@ -19,7 +19,6 @@ from etcdmeta.agent import Agent
 from etcdmeta.agent.http.auth import Authenticator
 from etcdmeta.agent.http.refusal_page import adapt_to_browser
 from etcdmeta.agent.http.server import MAX_CONNECTIONS, Handler, error_response
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import EtcdMetaError, TooManyRequests
 from etcdmeta.page.documents import (
     Document,
@@ -33,6 +32,7 @@ from etcdmeta.page.documents import (
 )
 from etcdmeta.report.parse import parse_id
 from etcdmeta.report.verdicts import Trouble
+from etcdmeta.threads import run_in_thread
 from etcdmeta.throttle import Throttle
 
 MAX_STREAMS = MAX_CONNECTIONS // 2
@@ -122,7 +122,7 @@ class _SharedReading:
     async def _run(self) -> dict[str, Document] | EtcdMetaError:
         self._throttle.begin_work()
         try:
-            documents = await run_in_daemon_thread(self._read)
+            documents = await run_in_thread(self._read)
         except EtcdMetaError as error:
             self._read_version, self._rest_until = None, time.monotonic() + REFRESH_SECONDS
             return error
@@ -196,7 +196,7 @@ class _Api:
         async with self._explaining:
             if request.transport is None:  # the client has left while it waited
                 raise web.HTTPRequestTimeout
-            document = await run_in_daemon_thread(read_explanation, self._agent.store, shard_id, self._flags())
+            document = await run_in_thread(read_explanation, self._agent.store, shard_id, self._flags())
         return _response(document.body)
 
     async def send_events(self, request: web.Request) -> web.StreamResponse:

@@ -10,13 +10,13 @@ import pyarrow as pa
 from aiohttp import web
 
 from etcdmeta.agent.http.body import stream_body
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import PointsRefused
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.restore import Restore
 from etcdmeta.node.tables.row_streams import StreamEncoder
 from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.reference.bodies import has_left
+from etcdmeta.threads import run_in_thread
 
 ARROW_TYPE = "application/vnd.apache.arrow.stream"
 LEFT_OUT_HEADER = "X-Rows-Left-Out"
@@ -27,7 +27,7 @@ async def format_arrow(batches: AsyncIterable[pa.RecordBatch]) -> AsyncGenerator
     """Yields the stream for the batches of a read. If the read fails, the stream lacks its end."""
     encoder = StreamEncoder()
     async for batch in batches:
-        yield await run_in_daemon_thread(encoder.encode, batch)
+        yield await run_in_thread(encoder.encode, batch)
     yield encoder.finish()
 
 
@@ -68,5 +68,5 @@ async def _run_restore(
                         restore.add(chunk)  # This comes first, so that a busy node does not lose the chunk.
                         write.grow(len(chunk))
                 await write.wait_for_turn(partial(has_left, request))
-                rows = await run_in_daemon_thread(restore.take_rows)
+                rows = await run_in_thread(restore.take_rows)
                 await node.write_columns_async(database, rows, policy=policy, min_copies=min_copies)

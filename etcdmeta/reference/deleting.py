@@ -19,7 +19,6 @@ from etcdmeta.agent.http.query_forms import (
     parse_form,
     read_form,
 )
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import (
     DeletionIncomplete,
     EtcdMetaError,
@@ -37,6 +36,7 @@ from etcdmeta.node.data.tombstones import make_tombstone
 from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.reference.parameters import check_deletion_parameters, get_database, get_min_copies
 from etcdmeta.reference.senders import find_actor, is_from_web_page
+from etcdmeta.threads import run_in_thread
 
 _MAX_TOKENS = 200 * MAX_STATEMENTS
 """Parsing costs time for each token. This is enough for about 50 tags in each of the most statements."""
@@ -49,7 +49,7 @@ async def delete_points(node: DatabaseNode, request: web.Request) -> web.Respons
         return encode_error(refusal, HTTPStatus.FORBIDDEN)
     actor = find_actor(request)  # The certificate is no longer known once the client has disconnected.
     form = await read_form(request)
-    deletions = await run_in_daemon_thread(_parse, node, form)
+    deletions = await run_in_thread(_parse, node, form)
     check_deletion_parameters(form)
     deleter = _Deleter(
         node,

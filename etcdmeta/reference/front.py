@@ -23,7 +23,6 @@ from aiohttp import web
 
 from etcdmeta.agent.http.connection import find_connection
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, get_write_parameters
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import (
     ClusterDestroyed,
     EtcdMetaError,
@@ -55,6 +54,7 @@ from etcdmeta.reference.parameters import (
     refuse_false_selections,
     wants_arrow,
 )
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.reference")
 
@@ -123,7 +123,7 @@ class Front:
         try:
             store.latest().policy(database, policy)
         except NotFound:
-            snapshot = await run_in_daemon_thread(store.read_consistent)
+            snapshot = await run_in_thread(store.read_consistent)
             snapshot.policy(database, policy)
 
     async def read(self, request: web.Request) -> web.StreamResponse:
@@ -199,7 +199,7 @@ async def _drop_slow_client(request: web.Request, place: Place) -> None:
 
 
 async def _fetch_in_threads(tables: Iterator[pa.Table]) -> AsyncIterator[pa.Table]:
-    while (table := await run_in_daemon_thread(next, tables, None)) is not None:
+    while (table := await run_in_thread(next, tables, None)) is not None:
         yield table
 
 

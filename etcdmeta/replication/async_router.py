@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Generic
 
+from etcdmeta import clock
 from etcdmeta.model.routing import AnySeries, Route
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import AnyTime
@@ -24,6 +23,7 @@ from etcdmeta.replication.sends import (
 from etcdmeta.replication.tickets import Destination
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS, Write
 from etcdmeta.store.async_store import AsyncMetaStore
+from etcdmeta.threads import Threads
 
 _MAX_WAITING_THREADS = 32
 
@@ -49,8 +49,7 @@ class AsyncRouter(Generic[P]):
         self._shard_finder = ShardFinder(local_node)
         self._monitor = SendMonitor(send_timeout)
         self._slots: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(sends_per_node))
-        # Not the loop's default threads: waiting for etcd must not hold up the database's own work in them.
-        self._threads = ThreadPoolExecutor(_MAX_WAITING_THREADS, thread_name_prefix="etcdmeta-router")
+        self._threads = Threads("router", _MAX_WAITING_THREADS)
 
     async def write(
         self,
@@ -121,10 +120,10 @@ class AsyncRouter(Generic[P]):
                 await asyncio.sleep(send.pause_after_refusal())
 
     async def _update_metadata(self, write: Write[P]) -> bool:
-        """False if the write's time ends first."""
+        """Runs `Write.update_metadata`. Returns False if the write's time ends first."""
         try:
-            async with asyncio.timeout(write.deadline - time.monotonic()):
-                await asyncio.wrap_future(self._threads.submit(write.update_metadata))
+            async with asyncio.timeout(write.deadline - clock.monotonic()):
+                await self._threads.run(write.update_metadata)
         except TimeoutError:
             return False
         return True

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
 
+from etcdmeta import clock
 from etcdmeta.errors import NodeBusy
 
 MAX_WAIT_SECONDS = 5.0
@@ -43,12 +43,10 @@ class Backlog:
         min_slow: int = 3,
         max_writes: int = 1000,
         max_bytes: float = math.inf,
-        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._max_writes = max_writes
         self._min_slow = min_slow
         self._max_bytes = max_bytes
-        self._monotonic = monotonic
         self._entries: dict[Entry, None] = {}
         """The oldest come first."""
         self._bytes = 0
@@ -66,7 +64,7 @@ class Backlog:
 
     def _has_slow_writes(self) -> bool:
         youngest = next(islice(self._entries, self._min_slow - 1, None), None)
-        return youngest is not None and self._monotonic() - youngest.since >= _SLOW_SECONDS
+        return youngest is not None and clock.monotonic() - youngest.since >= _SLOW_SECONDS
 
     def _estimate_wait(self) -> float:
         """The waiting writes will take about as long as the same number of writes before them."""
@@ -78,7 +76,7 @@ class Backlog:
 
     def add(self, size: int = 0) -> Entry:
         """Adds a write, also if the backlog is full. ``size``: its bytes."""
-        entry = Entry(self._monotonic(), size)
+        entry = Entry(clock.monotonic(), size)
         self._entries[entry] = None
         self._bytes += size
         return entry
@@ -88,7 +86,7 @@ class Backlog:
         del self._entries[entry]
         self._bytes -= entry.size
         if is_finished:
-            now = self._monotonic()
+            now = clock.monotonic()
             self._gaps.appendleft(now - max(entry.since, self._finished_at))
             self._finished_at = now
 

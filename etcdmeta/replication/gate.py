@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import threading
-import time
 import warnings
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from typing import Self
 from weakref import WeakValueDictionary
 
+from etcdmeta import clock
 from etcdmeta.errors import ConfigurationInvalid, StaleRoute, StoreClosed, TooStale, WaitTimedOut
 from etcdmeta.model.damage import has_other_intact_copy, may_confirm_writes
 from etcdmeta.model.moves import find_live_shard
@@ -25,6 +23,7 @@ from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.gate_start import ShardFiles, load_floor, read_current
 from etcdmeta.replication.tickets import MERGE_TOKEN, Ticket, require_trusted
 from etcdmeta.store import MetaStore
+from etcdmeta.threads import Threads, run_in_thread
 
 log = logging.getLogger("etcdmeta.replication")
 
@@ -100,7 +99,7 @@ class Gate:
         self._removals: WeakValueDictionary[int, threading.Event] = WeakValueDictionary()
         """For each shard with open streams, an event that its next deletion or salvage sets. ``_left`` guards it."""
         self._ended_writes = 0
-        self._threads = ThreadPoolExecutor(_MAX_WAITING_THREADS, thread_name_prefix="etcdmeta-gate")
+        self._threads = Threads("gate", _MAX_WAITING_THREADS)
         self._is_closed = False
         self._is_file_failing = False
 
@@ -110,7 +109,6 @@ class Gate:
             self._is_closed = True
         with self._left:
             self._release_file_if_done()
-        self._threads.shutdown(wait=False)
 
     def _release_file_if_done(self) -> None:
         """No other gate may start earlier: its exports would not wait for the writes that this one has admitted."""
@@ -164,8 +162,8 @@ class Gate:
                 self._inside.setdefault(parsed.shard_id, []).append((_Use.READ, parsed))
             return iter(())
 
-        leave, deadline = partial(self._leave, _Use.READ, parsed), partial(self._store.internal.deadline, self._timeout)
-        return partial(Admission, parsed.shard_id, enter, leave, deadline, self._threads)
+        leave = partial(self._leave, _Use.READ, parsed)
+        return partial(Admission, parsed.shard_id, enter, leave, self._find_deadline, self._threads)
 
     def drop(self, shard_id: int) -> Admission:
         """For deleting the files of a shard that the node does not own. `Copying` does this."""
@@ -247,10 +245,13 @@ class Gate:
             ticket.shard_id,
             partial(self._steps_to_enter, use, ticket),
             partial(self._leave, use, ticket),
-            partial(self._store.internal.deadline, self._timeout),
+            self._find_deadline,
             self._threads,
             leaving_blocks=use in _EXCLUSIVE,  # it may delete the marker of a damaged shard
         )
+
+    def _find_deadline(self) -> float:
+        return clock.monotonic() + self._store.internal.choose_timeout(self._timeout)
 
     def _steps_to_enter(self, use: _Use, ticket: Ticket) -> Iterator[_Step]:
         """Yields what must happen first, and ends when the request has entered. Never blocks."""
@@ -457,7 +458,7 @@ class Admission:
         steps: Callable[[], Iterator[_Step]],
         leave: Callable[[bool], None],
         deadline: Callable[[], float],
-        threads: ThreadPoolExecutor,
+        threads: Threads,
         *,
         leaving_blocks: bool = False,
     ) -> None:
@@ -488,19 +489,19 @@ class Admission:
         self._was_entered = True
         deadline = self._deadline()
         for step in self._steps():  # a step holds nothing, so a cancelled task leaves nothing behind
-            await asyncio.wrap_future(self._threads.submit(self._run, step, deadline))
+            await self._threads.run(self._run, step, deadline)
         return self._shard_id
 
     async def __aexit__(self, error_type: object = None, *_: object) -> None:
         has_succeeded = error_type is None
         if has_succeeded and self._leaving_blocks:
-            # The request must leave even if its task is cancelled now, or the gate has been closed with its threads.
-            await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, self._leave, has_succeeded))
+            # The gate's own threads may all be waiting for this request to leave.
+            await run_in_thread(self._leave, has_succeeded)
         else:
             self._leave(has_succeeded)
 
     def _run(self, step: _Step, deadline: float) -> None:
-        timeout = deadline - time.monotonic()
+        timeout = deadline - clock.monotonic()
         if timeout <= 0:
             raise WaitTimedOut(f"shard {self._shard_id} is busy", value=self._shard_id, remedy="try again")
         step(timeout)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import threading
-import time
+import weakref
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from typing import Generic, Self
 
+from etcdmeta import clock
 from etcdmeta.errors import StoreClosed
 from etcdmeta.model.routing import AnySeries
 from etcdmeta.model.times import AnyTime
@@ -23,6 +24,7 @@ from etcdmeta.replication.sends import (
 from etcdmeta.replication.tickets import Destination
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS, Write
 from etcdmeta.store import MetaStore
+from etcdmeta.threads import Threads
 
 
 class Router(Generic[P]):
@@ -58,7 +60,7 @@ class Router(Generic[P]):
         self._monitor = SendMonitor(send_timeout)
         self._sends_per_node = sends_per_node
         self._lock = threading.Lock()
-        self._threads: dict[int, ThreadPoolExecutor] = {}
+        self._threads: dict[int, Threads] = {}
         """By node, so that a silent one cannot occupy the threads of the others."""
         self._is_closed = False
 
@@ -67,7 +69,7 @@ class Router(Generic[P]):
         with self._lock:
             self._is_closed = True
             for threads in self._threads.values():
-                threads.shutdown(wait=False)
+                threads.close()
 
     def __enter__(self) -> Self:
         return self
@@ -156,7 +158,8 @@ class Router(Generic[P]):
             if self._is_closed:
                 raise StoreClosed("the router is closed", remedy="create another one")
             for node_id in {send.to.node_id for send in sends} - self._threads.keys():
-                self._threads[node_id] = ThreadPoolExecutor(self._sends_per_node, f"etcdmeta-send-{node_id}")
+                self._threads[node_id] = Threads(f"send-{node_id}", self._sends_per_node, are_kept=True)
+                weakref.finalize(self, self._threads[node_id].close)  # for a router that nobody closes
             return {self._threads[send.to.node_id].submit(self._run, send): send for send in sends}
 
     def _run(self, send: Send[P]) -> None:
@@ -165,7 +168,7 @@ class Router(Generic[P]):
                 self._monitor.on_return(send, self._send(send.to, send.points))
             if send.is_answered:
                 return
-            time.sleep(send.pause_after_refusal())
+            clock.sleep(send.pause_after_refusal())
 
 
 def _cancel_abandoned(running: dict[Future[None], Send[P]]) -> None:
@@ -173,15 +176,16 @@ def _cancel_abandoned(running: dict[Future[None], Send[P]]) -> None:
         if send.is_abandoned:
             del running[future]
             if future.cancel():
-                send.points = []  # the executor keeps a cancelled call until one of its threads is free
+                send.points = []  # a cancelled call stays in the queue until a thread is free
 
 
 def _update_metadata(write: Write[P]) -> bool:
-    """False if the write's time ends first. In a thread, because a store awaits a lost answer beyond its timeout."""
-    thread = ThreadPoolExecutor(1, "etcdmeta-router")
+    """Runs `Write.update_metadata`. Returns False if the write's time ends first."""
+    # It needs a thread, because a store awaits a lost answer beyond its timeout.
+    thread = Threads("router")
     update = thread.submit(write.update_metadata)
-    thread.shutdown(wait=False)
-    if wait([update], write.deadline - time.monotonic()).not_done:
+    thread.close()
+    if wait([update], write.deadline - clock.monotonic()).not_done:
         return False
     update.result()
     return True

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 import random
 import threading
-import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from etcdmeta import clock
 from etcdmeta.errors import InvalidInput, NodeBusy
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.routing import TimedPoint
@@ -43,7 +43,7 @@ class Progress(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Send(Generic[P]):
-    """The points of one shard on their way to one owner. Times are those of ``time.monotonic()``."""
+    """The points of one shard on their way to one owner. Times are those of `clock.monotonic`."""
 
     to: Destination
     points: list[P]
@@ -119,14 +119,11 @@ class _Node:
 class SendMonitor:
     """What all writes of a router know about the answers of nodes. Any thread may use it."""
 
-    def __init__(self, timeout: float, monotonic: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, timeout: float) -> None:
         self.timeout = check_positive("send_timeout", timeout)
         self.waiting_sends = 0
-        self._monotonic = monotonic
         self._lock = threading.Lock()
-        self._nodes: defaultdict[int, _Node] = defaultdict(
-            lambda: _Node(Backlog(max_writes=MAX_SENDS_PER_NODE, monotonic=monotonic))
-        )
+        self._nodes: defaultdict[int, _Node] = defaultdict(lambda: _Node(Backlog(max_writes=MAX_SENDS_PER_NODE)))
 
     # --- The life of a send
 
@@ -155,7 +152,7 @@ class SendMonitor:
         """Around one call of the database's ``send``. Takes its exception as the answer."""
         with self._lock:
             node = self._nodes[send.to.node_id]
-            send.started_at = self._monotonic()
+            send.started_at = clock.monotonic()
             node.calls[send] = node.progress
         try:
             yield
@@ -184,7 +181,7 @@ class SendMonitor:
             send.error = SendMisused(type(result).__name__)
             return
         with self._lock:
-            node, now = self._nodes[send.to.node_id], self._monotonic()
+            node, now = self._nodes[send.to.node_id], clock.monotonic()
             send.stored_at = now
             peer_seconds = min(send.behind_since, now) - send.queued_at
             node.advance(node.progress._replace(at=now, peer_seconds=node.progress.peer_seconds + peer_seconds))
@@ -200,7 +197,7 @@ class SendMonitor:
             if stored != node.last_report:
                 # The count begins again when the node restarts.
                 more = 1 if node.last_report is None else max(1, stored - node.last_report)
-                node.advance(node.progress._replace(at=self._monotonic(), reported=node.progress.reported + more))
+                node.advance(node.progress._replace(at=clock.monotonic(), reported=node.progress.reported + more))
             node.last_report = stored
             for send in node.calls:
                 if send.to is to:
@@ -215,7 +212,7 @@ class SendMonitor:
         """
         if seconds < self.timeout / 2:
             return
-        now = self._monotonic()
+        now = clock.monotonic()
         for send in sends:
             lag = max(0.0, now - send.behind_since)
             send.excused_seconds += min(seconds, lag)
@@ -225,7 +222,7 @@ class SendMonitor:
     def find_lateness(self, send: Send[P]) -> Lateness | None:
         """None if the send has an answer, or if its owner is not at fault."""
         late = self._describe_if_late(send)
-        return None if late is None else find_lateness(late, self._monotonic(), self.timeout)
+        return None if late is None else find_lateness(late, clock.monotonic(), self.timeout)
 
     def is_overdue(self, send: Send[P]) -> bool:
         """Whether the send has no answer, and its owner is silent or far behind."""
@@ -238,7 +235,7 @@ class SendMonitor:
 
     def is_owner_busy(self, send: Send[P]) -> bool:
         """Whether the owner has said so, or has lately stored other writes while this one was waiting."""
-        lately = max(send.queued_at, self._monotonic() - 2 * self.timeout)
+        lately = max(send.queued_at, clock.monotonic() - 2 * self.timeout)
         return send.refusals > 0 or self._find_progress(send).at > lately
 
     def _idle_since(self, send: Send[P]) -> float:
@@ -269,7 +266,7 @@ class SendMonitor:
     def on_silence(self, send: Send[P], snapshot: Snapshot) -> None:
         """The node was silent at one send. If it was so at all, the next writes do not wait for it."""
         with self._lock:
-            node, now = self._nodes[send.to.node_id], self._monotonic()
+            node, now = self._nodes[send.to.node_id], clock.monotonic()
             if node.progress.at + self.timeout <= now:
                 node.silence = _Silence(now + SILENCE_SECONDS, send.to.ticket.shard_id, snapshot)
 
@@ -277,7 +274,7 @@ class SendMonitor:
         """Whether the node has just been silent, and has not begun to copy that shard or this one since."""
         with self._lock:
             node = self._nodes[node_id]
-            if node.silence is not None and node.silence.until < self._monotonic():
+            if node.silence is not None and node.silence.until < clock.monotonic():
                 node.silence = None
             silence = node.silence
         if silence is None:

@@ -7,13 +7,12 @@ next one, unless the route has changed.
 from __future__ import annotations
 
 import random
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Generic
 
-from etcdmeta import errors
+from etcdmeta import clock, errors
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.replication import Mark
 from etcdmeta.errors import EtcdMetaError
@@ -62,7 +61,7 @@ class Write(Generic[P]):
         split: Callable[[PolicyView, list[P]], list[P]] | None = None,
         route: Callable[[Snapshot, P], Route | None] | None = None,
     ) -> None:
-        self.deadline = time.monotonic() + check_positive("timeout", timeout)
+        self.deadline = clock.monotonic() + check_positive("timeout", timeout)
         self._max_wait = timeout * _MAX_WAIT_SHARE
         self._min_copies = check_positive("min_copies", min_copies)
         self._store = store
@@ -82,13 +81,13 @@ class Write(Generic[P]):
         self._has_sent = False
         self._idle_rounds = 0
         self._etcd_calls = 0
-        self._round_began_at = self._next_look_at = time.monotonic()
+        self._round_began_at = self._next_look_at = clock.monotonic()
 
     # --- Rule 1: write to all
 
     def begin_round(self) -> list[Send[P]]:
         """Route the remaining points by one snapshot. Returns what must be sent, and abandons what is outdated."""
-        if time.monotonic() >= self.deadline:
+        if clock.monotonic() >= self.deadline:
             return []
         try:
             parts, sends = self._route_open_parts()
@@ -103,7 +102,7 @@ class Write(Generic[P]):
         self._parts = [part for part in self._parts if part.is_final] + parts
         self._replace_sends(sends)
         self._has_sent |= bool(sends)
-        self._round_began_at = self._next_look_at = time.monotonic()
+        self._round_began_at = self._next_look_at = clock.monotonic()
         return sends
 
     def _route_open_parts(self) -> tuple[list[Part[P]], list[Send[P]]]:
@@ -143,7 +142,7 @@ class Write(Generic[P]):
             to = make_destination(self._snapshot, route.group, route.shard, owner.node_id)
             send = earlier.sends.get(owner.node_id)
             if send is None or not send.counts_for(to) or earlier.has_begun_to_serve(owner):
-                send = Send(to, part.points, time.monotonic())
+                send = Send(to, part.points, clock.monotonic())
                 yield send
             part.sends[owner.node_id] = send
 
@@ -180,7 +179,7 @@ class Write(Generic[P]):
 
     def seconds_to_wait(self) -> float:
         """How long to wait for the running sends before asking again. 0 if the round is over."""
-        now = time.monotonic()
+        now = clock.monotonic()
         unanswered = [send for send in self._sends if not send.is_answered]
         if not unanswered:
             return 0.0
@@ -219,7 +218,7 @@ class Write(Generic[P]):
         """Acknowledge the points that all owners have stored. Returns whether another round must follow."""
         self._marks.clear()
         self._parts = [part for part in self._parts if part.is_final or not self._settle(part)]
-        return bool(self._open_parts()) and time.monotonic() < self.deadline
+        return bool(self._open_parts()) and clock.monotonic() < self.deadline
 
     def _settle(self, part: Part[P]) -> bool:
         """Whether the points are acknowledged. If not, notes the cause and the marks."""
@@ -236,7 +235,7 @@ class Write(Generic[P]):
             part.is_final = self._has_read_consistent and len(route.shard.owners) < self._min_copies
         elif (refusal := part.find_final_refusal()) is not None:
             part.cause, part.is_final = refusal, True
-        elif part.cause is None or time.monotonic() < self.deadline:  # a round that was cut short explains nothing
+        elif part.cause is None or clock.monotonic() < self.deadline:  # a round that was cut short explains nothing
             part.cause = part.explain_missing(route, missing, self._monitor)
             for owner in missing if has_enough else ():
                 if why := self._why_mark(part, owner):
@@ -325,14 +324,14 @@ class Write(Generic[P]):
         if parts and not any(part.is_outdated(snapshot) for part in parts):
             self._idle_rounds += 1
             delay = backoff_delay(self._idle_rounds, random.random(), first=0.02, maximum=0.5)
-            time.sleep(max(0.0, min(delay, self.deadline - time.monotonic())))
+            clock.sleep(max(0.0, min(delay, self.deadline - clock.monotonic())))
 
     def _begin_call(self) -> float:
         """Counts a call of etcd, and returns its timeout.
 
         That is half of the time that is left: if etcd hangs, another round may still find all owners.
         """
-        left = self.deadline - time.monotonic()
+        left = self.deadline - clock.monotonic()
         if left <= 0:
             raise _timed_out()
         if self._etcd_calls >= MAX_ETCD_CALLS:

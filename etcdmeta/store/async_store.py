@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -18,6 +18,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store.commit_requests import MAX_BATCH_REQUESTS
 from etcdmeta.store.listeners import ChangeStream, seconds_until
 from etcdmeta.store.metastore import MetaStore
+from etcdmeta.threads import Threads
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -37,7 +38,7 @@ def _awaited(
     @functools.wraps(method)
     async def call(self: AsyncMetaStore, /, *args: P.args, **kwargs: P.kwargs) -> T:
         self.sync.freshness()  # raises `StoreClosed` and `ForkedProcess`: in both cases there are no threads
-        return await asyncio.wrap_future(self._threads.submit(method, self.sync, *args, **kwargs))
+        return await self._threads.run(method, self.sync, *args, **kwargs)
 
     return call
 
@@ -46,9 +47,9 @@ def _opening(open_store: Callable[P, MetaStore]) -> Callable[P, AbstractAsyncCon
     @asynccontextmanager
     @functools.wraps(open_store)
     async def call(*args: P.args, **kwargs: P.kwargs) -> AsyncIterator[AsyncMetaStore]:
-        thread = ThreadPoolExecutor(1, thread_name_prefix="etcdmeta-open")
+        thread = Threads("open")
         opened = thread.submit(open_store, *args, **kwargs)
-        thread.shutdown(wait=False)
+        thread.close()
         try:
             store = AsyncMetaStore(await asyncio.wrap_future(opened))
         except asyncio.CancelledError:
@@ -79,8 +80,8 @@ class AsyncMetaStore:
         """Use a store that is open already, such as that of an agent in this process."""
         self.sync = store
         """The same store with blocking methods, for example for `etcdmeta.copies.copying.Copying`."""
-        self._threads = ThreadPoolExecutor(MAX_BATCH_REQUESTS, thread_name_prefix="etcdmeta-async")
-        self._read_threads = ThreadPoolExecutor(MAX_BATCH_REQUESTS, thread_name_prefix="etcdmeta-async-read")
+        self._threads = Threads("async", MAX_BATCH_REQUESTS)
+        self._read_threads = Threads("async-read", MAX_BATCH_REQUESTS)
         """Apart from the others, so that a crowd of readers does not hold up commands."""
 
     open = staticmethod(_opening(MetaStore.open))
@@ -90,8 +91,9 @@ class AsyncMetaStore:
 
         def close_and_join() -> None:
             self.sync.close()
-            self._threads.shutdown()
-            self._read_threads.shutdown()
+            for threads in (self._threads, self._read_threads):
+                threads.close()
+                threads.join()
 
         await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, close_and_join))
 
@@ -105,9 +107,7 @@ class AsyncMetaStore:
         with self.sync.changes() as stream:
             stream.on_publication = published.set
             if not self.sync.internal.has_snapshot:
-                await asyncio.wrap_future(
-                    self._read_threads.submit(lambda: self.sync.wait_for(lambda _: True, seconds_until(deadline)))
-                )
+                await self._read_threads.run(lambda: self.sync.wait_for(lambda _: True, seconds_until(deadline)))
             while not (value := predicate(self.latest())):
                 if not await published.wait(seconds_until(deadline)):
                     return self.sync.wait_for(predicate, timeout=0)
@@ -116,7 +116,7 @@ class AsyncMetaStore:
     async def read_consistent(self, timeout: float | None = None) -> Snapshot:
         """Like `MetaStore.read_consistent`. Any number of tasks and threads share one read from etcd."""
         finish = self.sync.internal.begin_consistent_read(timeout)
-        return await asyncio.wrap_future(self._read_threads.submit(finish))
+        return await self._read_threads.run(finish)
 
     snapshot = _immediate(MetaStore.snapshot)
     latest = _immediate(MetaStore.latest)

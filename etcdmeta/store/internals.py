@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
@@ -19,7 +20,7 @@ from etcdmeta.records.keys import Keyspace
 from etcdmeta.store.actors import add_etcd_user
 from etcdmeta.store.committer import Committer
 from etcdmeta.store.ids import read_counters
-from etcdmeta.store.listeners import Publication, deadline_after
+from etcdmeta.store.listeners import Publication, check_timeout
 from etcdmeta.store.local_cache import LocalCache
 from etcdmeta.store.operations import Clock, Operation, Outcome, SystemClock, check_operation_id, operation_time
 
@@ -40,7 +41,11 @@ class StoreInternals:
 
     def deadline(self, timeout: float | None) -> float:
         """The time in ``timeout`` seconds, or in the store's default timeout, on the clock ``time.monotonic()``."""
-        return deadline_after(self._timeout if timeout is None else timeout)
+        return time.monotonic() + self.choose_timeout(timeout)
+
+    def choose_timeout(self, timeout: float | None) -> float:
+        """Returns ``timeout``, or the store's default timeout for None. Raises `InvalidInput`."""
+        return check_timeout(self._timeout if timeout is None else timeout)
 
     def tap(self, callback: Callable[[Publication], None]) -> Callable[[], None]:
         """Call ``callback`` with every new snapshot and its raw events, starting with the current snapshot.

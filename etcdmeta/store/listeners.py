@@ -304,6 +304,11 @@ def acquire_reporting_delay(lock: threading.Lock, deadline: float, on_late: Call
 
 def deadline_after(timeout: float) -> float:
     """The time in ``timeout`` seconds, on the clock ``time.monotonic()``. Raises `InvalidInput`."""
+    return time.monotonic() + check_timeout(timeout)
+
+
+def check_timeout(timeout: float) -> float:
+    """Returns the timeout. Raises `InvalidInput` if it is not a number."""
     if not _is_number(timeout):
         raise InvalidInput(
             f"invalid timeout: {timeout!r}",
@@ -311,7 +316,7 @@ def deadline_after(timeout: float) -> float:
             rule="it is a number of seconds",
             remedy="for example timeout=5, or math.inf to wait without a limit",
         )
-    return time.monotonic() + timeout
+    return timeout
 
 
 def _is_number(value: object) -> bool:

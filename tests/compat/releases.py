@@ -39,7 +39,7 @@ from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
 from tests.compat.surface import read_surface
-from tests.compat.versions import FIRST, NEWEST, ROOT, SECONDS, V0_1, V0_2, V0_3
+from tests.compat.versions import FIRST, NEWEST, ROOT, SECONDS, V0_1, V0_2, V0_3, V0_4
 from tests.docs.pages import read_blocks, read_program, read_steps
 from tests.docs.reference import NOT_RUN, parse
 from tests.influxdb.fixture_files import FIXTURES
@@ -538,6 +538,24 @@ def test_a_copy_of_its_front_runs_on_todays_package(old, new):
         urlopen(f"http://{node.host}/write?db=copied", lines, SECONDS).close()
         with urlopen(f"http://{node.host}/read?db=copied", timeout=SECONDS) as answer:
             assert answer.read() == lines
+
+
+@only(V0_4)
+def test_a_copy_of_its_whole_reference_folder_runs_on_todays_package(old, new):
+    """Its manual advised such a copy, which imports many modules of the node by their names of that time."""
+    copy = shutil.copytree(old.path / "etcdmeta" / "reference", new.directory / "mydb")
+    for file in copy.rglob("*.py"):
+        file.write_text(file.read_text().replace("etcdmeta.reference", "mydb"))
+    modules = [".".join(file.relative_to(new.directory).with_suffix("").parts) for file in copy.rglob("[a-z]*.py")]
+    with reference_nodes(1, new.directory, program=("-c", f"import {', '.join(modules)}; mydb.main()")) as (node,):
+        node.start("--endpoints", new.endpoints[0], "--cluster", new.cluster, "--ttl", "60")
+        with MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store:
+            store.create_database("copied")
+        kept = b"m,a=1 v=1,w=2 5\n"
+        urlopen(f"http://{node.host}/write?db=copied", kept + b"m,a=2 v=3 5", SECONDS).close()
+        urlopen(f"http://{node.host}/query?db=copied", b"q=DELETE FROM m WHERE a = '2'", SECONDS).close()
+        with urlopen(f"http://{node.host}/read?db=copied", timeout=SECONDS) as answer:
+            assert answer.read() == kept
 
 
 @only(V0_2)

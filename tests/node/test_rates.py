@@ -168,17 +168,8 @@ def test_one_warning_covers_all_busy_nodes():
     ]
 
 
-class Clock:
-    now = 100.0
-
-    def monotonic(self):
-        return self.now
-
-
-def test_a_duration_has_the_wait_in_the_intake_but_not_the_pauses_of_a_reader(monkeypatch):
-    clock, registry, intake = Clock(), CollectorRegistry(), Intake()
-    monkeypatch.setattr("etcdmeta.node.metrics.time", clock)
-    intake.backlog = type(intake.backlog)(monotonic=clock.monotonic)
+def test_a_duration_has_the_wait_in_the_intake_but_not_the_pauses_of_a_reader(simulated_clock):
+    clock, registry, intake = simulated_clock, CollectorRegistry(), Intake()
     metrics = NodeMetrics(registry, LoadMeter(30))
     with intake.admit(1, 0):
         clock.now += 5
@@ -199,9 +190,8 @@ def test_a_duration_has_the_wait_in_the_intake_but_not_the_pauses_of_a_reader(mo
     assert registry.get_sample_value("etcdmeta_request_seconds_sum", {"operation": "read"}) == 2
 
 
-def test_a_rate_shows_at_once_is_steady_and_falls_to_zero():
-    clock = Clock()
-    meter = LoadMeter(30, clock.monotonic)
+def test_a_rate_shows_at_once_is_steady_and_falls_to_zero(simulated_clock):
+    clock, meter = simulated_clock, LoadMeter(30)
 
     def measure_after(points):
         meter.count_points(written=points)
@@ -218,9 +208,8 @@ def test_a_rate_shows_at_once_is_steady_and_falls_to_zero():
 @pytest.mark.parametrize(
     ("sends", "named"), [([], ()), ([1, 2, 2, 2], (2,)), ([3, 3, 3, 1, 1], (1, 3)), (range(1, 99), (1, 2, 3, 4, 5))]
 )
-def test_the_owners_with_the_most_open_sends_are_named_until_the_refusals_are_over(sends, named):
-    clock = Clock()
-    meter = LoadMeter(30, clock.monotonic)
+def test_the_owners_with_the_most_open_sends_are_named_until_the_refusals_are_over(simulated_clock, sends, named):
+    clock, meter = simulated_clock, LoadMeter(30)
     with ExitStack() as waits:
         for owner_id in sends:
             waits.enter_context(meter.waiting_for(owner_id))

@@ -132,7 +132,7 @@ def replace_the_file():
         for page in exported:
             await transfer._shards.merge(job.shard.id, page)
 
-    wrap(RowTransfer, "_copy", copy)
+    wrap(RowTransfer, "copy", copy)
 
 
 def return_without_copy():

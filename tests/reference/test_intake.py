@@ -1,7 +1,6 @@
 """Writes wait for their turn in bounded memory, and neither a hanging shard nor a stalled upload stops the others."""
 
 import asyncio
-from functools import partial
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -10,8 +9,7 @@ import pytest
 from etcdmeta.errors import NodeBusy, Unavailable
 from etcdmeta.node.asking import intake
 from etcdmeta.reference.bodies import receive_body
-from etcdmeta.replication.backlog import Backlog
-from tests.rigs.simulated_time import SimulatedLoop, TickingClock
+from tests.rigs.simulated_time import TickingClock, simulate
 
 TIMEOUT = 30
 MEGABYTE = 1_000_000
@@ -42,14 +40,11 @@ class Writes:
 @pytest.fixture
 def run_scenario(monkeypatch):
     """In real time, a stall lets the timer of one request wake it before another that got its turn earlier."""
-    clock = TickingClock()
-    monkeypatch.setattr(intake, "time", clock)
-    monkeypatch.setattr(intake, "Backlog", partial(Backlog, monotonic=clock.monotonic))
 
     def run(scenario, stuck_seconds=0.01, max_wait=TIMEOUT):
         monkeypatch.setattr(intake, "_STUCK_SECONDS", stuck_seconds)
         monkeypatch.setattr(intake, "MAX_WAIT_SECONDS", max_wait)
-        with asyncio.Runner(loop_factory=lambda: SimulatedLoop(clock)) as runner:
+        with simulate(TickingClock()) as runner:
             runner.run(asyncio.wait_for(scenario(Writes()), TIMEOUT))
 
     return run

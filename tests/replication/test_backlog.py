@@ -12,9 +12,9 @@ from tests.sizes import each_value_once
 class Disk:
     """Stores the writes of a backlog in their order."""
 
-    def __init__(self, **options):
-        self.now = 0.0
-        self.backlog = Backlog(monotonic=lambda: self.now, **options)
+    def __init__(self, clock, **options):
+        self.clock = clock
+        self.backlog = Backlog(**options)
         self.waiting = deque()
 
     def add(self, count=1):
@@ -22,15 +22,15 @@ class Disk:
 
     def store_one(self, seconds):
         """Returns how long the write has taken."""
-        self.now += seconds
+        self.clock.now += seconds
         entry = self.waiting.popleft()
         self.backlog.remove(entry, is_finished=True)
-        return self.now - entry.since
+        return self.clock.now - entry.since
 
 
 @pytest.mark.parametrize("first_write_seconds", [0.25, 4.0])
-def test_twelve_clients_that_wait_for_a_slow_disk_are_never_refused(first_write_seconds):
-    disk = Disk()
+def test_twelve_clients_that_wait_for_a_slow_disk_are_never_refused(simulated_clock, first_write_seconds):
+    disk = Disk(simulated_clock)
     disk.add(12)
     for seconds in [first_write_seconds] + [0.25] * 100:
         disk.store_one(seconds)
@@ -39,9 +39,9 @@ def test_twelve_clients_that_wait_for_a_slow_disk_are_never_refused(first_write_
 
 
 @pytest.mark.parametrize(("load", "seconds"), each_value_once((2, 4), (0.02, 0.25, 1.0)))
-def test_overload_keeps_the_disk_at_work_and_writes_within_their_timeout(load, seconds):
-    disk, latencies = Disk(), []
-    while disk.now < 120:
+def test_overload_keeps_the_disk_at_work_and_writes_within_their_timeout(simulated_clock, load, seconds):
+    disk, latencies = Disk(simulated_clock), []
+    while disk.clock.now < 120:
         for _ in range(load):
             if not disk.backlog.is_full():
                 disk.add()
@@ -52,8 +52,8 @@ def test_overload_keeps_the_disk_at_work_and_writes_within_their_timeout(load, s
     assert not disk.backlog.is_full()
 
 
-def test_two_writes_that_take_very_long_keep_no_others_out():
-    disk = Disk()
+def test_two_writes_that_take_very_long_keep_no_others_out(simulated_clock):
+    disk = Disk(simulated_clock)
     disk.backlog.add()
     disk.backlog.add()
     for _ in range(20):

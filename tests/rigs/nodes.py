@@ -2,11 +2,12 @@
 
 import io
 import itertools
+import logging
 import secrets
 import shlex
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection
 from typing import NamedTuple
 from unittest.mock import patch
@@ -15,6 +16,7 @@ from etcdmeta import MetaStore
 from etcdmeta.agent import AgentConfig
 from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.copies import node_jobs
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.node import DatabaseNode, DataPoint
 from etcdmeta.records import keys
@@ -62,6 +64,18 @@ class Node(DatabaseNode):
             connection.close()
 
 
+@contextmanager
+def _collect_failed_jobs():
+    """A node only logs the unexpected error that ends its jobs."""
+    records, handler = [], logging.Handler(logging.ERROR)
+    handler.emit = records.append
+    node_jobs.log.addHandler(handler)
+    try:
+        yield records
+    finally:
+        node_jobs.log.removeHandler(handler)
+
+
 class NodeRig:
     """A cluster, for use in ``with``. Its nodes are so patient that a busy machine causes no mark and no hang."""
 
@@ -72,6 +86,7 @@ class NodeRig:
         self._names = itertools.count()
         self._resources = resources = ExitStack()
         resources.enter_context(patch("etcdmeta.node.storage.shards.PAGE_ROWS", page_rows))
+        self._failed_jobs = resources.enter_context(_collect_failed_jobs())
         self.store = resources.enter_context(MetaStore.open(endpoints, cluster=name, timeout=TIMEOUT))
         self.store.init_cluster()
         self.background = resources.enter_context(ThreadPoolExecutor(8, "test"))
@@ -83,6 +98,7 @@ class NodeRig:
         for node in self.nodes:
             node.end()  # so they all stop at the same time
         self._resources.close()
+        assert not self._failed_jobs, logging.Formatter().format(self._failed_jobs[0])
         for node in self.nodes:
             if isinstance(node.storage, MemoryStorage):
                 assert not node.storage.overlaps, f"calls for one shard have overlapped: {node.storage.overlaps}"

@@ -12,14 +12,13 @@ from aiohttp import web
 from etcdmeta import errors
 from etcdmeta.model.entities import Shard, ShardGroup, StorageProblemKind
 from etcdmeta.node import Row
-from etcdmeta.node.asking import failover, slow_owners
 from etcdmeta.node.asking.shard_reader import ShardReader
 from etcdmeta.node.asking.slow_owners import MAX_EXTRA_REQUESTS, SlowOwners
 from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.replication import Destination, Router, ShardRead, Ticket
+from tests.rigs import simulated_time
 from tests.rigs.nodes import HOUR, NOW, PAGE_ROWS, TIMEOUT, NodeRig, make_points, shared_rig, times
-from tests.rigs.simulated_time import Clock, SimulatedLoop
 from tests.rigs.times import patient_times
 
 pytestmark = pytest.mark.xdist_group("reads-past-a-hang")
@@ -144,18 +143,16 @@ class Owners:
 
 
 @pytest.fixture
-def simulate(monkeypatch):
+def simulate():
     """Runs a coroutine, and returns the simulated seconds that it took."""
-    clock = Clock()
-    monkeypatch.setattr(failover, "time", clock)
-    monkeypatch.setattr(slow_owners, "time", clock)
+    clock = simulated_time.Clock()
 
     def run(work):
         before = clock.now
         runner.run(work)
         return clock.now - before
 
-    with asyncio.Runner(loop_factory=lambda: SimulatedLoop(clock)) as runner:
+    with simulated_time.simulate(clock) as runner:
         yield run
 
 

@@ -15,12 +15,12 @@ from aiohttp import web
 
 from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.http.cluster_state import require_created_cluster
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import PermissionDenied, TooManyRequests, Unauthenticated
 from etcdmeta.model.entities import User
 from etcdmeta.model.names import is_loopback
 from etcdmeta.store import MetaStore
 from etcdmeta.store.logins import Logins
+from etcdmeta.threads import run_in_thread
 
 MAX_RUNNING_CHECKS = 2
 """Passwords that are checked at the same time. Each takes 50 ms of a core, which the database node needs too."""
@@ -97,13 +97,13 @@ class Authenticator:
 
     async def _check(self, name: str, password: str, address: str) -> User | None:
         if self._logins.find_earlier(name, password) is not None:  # so it does not wait behind guessed passwords
-            return await run_in_daemon_thread(self._logins.check, name, password)
+            return await run_in_thread(self._logins.check, name, password)
         if self._waiting.total() >= MAX_WAITING_CHECKS or self._waiting[address] >= MAX_WAITING_CHECKS_PER_ADDRESS:
             raise TooManyRequests("too many passwords are waiting to be checked", remedy="try again in a second")
         self._waiting[address] += 1
         try:
             async with self._running:
-                return await run_in_daemon_thread(self._logins.check, name, password)
+                return await run_in_thread(self._logins.check, name, password)
         finally:
             self._waiting -= Counter([address])
 

@@ -36,7 +36,6 @@ from etcdmeta.agent.http.refusal_reasons import ERROR_HEADER, format_error_heade
 from etcdmeta.agent.http.server import Handler, error_response
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, get_write_parameters
 from etcdmeta.agent.status import AgentInfo
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.commands.base import Command
 from etcdmeta.errors import (
     DatabaseNotFound,
@@ -55,6 +54,7 @@ from etcdmeta.model.states import Privilege
 from etcdmeta.store import MetaStore
 from etcdmeta.store.operations import Operation, Outcome, make_operation_id
 from etcdmeta.store.query import StatementExecutor
+from etcdmeta.threads import run_in_thread
 
 T = TypeVar("T")
 
@@ -164,7 +164,7 @@ class InfluxApi:
     async def _run_in_thread(self, work: Callable[[], T]) -> T:
         async def run() -> T:
             async with self._running:
-                return await run_in_daemon_thread(work)
+                return await run_in_thread(work)
 
         if len(self._open) >= MAX_OPEN_QUERIES:
             raise TooManyRequests("too many queries are waiting", remedy="try again later, or at another agent")

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from typing import Any, Generic, TypeVar
 
+from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError, InvalidQuery, QueriesUnsupported, ShardUnavailable, StaleRoute
 from etcdmeta.node.asking.slow_owners import SlowOwners
 from etcdmeta.node.wire.paused_reads import ReadInterrupted
@@ -32,14 +32,14 @@ class _Stream(Generic[Page]):
 
     def fetch_page(self) -> None:
         """The result of ``page`` is None at the end of the stream."""
-        self.silent_since = time.monotonic()
+        self.silent_since = clock.monotonic()
         self.page = asyncio.create_task(self._receive_page())
 
     async def _receive_page(self) -> Page | None:
         async for page in self._pages:
             if page is not None:
                 return page
-            self.silent_since = time.monotonic()
+            self.silent_since = clock.monotonic()
         return None
 
     async def close(self) -> None:
@@ -144,12 +144,12 @@ class Failover(Generic[Page]):
                 awaited |= blocking
                 continue
             due_at = max(silent_since) + self._slow_owners.patience_before(owner.node_id)
-            if due_at <= time.monotonic():
+            if due_at <= clock.monotonic():
                 self._slow_owners.add_extra_request(owner.node_id, self._open(owner).page)
                 return
             wake_at = min(wake_at, due_at)
             break
-        await asyncio.wait(awaited, timeout=wake_at - time.monotonic(), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(awaited, timeout=wake_at - clock.monotonic(), return_when=asyncio.FIRST_COMPLETED)
 
     async def _add_new_owners(self) -> None:
         self._has_stale_owners = False
@@ -161,7 +161,7 @@ class Failover(Generic[Page]):
     # --- Their answers
 
     async def _keep_only(self, winner: _Stream[Page]) -> None:
-        seconds = time.monotonic() - winner.silent_since
+        seconds = clock.monotonic() - winner.silent_since
         for overtaken in self._streams[: self._streams.index(winner)]:
             self._slow_owners.record_stall(overtaken.owner.node_id)
         for extra in self._streams[1:]:
@@ -186,7 +186,7 @@ class Failover(Generic[Page]):
                 raise
             except EtcdMetaError as error:
                 return error
-        elif time.monotonic() >= stream.silent_since + self._page_timeout:
+        elif clock.monotonic() >= stream.silent_since + self._page_timeout:
             self._slow_owners.record_stall(stream.owner.node_id)
             return ShardUnavailable(f"it gave no answer in {self._page_timeout:g} s")
         return None

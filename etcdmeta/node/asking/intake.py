@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from itertools import islice
 
+from etcdmeta import clock
 from etcdmeta.errors import NodeBusy, Unavailable
 from etcdmeta.replication.backlog import MAX_WAIT_SECONDS, Backlog, Entry
 
@@ -32,7 +32,7 @@ _admitted: ContextVar[AdmittedWrite | None] = ContextVar("admitted", default=Non
 
 
 def take_admission_time() -> float | None:
-    """Since when the calling task's request is in the intake with its body, by ``time.monotonic()``.
+    """Since when the calling task's request is in the intake with its body, by `clock.monotonic`.
 
     None outside of `Intake.admit`, and after the first call: only the first write of a request has waited so long.
     """
@@ -128,7 +128,7 @@ class AdmittedWrite:
             if has_left():
                 raise Unavailable("the client has disconnected")
             lane.give_turns()
-            is_overdue = time.monotonic() - self._entry.since >= MAX_WAIT_SECONDS
+            is_overdue = clock.monotonic() - self._entry.since >= MAX_WAIT_SECONDS
             if is_overdue and lane.is_far_from_turn(self):
                 raise self._refusal(f"this write has waited {MAX_WAIT_SECONDS:g} s for earlier ones")
 
@@ -157,7 +157,7 @@ class _Lane:
         self._running: set[AdmittedWrite] = set()
         self._moving: set[AdmittedWrite] = set()
         """Those that run, and are not stuck."""
-        self._moved_at = time.monotonic()
+        self._moved_at = clock.monotonic()
 
     def enter(self, write: AdmittedWrite) -> asyncio.Event:
         """The event is set when the request has its turn."""
@@ -167,7 +167,7 @@ class _Lane:
 
     def leave(self, write: AdmittedWrite) -> None:
         if write in self._running:
-            self._moved_at = time.monotonic()
+            self._moved_at = clock.monotonic()
         self._waiting.pop(write, None)
         self._running.discard(write)
         self._moving.discard(write)
@@ -177,7 +177,7 @@ class _Lane:
         return write in self._waiting and write not in islice(self._waiting, _TURNS)
 
     def give_turns(self) -> None:
-        if time.monotonic() - self._moved_at >= _STUCK_SECONDS:
+        if clock.monotonic() - self._moved_at >= _STUCK_SECONDS:
             self._moving.clear()
         while self._waiting:
             write = next(iter(self._waiting))
@@ -186,7 +186,7 @@ class _Lane:
             self._waiting.pop(write).set()
             self._running.add(write)
             self._moving.add(write)
-            self._moved_at = time.monotonic()
+            self._moved_at = clock.monotonic()
 
     def _has_room(self, write: AdmittedWrite) -> bool:
         if self._running and _sum_sizes(self._running) + write.size > _MAX_RUNNING_BYTES:

@@ -7,7 +7,6 @@ from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from typing import NamedTuple
 
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import Unavailable, WaitTimedOut
 from etcdmeta.node.asking.failover import Failover
 from etcdmeta.node.asking.parallel import map_in_parallel
@@ -29,6 +28,7 @@ from etcdmeta.node.owner.shards import Pages
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import AsyncRouter, Destination, ShardRead
+from etcdmeta.threads import run_in_thread
 
 
 class WantedRows(NamedTuple):
@@ -131,7 +131,7 @@ async def merge_streams(streams: Sequence[Pages]) -> Pages:
             if count := count_until(rows, complete_until):
                 complete.append(rows[:count])
                 waiting[stream] = rows[count:]
-        yield complete[0] if len(complete) == 1 else await run_in_daemon_thread(_merge_pages, complete)
+        yield complete[0] if len(complete) == 1 else await run_in_thread(_merge_pages, complete)
 
 
 def _merge_pages(pages: Sequence[Batch]) -> Batch:

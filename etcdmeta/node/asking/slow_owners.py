@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections import defaultdict
 from typing import Any, NamedTuple
 
+from etcdmeta import clock
 from etcdmeta.node.times import NodeTimes
 
 MAX_PATIENCE_SECONDS = 5.0
@@ -35,7 +35,7 @@ class SlowOwners:
 
     def record_stall(self, node_id: int) -> None:
         """The node gave no answer, or an owner that was asked later answered first."""
-        self._stalled_at[node_id] = time.monotonic()
+        self._stalled_at[node_id] = clock.monotonic()
 
     def last_stall(self, node_id: int) -> float:
         """A key for sorting, by which the node that stalled last comes last."""
@@ -44,7 +44,7 @@ class SlowOwners:
 
     def record_extra_wait(self, node_id: int, seconds: float) -> None:
         """An extra request has ended. The node needs at least ``seconds`` for a page, or was of no use in that time."""
-        self._extra_waits[node_id] = _Wait(seconds, time.monotonic())
+        self._extra_waits[node_id] = _Wait(seconds, clock.monotonic())
 
     def patience_before(self, node_id: int) -> float:
         """The seconds that a read waits for other owners before it makes an extra request to this node."""
@@ -64,4 +64,4 @@ class SlowOwners:
         return set(running) if len(running) >= MAX_EXTRA_REQUESTS else set()
 
     def _is_recent(self, moment: float) -> bool:
-        return time.monotonic() - moment < self._times.slow_owner_memory
+        return clock.monotonic() - moment < self._times.slow_owner_memory

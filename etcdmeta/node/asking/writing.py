@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 from array import array
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import (
     ConcurrentDeletion,
     EtcdMetaError,
@@ -38,8 +34,7 @@ from etcdmeta.replication.groups import GROUPS_PER_COMMIT, find_retention_start
 from etcdmeta.replication.sends import check_positive
 from etcdmeta.replication.write import MAX_ETCD_CALLS
 from etcdmeta.store import MetaStore
-
-T = TypeVar("T")
+from etcdmeta.threads import Threads, run_in_thread
 
 MAX_NEW_GROUPS = MAX_ETCD_CALLS * GROUPS_PER_COMMIT
 """Of one write. Times in a wrong unit must not fill etcd."""
@@ -123,11 +118,8 @@ class PointWriter:
         self._router = router
         self._versions = versions
         self._may_meet_rows = may_meet_rows
-        # The loop's default threads may all be inside `DatabaseNode.write`, and waiting for this work.
-        self._threads = ThreadPoolExecutor(_BATCH_THREADS, thread_name_prefix="etcdmeta-batches")
-
-    def close(self) -> None:
-        self._threads.shutdown(wait=False)
+        self._threads = Threads("batches", _BATCH_THREADS)
+        """They convert the points. The event loop must keep answering other nodes, or they mark this one."""
 
     async def write_points(self, points: Sequence[AnyPoint], options: WriteOptions) -> None:
         """`write`, whose error has the points themselves."""
@@ -149,7 +141,7 @@ class PointWriter:
             return
         outcome, pieces = _Outcome(), read_pieces(source)
         version_base = self._versions.reserve(source.total)
-        while piece := await self._run_in_thread(partial(next, pieces, None)):
+        while piece := await self._threads.run(next, pieces, None):
             piece.version_base = version_base
             await self._write_piece(piece, options, outcome)
             if outcome.stopped_by is not None or piece.end == source.total:
@@ -161,7 +153,7 @@ class PointWriter:
         """A stream may wait for any time. So it has a thread of its own, and gets versions as its points arrive."""
         outcome, pieces = _Outcome(), read_pieces(source)
         try:
-            while outcome.stopped_by is None and (piece := await run_in_daemon_thread(partial(next, pieces, None))):
+            while outcome.stopped_by is None and (piece := await run_in_thread(next, pieces, None)):
                 piece.version_base = self._versions.reserve(piece.end - piece.start) - piece.start
                 await self._write_piece(piece, options, outcome)
         except PointsRefused as refusal:
@@ -183,11 +175,11 @@ class PointWriter:
         has_removed_expired = False
         while outcome.stopped_by is None:
             if outcome.expiry is not None and not has_removed_expired:
-                expired = await self._run_in_thread(partial(self._take_expired, piece, options))
+                expired = await self._threads.run(self._take_expired, piece, options)
                 outcome.add_failure(expired, outcome.expiry)
                 has_removed_expired = True
             policy = self._find_policy(options)
-            batch = await self._run_in_thread(partial(piece.take_batch, policy, as_rows=self._may_meet_rows()))
+            batch = await self._threads.run(piece.take_batch, policy, as_rows=self._may_meet_rows())
             await self._write_batch(piece, batch, policy, options, outcome)
             if not piece.unsent:
                 break
@@ -234,11 +226,11 @@ class PointWriter:
         self, piece: Piece, rows: pa.RecordBatch, tombstones: TombstoneSet, outcome: _Outcome
     ) -> None:
         """Only the covered rows fail. The others keep their versions, because new ones could undo a later write."""
-        covered = await self._run_in_thread(partial(tombstones.find_covered, rows))
+        covered = await self._threads.run(tombstones.find_covered, rows)
         if others := rows.filter(pc.invert(covered)):
             piece.unsent.appendleft(others)
         deleted = rows.filter(covered)
-        refusal = await self._run_in_thread(partial(tombstones.find_refusal, deleted))
+        refusal = await self._threads.run(tombstones.find_refusal, deleted)
         if refusal is None:
             return
         if piece.has_own_versions(deleted):
@@ -271,10 +263,6 @@ class PointWriter:
             return self._store.latest().policy(options.database, options.policy)
         except EtcdMetaError:
             return None  # the router asks etcd, and reports the error
-
-    async def _run_in_thread(self, work: Callable[[], T]) -> T:
-        """The event loop must keep answering other nodes, or they mark this one."""
-        return await asyncio.wrap_future(self._threads.submit(work))
 
 
 def _too_many_groups(count: int) -> EtcdMetaError:

@@ -10,11 +10,11 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.node.data.batches import Batch, drop_unused_names
 from etcdmeta.node.data.queries import Answering
 from etcdmeta.node.data.tombstones import Tombstone
+from etcdmeta.threads import run_in_thread
 
 _SCHEMA = pa.schema(
     {"values": pa.int64(), "version": pa.int64(), "tombstone_version": pa.int64(), "series": pa.list_(pa.uint64())}
@@ -57,7 +57,7 @@ async def measure_extent(
             if page:
                 values += len(page)
                 version = max(version, pc.max(page["version"]).as_py())
-                hashes |= await run_in_daemon_thread(_hash_series, page)
+                hashes |= await run_in_thread(_hash_series, page)
             yield None
     tombstone_version = max((each.version for each in await list_tombstones()), default=0)
     yield pa.table([[values], [version], [tombstone_version], [list(hashes)]], schema=_SCHEMA)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
 from typing import NamedTuple
 
+from etcdmeta import clock
 from etcdmeta.errors import NodeBusy, ShardDamaged, ShardUnavailable, WaitTimedOut
 from etcdmeta.node.data.batches import NO_ROWS, Batch, join_batches
 from etcdmeta.node.data.digests import Comparison
@@ -212,14 +212,14 @@ async def _read_inside_gate(pages: Pages, resume: Callable[[], Admission]) -> Pa
 async def _join_small_pages(pages: Pages, seconds: float) -> Pages:
     """Yields a page when it is full, or after so many seconds. Each has its own schema and names on the wire."""
     waiting: list[Batch] = []
-    size, began = 0, time.monotonic()
+    size, began = 0, clock.monotonic()
     async with aclosing(pages):
         async for page in pages:
             waiting.append(page)
             size += page.nbytes
-            if size >= PAGE_BYTES or time.monotonic() - began >= seconds:
+            if size >= PAGE_BYTES or clock.monotonic() - began >= seconds:
                 yield join_batches(waiting)
-                waiting, size, began = [], 0, time.monotonic()
+                waiting, size, began = [], 0, clock.monotonic()
     if any(waiting):
         yield join_batches(waiting)
 

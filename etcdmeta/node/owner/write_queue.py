@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from etcdmeta import clock
 from etcdmeta.errors import NodeBusy
 from etcdmeta.node.data.batches import NO_ROWS, Batch
 from etcdmeta.node.data.pages import split_batch
@@ -75,7 +75,7 @@ class WriteQueue:
         return self._report(store)
 
     async def _report(self, store: Callable[[_Waiting], Coroutine[Any, Any, None]]) -> Reports:
-        waiting = _Waiting(time.monotonic())
+        waiting = _Waiting(clock.monotonic())
         task = asyncio.create_task(store(waiting))
         self._waiting[task] = waiting
         task.add_done_callback(self._forget)

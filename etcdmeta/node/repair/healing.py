@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import random
 from contextlib import aclosing, suppress
@@ -24,6 +23,7 @@ from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication.gate_start import read_current
 from etcdmeta.replication.tickets import Destination, make_destination
 from etcdmeta.store import MetaStore
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.node")
 
@@ -109,7 +109,7 @@ class RowHealing:
                     yield page
 
     async def _require_unchanged(self, shard_id: int, other: ShardOwner) -> None:
-        snapshot = await asyncio.to_thread(read_current, self._store, None)
+        snapshot = await run_in_thread(read_current, self._store, None)
         shard = snapshot.shard(shard_id)
         is_intact = (other.node_id, other.attempt) in {(each.node_id, each.attempt) for each in shard.intact_owners()}
         if not is_intact or self._may_have_unique_rows(snapshot, shard):

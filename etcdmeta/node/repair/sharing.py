@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import time
 from collections import Counter
 from contextlib import aclosing
 from functools import partial, reduce
@@ -12,7 +11,7 @@ from functools import partial, reduce
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.agent.threads import run_in_daemon_thread
+from etcdmeta import clock
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import NodeBusy
 from etcdmeta.node.data.batches import FALSE, TRUE, Batch, find_zeroed_keys, last_key, match_keys, time_range
@@ -28,6 +27,7 @@ from etcdmeta.node.wire.client import CannotCompare
 from etcdmeta.node.wire.deletion_peers import RowsDeleted
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import Destination
+from etcdmeta.threads import run_in_thread
 
 _MAX_WAITING_PAGES = 20
 
@@ -48,7 +48,7 @@ class _Page:
         assert self.after is not None
         if as_columns not in self._comparisons:
             describe = partial(describe_page, self.after, self.rows, RANGES_FOR_VERIFICATION, as_columns=as_columns)
-            self._comparisons[as_columns] = await run_in_daemon_thread(describe)
+            self._comparisons[as_columns] = await run_in_thread(describe)
         return self._comparisons[as_columns]
 
 
@@ -121,7 +121,7 @@ class RowSharing:
         own = await self._shards.deletions.list_tombstones(self._job.shard_id, may_be_damaged=True)
         if not own:
             return {}
-        await run_in_daemon_thread(self._tombstones.update, own)
+        await run_in_thread(self._tombstones.update, own)
         everywhere, counts = set(own), {}
         for owner in self._job.compare_with:
             theirs = await self._peers.deletions.list_tombstones(owner, TicketUse.READ)
@@ -152,7 +152,7 @@ class RowSharing:
     async def _compare_when_settled(self, page: _Page) -> dict[int, _Lacking]:
         """Compares again until the owners have the rows, or until no write can still bring them."""
         while True:
-            seconds_left = page.stored_at + self._times.settle - time.monotonic()
+            seconds_left = page.stored_at + self._times.settle - clock.monotonic()
             lacking = await self._compare(page)
             if seconds_left <= 0 or not _any_rows(lacking):
                 return lacking
@@ -185,7 +185,7 @@ class RowSharing:
             try:
                 await self._peers.write(owner, rows)
             except RowsDeleted as refusal:
-                rows = await run_in_daemon_thread(refusal.tombstones.remove_covered, rows)
+                rows = await run_in_thread(refusal.tombstones.remove_covered, rows)
             except NodeBusy:
                 await asyncio.sleep(self._times.choose_busy_pause(refusals))
             else:
@@ -226,11 +226,11 @@ class RowSharing:
     async def _leave_out_deleted(self, owner: Destination, lacking: _Lacking) -> None:
         """The owner's tombstones are fetched after its rows, so they include a deletion that has happened meanwhile."""
         if lacking.rows.true_count:
-            await run_in_daemon_thread(lacking.remove_deleted, self._tombstones)
+            await run_in_thread(lacking.remove_deleted, self._tombstones)
         if lacking.rows.true_count and self._peers.deletions.may_have_tombstones(owner.node_id):
             theirs = await self._peers.deletions.list_tombstones(owner, TicketUse.READ)
-            await run_in_daemon_thread(self._tombstones.update, theirs)
-            await run_in_daemon_thread(lacking.remove_deleted, self._tombstones)
+            await run_in_thread(self._tombstones.update, theirs)
+            await run_in_thread(lacking.remove_deleted, self._tombstones)
 
 
 def _any_rows(lacking: dict[int, _Lacking]) -> bool:

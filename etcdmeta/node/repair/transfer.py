@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import AsyncGenerator, Collection, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Collection, Mapping
 from contextlib import aclosing, suppress
-from dataclasses import replace
-from typing import Any, TypeVar
 
 from etcdmeta.copies.copying import CopyJob, ShardTransfer
 from etcdmeta.copies.sharing import ShareJob, ShareResult
@@ -31,13 +29,11 @@ from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import Destination
 from etcdmeta.store import MetaStore
 
-T = TypeVar("T")
-
 _RANGES_PER_REQUEST = 64
 
 
 class RowTransfer(ShardTransfer):
-    """Create it on the node's event loop. `Copying` has another one, so each method passes its work on."""
+    """Does the work of the node's jobs on its shards, with rows that travel between nodes."""
 
     def __init__(self, store: MetaStore, node_id: int, shards: LocalShards, peers: Peers, times: NodeTimes) -> None:
         self._store = store
@@ -46,7 +42,6 @@ class RowTransfer(ShardTransfer):
         self._shards = shards
         self._peers = peers
         self._healing = RowHealing(store, node_id, shards, peers, times)
-        self._loop = asyncio.get_running_loop()
 
     @property
     def can_delete_points(self) -> bool:
@@ -57,33 +52,21 @@ class RowTransfer(ShardTransfer):
         return self._shards.sizes.can_measure
 
     async def measure_shards(self) -> Mapping[int, int | None]:
-        return await _run_on(self._loop, self._shards.sizes.measure_all())
-
-    async def copy(self, job: CopyJob) -> None:
-        await _run_on(self._loop, self._copy(job))
+        return await self._shards.sizes.measure_all()
 
     async def drop(self, shard_id: int) -> None:
-        await _run_on(self._loop, self._shards.drop(shard_id))
+        await self._shards.drop(shard_id)
 
     async def shards(self) -> list[int]:
-        return await _run_on(self._loop, self._shards.list_ids())
+        return await self._shards.list_ids()
 
     async def check_files(self, shard_ids: Collection[int]) -> None:
-        await _run_on(self._loop, self._shards.check_files(shard_ids))
+        await self._shards.check_files(shard_ids)
 
     async def salvage(self, shard_id: int) -> None:
-        await _run_on(self._loop, self._healing.remove_damage(shard_id))
+        await self._healing.remove_damage(shard_id)
 
     async def share(self, job: ShareJob) -> ShareResult:
-        callers_loop = asyncio.get_running_loop()
-
-        async def report(rows: int) -> None:
-            await job.report(rows)
-
-        passed_on = replace(job, report=lambda rows: _run_on(callers_loop, report(rows)))
-        return await _run_on(self._loop, self._share(passed_on))
-
-    async def _share(self, job: ShareJob) -> ShareResult:
         result = await RowSharing(self._shards, self._peers, job, self._times).run()
         # A former owner is about to delete its files, and its disk may be too full for an erasure.
         if find_owner(self._store.latest(), self._node_id, job.shard_id) is not None:
@@ -94,8 +77,8 @@ class RowTransfer(ShardTransfer):
             await self._healing.note_verified(job.shard_id)
         return result
 
-    async def _copy(self, job: CopyJob) -> None:
-        """The source is asked for tombstones only when it has shown that it knows them."""
+    async def copy(self, job: CopyJob) -> None:
+        """Fetches what this node lacks. It asks for tombstones only if the source has shown that it knows them."""
         source = Destination(job.source.node_id, job.source.host, job.ticket)
         try:
             done = await self._copy_rows(job, self._fetch(job, source, has_tombstones=False))
@@ -224,7 +207,3 @@ class RowTransfer(ShardTransfer):
         counts = [RANGE_ROWS] * _RANGES_PER_REQUEST
         digests = await self._shards.digest(job.shard.id, after, counts, checks_rows=not is_returning)
         return Comparison(after, digests, to_end=len(digests) < _RANGES_PER_REQUEST)
-
-
-async def _run_on(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
-    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))

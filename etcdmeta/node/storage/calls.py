@@ -5,19 +5,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardDamaged, ShardUnavailable
 from etcdmeta.hang_timer import HangTimer
 from etcdmeta.node.storage.full_disk import ProblemReports
 from etcdmeta.node.storage.hangs import Call, HangWatch
-from etcdmeta.node.storage.threads import StorageThreads
 from etcdmeta.node.storage.turns import Purpose, Turns
 from etcdmeta.node.times import NodeTimes
+from etcdmeta.threads import Threads
 from etcdmeta.throttle import Throttle
 
 log = logging.getLogger("etcdmeta.node")
@@ -47,7 +47,7 @@ class StorageCalls:
         self._on_duration = on_duration
         self._require_disk = require_disk
         self._on_failure = on_failure
-        self._threads = StorageThreads(MAX_THREADS)
+        self._threads = make_storage_threads(MAX_THREADS)
         self._turns = Turns(MAX_THREADS)
         self._hangs = HangWatch(reports, on_stuck=lambda: self._turns.refuse(self._find_refusal), times=times)
         self._running: set[asyncio.Future[Any]] = set()
@@ -64,6 +64,7 @@ class StorageCalls:
         for result in self._running:
             result.cancel()
         self._threads.close()
+        self._threads.cancel_waiting()
 
     def join(self) -> None:
         """Blocks until no call of the storage is running. Any thread may call this after `close`."""
@@ -111,7 +112,7 @@ class StorageCalls:
             raise
         self._running.add(result)
         timer = self._hangs.watch(call, result)
-        result.add_done_callback(partial(self._on_return, call, time.monotonic()))
+        result.add_done_callback(partial(self._on_return, call, clock.monotonic()))
         return timer
 
     def _on_return(self, call: Call, began: float, result: asyncio.Future[Any]) -> None:
@@ -119,7 +120,7 @@ class StorageCalls:
         if not result.cancelled():
             result.exception()  # otherwise asyncio would log an error that nobody has waited for
         if call.purpose is Purpose.BACKGROUND:
-            self._background.rest_after(time.monotonic() - began)
+            self._background.rest_after(clock.monotonic() - began)
         self._turns.end(call.shard_id)
 
     def _explain_errors(self, call: Call, work: Callable[[], T]) -> T:
@@ -141,11 +142,11 @@ class StorageCalls:
     @contextmanager
     def timing(self, method: str) -> Iterator[None]:
         """Reports how long the block takes, also if it fails. Any thread may call this."""
-        began = time.monotonic()
+        began = clock.monotonic()
         try:
             yield
         finally:
-            self._on_duration(method, time.monotonic() - began)
+            self._on_duration(method, clock.monotonic() - began)
 
     def explain_failure(self, call: Call, error: BaseException) -> ShardUnavailable:
         """Logs an error that is the node's own, and returns what others may see of it. Any thread may call this."""
@@ -165,17 +166,21 @@ class StorageCalls:
 
     def _is_log_due(self, method: str, error: BaseException) -> bool:
         """A failing disk must not flood the log."""
-        kind, now = (method, type(error)), time.monotonic()
+        kind, now = (method, type(error)), clock.monotonic()
         if now < self._next_log_times.get(kind, now):
             return False
         self._next_log_times[kind] = now + _LOG_INTERVAL_SECONDS
         return True
 
 
-def submit_call(threads: StorageThreads, work: Callable[[], T]) -> asyncio.Future[T]:
-    """Raises `ShardUnavailable`."""
+def make_storage_threads(limit: int) -> Threads:
+    return Threads("storage", limit, are_kept=True)
+
+
+def submit_call(threads: Threads, work: Callable[[], T]) -> asyncio.Future[T]:
+    """Begins a call of the storage. Raises `ShardUnavailable`."""
     try:
-        return asyncio.wrap_future(threads.submit(work))
+        return threads.run(work)
     except RuntimeError as error:
         remedy = "check its limits for processes and memory"
         raise ShardUnavailable("the node cannot start a thread for its storage", remedy=remedy) from error

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import logging
-import time
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -12,6 +11,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TypeVar
 
+from etcdmeta import clock
 from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.errors import EtcdMetaError, ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -456,10 +456,10 @@ class CheckedStorage:
         """False if that is unknown. On a full disk each write fails, and must not list all shards."""
         if self._listings.is_resting:
             return False
-        began = time.monotonic()
+        began = clock.monotonic()
         if shard_id not in self.list_ids():
             return True
-        self._listings.rest_after(time.monotonic() - began)
+        self._listings.rest_after(clock.monotonic() - began)
         return False
 
     def _report(self, shard_id: int, reason: str) -> ShardDamaged:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 
+from etcdmeta import clock
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.storage.base import find_missing_method
@@ -129,18 +129,18 @@ class LocalDeletions:
         erasure: Erasure | None = None
         while True:
             async with self._slots:
-                self._progress_at.setdefault(shard_id, time.monotonic())
+                self._progress_at.setdefault(shard_id, clock.monotonic())
                 if erasure is None:
                     erasure = await self._calls.run(call, partial(self._make_erasure, shard_id))
                 while (step := await self._calls.run(call, erasure.take_step)) is Step.GOES_ON:
-                    self._progress_at[shard_id] = time.monotonic()
+                    self._progress_at[shard_id] = clock.monotonic()
             if step is Step.DONE:
                 return
             await asyncio.sleep(REPEAT_SECONDS)
 
     def _stands_still(self, shard_id: int) -> bool:
         """An erasure that has not had a slot yet gets on as long as any other does."""
-        now = time.monotonic()
+        now = clock.monotonic()
         progress_at = self._progress_at.get(shard_id) or max(self._progress_at.values(), default=now)
         return now - progress_at >= self._times.erasure_stall
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
 
+from etcdmeta import clock
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, last_key, replace_column
@@ -108,9 +108,9 @@ class Erasure:
     def _erase(self, keys: Batch) -> Iterator[Step]:
         has_more = True
         while has_more:
-            began = time.monotonic()
+            began = clock.monotonic()
             has_more = self._checked.erase(self._shard_id, keys)
-            is_waiting = has_more and time.monotonic() - began < REPEAT_SECONDS
+            is_waiting = has_more and clock.monotonic() - began < REPEAT_SECONDS
             yield Step.WAITS if is_waiting else Step.GOES_ON
 
     def _require_erased(self, key: RowKey) -> None:

@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from contextvars import copy_context
 from functools import partial
 
 import pyarrow as pa
 
+from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidQuery, QueriesUnsupported, ShardDamaged
 from etcdmeta.node.data.batches import ROW_SCHEMA, Batch
 from etcdmeta.node.data.queries import Answering, Question, ShardQuery, check_answer_size
 from etcdmeta.node.loop_calls import LoopCalls
 from etcdmeta.node.storage.answer_memory import AnswerMemory, NoRoom
 from etcdmeta.node.storage.base import AnyStorage
-from etcdmeta.node.storage.calls import StorageCalls, make_stopping_refusal, submit_call
+from etcdmeta.node.storage.calls import StorageCalls, make_stopping_refusal, make_storage_threads, submit_call
 from etcdmeta.node.storage.hangs import Call
-from etcdmeta.node.storage.threads import StorageThreads
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import NodeTimes
 
@@ -38,13 +36,14 @@ class QueryCalls:
         self._storage = storage
         self._calls = calls
         self._times = times
-        self._threads = StorageThreads(MAX_RUNNING_QUERIES)
+        self._threads = make_storage_threads(MAX_RUNNING_QUERIES)
         self._memory = AnswerMemory()
         self._is_closed = False
 
     def close(self) -> None:
         self._is_closed = True
         self._threads.close()
+        self._threads.cancel_waiting()
 
     def join(self) -> None:
         """Blocks until no query is in the storage. An engine can crash if the process ends under it."""
@@ -55,12 +54,12 @@ class QueryCalls:
         self._require_open()
         has_begun = threading.Event()
         result = asyncio.create_task(self._answer_in_place(partial(self._attempt, question, read, shard_id, has_begun)))
-        shown_at = time.monotonic()
+        shown_at = clock.monotonic()
         try:
             while not await self._wait_for(result):
                 # Without a thread, it is silent for so long that the asker tries another owner as well.
-                if has_begun.is_set() or time.monotonic() - shown_at >= self._times.page_timeout / 2:
-                    shown_at = time.monotonic()
+                if has_begun.is_set() or clock.monotonic() - shown_at >= self._times.page_timeout / 2:
+                    shown_at = clock.monotonic()
                     yield None
             yield result.result()
         finally:
@@ -80,7 +79,7 @@ class QueryCalls:
         query = ShardQuery(**question._asdict(), rows=rows.open(), shard_id=shard_id)
         try:
             with rows.calls.closing(pages):
-                return await submit_call(self._threads, partial(copy_context().run, self._run, query, rows, has_begun))
+                return await submit_call(self._threads, partial(self._run, query, rows, has_begun))
         finally:
             query.ended.set()
             await rows.close()

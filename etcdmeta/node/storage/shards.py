@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
@@ -13,6 +12,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from etcdmeta import clock
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import EtcdMetaError, ShardDamaged, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -155,14 +155,14 @@ class LocalShards:
             await self.merge_copied(shard_id, rows)
 
     def stored_at(self, shard_id: int) -> float:
-        """When this process last stored rows in the shard, by ``time.monotonic()``. Minus infinity if it never did."""
+        """When this process last stored rows in the shard, by `clock.monotonic`. Minus infinity if it never did."""
         return self._stored_at.get(shard_id, -math.inf)
 
     def _store(self, shard_id: int, rows: Batch) -> None:
         self._checked.merge(shard_id, rows)
         _, newest = time_range(rows)
         self._newest_times[shard_id] = max(newest, self._find_newest_time(shard_id))
-        self._stored_at[shard_id] = self._last_stored_at = time.monotonic()
+        self._stored_at[shard_id] = self._last_stored_at = clock.monotonic()
 
     def _find_newest_time(self, shard_id: int) -> int:
         return self._newest_times.get(shard_id, MIN_TIME)
@@ -303,7 +303,7 @@ class LocalShards:
 
     async def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
         """See `CheckedStorage.find_differences`. Ranges for which no time is left count as different."""
-        deadline = time.monotonic() + self._times.comparison
+        deadline = clock.monotonic() + self._times.comparison
         if comparison.as_columns:
             differing = await self._compare_columns(shard_id, comparison, deadline)
         else:
@@ -317,7 +317,7 @@ class LocalShards:
             end = min(comparison.digests[-1].last.time + 1, MAX_TIME)
             matcher.add(self._checked.scan(shard_id, matcher.after, end, self._count_page_rows(shard_id)))
 
-        while not matcher.is_done and time.monotonic() < deadline:
+        while not matcher.is_done and clock.monotonic() < deadline:
             await self._calls.run(call, compare_page)
             call = call._replace(is_continued=True)
         return [index for index in range(len(comparison.digests)) if index not in matcher.equal]
@@ -332,7 +332,7 @@ class LocalShards:
             find = partial(self._checked.find_differences, shard_id, ranges, checks_rows=checks_rows)
             call = _make_background_scan(shard_id)._replace(is_continued=part.start > 0)
             differing += [part.start + index for index in await self._calls.run(call, slices.timed(find))]
-            if time.monotonic() >= deadline:
+            if clock.monotonic() >= deadline:
                 differing += range(part.stop, len(comparison.digests))
                 break
         return differing
@@ -427,7 +427,7 @@ class LocalShards:
         """
         await self._check_all(self._checked.find_unopened, self._checked.check)
         while True:
-            looked_at = time.monotonic()
+            looked_at = clock.monotonic()
             self.deletions.resume_erasures()
             await self._check_all(self._checked.find_vanished, self._checked.check)
             if isinstance(self._checked.storage, ColumnStorage):

@@ -11,10 +11,10 @@ from typing import TypeVar
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.size_record import to_size
 from etcdmeta.node.storage.base import BaseStorage
-from etcdmeta.node.storage.calls import make_stopping_refusal, submit_call
+from etcdmeta.node.storage.calls import make_stopping_refusal, make_storage_threads, submit_call
 from etcdmeta.node.storage.checked import CheckedStorage
-from etcdmeta.node.storage.threads import StorageThreads
 from etcdmeta.node.times import NodeTimes
+from etcdmeta.threads import Threads
 
 log = logging.getLogger("etcdmeta.node")
 
@@ -35,8 +35,8 @@ class LocalSizes:
         self._checked = checked
         self._require_disk = require_disk
         self._times = times
-        self._thread_for_all = StorageThreads(1)
-        self._thread_for_one = StorageThreads(1)
+        self._thread_for_all = make_storage_threads(1)
+        self._thread_for_one = make_storage_threads(1)
         """`measure` must not wait for the first look at all shards."""
         self._is_closed = False
         self._is_slow = False
@@ -55,7 +55,9 @@ class LocalSizes:
     def close(self) -> None:
         self._is_closed = True
         self._thread_for_all.close()
+        self._thread_for_all.cancel_waiting()
         self._thread_for_one.close()
+        self._thread_for_one.cancel_waiting()
 
     def join(self) -> None:
         """Blocks until no call is running. Any thread may call this after `close`."""
@@ -81,7 +83,7 @@ class LocalSizes:
         """See `ShardTransfer.measure_shards`. Raises `ShardUnavailable`."""
         return await self._submit(self._thread_for_all, self._look)
 
-    def _submit(self, thread: StorageThreads, work: Callable[[], T]) -> asyncio.Future[T]:
+    def _submit(self, thread: Threads, work: Callable[[], T]) -> asyncio.Future[T]:
         if self._is_closed:
             raise make_stopping_refusal()
         return submit_call(thread, work)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from typing import TypeVar
+
+from etcdmeta import clock
 
 T = TypeVar("T")
 
@@ -38,9 +39,9 @@ class RangeSlices:
         """The time is taken in the thread that does the work, so that waiting for a turn does not count."""
 
         def run() -> T:
-            began = time.monotonic()
+            began = clock.monotonic()
             result = work()
-            seconds = time.monotonic() - began
+            seconds = clock.monotonic() - began
             growth = _MAX_GROWTH if seconds * _MAX_GROWTH < self._seconds else self._seconds / seconds
             self._size = max(_MIN_RANGES, int(self._size * growth))
             self._seconds = min(2 * self._seconds, _MAX_SLICE_SECONDS)

@@ -69,8 +69,8 @@ class Turns:
 
     async def take(self, shard_id: int | None, purpose: Purpose, yield_seconds: float) -> None:
         """Waits for a turn, which `end` must end. ``yield_seconds``: for a background call. See also `refuse`."""
-        loop = asyncio.get_running_loop()
-        waiter = _Waiter(shard_id, purpose, next(self._numbers), loop.create_future())
+        waiter = _Waiter(shard_id, purpose, next(self._numbers), asyncio.Future())
+        loop = waiter.turn.get_loop()
         self._add(waiter)
         self._give_turns()
         timer = loop.call_later(yield_seconds, self._make_due, waiter) if purpose is Purpose.BACKGROUND else None

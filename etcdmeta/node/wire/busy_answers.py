@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 
 from prometheus_client import CollectorRegistry, Counter
 
+from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError
 
 log = logging.getLogger("etcdmeta.node")
@@ -26,6 +26,6 @@ class BusyAnswers:
     def count(self, refusal: EtcdMetaError) -> None:
         self._counter.inc()
         self._total += 1
-        if time.monotonic() >= self._next_log_at:
-            self._next_log_at = time.monotonic() + _LOG_INTERVAL_SECONDS
+        if clock.monotonic() >= self._next_log_at:
+            self._next_log_at = clock.monotonic() + _LOG_INTERVAL_SECONDS
             log.warning("too much load, writes are refused (%d since the start): %s", self._total, refusal.message)

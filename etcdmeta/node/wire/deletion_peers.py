@@ -7,7 +7,6 @@ from http import HTTPStatus
 
 from pydantic import ValidationError
 
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import InvalidInput, PointsRefused, ShardUnavailable
 from etcdmeta.node.data.batches import Batch
 from etcdmeta.node.data.queries import Answering
@@ -27,6 +26,7 @@ from etcdmeta.node.wire.client import (
     relay,
 )
 from etcdmeta.replication import Destination, remote_error
+from etcdmeta.threads import run_in_thread
 
 
 class RowsDeleted(PointsRefused):
@@ -84,7 +84,7 @@ class DeletionPeers:
         async with self._client.request("GET", owner, encoding.LIST_TOMBSTONES_PATH, query=f"&use={use}") as response:
             page = await encoding.receive_page(response.content)
         try:
-            return await run_in_daemon_thread(decode_tombstones, page)
+            return await run_in_thread(decode_tombstones, page)
         except InvalidInput:
             raise ShardUnavailable(f"{owner.host} sent invalid tombstones") from None
 
@@ -97,8 +97,8 @@ class DeletionPeers:
         """Raises `RowsDeleted`. The wire has no reason for it, because older routers would mark the owner."""
         if not self.may_have_tombstones(owner.node_id):
             return
-        tombstones = await run_in_daemon_thread(TombstoneSet, await self.list_tombstones(owner, TicketUse.WRITE))
-        covered = await run_in_daemon_thread(tombstones.find_covered, refused)
+        tombstones = await run_in_thread(TombstoneSet, await self.list_tombstones(owner, TicketUse.WRITE))
+        covered = await run_in_thread(tombstones.find_covered, refused)
         if covered.true_count:
             error = RowsDeleted(f"a deletion covers rows of shard {owner.ticket.shard_id}")
             error.tombstones = tombstones

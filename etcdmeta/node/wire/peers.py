@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
 from http import HTTPStatus
@@ -12,6 +11,7 @@ from aiohttp import (
     ClientResponse,
 )
 
+from etcdmeta import clock
 from etcdmeta.agent.open_files import PAUSED_READS_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import PointsRefused, QueriesUnsupported, ShardUnavailable
@@ -75,11 +75,11 @@ class Peers:
 
     def may_meet_rows(self) -> bool:
         """Whether writes may go to an owner that keeps rows. It would seem silent during a full batch of columns."""
-        return self._rows_met_at is None or time.monotonic() - self._rows_met_at < _ROW_OWNER_MEMORY_SECONDS
+        return self._rows_met_at is None or clock.monotonic() - self._rows_met_at < _ROW_OWNER_MEMORY_SECONDS
 
     def _note_write(self, *, has_columns: bool) -> None:
         if not has_columns:
-            self._rows_met_at = time.monotonic()
+            self._rows_met_at = clock.monotonic()
         elif self._rows_met_at is None:
             self._rows_met_at = -math.inf
 

@@ -18,7 +18,6 @@ from etcdmeta.agent.http.listener import Listener
 from etcdmeta.agent.http.refusal_reasons import add_reasons
 from etcdmeta.agent.http.server import ServerLog
 from etcdmeta.agent.open_files import NODE_PORT_PART, count_files
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, NodeBusy, PermissionDenied, Unavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -34,6 +33,7 @@ from etcdmeta.node.owner.write_queue import LOOK_SECONDS, Reports, WriteQueue
 from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.access import PortAccess
 from etcdmeta.replication import Ticket
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.node")
 
@@ -203,7 +203,7 @@ class NodeServer:
 
     async def _query(self, request: web.Request) -> web.StreamResponse:
         body = questions.decode_query(await _read_body(request))
-        question = Question(body.request, *get_time_range(request), await run_in_daemon_thread(body.to_selection))
+        question = Question(body.request, *get_time_range(request), await run_in_thread(body.to_selection))
         shards = await self._wait_for_shards()
         return await _stream_answer(request, shards.query(_get_ticket(request), question), body.timeout)
 
@@ -243,7 +243,7 @@ class NodeServer:
         return await _stream_answer(request, answering)
 
     async def _add_tombstones(self, request: web.Request) -> web.StreamResponse:
-        tombstones = await run_in_daemon_thread(decode_tombstones, await _read_body(request))
+        tombstones = await run_in_thread(decode_tombstones, await _read_body(request))
         shards = await self._wait_for_shards()
         async with aclosing(shards.store_tombstones(_get_ticket(request), tombstones)) as reports:
             return await _answer_write(request, reports)
@@ -318,7 +318,7 @@ async def _read_body(request: web.Request) -> bytes:
 
 async def _read_selection(request: web.Request) -> Selection:
     """Many thousands of values take long to check, and the event loop must keep answering writes."""
-    return await run_in_daemon_thread(questions.decode_selection, await _read_body(request))
+    return await run_in_thread(questions.decode_selection, await _read_body(request))
 
 
 async def _stream_differences(request: web.Request, differences: Differences) -> web.StreamResponse:

@@ -11,7 +11,6 @@ from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple
 
-from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.commands.deletion import BeginDeletion, FinishDeletion
 from etcdmeta.commands.hold import require_not_held
 from etcdmeta.errors import (
@@ -39,6 +38,7 @@ from etcdmeta.replication import AsyncRouter, Destination
 from etcdmeta.replication.tickets import require_trusted
 from etcdmeta.store.async_store import AsyncMetaStore
 from etcdmeta.store.operations import ACTING_FOR
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.node")
 
@@ -102,7 +102,7 @@ class Deletion:
             await map_in_parallel(self._await_erasure, self._stored_on)
             # An owner may have become a former one meanwhile.
             nodes = await self._survey.ask_nodes(snapshot)
-        return replace(result, remaining=await run_in_daemon_thread(self._find_remaining, nodes))
+        return replace(result, remaining=await run_in_thread(self._find_remaining, nodes))
 
     # --- Counting
 
@@ -121,7 +121,7 @@ class Deletion:
             self._targets.append(_Target(policy, shard_id, tombstone, newer_tombstones))
 
         for policy in request.find_policies(snapshot):
-            shards = await run_in_daemon_thread(request.find_shards, snapshot, policy)
+            shards = await run_in_thread(request.find_shards, snapshot, policy)
             await map_in_parallel(partial(add_target, policy.name), [each.shard.id for each in shards])
         return DeletionResult(series=len(total.series), values=total.values, shards=len(self._targets))
 
@@ -180,7 +180,7 @@ class Deletion:
     async def _record_beginning(self, result: DeletionResult) -> None:
         """The entry comes first, so that not even a crash can leave deleted points without one."""
         try:
-            await run_in_daemon_thread(self._record, BeginDeletion, result)
+            await run_in_thread(self._record, BeginDeletion, result)
         except OutcomeUnknown as error:
             raise Unavailable(
                 "nothing is deleted, because etcd did not answer", remedy="repeat the deletion"
@@ -188,7 +188,7 @@ class Deletion:
 
     async def _record_end(self, result: DeletionResult) -> None:
         try:
-            await run_in_daemon_thread(self._record, FinishDeletion, result)
+            await run_in_thread(self._record, FinishDeletion, result)
         except EtcdMetaError as error:
             log.warning("a deletion is complete, but the history may show only its beginning: %s", error.message)
 

@@ -1,0 +1,106 @@
+"""`NodeJobs`: chooses the jobs of a node, and runs them on the caller's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from functools import partial
+
+from etcdmeta.copies.cancellation import cancel_all
+from etcdmeta.copies.catching_up import CatchingUp
+from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.copier import Copier
+from etcdmeta.copies.copy_requests import RequestedCopies
+from etcdmeta.copies.file_checking import FileChecking
+from etcdmeta.copies.file_deletion import FileDeletion
+from etcdmeta.copies.file_inventory import FileInventory
+from etcdmeta.copies.healing import Healing
+from etcdmeta.copies.job import NodeJob, Urgency
+from etcdmeta.copies.merging import ShardMerger
+from etcdmeta.copies.size_reporting import SizeReporting
+from etcdmeta.copies.start_count import StartCount
+from etcdmeta.copies.verifying import Verifying
+from etcdmeta.errors import StoreClosed
+from etcdmeta.store.listeners import Publication
+from etcdmeta.threads import run_in_thread
+
+log = logging.getLogger("etcdmeta.copies.copying")
+
+
+class NodeJobs:
+    """All jobs of one node. A `DatabaseNode` runs them on its own loop. `Copying` describes the arguments."""
+
+    def __init__(
+        self, context: JobContext, *, at_once: int, grace: float | None, look_every: float, verify_every: float | None
+    ) -> None:
+        self._context = context
+        self._jobs = _make_jobs(context, at_once=at_once, grace=grace, look_every=look_every, verify_every=verify_every)
+        self._stopped = asyncio.Event()
+
+    async def run(self) -> None:
+        """Runs the jobs until `stop`, or until the store is closed. Call this once.
+
+        An unexpected error of one job ends all of them. It is logged, and raised.
+        """
+        node_id, threads = self._context.node_id, self._context.threads
+        try:
+            await self._run_jobs()
+        except StoreClosed:
+            log.info("node %d stops copying shards, because the store was closed", node_id)
+        except Exception:
+            log.exception("node %d stops copying shards, because of an unexpected error", node_id)
+            raise
+        finally:
+            threads.close()
+        # A cancelled step may have left a commit, or a write of the gate's file, in its thread.
+        await run_in_thread(threads.join)
+
+    def stop(self) -> None:
+        """Makes `run` interrupt the jobs and return. Call this on its event loop."""
+        self._stopped.set()
+
+    async def _run_jobs(self) -> None:
+        call_on_loop = asyncio.get_running_loop().call_soon_threadsafe  # noqa: TID251 - news comes from a thread
+        unsubscribe = self._context.store.internal.tap(partial(self._pass_on, call_on_loop))
+        tasks: list[asyncio.Task[object]] = [asyncio.ensure_future(job.run()) for job in self._jobs]
+        tasks.append(asyncio.ensure_future(self._stopped.wait()))
+        try:
+            ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in ended:
+                task.result()
+        finally:
+            unsubscribe()
+            await cancel_all(tasks)
+
+    def _pass_on(self, call_on_loop: Callable[[Callable[[], None]], object], publication: Publication) -> None:
+        """Wakes the jobs that a new snapshot concerns. This runs in the thread of the cache."""
+        for job in self._jobs:
+            try:
+                urgency = job.notice(publication)
+            except Exception:  # the thread of the cache must go on
+                log.exception("%s cannot follow a change of the metadata", job.NAME)
+                urgency = Urgency.USUAL
+            if urgency is not Urgency.NONE:
+                call_on_loop(partial(job.wake, urgency))
+
+
+def _make_jobs(
+    context: JobContext, *, at_once: int, grace: float | None, look_every: float, verify_every: float | None
+) -> list[NodeJob]:
+    """Makes the jobs that the node's gate and transfer allow."""
+    requested = RequestedCopies(context.store, context.node_id)
+    inventory = FileInventory(context)
+    jobs = [Copier(context, requested, inventory, at_once), FileDeletion(context, inventory, grace, look_every)]
+    jobs.append(SizeReporting(context))
+    if context.gate is not None:
+        jobs.append(CatchingUp(context, requested, at_once))
+        jobs.append(ShardMerger(context, inventory, at_once))
+    if context.damage_gate is not None:
+        jobs.append(Healing(context, context.damage_gate))
+        if context.sharing is not None:
+            jobs.append(StartCount(context, context.damage_gate))
+            jobs.append(Verifying(context, context.sharing, verify_every))
+            if context.can_check_files:
+                jobs.append(FileChecking(context, context.damage_gate))
+    return jobs
