@@ -116,10 +116,10 @@ def test_first_report_is_progress(simulated_clock):
 def test_owner_may_pause_about_as_long_as_its_peer_did(simulated_clock, peers_pause, overdue_after):
     peer, owner = Owner(simulated_clock), Owner(simulated_clock)
     earlier, same = peer.send(), peer.send()
+    send = owner.send(peers_need=peers_pause)
     peer.clock.now = peers_pause
     peer.store(earlier)
     peer.store(same)
-    send = owner.send(peers_need=peers_pause)
     send.peer_pause = same.longest_pause
     assert not owner.is_overdue_at(peers_pause + overdue_after - 0.01, send)
     assert owner.is_overdue_at(peers_pause + overdue_after, send)
