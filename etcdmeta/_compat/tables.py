@@ -209,6 +209,7 @@ NAMES: dict[str, Successor] = {
     "model.owners:Status": "model.states:StoredOwnerStatus",
     "model.planqueries:Pictures": "model.snapshot:Snapshot",
     "node.wire:decode_rows": ("reference_front:decode_rows", _ROW_JSON),
+    "node.pages:split_batch": ("pages:split_batch", "etcdmeta's reference node as it is, or slices of your own"),
     "node.wire:encode_rows": ("reference_front:encode_rows", _ROW_JSON),
     "records.keys:Kind": "records.keys:RecordKind",
     "records.keys:Place": "records.keys:RecordRef",

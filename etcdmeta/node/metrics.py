@@ -17,8 +17,8 @@ from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH
 from etcdmeta.agent.metrics import DURATION_BUCKETS
 from etcdmeta.node.asking.intake import take_admission_time
 from etcdmeta.node.data.batches import count_points, last_key
+from etcdmeta.node.data.streams import Pages
 from etcdmeta.node.load_meter import LoadMeter
-from etcdmeta.node.owner.shards import Pages
 from etcdmeta.node.wire.busy_answers import BusyAnswers
 from etcdmeta.node.wire.encoding import is_busy
 
@@ -114,9 +114,8 @@ class NodeMetrics:
                     seconds += clock.monotonic() - asked_at
                     if page is None:
                         break
-                    if page.num_rows:
-                        self._count_read(count_points(page, after=reached))
-                        reached = last_key(page)
+                    self._count_read(count_points(page, after=reached))
+                    reached = last_key(page)
                     try:
                         yield page
                     except GeneratorExit:  # The client has all that it wants.

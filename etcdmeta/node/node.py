@@ -33,15 +33,16 @@ from etcdmeta.node.asking.reading import RowReader, WantedRows
 from etcdmeta.node.asking.routed_rows import RoutedRows, join_parts
 from etcdmeta.node.asking.versions import Versions
 from etcdmeta.node.asking.writing import PointWriter, WriteOptions
-from etcdmeta.node.data.batches import NO_ROWS, Batch, to_rows
-from etcdmeta.node.data.pages import split_batch
+from etcdmeta.node.data.batches import Batch, to_rows
+from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
 from etcdmeta.node.data.rows import AnyPoint, Row
 from etcdmeta.node.data.selection import Selection, check_selection
+from etcdmeta.node.data.streams import Pages
 from etcdmeta.node.load_meter import LoadMeter
 from etcdmeta.node.loop_calls import LoopCalls, make_stopping_error
 from etcdmeta.node.metrics import NodeMetrics
-from etcdmeta.node.owner.shards import GuardedShards, Pages
+from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.node.storage.full_disk import FullDiskCheck
@@ -441,14 +442,14 @@ class DatabaseNode(Agent):
         serving = self._require_serving()
         pages = self._node_metrics.reading(serving.reader.read(wanted))
         with serving.calls.closing(pages):
-            while page := serving.calls.call(_next_page(pages)):
+            while (page := serving.calls.call(_next_page(pages))) is not None:
                 yield page
 
     async def _read_pages_async(self, wanted: WantedRows) -> Pages:
         serving = self._require_serving()
         pages = self._node_metrics.reading(serving.reader.read(wanted))
         with serving.calls.closing(pages):
-            while page := await serving.calls.call_async(_next_page(pages)):
+            while (page := await serving.calls.call_async(_next_page(pages))) is not None:
                 yield page
 
     def _require_serving(self) -> _Serving:
@@ -531,7 +532,7 @@ class DatabaseNode(Agent):
             AsyncMetaStore(store), send, local_node=node_id, send_timeout=self._times.send_timeout
         )
         versions = Versions(self._clock.version_time)
-        writer = PointWriter(store, router, versions, peers.may_meet_rows, self._node_metrics.count_written)
+        writer = PointWriter(store, router, versions, peers.known.choose_write_budget, self._node_metrics.count_written)
         calls = LoopCalls()
         parts.push_async_callback(calls.close, self._times.drain)
         reader = RowReader(router, peers, self._times)
@@ -601,13 +602,12 @@ class DatabaseNode(Agent):
         await self._run_with_timeout("a call of the storage", close_gate_when_idle, _STORAGE_DRAIN_SECONDS)
 
 
-async def _next_page(pages: Pages) -> Batch:
-    """Empty at the end."""
-    return await anext(pages, NO_ROWS)
+async def _next_page(pages: Pages) -> Batch | None:
+    return await anext(pages, None)
 
 
 def _iterate_rows(page: Batch) -> Iterator[Row]:
-    for part in split_batch(page, as_rows=True):
+    for part in PageBudget.AS_ROWS.split(page):
         yield from to_rows(part)
 
 

@@ -12,7 +12,7 @@ import pyarrow.compute as pc
 from pydantic_core import to_json
 
 from etcdmeta.node.data.batches import TRUE, key_at, last_key, renumber_names
-from etcdmeta.node.data.pages import split_batch
+from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.rows import RowKey
 
 _SPACE, _COMMA, _EQUALS, _LINE_END = (pa.scalar(text, pa.string()) for text in " ,=\n")
@@ -23,7 +23,7 @@ async def format_batches(batches: AsyncIterable[pa.RecordBatch]) -> AsyncGenerat
     """Yields the lines for rows that are ordered by their keys. It yields parts, because a line can have any length."""
     previous: RowKey | None = None
     async for batch in batches:
-        for rows in split_batch(batch, as_rows=True):
+        for rows in PageBudget.AS_ROWS.split(batch):
             first, last = key_at(rows, 0), last_key(rows)
             # The last line stays open, because the next rows may have more of its fields.
             text = _format_lines(rows).removesuffix(f" {last.time}".encode())

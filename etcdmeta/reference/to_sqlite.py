@@ -26,7 +26,7 @@ from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, NodeAlreadyRunn
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.batches import Batch, int64, last_key, to_checked_rows
-from etcdmeta.node.data.pages import MAX_PAGE_ROWS, split_batch
+from etcdmeta.node.data.pages import MAX_PAGE_ROWS, PageBudget
 from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.parquet.scanning import Scanner
@@ -165,7 +165,7 @@ def _build_sqlite_file(storage: ParquetStorage, shard_id: int, size: _ShardSize)
 def _copy_rows(source: ParquetStorage, target: Storage, shard_id: int, size: _ShardSize) -> None:
     copied, reported_at = 0, time.monotonic()
     for page in _read_pages(source, shard_id):
-        for part in split_batch(page, as_rows=True):
+        for part in PageBudget.AS_ROWS.split(page):
             target.merge(shard_id, to_checked_rows(part))
         copied += len(page)
         if time.monotonic() - reported_at >= _PROGRESS_SECONDS:

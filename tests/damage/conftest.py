@@ -2,7 +2,7 @@ import logging
 
 import pytest
 
-from etcdmeta.node.storage.shards import PAGE_ROWS
+from etcdmeta.node.data.pages import PAGE_ROWS
 from tests.rigs.nodes import NodeRig
 from tests.rigs.times import patient_times
 

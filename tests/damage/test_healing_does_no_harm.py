@@ -323,7 +323,7 @@ def test_a_damaged_copy_keeps_the_rows_that_the_other_owner_has_lost_without_a_t
 @pytest.fixture
 def small_pages(monkeypatch, storage):
     """A page is then a small part of the disk, as on a real one."""
-    monkeypatch.setattr("etcdmeta.node.storage.shards.PAGE_ROWS", 20 if storage is Storage else 2)
+    monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_ROWS", 20 if storage is Storage else 2)
 
 
 @on_both_storages

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from etcdmeta.node.storage.shards import PAGE_ROWS
+from etcdmeta.node.data.pages import PAGE_ROWS
 from etcdmeta.reference.front import Front
 from tests.damage import faults
 from tests.damage.checked_shards import CheckedShard

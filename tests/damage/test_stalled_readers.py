@@ -10,9 +10,10 @@ from etcdmeta import errors
 from etcdmeta.node import Row
 from etcdmeta.node.data.batches import from_rows, key_at
 from etcdmeta.node.data.digests import Comparison
+from etcdmeta.node.data.pages import PAGE_ROWS
 from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.node.owner.shards import GuardedShards
-from etcdmeta.node.storage.shards import PAGE_ROWS, LocalShards
+from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.replication import Gate
 from etcdmeta.replication.tickets import make_destination
 from tests.damage import faults

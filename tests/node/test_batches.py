@@ -19,6 +19,7 @@ from etcdmeta.node.asking.routed_rows import join_parts, split_parts
 from etcdmeta.node.data import batches, row_arrow
 from etcdmeta.node.data.batches import from_rows, replace_column, to_rows
 from etcdmeta.node.data.column_digests import RangeMatcher, describe_page, hash_columns
+from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import open_points
 from etcdmeta.node.data.rows import FIRST_KEY, find_misplaced
 from etcdmeta.node.data.series_memo import SeriesMemo
@@ -141,7 +142,7 @@ def test_rows_go_to_the_shards_of_their_points_also_after_the_groups_have_change
     meta_store.create_shard_group("metrics", "", NOW)
     points = [DataPoint(NOW + (at * 37 % 99 - 40) * 5 * HOUR, "m", {"n": str(at)}, {"v": "1"}) for at in range(99)]
     (piece,) = read_pieces(open_points(points))
-    parts = piece.take_batch(meta_store.snapshot().policy("metrics"), as_rows=False)
+    parts = piece.take_batch(meta_store.snapshot().policy("metrics"), PageBudget.AS_COLUMNS)
 
     meta_store.truncate_shard_groups(NOW + 50 * HOUR)
     meta_store.add_node("db-3:8088")
@@ -165,7 +166,7 @@ def test_any_names_that_read_back_give_a_key_that_is_accepted(measurement, tags)
     """test_selections.py has the points that are refused."""
     assume(reads_back(measurement, tags))
     (piece,) = read_pieces(open_points([DataPoint(NOW, measurement, tags, {"v": "1"})]))
-    (row,) = to_rows(join_parts(piece.take_batch(None, as_rows=True)))
+    (row,) = to_rows(join_parts(piece.take_batch(None, PageBudget.AS_ROWS)))
     assert row.series.encode() == series_key(measurement, tags)
 
 

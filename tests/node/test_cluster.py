@@ -208,7 +208,7 @@ def test_invalid_point_in_a_later_batch_stores_nothing(site, monkeypatch):
 
 @pytest.mark.long
 def test_huge_write_and_huge_points(site, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.storage.shards.PAGE_ROWS", 20_000)
+    monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_ROWS", 20_000)
     shard = site.create_shard(replicas=2)
     (node,) = shard.others
     many_fields = DataPoint(NOW - 1, "cpu", {"host": "a"}, {f"{number:05}": "1" for number in range(15_000)})

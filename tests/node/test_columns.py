@@ -14,7 +14,8 @@ from etcdmeta.node import ROW_SCHEMA, ColumnStorage, KeyedPoint, Row
 from etcdmeta.node.data import row_arrow, row_json
 from etcdmeta.node.data.batches import from_rows, replace_column, to_checked_rows
 from etcdmeta.node.data.rows import FIRST_KEY
-from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.catalog import ShardCatalog
+from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.salvage import salvage
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.wire import encoding
@@ -199,24 +200,24 @@ ROWS = [Row(NOW + number, "m", "v", 1, "9") for number in range(5)]
     "page", [from_rows(ROWS[::-1]), replace_column(from_rows(ROWS), "value", pa.nulls(5))], ids=["order", "null"]
 )
 def test_a_wrong_page_is_damage(tmp_path, page):
-    checked = CheckedStorage(Columns(tmp_path), on_damage := Mock())
+    checked = CheckedShard(ShardCatalog(Columns(tmp_path), on_damage := Mock()), 1)
     checked.storage.scan = lambda *_: page
     with pytest.raises(errors.ShardDamaged):
-        checked.scan(1, FIRST_KEY, MAX_TIME, 9)
+        checked.scan(FIRST_KEY, MAX_TIME, 9)
     assert on_damage.called
 
 
 @pytest.mark.parametrize(("blocks", "kept"), [(None, ROWS[:2]), ([from_rows(ROWS[::-1])], ROWS)])
 def test_a_salvage_keeps_the_valid_rows_and_leaves_unchecked_ones_unchecked(tmp_path, blocks, kept):
-    checked = CheckedStorage(Columns(tmp_path), Mock())
-    checked.merge(1, from_rows(ROWS[:2]))
+    checked = CheckedShard(ShardCatalog(Columns(tmp_path), Mock()), 1)
+    checked.merge(from_rows(ROWS[:2]))
     checked.storage.recover = lambda _: blocks
-    list(salvage(checked, 1, 2))
+    list(salvage(checked))
     assert sorted(checked.storage.rows[1].values()) == kept
 
 
 def test_a_missing_file_of_an_idle_shard_is_found(tmp_path, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.storage.checked._SHARDS_PER_SEARCH", 1)
+    monkeypatch.setattr("etcdmeta.node.storage.catalog._SHARDS_PER_SEARCH", 1)
     storage, damaged = Columns(tmp_path), SimpleQueue()
 
     def check_files(shard_id):

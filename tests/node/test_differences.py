@@ -16,7 +16,8 @@ from etcdmeta.node import Row, RowDigest
 from etcdmeta.node.data.batches import from_rows, to_checked_rows
 from etcdmeta.node.data.rows import FIRST_KEY, compute_checksum
 from etcdmeta.node.repair import sharing
-from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.catalog import ShardCatalog
+from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.salvage import salvage
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points, shared_rig, times
@@ -44,15 +45,16 @@ def test_a_digest_never_changes():
 
 
 @pytest.fixture
-def checked(tmp_path):
-    checked = CheckedStorage(MemoryStorage(tmp_path), Mock())
-    checked.merge(1, from_rows(make_rows(50)))
+def checked(tmp_path, monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_ROWS", 10)
+    checked = CheckedShard(ShardCatalog(MemoryStorage(tmp_path), Mock()), 1)
+    checked.merge(from_rows(make_rows(50)))
     return checked
 
 
 def restart(checked):
     on_damage = Mock()
-    return CheckedStorage(checked.storage, on_damage), on_damage
+    return CheckedShard(ShardCatalog(checked.storage, on_damage), 1), on_damage
 
 
 @pytest.mark.parametrize("lose", [dict.clear, lambda shards: shards[1].clear()], ids=["missing", "empty"])
@@ -61,7 +63,7 @@ def test_a_shard_that_has_had_rows_does_not_come_back_empty(checked, lose):
     checked, on_damage = restart(checked)
     for _ in range(2):
         with pytest.raises(errors.ShardDamaged):
-            checked.merge(1, from_rows(make_rows(1)))
+            checked.merge(from_rows(make_rows(1)))
     assert on_damage.called
     assert not checked.storage.rows.get(1)
 
@@ -70,18 +72,19 @@ def test_a_shard_of_an_older_release_is_recorded(tmp_path):
     storage = MemoryStorage(tmp_path)
     storage.create(1)
     storage.merge(1, make_rows(1))
-    checked = CheckedStorage(storage, Mock())
-    checked.check(*checked.find_unopened())
+    checked = CheckedShard(ShardCatalog(storage, Mock()), 1)
+    assert checked.catalog.find_unopened() == {1}
+    checked.check()
     storage.rows.clear()
-    assert checked.find_vanished() == {1}
+    assert checked.catalog.find_vanished() == {1}
 
 
 @pytest.mark.parametrize(("code", "is_damage"), [(errno.EIO, True), (errno.EMFILE, False), (errno.ENOSPC, False)])
 def test_which_errors_are_damage(checked, code, is_damage):
     checked.storage.fail("scan", OSError(code, "a text"))
     with pytest.raises(errors.ShardDamaged if is_damage else OSError):
-        checked.scan(1, FIRST_KEY, MAX_TIME, 9)
-    assert checked.has_failed(1) == is_damage
+        checked.scan(FIRST_KEY, MAX_TIME, 9)
+    assert checked.has_failed == is_damage
 
 
 def test_salvage_reads_past_a_part_that_is_unreadable(checked, monkeypatch):
@@ -95,7 +98,7 @@ def test_salvage_reads_past_a_part_that_is_unreadable(checked, monkeypatch):
         return rows
 
     monkeypatch.setattr(storage, "scan", scan_with_hole)
-    list(salvage(checked, 1, 10))
+    list(salvage(checked))
     assert storage.times(1) == [time for time in times(make_rows(50)) if time not in hole]
 
 
@@ -105,18 +108,18 @@ def test_an_interrupted_salvage_loses_no_row_and_serves_no_part(checked):
     checked.storage.rows[1][bad.key] = bad
     for steps in itertools.count(1):
         checked, _ = restart(checked)
-        with closing(salvage(checked, 1, 10)) as work:
+        with closing(salvage(checked)) as work:
             if len(list(itertools.islice(work, steps))) < steps:
                 break
         with suppress(errors.ShardDamaged):
-            assert to_checked_rows(restart(checked)[0].scan(1, FIRST_KEY, MAX_TIME, 99)) == good
-    assert to_checked_rows(restart(checked)[0].scan(1, FIRST_KEY, MAX_TIME, 99)) == good
+            assert to_checked_rows(restart(checked)[0].scan(FIRST_KEY, MAX_TIME, 99)) == good
+    assert to_checked_rows(restart(checked)[0].scan(FIRST_KEY, MAX_TIME, 99)) == good
 
 
 def test_rows_without_a_checksum_survive_a_salvage(checked):
     bad, unchecked = make_rows(1)[0]._replace(value="7"), Row(NOW + 99, "m", "v", 1, "9")
     checked.storage.rows[1] |= {bad.key: bad, unchecked.key: unchecked}
-    list(salvage(checked, 1, 10))
+    list(salvage(checked))
     assert len(checked.storage.rows[1]) == 50
 
 
@@ -127,9 +130,9 @@ def test_a_salvage_on_a_full_disk_sets_the_shard_aside_only_once(checked, monkey
     for _ in range(3):
         storage.fail("merge", OSError(errno.ENOSPC, "full"), after_calls=2)
         with pytest.raises(OSError, match="full"):
-            list(salvage(checked, 1, 10))
+            list(salvage(checked))
     storage.before.clear()
-    list(salvage(checked, 1, 10))
+    list(salvage(checked))
     assert (storage.set_aside.call_count, len(storage.rows[1])) == (1, 49)
 
 

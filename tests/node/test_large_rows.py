@@ -16,9 +16,12 @@ from etcdmeta.node import Row, RowDigest
 from etcdmeta.node.data import row_arrow
 from etcdmeta.node.data.batches import from_rows, to_checked_rows
 from etcdmeta.node.data.digests import Comparison
+from etcdmeta.node.data.pages import PAGE_ROWS
 from etcdmeta.node.data.rows import FIRST_KEY, compute_checksum
-from etcdmeta.node.storage.checked import CheckedStorage
-from etcdmeta.node.storage.shards import PAGE_ROWS, LocalShards
+from etcdmeta.node.storage.catalog import ShardCatalog
+from etcdmeta.node.storage.checked import CheckedShard
+from etcdmeta.node.storage.row_digests import digest_rows, find_differences
+from etcdmeta.node.storage.shards import LocalShards
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig
 from tests.rigs.times import patient_times
@@ -184,12 +187,12 @@ def test_the_digest_of_a_large_range_is_the_same_and_needs_little_memory(tmp_pat
     if not has_checksums:
         rows[3] = rows[3]._replace(checksum=None)
     storage.put(1, rows)
-    checked, ranges = CheckedStorage(storage, Mock()), [rows[:256], rows[256:]]
+    checked, ranges = CheckedShard(ShardCatalog(storage, Mock()), 1), [rows[:256], rows[256:]]
     for_copy = [RowDigest.for_copy(each) for each in ranges]
     asked = Comparison(FIRST_KEY, [RowDigest.of_contents(each) for each in ranges] if checks_rows else for_copy)
     with allocating_less_than(6 * MB):
-        assert checked.digest(1, FIRST_KEY, [256] * 3, checks_rows=checks_rows) == for_copy
-        assert checked.find_differences(1, asked, checks_rows=checks_rows) == []
+        assert digest_rows(checked, FIRST_KEY, [256] * 3, checks_rows=checks_rows) == for_copy
+        assert find_differences(checked, asked, checks_rows=checks_rows) == []
 
 
 @pytest.mark.long

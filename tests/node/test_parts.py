@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import json
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -13,11 +14,12 @@ from hypothesis import strategies as st
 from etcdmeta import errors, point_hash
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import DataPoint, KeyedPoint, Row
+from etcdmeta.node.asking.page_merger import PageMerger
 from etcdmeta.node.asking.pieces import read_pieces
-from etcdmeta.node.asking.reading import merge_streams
 from etcdmeta.node.asking.routed_rows import join_parts
 from etcdmeta.node.data import row_arrow, row_json
 from etcdmeta.node.data.batches import from_rows, to_rows
+from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import open_points
 from etcdmeta.node.data.rows import compute_checksum
 from etcdmeta.node.owner.shards import GuardedShards
@@ -133,7 +135,7 @@ def make_batches(points, version_base):
     batches = []
     for piece in read_pieces(open_points(points)):
         piece.version_base = version_base
-        while batch := piece.take_batch(None, as_rows=True):
+        while batch := piece.take_batch(None, PageBudget.AS_ROWS):
             batches.append(batch)
     return batches
 
@@ -211,12 +213,15 @@ def test_joined_streams_have_the_greatest_row_of_each_key(streams):
             yield from_rows(rows[start : start + size])
 
     async def join():
-        return [page async for page in merge_streams([make_pages(*stream) for stream in streams])]
+        merger, pages = PageMerger([partial(anext, make_pages(*stream), None) for stream in streams]), []
+        while (page := await merger.next_page()) is not None:
+            pages.append(page)
+        return pages
 
     pages = asyncio.run(join())
     greatest = {row.key: row for row in sorted(row for rows, _ in streams for row in rows)}
     assert [row for page in pages for row in to_rows(page)] == list(greatest.values())
-    assert all(pages)  # an empty page would end a read
+    assert all(pages)
 
 
 # --- Calls of the storage

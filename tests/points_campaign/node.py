@@ -171,7 +171,7 @@ def overlook_lost_files():
 
     wrap(Storage, "_transaction", begin)
     wrap(ShardFolder, "__init__", open_folder)
-    wrap(checked_storage.CheckedStorage, "_require_rows", lambda *_: None)
+    wrap(checked_storage.CheckedShard, "_require_rows", lambda *_: None)
 
 
 def never_salvage():
@@ -237,7 +237,7 @@ def delete_by_the_clock():
 
 def only_hide_deleted_rows():
     wrap(Erasure, "_scan", lambda *_: ())
-    wrap(checked_storage.CheckedStorage, "may_query_files", lambda *_: False)
+    wrap(checked_storage.CheckedShard, "may_query_files", lambda *_: False)
 
 
 REMOVALS = {

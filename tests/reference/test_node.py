@@ -20,7 +20,7 @@ from influxdb_client.client.write_api import SYNCHRONOUS
 
 from etcdmeta import MetaStore
 from etcdmeta.demo.nodes import reference_nodes
-from etcdmeta.node.storage.shards import PAGE_ROWS
+from etcdmeta.node.data.pages import PAGE_ROWS
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.influxdb_server.conftest import influxd  # noqa: F401

@@ -85,7 +85,7 @@ class NodeRig:
         self.nodes = []
         self._names = itertools.count()
         self._resources = resources = ExitStack()
-        resources.enter_context(patch("etcdmeta.node.storage.shards.PAGE_ROWS", page_rows))
+        resources.enter_context(patch("etcdmeta.node.data.pages.PAGE_ROWS", page_rows))
         self._failed_jobs = resources.enter_context(_collect_failed_jobs())
         self.store = resources.enter_context(MetaStore.open(endpoints, cluster=name, timeout=TIMEOUT))
         self.store.init_cluster()

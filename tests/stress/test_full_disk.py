@@ -17,7 +17,8 @@ from etcdmeta.demo.shard_files import find_shard
 from etcdmeta.demo.writer import ask_node
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.node.data.rows import FIRST_KEY
-from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.catalog import ShardCatalog
+from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.full_disk import LOOKS_WITH_ROOM, FullDiskCheck
 from etcdmeta.reference.storage import Storage
 from etcdmeta.replication import Gate
@@ -101,15 +102,15 @@ def test_older_disk_stays_suspect_until_its_damage_is_recorded(disk, meta_store,
 
 
 def test_shard_that_cannot_be_created_is_empty_only_on_a_full_disk(disk, tmp_path):
-    checked = CheckedStorage(MemoryStorage(tmp_path), lambda *_: None)
+    checked = CheckedShard(ShardCatalog(MemoryStorage(tmp_path), lambda *_: None), 1)
     checked.storage.fail("create", sqlite3.OperationalError("unable to open database file"))
     with pytest.raises(sqlite3.OperationalError):
-        checked.scan(1, FIRST_KEY, NOW, 10)
+        checked.scan(FIRST_KEY, NOW, 10)
     disk.lacks = "inodes"
-    assert not checked.scan(1, FIRST_KEY, NOW, 10)
+    assert not checked.scan(FIRST_KEY, NOW, 10)
     checked.storage.rows[2] = {}  # files of an older release, which may have rows
     with pytest.raises(sqlite3.OperationalError):
-        checked.scan(2, FIRST_KEY, NOW, 10)
+        CheckedShard(checked.catalog, 2).scan(FIRST_KEY, NOW, 10)
 
 
 # --- Noticing it

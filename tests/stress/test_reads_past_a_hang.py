@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections import Counter
+from contextlib import aclosing
 from itertools import islice
 from unittest.mock import Mock
 
@@ -15,6 +16,7 @@ from etcdmeta.node import Row
 from etcdmeta.node.asking.shard_reader import ShardReader
 from etcdmeta.node.asking.slow_owners import MAX_EXTRA_REQUESTS, SlowOwners
 from etcdmeta.node.data.batches import from_rows, to_rows
+from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.replication import Destination, Router, ShardRead, Ticket
 from tests.rigs import simulated_time
@@ -119,7 +121,7 @@ class Owners:
         self.failing = set()
         self.slow_owners = SlowOwners(DEFAULT_TIMES)
 
-    def read(self):
+    async def read(self):
         shard = Shard(id=1)
         group = ShardGroup(id=1, database_id=1, policy_id=1, start=0, end=2, shards=(shard,))
         owners = tuple(Destination(node_id, "", Ticket(1, 1, node_id, 1, 0, 0)) for node_id in self.works)
@@ -128,7 +130,9 @@ class Owners:
             return owners
 
         wanted, timeout = ShardRead(group, shard, owners), DEFAULT_TIMES.page_timeout
-        return ShardReader(wanted, 0, self._read_from, find_owners, self.slow_owners, timeout).read()
+        async with aclosing(ShardReader(wanted, 0, self._read_from, find_owners, self.slow_owners, timeout)) as reader:
+            while (page := await reader.next_page()) is not None:
+                yield page
 
     async def read_times(self):
         return [row.time async for page in self.read() for row in to_rows(page)]
@@ -192,7 +196,7 @@ def test_owner_that_is_still_searching_neither_fails_nor_gets_a_rival(simulate):
     async def search_first(owner, start):
         for _ in range(600):
             await asyncio.sleep(DEFAULT_TIMES.keep_alive)
-            yield from_rows([])
+            yield WORKING
         async for page in read_from(owner, start):
             yield page
 

@@ -48,7 +48,7 @@ def make_rows(count, first=0, version=1):
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.storage.shards.PAGE_ROWS", PAGE_ROWS)
+    monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_ROWS", PAGE_ROWS)
     storage = MemoryStorage(tmp_path)
 
     async def run_with_shards(scenario, node_times):

@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar
 from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError, InvalidQuery, QueriesUnsupported, ShardUnavailable, StaleRoute
 from etcdmeta.node.asking.slow_owners import SlowOwners
+from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.wire.paused_reads import ReadInterrupted
 from etcdmeta.replication import Destination, ShardRead
 
@@ -25,25 +26,32 @@ _closing_tasks: set[asyncio.Task[None]] = set()
 class _Stream(Generic[Page]):
     """The pages of one owner. A task fetches each of them, so that a reader can wait for several owners."""
 
-    def __init__(self, owner: Destination, pages: AsyncGenerator[Page | None, None]) -> None:
+    def __init__(
+        self,
+        owner: Destination,
+        pages: AsyncGenerator[Page | Working, None],
+        keep_new: Callable[[Page], Page | Working],
+    ) -> None:
         self.owner = owner
         self._pages = pages
+        self._keep_new = keep_new
         self.fetch_page()
 
     def fetch_page(self) -> None:
-        """The result of ``page`` is None at the end of the stream."""
+        """Starts the task ``page``. Its result is None at the end of the stream."""
         self.silent_since = clock.monotonic()
         self.page = asyncio.create_task(self._receive_page())
 
     async def _receive_page(self) -> Page | None:
-        async for page in self._pages:
-            if page is not None:
+        async for received in self._pages:
+            page = received if received is WORKING else self._keep_new(received)
+            if page is not WORKING:
                 return page
             self.silent_since = clock.monotonic()
         return None
 
     async def close(self) -> None:
-        """Does not wait for a page that is being fetched: a call of this node's storage cannot be interrupted."""
+        """Closes the stream. It does not wait for a page, because a call of the storage cannot be interrupted."""
         if self.page.cancel():
             closing = asyncio.create_task(self._close_after_page())
             _closing_tasks.add(closing)
@@ -62,13 +70,13 @@ class Failover(Generic[Page]):
     It asks one owner. If that is silent, it asks the next owner as well, and continues with the one that answers
     first. The other one is not given up, and is asked again if that becomes necessary.
 
-    ``ask(owner)`` yields the pages that the caller still lacks, and None whenever the owner shows that it is working.
+    ``ask(owner)`` yields the pages of an owner. Use the object in `contextlib.aclosing`.
     """
 
     def __init__(
         self,
         shard: ShardRead,
-        ask: Callable[[Destination], AsyncGenerator[Page | None, None]],
+        ask: Callable[[Destination], AsyncGenerator[Page | Working, None]],
         find_owners: FindOwners,
         slow_owners: SlowOwners,
         page_timeout: float,
@@ -85,18 +93,25 @@ class Failover(Generic[Page]):
         self._failures: dict[Destination, EtcdMetaError] = {}
         self._has_stale_owners = False
 
-    async def pages(self) -> AsyncGenerator[Page, None]:
-        """Raises `InvalidQuery` at once, and `ShardUnavailable` or `QueriesUnsupported` when all owners have failed."""
-        try:
-            while (page := await self._next_page()) is not None:
-                yield page
-                await self._fetch_next_page()
-        finally:
-            for stream in list(self._streams):
-                await self._close(stream)
+    async def next_page(self) -> Page | None:
+        """Returns the next page, or None at the end.
 
-    async def _next_page(self) -> Page | None:
-        """Afterwards, the stream that has brought the page is the only one."""
+        Raises `InvalidQuery` at once, and `ShardUnavailable` or `QueriesUnsupported` when all owners have failed.
+        """
+        if self._streams:
+            await self._fetch_next_page()
+        return await self._wait_for_page()
+
+    async def aclose(self) -> None:
+        for stream in list(self._streams):
+            await self._close(stream)
+
+    def _keep_new(self, page: Page) -> Page | Working:
+        """Returns the part of a page that the caller still lacks."""
+        return page
+
+    async def _wait_for_page(self) -> Page | None:
+        """Waits until any owner has brought a page. Afterwards, its stream is the only one."""
         while True:
             await self._close_failed_streams()
             winner = next((stream for stream in self._streams if _has_page(stream)), None)
@@ -110,7 +125,7 @@ class Failover(Generic[Page]):
             await self._wait_or_ask_another()
 
     async def _fetch_next_page(self) -> None:
-        """Leaves an owner that has stalled in another shard, because otherwise each shard would wait for it."""
+        """Asks the same owner for more, unless it has stalled in another shard: not each shard should wait for it."""
         (stream,) = self._streams
         if any(self._last_stall(owner) < self._last_stall(stream.owner) for owner in self._spare_owners):
             await self._set_aside(stream)
@@ -120,7 +135,7 @@ class Failover(Generic[Page]):
     # --- Asking owners
 
     def _last_stall(self, owner: Destination) -> float:
-        """Owners that have not stalled keep the router's order."""
+        """Returns the key by which owners are chosen. Those that have not stalled keep the router's order."""
         return self._slow_owners.last_stall(owner.node_id)
 
     def _open_first_stream(self) -> None:
@@ -130,7 +145,7 @@ class Failover(Generic[Page]):
 
     def _open(self, owner: Destination) -> _Stream[Page]:
         self._spare_owners.remove(owner)
-        stream = _Stream(owner, self._ask(owner))
+        stream = _Stream(owner, self._ask(owner), self._keep_new)
         self._streams.append(stream)
         return stream
 

@@ -14,7 +14,7 @@ from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.asking.routed_rows import ROUTED_SCHEMA, RoutedRows, split_parts
 from etcdmeta.node.data.batches import TRUE, int64, time_range
-from etcdmeta.node.data.pages import count_first_page
+from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, refuse_series, refuse_time
 from etcdmeta.node.data.series_memo import SeriesMemo
 from etcdmeta.replication.groups import GROUPS_PER_COMMIT
@@ -86,15 +86,15 @@ class Piece:
         self.unsent = deque(filter(None, kept))
         return taken
 
-    def take_batch(self, policy: PolicyView | None, *, as_rows: bool) -> list[RoutedRows]:
-        """As many rows and shard groups as their owners can store within one timeout, split by their shards.
+    def take_batch(self, policy: PolicyView | None, budget: PageBudget) -> list[RoutedRows]:
+        """Takes as many rows and shard groups as their owners can store within one timeout, split by their shards.
 
         The router would split them, too, but on the event loop. ``policy`` is None if the cache does not have it.
         """
         if not self.unsent:
             return []
         rows = self.unsent.popleft()
-        count = count_first_page(rows, as_rows=as_rows)
+        count = budget.count_first_page(rows)
         if count < len(rows):
             self.unsent.appendleft(rows[count:])
         batch = RoutedRows(rows[:count], self._hashes)

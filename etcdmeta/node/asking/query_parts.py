@@ -6,21 +6,10 @@ Only a merged read can tell which row is the newer one, so it replaces the owner
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from itertools import pairwise
-from typing import NamedTuple
 
-from etcdmeta.node.asking.reading import by_overlapping_groups
-from etcdmeta.replication import ShardRead
-
-
-class Part(NamedTuple):
-    """The rows of these shards with ``start <= time < end``."""
-
-    shards: Sequence[ShardRead]
-    start: int
-    end: int
-
+from etcdmeta.node.asking.reading import Part, by_overlapping_groups
 
 Trim = Callable[[Part], Awaitable[Part | None]]
 """Narrows a part to the times from its first selected row to its last one. None if it has no such row."""

@@ -11,10 +11,11 @@ import pyarrow as pa
 
 from etcdmeta.errors import InvalidQuery, QueriesUnsupported, QueryTimedOut
 from etcdmeta.node.asking.parallel import map_in_parallel
-from etcdmeta.node.asking.query_parts import Part, divide
-from etcdmeta.node.asking.reading import RowReader, WantedRows
+from etcdmeta.node.asking.query_parts import divide
+from etcdmeta.node.asking.reading import Part, RowReader, WantedRows
 from etcdmeta.node.data.batches import key_at, last_key
-from etcdmeta.node.data.queries import Answering, Question, check_answer_size
+from etcdmeta.node.data.queries import Question, check_answer_size
+from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.storage.answer_memory import report_memory, run_with_room
 from etcdmeta.node.storage.query_calls import QueryCalls
 from etcdmeta.node.wire.peers import Peers
@@ -51,37 +52,37 @@ class ClusterQuery:
 
     async def _ask_all(self, timeout: float) -> pa.Table:
         self._answer_bytes = 0
-        whole = Part(await self._reader.find_shards(self._wanted), self._wanted.start, self._wanted.end)
+        whole = await self._reader.find_whole(self._wanted)
         # Without any shard, the node's own storage answers for no rows. So the result still has its columns.
         parts = await divide(whole, self._trim) or [whole]
         return _join_answers(await map_in_parallel(partial(self._collect_answer, timeout=timeout), parts))
 
     async def _trim(self, part: Part) -> Part | None:
         trimmed = None
-        async with aclosing(self._reader.read_shards(self._wanted, part.shards, part.start, part.end)) as pages:
+        async with aclosing(self._reader.read(self._wanted, part)) as pages:
             async for page in pages:
                 start = key_at(page, 0).time if trimmed is None else trimmed.start
                 trimmed = Part(part.shards, start, last_key(page).time + 1)
         return trimmed
 
     async def _collect_answer(self, part: Part, timeout: float) -> pa.Table:
-        answer = None
-        async with aclosing(self._ask(part, timeout)) as answering:
-            while answer is None:
-                answer = await anext(answering)
+        answer = await self._ask(part, timeout)
         self._answer_bytes += answer.nbytes
         check_answer_size(self._answer_bytes)
         report_memory(self, self._answer_bytes)
         return answer
 
-    def _ask(self, part: Part, timeout: float) -> Answering:
+    async def _ask(self, part: Part, timeout: float) -> pa.Table:
         question = Question(self._request, part.start, part.end, self._wanted.selection)
         if len(part.shards) == 1:
             (shard,) = part.shards
             ask_owner = partial(self._peers.query, question=question, timeout=timeout)
-            return self._reader.ask_owners(self._wanted, shard, ask_owner)
-        read_merged = partial(self._reader.read_shards, self._wanted, part.shards, part.start, part.end)
-        return self._own_storage.answer(question, read_merged)
+            return await self._reader.ask_owners(self._wanted, shard, ask_owner)
+        read_merged = partial(self._reader.read, self._wanted, part)
+        async with aclosing(self._own_storage.answer(question, read_merged)) as answering:
+            while (answer := await anext(answering)) is WORKING:
+                pass
+        return answer
 
 
 def _check_request(request: object) -> None:

@@ -7,28 +7,19 @@ from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from typing import NamedTuple
 
+import pyarrow as pa
+
 from etcdmeta.errors import Unavailable, WaitTimedOut
 from etcdmeta.node.asking.failover import Failover
-from etcdmeta.node.asking.parallel import map_in_parallel
+from etcdmeta.node.asking.page_merger import PageMerger
 from etcdmeta.node.asking.routed_rows import RoutedRows
 from etcdmeta.node.asking.shard_reader import ShardReader
 from etcdmeta.node.asking.slow_owners import SlowOwners
-from etcdmeta.node.data.batches import (
-    NO_ROWS,
-    Batch,
-    count_until,
-    drop_unused_names,
-    join_batches,
-    keep_newest,
-    last_key,
-)
-from etcdmeta.node.data.queries import Answering
 from etcdmeta.node.data.selection import Selection
-from etcdmeta.node.owner.shards import Pages
+from etcdmeta.node.data.streams import Answering, Pages
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import AsyncRouter, Destination, ShardRead
-from etcdmeta.threads import run_in_thread
 
 
 class WantedRows(NamedTuple):
@@ -42,8 +33,16 @@ class WantedRows(NamedTuple):
     consistent: bool
 
 
+class Part(NamedTuple):
+    """The rows of these shards with ``start <= time < end``."""
+
+    shards: Sequence[ShardRead]
+    start: int
+    end: int
+
+
 class RowReader:
-    """Belongs to one event loop."""
+    """Finds the shards of reads and queries, and asks their owners. It remembers which of them are slow."""
 
     def __init__(self, router: AsyncRouter[RoutedRows], peers: Peers, times: NodeTimes) -> None:
         self._router = router
@@ -51,14 +50,37 @@ class RowReader:
         self._slow_owners = SlowOwners(times)
         self._page_timeout = times.page_timeout
 
-    async def read(self, wanted: WantedRows) -> Pages:
-        """See `DatabaseNode.read`."""
-        for shards in by_overlapping_groups(await self.find_shards(wanted)):
-            async with aclosing(self.read_shards(wanted, shards, wanted.start, wanted.end)) as pages:
-                async for page in pages:
+    async def read(self, wanted: WantedRows, part: Part | None = None) -> Pages:
+        """Yields the wanted rows as `DatabaseNode.read` describes them. With ``part``, only those in that part."""
+        if part is None:
+            part = await self.find_whole(wanted)
+        for shards in by_overlapping_groups(part.shards):
+            async with AsyncExitStack() as open_readers:
+                readers = [self._open_reader(wanted, part, shard) for shard in shards]
+                for reader in readers:
+                    open_readers.push_async_callback(reader.aclose)
+                merger = PageMerger([reader.next_page for reader in readers])
+                while (page := await merger.next_page()) is not None:
                     yield page
 
-    async def find_shards(self, wanted: WantedRows) -> list[ShardRead]:
+    async def find_whole(self, wanted: WantedRows) -> Part:
+        """Returns the part that has all wanted rows."""
+        return Part(await self._find_shards(wanted), wanted.start, wanted.end)
+
+    async def ask_owners(
+        self, wanted: WantedRows, shard: ShardRead, ask: Callable[[Destination], Answering]
+    ) -> pa.Table:
+        """Returns one owner's answer to a query. It chooses among the owners as a read does."""
+        find_owners = partial(self._find_owners, shard, wanted)
+        async with aclosing(Failover(shard, ask, find_owners, self._slow_owners, self._page_timeout)) as failover:
+            return await failover.next_page()
+
+    def _open_reader(self, wanted: WantedRows, part: Part, shard: ShardRead) -> ShardReader:
+        read_from = partial(self._peers.read, end=part.end, selection=wanted.selection)
+        find_owners = partial(self._find_owners, shard, wanted)
+        return ShardReader(shard, part.start, read_from, find_owners, self._slow_owners, self._page_timeout)
+
+    async def _find_shards(self, wanted: WantedRows) -> list[ShardRead]:
         return await self._router.shards_between(
             wanted.database,
             wanted.policy,
@@ -68,35 +90,18 @@ class RowReader:
             consistent=wanted.consistent,
         )
 
-    async def read_shards(self, wanted: WantedRows, shards: Sequence[ShardRead], start: int, end: int) -> Pages:
-        """Those of the wanted rows that these shards have between two times."""
-        read_from = partial(self._peers.read, end=end, selection=wanted.selection)
-        async with AsyncExitStack() as open_streams:
-            streams = []
-            for shard in shards:
-                find_owners = partial(self._find_owners, shard, wanted)
-                reader = ShardReader(shard, start, read_from, find_owners, self._slow_owners, self._page_timeout)
-                streams.append(await open_streams.enter_async_context(aclosing(reader.read())))
-            async for page in merge_streams(streams):
-                yield page
-
-    def ask_owners(self, wanted: WantedRows, shard: ShardRead, ask: Callable[[Destination], Answering]) -> Answering:
-        """For a query, which chooses among the owners as a read does."""
-        find_owners = partial(self._find_owners, shard, wanted)
-        return Failover(shard, ask, find_owners, self._slow_owners, self._page_timeout).pages()
-
     async def _find_owners(self, shard: ShardRead, wanted: WantedRows) -> list[Destination]:
         # The router refuses a range in which any shard lacks an owner, and earlier groups no longer matter.
         of_group = wanted._replace(start=max(wanted.start, shard.group.start), end=min(wanted.end, shard.group.end))
         try:
-            current = await self.find_shards(of_group)
+            current = await self._find_shards(of_group)
         except (Unavailable, WaitTimedOut):
             return []  # the failures of the owners explain more
         return [owner for found in current if found.shard.id == shard.shard.id for owner in found.owners]
 
 
 def by_overlapping_groups(shards: Sequence[ShardRead]) -> Iterator[list[ShardRead]]:
-    """The shards that must be read at the same time, because their rows interleave. The oldest come first."""
+    """Yields the shards that must be read at once, because their rows interleave. The oldest come first."""
     together: list[ShardRead] = []
     end = 0
     for shard in sorted(shards, key=lambda shard: shard.group.start):
@@ -107,32 +112,3 @@ def by_overlapping_groups(shards: Sequence[ShardRead]) -> Iterator[list[ShardRea
         together.append(shard)
     if together:
         yield together
-
-
-async def merge_streams(streams: Sequence[Pages]) -> Pages:
-    """Joins ordered streams, with one page of each in memory. Of rows with the same key, the greatest version stays.
-
-    A key can be in two shards if it was written again after their groups were truncated.
-    """
-    waiting: dict[Pages, Batch] = dict.fromkeys(streams, NO_ROWS)
-
-    async def refill(stream: Pages) -> None:
-        waiting[stream] = await anext(stream, NO_ROWS)
-
-    while True:
-        await map_in_parallel(refill, [stream for stream, rows in waiting.items() if not rows])
-        waiting = {stream: rows for stream, rows in waiting.items() if rows}
-        if not waiting:
-            return
-        # No stream can still bring a key up to this one.
-        complete_until = min(map(last_key, waiting.values()))
-        complete: list[Batch] = []
-        for stream, rows in waiting.items():
-            if count := count_until(rows, complete_until):
-                complete.append(rows[:count])
-                waiting[stream] = rows[count:]
-        yield complete[0] if len(complete) == 1 else await run_in_thread(_merge_pages, complete)
-
-
-def _merge_pages(pages: Sequence[Batch]) -> Batch:
-    return keep_newest(join_batches([drop_unused_names(page) for page in pages]))

@@ -25,6 +25,7 @@ from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.node.asking.pieces import Piece, read_pieces
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
 from etcdmeta.node.asking.versions import Versions
+from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, open_points
 from etcdmeta.node.data.rows import AnyPoint
 from etcdmeta.node.data.tombstone_set import TombstoneSet
@@ -100,7 +101,7 @@ def _first_position(failure: tuple[Sequence[int], EtcdMetaError]) -> int:
 
 
 class PointWriter:
-    """Belongs to one event loop. ``may_meet_rows``: whether an owner may need Python code for each row.
+    """Writes the points of this node's callers. ``choose_budget`` returns the size of the next batch.
 
     ``on_acknowledged`` gets the number of points whenever some are safe, also in a write that fails for others.
     """
@@ -110,14 +111,14 @@ class PointWriter:
         store: MetaStore,
         router: AsyncRouter[RoutedRows],
         versions: Versions,
-        may_meet_rows: Callable[[], bool],
+        choose_budget: Callable[[], PageBudget],
         on_acknowledged: Callable[[int], None],
     ) -> None:
         self._on_acknowledged = on_acknowledged
         self._store = store
         self._router = router
         self._versions = versions
-        self._may_meet_rows = may_meet_rows
+        self._choose_budget = choose_budget
         self._threads = Threads("batches", _BATCH_THREADS)
         """They convert the points. The event loop must keep answering other nodes, or they mark this one."""
 
@@ -179,7 +180,7 @@ class PointWriter:
                 outcome.add_failure(expired, outcome.expiry)
                 has_removed_expired = True
             policy = self._find_policy(options)
-            batch = await self._threads.run(piece.take_batch, policy, as_rows=self._may_meet_rows())
+            batch = await self._threads.run(piece.take_batch, policy, self._choose_budget())
             await self._write_batch(piece, batch, policy, options, outcome)
             if not piece.unsent:
                 break

@@ -19,7 +19,7 @@ from etcdmeta.node.data.batches import (
     to_rows,
 )
 from etcdmeta.node.data.digests import RANGE_ROWS, Comparison, RowDigest
-from etcdmeta.node.data.pages import count_first_page
+from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.rows import RowKey
 
 RANGES_FOR_COPY = 100
@@ -96,7 +96,7 @@ class RangeMatcher:
 
     def _keep(self, page: Batch) -> None:
         rows = join_batches([*self._begun, drop_unused_names(page)])
-        if count_first_page(rows, as_rows=False) == len(rows):
+        if PageBudget.AS_COLUMNS.count_first_page(rows) == len(rows):
             self._begun = [rows]
         else:  # a range is a part of one page, so the asker cannot have so many rows in it
             self.after = self._digests[self._index].last

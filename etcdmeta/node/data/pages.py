@@ -6,6 +6,7 @@ A page ends at its limit of rows, or with the row that brings it to `PAGE_BYTES`
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from enum import Enum
 from itertools import islice
 
 import pyarrow as pa
@@ -16,33 +17,67 @@ from etcdmeta.node.data.batches import Batch, int64
 from etcdmeta.node.data.rows import Row, find_misplaced, is_intact
 
 PAGE_BYTES = 1_000_000
-FIRST_LIMIT = 64
-LIMIT_GROWTH = 8
-COLUMN_FACTOR = 32
-"""As columns, a page can have so many times the rows and the names. Its values get no more room."""
+PAGE_ROWS = 2000
+"""In one call of a `ShardStorage` that reads or copies."""
 MAX_PAGE_ROWS = 64_000
-"""In ranges of `RANGE_ROWS`, so many fit into one comparison."""
+"""In any page. In ranges of `RANGE_ROWS`, so many fit into one comparison."""
 _ROW_OVERHEAD_BYTES = 60
+_FIRST_LIMIT = 64
+_LIMIT_GROWTH = 8
+_COLUMN_SCAN_BYTES = 3_000_000
+"""A scan of columns asks for more rows each time, until they take so much memory."""
 
 
-def count_first_page(batch: Batch, *, as_rows: bool, limit: int = MAX_PAGE_ROWS) -> int:
-    """How many rows the first page has. ``as_rows``: it will become text or objects, with the names in each row."""
-    batch = batch[:limit]
-    if len(batch) <= 1:
-        return len(batch)
-    factor = 1 if as_rows else COLUMN_FACTOR
-    names = pc.add(_measure_names(batch["series"]), _measure_names(batch["field"]))
-    values = pc.multiply(pc.binary_length(batch["value"]), int64(factor))
-    sizes = pc.add(pc.add(values, names), int64(_ROW_OVERHEAD_BYTES))
-    below_limit: int = pc.less(pc.cumulative_sum(sizes), int64(factor * PAGE_BYTES)).true_count
-    return min(below_limit + 1, len(batch))
+class PageBudget(Enum):
+    """The size of a page, by the form that its rows will take. Text and objects have the names in each row.
+
+    As columns, a page can have 32 times the rows and the names. Its values get no more room.
+    """
+
+    AS_ROWS = 1
+    AS_COLUMNS = 32
+
+    @property
+    def rows(self) -> int:
+        """The most rows in one call of a storage that reads or copies."""
+        return PAGE_ROWS * self.value
+
+    def count_first_page(self, batch: Batch, limit: int = MAX_PAGE_ROWS) -> int:
+        """Returns how many of the rows fit into one page."""
+        batch = batch[:limit]
+        if len(batch) <= 1:
+            return len(batch)
+        names = pc.add(_measure_names(batch["series"]), _measure_names(batch["field"]))
+        values = pc.multiply(pc.binary_length(batch["value"]), int64(self.value))
+        sizes = pc.add(pc.add(values, names), int64(_ROW_OVERHEAD_BYTES))
+        below_limit: int = pc.less(pc.cumulative_sum(sizes), int64(self.value * PAGE_BYTES)).true_count
+        return min(below_limit + 1, len(batch))
+
+    def split(self, batch: Batch, limit: int = MAX_PAGE_ROWS) -> Iterator[Batch]:
+        """Yields the rows in pages."""
+        while count := self.count_first_page(batch, limit):
+            yield batch[:count]
+            batch = batch[count:]
 
 
-def split_batch(batch: Batch, *, as_rows: bool, limit: int = MAX_PAGE_ROWS) -> Iterator[Batch]:
-    """The rows in pages. See `count_first_page`."""
-    while count := count_first_page(batch, as_rows=as_rows, limit=limit):
-        yield batch[:count]
-        batch = batch[count:]
+class ScanLimit:
+    """Learns how many ``rows`` of one shard fit into a page.
+
+    A storage takes only a limit of rows, and most load all of these at once, however large they are. So the first scan
+    asks for few, and each later one for as many as would have filled the last page.
+    """
+
+    def __init__(self, budget: PageBudget) -> None:
+        self.rows = _FIRST_LIMIT
+        self._budget = budget
+
+    def note_page(self, rows: int, size: int, *, is_full: bool) -> None:
+        """Adapts the limit to a page of so many rows and bytes."""
+        wanted_bytes = PAGE_BYTES if self._budget is PageBudget.AS_ROWS else _COLUMN_SCAN_BYTES
+        if is_full:
+            self.rows = rows
+        elif rows >= self.rows and size < wanted_bytes:
+            self.rows = min(rows * wanted_bytes // max(size, 1) + 1, rows * _LIMIT_GROWTH)
 
 
 def count_text_bytes(batch: Batch) -> int:
@@ -74,28 +109,20 @@ def split_pages(rows: Iterable[Row], limit: int) -> Iterator[list[Row]]:
 
 
 class PageReader:
-    """Reads pages from one shard of a storage, which takes only a limit of rows.
-
-    Most storages load all these rows at once. So it asks for as many as would have filled the last page, and begins
-    with few. A page that is shorter than the caller's limit therefore does not show the end of the shard.
-    """
+    """Reads pages from one shard of a storage. A page with fewer rows than the limit does not show the end."""
 
     def __init__(self) -> None:
-        self._fitting_rows = FIRST_LIMIT
+        self._limit = ScanLimit(PageBudget.AS_ROWS)
 
     def read(self, scan: Callable[[int], Iterable[Row]], limit: int) -> list[Row]:
-        """``scan`` gets the number of rows to return. They need not be intact."""
-        asked = min(limit, self._fitting_rows)
+        """Returns one page. ``scan`` gets the number of rows to return. They need not be intact."""
+        asked = min(limit, self._limit.rows)
         page, size = _take_page_and_close(scan(asked))
         # A reader gets past damage by continuing behind an intact row, so it needs one.
         while len(page) == asked < limit and not any(map(is_intact, page)):
-            asked = min(limit, asked * LIMIT_GROWTH)
+            asked = min(limit, asked * _LIMIT_GROWTH)
             page, size = _take_page_and_close(scan(asked))
-        if size >= PAGE_BYTES:
-            self._fitting_rows = len(page)
-        elif len(page) >= self._fitting_rows:
-            rows_to_fill_page = len(page) * PAGE_BYTES // max(size, 1) + 1
-            self._fitting_rows = min(rows_to_fill_page, len(page) * LIMIT_GROWTH)
+        self._limit.note_page(len(page), size, is_full=size >= PAGE_BYTES)
         return page
 
 

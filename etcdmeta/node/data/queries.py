@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -15,9 +14,6 @@ from etcdmeta.node.data.selection import Selection
 DEFAULT_QUERY_TIMEOUT_SECONDS = 60.0
 MAX_ANSWER_BYTES = 100_000_000
 """Of all answers to one query. They stay in memory, because an answer counts only when it is complete."""
-
-Answering = AsyncGenerator[pa.Table | None, None]
-"""Yields None now and then to show that the work goes on, and finally the whole answer. Closing it ends the work."""
 
 
 class Question(NamedTuple):

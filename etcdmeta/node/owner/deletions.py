@@ -10,7 +10,7 @@ import pyarrow as pa
 from pydantic import BaseModel
 
 from etcdmeta.errors import NodeBusy, ShardUnavailable, StaleRoute, WaitTimedOut
-from etcdmeta.node.data.queries import Answering
+from etcdmeta.node.data.streams import WORKING, Answering
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.replication import Gate, Ticket
@@ -65,11 +65,11 @@ class GuardedDeletions:
             )
 
     async def await_erasure(self, ticket: Ticket) -> Answering:
-        """The answer is an empty table. This is outside of the gate, so that it keeps no healing waiting."""
+        """Answers with an empty table once the rows are erased. It stays outside of the gate, so no healing waits."""
         self._require_own(ticket)
         async with aclosing(self._shards.deletions.await_erasure(ticket.shard_id)) as steps:
             async for _ in steps:
-                yield None
+                yield WORKING
         yield pa.table({})
 
     async def take_inventory(self, ticket: Ticket) -> Inventory:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 from typing import NamedTuple
 
@@ -12,7 +12,7 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.node.data.batches import Batch, drop_unused_names
-from etcdmeta.node.data.queries import Answering
+from etcdmeta.node.data.streams import WORKING, Answering, OwnerPages
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.threads import run_in_thread
 
@@ -46,19 +46,17 @@ def join_series(extents: Sequence[Extent]) -> pa.Array:
     return pa.chunked_array([each.series for each in extents], pa.uint64()).unique()
 
 
-async def measure_extent(
-    pages: AsyncGenerator[Batch, None], list_tombstones: Callable[[], Awaitable[list[Tombstone]]]
-) -> Answering:
-    """The answer is for `Extent.from_answer`."""
+async def measure_extent(pages: OwnerPages, list_tombstones: Callable[[], Awaitable[list[Tombstone]]]) -> Answering:
+    """Counts the rows of the pages. The answer is for `Extent.from_answer`."""
     values = version = 0
     hashes: set[int] = set()
     async with aclosing(pages):
         async for page in pages:
-            if page:
+            if page is not WORKING:
                 values += len(page)
                 version = max(version, pc.max(page["version"]).as_py())
                 hashes |= await run_in_thread(_hash_series, page)
-            yield None
+            yield WORKING
     tombstone_version = max((each.version for each in await list_tombstones()), default=0)
     yield pa.table([[values], [version], [tombstone_version], [list(hashes)]], schema=_SCHEMA)
 

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
 from typing import NamedTuple
 
 from etcdmeta import clock
 from etcdmeta.errors import NodeBusy, ShardDamaged, ShardUnavailable, WaitTimedOut
-from etcdmeta.node.data.batches import NO_ROWS, Batch, join_batches
+from etcdmeta.node.data.batches import Batch, join_batches
 from etcdmeta.node.data.digests import Comparison
 from etcdmeta.node.data.pages import PAGE_BYTES
-from etcdmeta.node.data.queries import Answering, Question
+from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.selection import EVERYTHING, Selection
+from etcdmeta.node.data.streams import WORKING, Answering, OwnerPages
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.owner.deletions import GuardedDeletions, TicketUse
 from etcdmeta.node.owner.extent import measure_extent
@@ -24,18 +25,12 @@ from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.replication import Admission, Gate, Ticket
 from etcdmeta.replication.tickets import MERGE_TOKEN
 
-Pages = AsyncGenerator[Batch, None]
-"""Batches of rows, in the order of their keys. Close it if you do not read it to its end.
-
-None is empty, except that an owner shows with an empty one that it is still skipping unselected or deleted rows.
-"""
-
 
 class Differences(NamedTuple):
     """The answer to a `Comparison`: the indexes of the ``ranges`` that differ, and the owner's rows in them."""
 
     ranges: list[int]
-    pages: Pages
+    pages: OwnerPages
 
 
 class ExportIncomplete(ShardUnavailable):
@@ -69,24 +64,23 @@ class GuardedShards:
     def store_tombstones(self, ticket: Ticket, tombstones: Sequence[Tombstone]) -> Reports:
         return self.writes.follow(partial(self.deletions.add_tombstones, ticket, tombstones))
 
-    def read(self, ticket: Ticket, start: int, end: int, selection: Selection = EVERYTHING) -> Pages:
-        pages = self._scan(self._gate.read, ticket, start, end, Purpose.READ, selection)
-        return pages if selection == EVERYTHING else _join_small_pages(pages, self._keep_alive)
+    def read(self, ticket: Ticket, start: int, end: int, selection: Selection = EVERYTHING) -> OwnerPages:
+        return self._scan(self._gate.read, ticket, start, end, Purpose.READ, selection)
 
     def measure_extent(self, ticket: Ticket, start: int, end: int, selection: Selection) -> Answering:
         list_tombstones = partial(self.deletions.list_tombstones, ticket, TicketUse.READ)
         return measure_extent(self.read(ticket, start, end, selection), list_tombstones)
 
     async def query(self, ticket: Ticket, question: Question) -> Answering:
-        """The storage works outside of the gate. Its answer counts only if the shard is still the same afterwards."""
+        """Lets the storage answer outside of the gate. That counts only if the shard is still the same afterwards."""
         shards = self._shards
         async with self._gate.read(ticket) as shard_id:
             may_query_files = await shards.may_query_files(shard_id)
             resume = self._gate.prepare_resume(ticket)
 
-        def read() -> Pages:
+        def read() -> OwnerPages:
             pages = shards.pages(shard_id, question.start, question.end, selection=question.selection)
-            return _join_small_pages(_read_inside_gate(pages, resume), self._keep_alive)
+            return _read_inside_gate(pages, resume, self._keep_alive)
 
         async def confirm(failure: ShardUnavailable | None) -> None:
             async with resume():
@@ -95,27 +89,27 @@ class GuardedShards:
 
         try:
             async with aclosing(shards.queries.answer(question, read, shard_id if may_query_files else None)) as steps:
-                while (answer := await anext(steps)) is None:
+                while (answer := await anext(steps)) is WORKING:
                     async with resume():
                         await shards.probe(shard_id)
-                    yield None
+                    yield WORKING
         except ShardUnavailable as failure:
             await confirm(failure)
             raise
         await confirm(None)
         yield answer
 
-    def export(self, ticket: Ticket, start: int, end: int) -> Pages:
+    def export(self, ticket: Ticket, start: int, end: int) -> OwnerPages:
         pages = self._scan(self._gate.export, ticket, start, end, Purpose.BACKGROUND)
         return self._continue_after_damage(ticket, pages)
 
     def read_differences(self, ticket: Ticket, comparison: Comparison) -> AbstractAsyncContextManager[Differences]:
-        """The asker may delete its own rows after this, so an equal digest must stand for rows that are intact."""
+        """Compares for a verification. The asker may delete its rows then, so equal digests must be of intact rows."""
         return self._compare(self._gate.read, ticket, comparison, checks_rows=True)
 
     @asynccontextmanager
     async def export_differences(self, ticket: Ticket, comparison: Comparison) -> AsyncIterator[Differences]:
-        """Only the rows that are sent need to be intact. Raises `NodeBusy` while older writes are still waiting."""
+        """Compares for a copy, which checks only the rows that are sent. Raises `NodeBusy` while older writes wait."""
         try:
             async with AsyncExitStack() as stack:
                 try:
@@ -128,7 +122,7 @@ class GuardedShards:
         except WaitTimedOut as error:
             raise NodeBusy(error.message, value=ticket.shard_id, remedy=error.remedy) from error
 
-    async def _continue_after_damage(self, ticket: Ticket, pages: Pages) -> Pages:
+    async def _continue_after_damage(self, ticket: Ticket, pages: OwnerPages) -> OwnerPages:
         try:
             async with aclosing(pages):
                 async for page in pages:
@@ -138,14 +132,14 @@ class GuardedShards:
                 async for page in intact_pages:
                     yield page
 
-    def _answer_damage(self, ticket: Ticket, damage: ShardDamaged) -> Pages:
-        """A copy needs a complete source, and fails. A merge takes whatever is left."""
+    def _answer_damage(self, ticket: Ticket, damage: ShardDamaged) -> OwnerPages:
+        """Gives a merge whatever is left. Raises the damage for a copy, which needs a complete source."""
         if ticket.token != MERGE_TOKEN:
             raise damage
         return self._export_intact_rows(ticket, damage)
 
-    async def _export_intact_rows(self, ticket: Ticket, damage: ShardDamaged) -> Pages:
-        """Those of the whole shard, in any order. It ends with an error, so that nobody takes them for all rows."""
+    async def _export_intact_rows(self, ticket: Ticket, damage: ShardDamaged) -> OwnerPages:
+        """Yields all intact rows, in any order. It ends with an error, so that nobody takes them for all rows."""
         shards = self._shards
         async with self._gate.export(ticket) as shard_id:
             intact = shards.open_intact_rows(shard_id)
@@ -153,7 +147,7 @@ class GuardedShards:
         # Only a scan shows whether rows are out of order.
         async with aclosing(_read_inside_gate(shards.valid_pages(intact), resume)) as pages:
             async for _ in pages:
-                yield NO_ROWS
+                yield WORKING
         async with aclosing(_read_inside_gate(shards.intact_pages(intact), resume)) as pages:
             async for page in pages:
                 try:
@@ -167,14 +161,14 @@ class GuardedShards:
     async def _compare(
         self, ask_gate: Callable[[Ticket], Admission], ticket: Ticket, comparison: Comparison, *, checks_rows: bool
     ) -> AsyncIterator[Differences]:
-        """The digests are computed inside the gate. So an equal one proves as much as the rows of an export would."""
+        """Compares digests inside the gate. So an equal one proves as much as the rows of an export would."""
         async with ask_gate(ticket) as shard_id:
             ranges = await self._shards.find_differences(shard_id, comparison, checks_rows=checks_rows)
             resume = self._gate.prepare_resume(ticket)
         async with aclosing(_read_inside_gate(self._scan_ranges(shard_id, comparison, ranges), resume)) as pages:
             yield Differences(ranges, pages)
 
-    async def _scan_ranges(self, shard_id: int, comparison: Comparison, ranges: Sequence[int]) -> Pages:
+    async def _scan_ranges(self, shard_id: int, comparison: Comparison, ranges: Sequence[int]) -> OwnerPages:
         for run in _join_neighbours(ranges):
             after, last = comparison.start_of(run[0]), comparison.end_of(run[-1])
             async with aclosing(self._shards.pages_between(shard_id, after, last)) as pages:
@@ -189,39 +183,39 @@ class GuardedShards:
         end: int,
         purpose: Purpose,
         selection: Selection = EVERYTHING,
-    ) -> Pages:
+    ) -> OwnerPages:
         async with ask_gate(ticket) as shard_id:
             resume = self._gate.prepare_resume(ticket)
         unguarded = self._shards.pages(shard_id, start, end, purpose, selection)
-        async with aclosing(_read_inside_gate(unguarded, resume)) as pages:
+        join_seconds = 0.0 if selection == EVERYTHING else self._keep_alive
+        async with aclosing(_read_inside_gate(unguarded, resume, join_seconds)) as pages:
             async for page in pages:
                 yield page
 
 
-async def _read_inside_gate(pages: Pages, resume: Callable[[], Admission]) -> Pages:
-    """The end is found inside the gate, too. Otherwise a shard that was emptied would look like a complete answer."""
+async def _read_inside_gate(
+    pages: OwnerPages, resume: Callable[[], Admission], join_seconds: float = 0.0
+) -> OwnerPages:
+    """Enters the gate for each page, and for the end. Otherwise an emptied shard would look like a complete answer.
+
+    It joins small pages for up to ``join_seconds``, because each has its own schema and names on the wire.
+    """
+    joined: list[Batch] = []
+    size, began = 0, clock.monotonic()
     async with aclosing(pages):
         while True:
             async with resume():
                 page = await anext(pages, None)
             if page is None:
-                return
-            yield page
-
-
-async def _join_small_pages(pages: Pages, seconds: float) -> Pages:
-    """Yields a page when it is full, or after so many seconds. Each has its own schema and names on the wire."""
-    waiting: list[Batch] = []
-    size, began = 0, clock.monotonic()
-    async with aclosing(pages):
-        async for page in pages:
-            waiting.append(page)
-            size += page.nbytes
-            if size >= PAGE_BYTES or clock.monotonic() - began >= seconds:
-                yield join_batches(waiting)
-                waiting, size, began = [], 0, clock.monotonic()
-    if any(waiting):
-        yield join_batches(waiting)
+                break
+            if page is not WORKING:
+                joined.append(page)
+                size += page.nbytes
+            if size >= PAGE_BYTES or clock.monotonic() - began >= join_seconds:
+                yield join_batches(joined) or WORKING
+                joined, size, began = [], 0, clock.monotonic()
+    if joined:
+        yield join_batches(joined)
 
 
 def _join_neighbours(indexes: Sequence[int]) -> Iterator[list[int]]:

@@ -12,7 +12,8 @@ from typing import Any
 from etcdmeta import clock
 from etcdmeta.errors import NodeBusy
 from etcdmeta.node.data.batches import NO_ROWS, Batch
-from etcdmeta.node.data.pages import split_batch
+from etcdmeta.node.data.pages import PageBudget
+from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.replication import Ticket
 from etcdmeta.replication.backlog import Backlog
 
@@ -22,17 +23,18 @@ MAX_WAITING_BYTES = 32_000_000
 _ROWS_PER_STEP = 500
 """A large write counts as several steps of progress. Otherwise a node would seem slow to the sender of a small one."""
 
-Reports = AsyncGenerator[int | None, None]
+Reports = AsyncGenerator[int | Working, None]
+"""While a write waits: `WriteQueue.progress` if it has come closer to its turn, and otherwise `WORKING`."""
 
 
 @dataclass(slots=True, eq=False)
 class _Waiting:
     since: float
-    unreported_progress: int | None = None
+    next_report: int | Working = WORKING
 
 
 class WriteQueue:
-    """Belongs to one event loop. ``write`` stores rows inside the gate."""
+    """The writes that wait at this node. ``write`` stores rows inside the gate."""
 
     def __init__(
         self,
@@ -59,9 +61,9 @@ class WriteQueue:
         return None
 
     def store(self, ticket: Ticket, rows: Batch, size: int) -> Reports:
-        """Ends when the rows are durable, and raises the errors of ``write``. Closing it gives the write up.
+        """Stores rows, and reports every `LOOK_SECONDS` until they are durable.
 
-        Until then it yields every `LOOK_SECONDS`: `progress` if the write has come closer to its turn, or else None.
+        Raises the errors of ``write``. Closing the reports gives the write up.
         """
         return self._report(partial(self._store, ticket, rows, size))
 
@@ -83,15 +85,15 @@ class WriteQueue:
             while not task.done():
                 await asyncio.wait([task], timeout=LOOK_SECONDS)
                 if not task.done():
-                    progress, waiting.unreported_progress = waiting.unreported_progress, None
-                    yield progress
+                    report, waiting.next_report = waiting.next_report, WORKING
+                    yield report
             task.result()
         finally:
             task.cancel()  # it is not awaited, because it continues until a running call of the storage returns
 
     async def _store(self, ticket: Ticket, rows: Batch, size: int, own: _Waiting) -> None:
         # A router sends a full batch of columns until it learns that this shard keeps rows.
-        pages = split_batch(rows, as_rows=True) if rows and not self._has_columns(ticket) else [rows]
+        pages = PageBudget.AS_ROWS.split(rows) if rows and not self._has_columns(ticket) else [rows]
         with self._backlog.holding(size):
             for page in pages:
                 await self._write(ticket, page)
@@ -102,7 +104,7 @@ class WriteQueue:
         for other in self._waiting.values():
             # A write that is overtaken by much later ones waits for a shard that hangs.
             if own.since < other.since + self._send_timeout:
-                other.unreported_progress = self.progress
+                other.next_report = self.progress
 
     def _forget(self, task: asyncio.Task[None]) -> None:
         del self._waiting[task]

@@ -14,7 +14,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.digests import Comparison
 from etcdmeta.node.data.rows import RowKey
-from etcdmeta.node.owner.shards import Pages
+from etcdmeta.node.data.streams import OwnerPages
 from etcdmeta.node.repair.sharing import RowSharing
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
@@ -29,7 +29,7 @@ log = logging.getLogger("etcdmeta.node")
 
 
 class RowHealing:
-    """Belongs to the node's event loop. Its methods raise the errors of `Peers` and `LocalShards`.
+    """Removes the damage of this node's copies. Its methods raise the errors of `Peers` and `LocalShards`.
 
     Discarding needs no space, and keeps no row of another shard. But an owner that looks intact may not be. So a copy
     is discarded only when another owner has read and checked its whole copy, and has all that can be read here.
@@ -97,8 +97,8 @@ class RowHealing:
                 pass
         return True
 
-    async def _read_rest(self, other: Destination, after: RowKey) -> Pages:
-        """What the owner has not checked in a comparison up to this key."""
+    async def _read_rest(self, other: Destination, after: RowKey) -> OwnerPages:
+        """Yields what the owner has not checked in a comparison up to this key."""
         try:
             async with self._peers.read_differences(other, Comparison(after, (), to_end=True)) as differences:
                 async for page in differences.pages:

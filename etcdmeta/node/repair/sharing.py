@@ -17,8 +17,8 @@ from etcdmeta.errors import NodeBusy
 from etcdmeta.node.data.batches import FALSE, TRUE, Batch, find_zeroed_keys, last_key, match_keys, time_range
 from etcdmeta.node.data.column_digests import RANGES_FOR_VERIFICATION, describe_page
 from etcdmeta.node.data.digests import Comparison
-from etcdmeta.node.data.pages import split_batch
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey
+from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.owner.deletions import TicketUse
 from etcdmeta.node.storage.shards import LocalShards
@@ -60,8 +60,10 @@ class _Lacking:
         self.rows = suspects
         self.conflicts = pa.repeat(FALSE, len(page))
 
-    def remove_known(self, their_page: Batch) -> None:
-        """An owner does not lack a row that it has, or has replaced by a newer one."""
+    def remove_known(self, their_page: Batch | Working) -> None:
+        """Leaves out the rows that the owner has, or has replaced by newer ones."""
+        if their_page is WORKING:
+            return
         ours = self._page
         theirs = their_page.select(["version", "value"]).take(match_keys(ours, their_page))
         is_newer = pc.greater(theirs["version"], ours["version"]).fill_null(FALSE)
@@ -111,8 +113,11 @@ class RowSharing:
         await self._repair_waiting_pages()
         return ShareResult(dict(+self._sent), dict(+self._withheld), sent_tombstones)
 
-    async def _share_rows(self, after: RowKey | None, rows: Batch) -> None:
-        if rows and self._job.compare_with:
+    async def _share_rows(self, after: RowKey | None, rows: Batch | Working) -> None:
+        if rows is WORKING:
+            await self._job.report(0)
+            return
+        if self._job.compare_with:
             await self._share_page(_Page(after, rows, self._shards.stored_at(self._job.shard_id)))
         await self._job.report(len(rows))
 
@@ -175,7 +180,7 @@ class RowSharing:
             self._withheld[node_id] += pc.and_not(each.rows, may_spread).true_count
         is_lacking = reduce(pc.or_, [each.rows for each in lacking.values()])
         to_send = rows.filter(pc.and_(is_lacking, may_spread))
-        for part in split_batch(to_send, as_rows=self._peers.may_meet_rows()):
+        for part in self._peers.known.choose_write_budget().split(to_send):
             for owner in self._job.send_to:
                 await self._send(owner, part)
 
@@ -213,7 +218,7 @@ class RowSharing:
         return lacking
 
     async def _compare_digests(self, owner: Destination, page: _Page) -> _Lacking:
-        comparison = await page.describe(as_columns=self._peers.knows_columns(owner.node_id))
+        comparison = await page.describe(as_columns=self._peers.known[owner.node_id].knows_columns)
         async with self._peers.read_differences(owner, comparison) as differences:
             ranges = enumerate(comparison.digests)
             suspects = [pa.repeat(TRUE if index in differences.ranges else FALSE, each.rows) for index, each in ranges]
@@ -224,10 +229,10 @@ class RowSharing:
         return lacking
 
     async def _leave_out_deleted(self, owner: Destination, lacking: _Lacking) -> None:
-        """The owner's tombstones are fetched after its rows, so they include a deletion that has happened meanwhile."""
+        """Leaves out deleted rows. It fetches the owner's tombstones after its rows, so as to miss no deletion."""
         if lacking.rows.true_count:
             await run_in_thread(lacking.remove_deleted, self._tombstones)
-        if lacking.rows.true_count and self._peers.deletions.may_have_tombstones(owner.node_id):
+        if lacking.rows.true_count and self._peers.known[owner.node_id].knows_deletions:
             theirs = await self._peers.deletions.list_tombstones(owner, TicketUse.READ)
             await run_in_thread(self._tombstones.update, theirs)
             await run_in_thread(lacking.remove_deleted, self._tombstones)

@@ -13,12 +13,11 @@ from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import NodeBusy, ShardDamaged
 from etcdmeta.model.files_after_restore_rules import find_owner
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node.data.batches import NO_ROWS
 from etcdmeta.node.data.digests import RANGE_ROWS, Comparison
 from etcdmeta.node.data.pages import count_text_bytes
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
+from etcdmeta.node.data.streams import WORKING, OwnerPages
 from etcdmeta.node.owner.deletions import TicketUse, TombstonesFirst
-from etcdmeta.node.owner.shards import Pages
 from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.repair.sharing import RowSharing
 from etcdmeta.node.repair.source_errors import blaming_source
@@ -86,7 +85,7 @@ class RowTransfer(ShardTransfer):
             await self._copy_tombstones(job, source, 0)
             done = await self._copy_rows(job, self._fetch(job, source, has_tombstones=True))
         # A deletion that has failed meanwhile may have hidden rows at the source without reaching this node.
-        if self._peers.deletions.may_have_tombstones(source.node_id):
+        if self._peers.known[source.node_id].knows_deletions:
             await self._copy_tombstones(job, source, done)
 
     async def _copy_tombstones(self, job: CopyJob, source: Destination, done: int) -> None:
@@ -97,23 +96,25 @@ class RowTransfer(ShardTransfer):
             async for _ in self._shards.deletions.await_erasure(job.shard.id):
                 await self._report(job, done)
 
-    async def _copy_rows(self, job: CopyJob, pages: Pages) -> int:
-        """Returns their bytes."""
+    async def _copy_rows(self, job: CopyJob, pages: OwnerPages) -> int:
+        """Stores the pages, and returns their bytes."""
         owner = job.shard.owner(self._node_id)
         is_healing = owner is not None and bool(owner.damage)
         merge = self._shards.merge_healing if is_healing else self._shards.merge_copied
         done = 0
         async with aclosing(pages):
             async for rows in pages:
-                # The rows are added to the shard, because routers already write to it.
-                await merge(job.shard.id, rows)
-                done += count_text_bytes(rows)
+                if rows is not WORKING:
+                    # The rows are added to the shard, because routers already write to it.
+                    await merge(job.shard.id, rows)
+                    done += count_text_bytes(rows)
                 await self._report(job, done)
         return done
 
     async def _report(self, job: CopyJob, text_bytes: int) -> None:
-        """Only the bytes on this disk can be compared with the source's size, which is that of compressed files.
+        """Reports the progress of a copy.
 
+        Only the bytes on this disk can be compared with the source's size, which is that of compressed files.
         An owner that catches up has most of those already. So it reports what it has received, without a total.
         """
         owner = job.shard.owner(self._node_id)
@@ -126,8 +127,8 @@ class RowTransfer(ShardTransfer):
         is_plausible = expected is not None and stored <= expected
         await job.report(stored, expected if is_plausible else None)
 
-    async def _fetch(self, job: CopyJob, source: Destination, *, has_tombstones: bool) -> Pages:
-        """The rows of the ranges in which the source differs. Empty pages show that the comparison makes progress."""
+    async def _fetch(self, job: CopyJob, source: Destination, *, has_tombstones: bool) -> OwnerPages:
+        """Yields the rows of the ranges in which the source differs, and `WORKING` after each comparison."""
         try:
             async with aclosing(self._plan_comparisons(job)) as comparisons:
                 async for comparison in comparisons:
@@ -135,15 +136,17 @@ class RowTransfer(ShardTransfer):
                     async with aclosing(pages):
                         async for rows in pages:
                             yield rows
-                    yield NO_ROWS
+                    yield WORKING
         except CannotCompare:
             with blaming_source():
                 async with aclosing(self._peers.export(source)) as pages:
                     async for rows in pages:
                         yield rows
 
-    async def _fetch_differences(self, source: Destination, comparison: Comparison, *, has_tombstones: bool) -> Pages:
-        """A source is busy while it stores the writes that it has admitted before the copy. That only delays it."""
+    async def _fetch_differences(
+        self, source: Destination, comparison: Comparison, *, has_tombstones: bool
+    ) -> OwnerPages:
+        """Yields the rows that differ. It asks again while the source is busy with writes from before the copy."""
         for refusals in itertools.count(1):
             with blaming_source(), suppress(NodeBusy):
                 export = self._peers.export_differences(source, comparison, has_tombstones=has_tombstones)
@@ -154,7 +157,7 @@ class RowTransfer(ShardTransfer):
             await asyncio.sleep(self._times.choose_busy_pause(refusals))
 
     async def _plan_comparisons(self, job: CopyJob) -> AsyncGenerator[Comparison, None]:
-        """Together, the comparisons cover all keys.
+        """Yields comparisons that together cover all keys.
 
         Writes may append rows faster than they are compared. So as soon as the shard grows, the keys behind its
         present end are compared, while there are few. That leaves a fixed amount of work.
@@ -175,14 +178,17 @@ class RowTransfer(ShardTransfer):
                     return
 
     def _with_end_first(self, job: CopyJob, last: Comparison) -> list[Comparison]:
-        """Otherwise the source would also send all rows that are written while it sends the earlier ranges."""
+        """Splits the last comparison, so that the keys behind its ranges come first.
+
+        Otherwise the source would also send all rows that are written while it sends those ranges.
+        """
         may_grow = self._shards.stored_at(job.shard.id) > -math.inf
         if not (may_grow and last.digests):
             return [last]
         return [Comparison(last.digests[-1].last, (), to_end=True), last._replace(to_end=False)]
 
     async def _describe_own_rows(self, job: CopyJob) -> AsyncGenerator[Comparison, None]:
-        """From the first key to the last. Each comparison is computed while the source works on the previous one."""
+        """Yields the digests of all own rows. Each comparison is computed while the source works on the last one."""
         upcoming = asyncio.ensure_future(self._describe_part(job, FIRST_KEY))
         try:
             while not (comparison := await upcoming).to_end:
@@ -198,7 +204,7 @@ class RowTransfer(ShardTransfer):
             await asyncio.gather(upcoming, return_exceptions=True)
 
     async def _describe_part(self, job: CopyJob, after: RowKey) -> Comparison:
-        if self._shards.has_columns(job.shard.id) and self._peers.knows_columns(job.source.node_id):
+        if self._shards.has_columns(job.shard.id) and self._peers.known[job.source.node_id].knows_columns:
             return await self._shards.describe_columns(job.shard.id, after)
         # A new owner may replace the source, so it must not rely on old files that nobody has checked. An owner that
         # catches up only returns to what it was, and is verified like any other.

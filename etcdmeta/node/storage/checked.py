@@ -1,13 +1,11 @@
-"""`CheckedStorage`: notices when the author's storage has lost or changed rows. Step 1 of "Checked copies"."""
+"""`CheckedShard`: notices when the author's storage has lost or changed rows. Step 1 of "Checked copies"."""
 
 from __future__ import annotations
 
 import errno
 import logging
-from collections import Counter
-from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
-from functools import cached_property, partial
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -16,426 +14,364 @@ from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.errors import EtcdMetaError, ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, time_range
-from etcdmeta.node.data.digests import Comparison, RowDigest, digest_scans
+from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.rows import Row, RowKey
 from etcdmeta.node.data.selection import EVERYTHING, Selection
-from etcdmeta.node.storage.base import AnyStorage, BaseStorage, ColumnStorage
-from etcdmeta.node.storage.forms import ColumnShard, RowShard, ValidRows, out_of_order
+from etcdmeta.node.storage.base import BaseStorage, ColumnStorage
+from etcdmeta.node.storage.catalog import ShardCatalog
+from etcdmeta.node.storage.forms import ColumnShard, RowShard, ValidRows
 from etcdmeta.node.storage.full_disk import is_full
 from etcdmeta.node.storage.room import has_ample_room, has_room
+from etcdmeta.node.storage.shard_state import FilesState, Presence, ShardState
 from etcdmeta.node.storage.tombstone_file import TombstoneFile
 from etcdmeta.replication.gate_file import READ_ERRORS
-from etcdmeta.replication.markers import MarkerFolder
-from etcdmeta.throttle import Throttle
 
 log = logging.getLogger("etcdmeta.node")
 
 _Page = TypeVar("_Page")
 
-_SHARDS_PER_SEARCH = 20
 
+class CheckedShard:
+    """Works on one shard of the storage. It keeps nothing itself: the catalog has the `ShardState`.
 
-class CheckedStorage:
-    """Its methods block, and calls for one shard must not overlap. They raise `ShardDamaged`, and the storage's errors.
+    Its methods block, and need the shard's turn. They raise `ShardDamaged`, and the storage's errors.
 
     A shard is recorded once it has a row, and before that row is acknowledged. Only a deletion removes rows, and
     it removes the record before the last one. So a recorded shard without rows is damaged, and it is never created
     again until it is dropped or salvaged.
 
-    Scans and digests include deleted rows that are not erased yet. `LocalShards` hides them.
-
-    ``on_damage`` gets the id of a damaged shard and the reason, before the error is raised.
+    Scans include deleted rows that are not erased yet. `LocalShards` hides them.
     """
 
-    def __init__(self, storage: AnyStorage, on_damage: Callable[[int, str], None]) -> None:
-        self.storage = storage
-        self.rescued = MarkerFolder(storage.folder / "gate.salvage")
-        """The valid rows of each shard that is being salvaged. Its files are incomplete until that has ended."""
-        self.misplaced: set[int] = set()
-        """Damaged shards with valid rows in a wrong place. Those may be another shard's, so no row can be trusted."""
-        self.misplacements: Counter[int] = Counter()
-        """How often such rows were found in each shard. Unlike `misplaced`, this outlasts its healing."""
-        self.merges: Counter[int] = Counter()
-        """How often this process has stored rows in each shard."""
-        self.rescue_bytes: dict[int, int] = {}
-        """For each shard whose valid rows did not fit on the disk, how much space they need at least."""
-        self._on_damage = on_damage
-        self._recorded = MarkerFolder(storage.folder / "gate.stored")
-        self._set_aside = MarkerFolder(storage.folder / "gate.aside")
-        """The storage may list these shards only for their old files, so a listing does not show that they exist."""
-        self._has_rows: dict[int, bool] = {}
-        """For each shard that this process has opened."""
-        self._uncreated: set[int] = set()
-        """Shards that have never had rows, and that a read could not create because the disk was full."""
-        self._failed: set[int] = set()
-        self._next_recorded: list[int] = []
-        self._changed: dict[int, bool] = {}
-        self._listings = Throttle()
-        self._forms: dict[int, RowShard | ColumnShard] = {}
-        self._storages: dict[type, AnyStorage] = {type(storage): storage}
-        self.tombstone_files: dict[int, TombstoneFile] = {}
-        """Those that `tombstones` has loaded."""
+    def __init__(self, catalog: ShardCatalog, shard_id: int) -> None:
+        self.id = shard_id
+        self.catalog = catalog
+        self.storage = catalog.storage
 
-    def tombstones(self, shard_id: int) -> TombstoneFile:
-        """Reports their damage, but does not raise it, because a shard's only copy must take writes."""
-        file = self.tombstone_files.get(shard_id)
-        if file is None:
-            file = self.tombstone_files[shard_id] = TombstoneFile(self.storage.folder, shard_id)
-        if file.damage and not self.has_failed(shard_id):
-            self._report(shard_id, file.damage)
-        return file
+    # --- What any thread may ask, without the shard's turn
 
-    def check_tombstones(self, shard_id: int) -> TombstoneFile:
-        """Like `tombstones`, but looks at the disk again."""
-        if (file := self.tombstone_files.get(shard_id)) is not None:
-            file.check()
-        return self.tombstones(shard_id)
+    @property
+    def known(self) -> ShardState:
+        """The shard's state, only for reading."""
+        return self.catalog.peek(self.id)
 
-    def require_tombstones(self, shard_id: int) -> TombstoneFile:
-        """For an answer, which could have deleted rows if a tombstone is lost."""
-        file = self.tombstones(shard_id)
-        if file.damage:
-            raise ShardDamaged(file.damage, value=shard_id)
-        return file
+    @property
+    def has_failed(self) -> bool:
+        """Whether this process has found damage in the shard's present files."""
+        return self.known.files.has_failed
 
-    def form(self, shard_id: int) -> RowShard | ColumnShard:
-        """The shard without the checks of this class."""
-        storage = self.storage
-        if isinstance(storage, ColumnStorage):
-            storage = storage.row_storage(shard_id) or storage
-        form = self._forms.get(shard_id)
-        if form is None or form.storage is not storage:
-            form = ColumnShard(storage, shard_id) if isinstance(storage, ColumnStorage) else RowShard(storage, shard_id)
-            self._forms[shard_id] = form
-            self._storages[type(storage)] = storage
-        return form
-
-    def list_storages(self) -> list[AnyStorage]:
-        """The storage, and one of each class that its `row_storage` has returned. This does not block."""
-        return list(self._storages.values())
-
-    def has_columns(self, shard_id: int) -> bool:
-        """As of the last use of the shard. Before that, it is taken for a new one. This does not block."""
-        form = self._forms.get(shard_id)
+    @property
+    def has_columns(self) -> bool:
+        """Whether the shard was kept as columns at its last use. Before that, it is taken for a new one."""
+        form = self.known.files.form
         return isinstance(self.storage if form is None else form.storage, ColumnStorage)
 
-    def has_failed(self, shard_id: int) -> bool:
-        """Whether this process has found damage in the shard's present files."""
-        return shard_id in self._failed
+    @property
+    def unfinished_rescue(self) -> Path:
+        """The name of the shard's file in `ShardCatalog.rescued` until it is complete. A crash may leave it behind."""
+        return self.catalog.rescued.file(self.id).with_suffix(".unfinished")
 
-    def unfinished_rescue(self, shard_id: int) -> Path:
-        """The name of the shard's file in `rescued` until it is complete. A crash may leave it behind."""
-        return self.rescued.file(shard_id).with_suffix(".unfinished")
+    # --- Its state and its form
 
-    def take_changed(self) -> dict[int, bool]:
-        """The shards whose files may have changed since the last call, with False for those that were dropped.
+    @property
+    def state(self) -> ShardState:
+        return self.catalog.use(self.id)
 
-        This does not block, and may overlap all other methods.
-        """
-        return dict(self._changed.popitem() for _ in range(len(self._changed)))
+    def form(self) -> RowShard | ColumnShard:
+        """Returns the shard without the checks of this class."""
+        storage, files = self.storage, self.state.files
+        if isinstance(storage, ColumnStorage):
+            storage = storage.row_storage(self.id) or storage
+        if files.form is None or files.form.storage is not storage:
+            if isinstance(storage, ColumnStorage):
+                files.form = ColumnShard(storage, self.id)
+            else:
+                files.form = RowShard(storage, self.id)
+            self.catalog.note_storage(storage)
+        return files.form
 
-    def count_opened(self) -> int:
-        return len(self._has_rows)
+    def find_budget(self) -> PageBudget:
+        return self.form().budget
 
-    def list_ids(self) -> set[int]:
-        return {int(shard_id) for shard_id in self.storage.shards()} | self.rescued.list_ids()
+    # --- Its tombstones
 
-    def find_unopened(self) -> set[int]:
-        """The shards that have files, and that this process has not used yet."""
-        return self.list_ids().difference(self._has_rows.copy())
+    def tombstones(self) -> TombstoneFile:
+        """Returns them. Their damage is only reported, because a shard's only copy must take writes."""
+        state = self.state
+        if state.tombstones is None:
+            state.tombstones = TombstoneFile(self.storage.folder, self.id)
+        if state.tombstones.damage and not self.has_failed:
+            self._report(state.tombstones.damage)
+        return state.tombstones
 
-    def find_vanished(self) -> set[int]:
-        """The recorded shards that may have no files, unless that is known. A drop may be running, so `check` each."""
-        present = self.list_ids() - self._set_aside.list_ids()
-        return self._recorded.list_ids() - present - self._failed
+    def check_tombstones(self) -> TombstoneFile:
+        """Returns them like `tombstones`, but looks at the disk again."""
+        if (file := self.state.tombstones) is not None:
+            file.check()
+        return self.tombstones()
 
-    def check(self, shard_id: int) -> None:
+    def require_tombstones(self) -> TombstoneFile:
+        """Returns them, and raises their damage. If a tombstone is lost, an answer could have deleted rows."""
+        file = self.tombstones()
+        if file.damage:
+            raise ShardDamaged(file.damage, value=self.id)
+        return file
+
+    # --- Whether it is still there
+
+    def check(self) -> None:
         """Looks whether the shard is still there. Also records a shard that an older release has written."""
-        self.check_tombstones(shard_id)
-        if self._recorded.has(shard_id):
-            self._has_rows.pop(shard_id, None)
-            self.open(shard_id)
-            self.check_each_file(shard_id)
-        elif shard_id not in self._has_rows:
-            self._adopt(shard_id)
+        self.check_tombstones()
+        if self.catalog.recorded.has(self.id):
+            self.state.files.presence = Presence.UNOPENED
+            self.open()
+            self.check_each_file()
+        elif not self.state.files.is_open:
+            self._adopt()
 
-    def take_next_recorded(self) -> set[int]:
-        """A few of the shards that have had rows. They take turns, so that an idle node with many stays idle."""
-        waiting = self._next_recorded or sorted(self._recorded.list_ids())
-        self._next_recorded = waiting[_SHARDS_PER_SEARCH:]
-        return set(waiting[:_SHARDS_PER_SEARCH]) - self._failed
+    def check_each_file(self) -> None:
+        """Asks the storage whether it has all files. A shard is still listed when one of several is missing."""
+        if self.catalog.recorded.has(self.id) and isinstance(form := self.form(), ColumnShard):
+            with self.noticing_damage(is_reading=True):
+                form.storage.check_files(self.id)
 
-    def check_each_file(self, shard_id: int) -> None:
-        """A shard of several files is still listed when one of them is missing."""
-        if self._recorded.has(shard_id) and isinstance(form := self.form(shard_id), ColumnShard):
-            with self._noticing_damage(shard_id, is_reading=True):
-                form.storage.check_files(shard_id)
+    def check_not_emptied(self) -> None:
+        """Looks whether a shard that had rows still has one. Some storages take an emptied file for an empty shard."""
+        if self.state.files.presence is Presence.HAS_ROWS:
+            self._require_rows()
 
-    def _adopt(self, shard_id: int) -> None:
-        """Creates nothing, because the shard may have been dropped since it was listed."""
+    def _require_rows(self) -> None:
         try:
-            has_rows = self.form(shard_id).has_rows()
+            with self.noticing_damage(is_reading=True):
+                has_rows = self.form().has_rows()
+        except ShardDamaged:
+            return  # damage at the start of the shard must not keep others from using the rest
+        if not has_rows:
+            self.state.files.presence = Presence.UNOPENED  # a write must not make it look complete again
+            raise self._report("it had rows, and is empty now")
+
+    def _adopt(self) -> None:
+        """Records the shard if it has rows. It creates nothing, because the shard may have been dropped meanwhile."""
+        try:
+            has_rows = self.form().has_rows()
         except Exception:  # noqa: BLE001 - a crash may have left it half created, and its first use finds any damage
             has_rows = False
-        if has_rows and self.tombstones(shard_id).is_erased:
-            self._recorded.add(shard_id)
+        if has_rows and self.tombstones().is_erased:
+            self.catalog.recorded.add(self.id)
 
-    def open(self, shard_id: int) -> None:
+    # --- Opening
+
+    def open(self) -> None:
         """Creates the shard, unless it has had rows."""
-        if shard_id in self._has_rows:
+        files = self.state.files
+        if files.is_open:
             return
-        if self.rescued.has(shard_id):
-            raise self._report(shard_id, "the removal of its damaged parts is not finished")
-        is_recorded = self._recorded.has(shard_id)
-        if is_recorded:
-            self._require_rows(shard_id)
+        if self.catalog.rescued.has(self.id):
+            raise self._report("the removal of its damaged parts is not finished")
+        if self.catalog.recorded.has(self.id):
+            self._require_rows()
+            files.presence = Presence.HAS_ROWS
         else:
-            with self._noticing_damage(shard_id, may_be_missing=True):
-                self.storage.create(shard_id)
-        self._has_rows[shard_id] = is_recorded
-        self._uncreated.discard(shard_id)
+            with self.noticing_damage(may_be_missing=True):
+                self.storage.create(self.id)
+            files.presence = Presence.EMPTY
 
-    def _open_for_reading(self, shard_id: int) -> bool:
-        """False if the shard is empty and has no files. A node with a full disk must be able to give it away."""
-        if shard_id in self._uncreated:
+    def open_for_reading(self) -> bool:
+        """Opens the shard. Returns False if it is empty, and a full disk has no room for its files.
+
+        A node with a full disk must be able to give such a shard away.
+        """
+        if self.state.files.presence is Presence.UNCREATED:
             return False
         try:
-            self.open(shard_id)
+            self.open()
         except ShardDamaged:
             raise
         except Exception as error:
             # After another fault, such as a disk that is no longer mounted, missing files prove nothing.
             lacks_space = is_out_of_space(error) or is_full(self.storage.folder)
-            if not lacks_space or self._recorded.has(shard_id) or shard_id in self.list_ids():
+            if not lacks_space or self.catalog.recorded.has(self.id) or self.id in self.catalog.list_ids():
                 raise
-            self._uncreated.add(shard_id)
+            self.state.files.presence = Presence.UNCREATED
             return False
         return True
 
-    def merge(self, shard_id: int, rows: Batch) -> None:
-        self.open(shard_id)
-        with self.freeing_space(shard_id), self._noticing_damage(shard_id):
-            self.form(shard_id).merge(rows)
-        self.merges[shard_id] += 1
-        if not self._has_rows[shard_id] and any(MIN_TIME <= time < MAX_TIME for time in time_range(rows)):
-            self._record(shard_id)
+    def _record(self) -> None:
+        self.catalog.recorded.add(self.id)
+        self.state.files.presence = Presence.HAS_ROWS
+        self.catalog.note_change(self.id)  # A salvage fills the shard without this class, and ends here.
 
-    def allow_empty(self, shard_id: int) -> None:
-        """For a shard whose rows are all deleted. Until they are erased, only a write records it again."""
-        self.check_not_emptied(shard_id)
-        self._has_rows[shard_id] = False
-        self._recorded.remove(shard_id)
+    # --- Changing rows
 
-    def erase(self, shard_id: int, rows: Batch) -> bool:
+    def merge(self, rows: Batch) -> None:
+        self.open()
+        with self.freeing_space(), self.noticing_damage():
+            self.form().merge(rows)
+        state = self.state
+        state.merges += 1
+        oldest, newest = time_range(rows)
+        has_readable_row = any(MIN_TIME <= time < MAX_TIME for time in (oldest, newest))
+        if state.files.presence is Presence.EMPTY and has_readable_row:
+            self._record()
+        state.newest_time = max(newest, state.newest_time)
+        state.stored_at = clock.monotonic()
+
+    def allow_empty(self) -> None:
+        """Removes the record of a shard whose rows are all deleted. Until they are erased, only a write restores it."""
+        self.check_not_emptied()
+        self.state.files.presence = Presence.EMPTY
+        self.catalog.recorded.remove(self.id)
+
+    def erase(self, rows: Batch) -> bool:
         """See `RowShard.erase`."""
-        with self.freeing_space(shard_id), self._noticing_damage(shard_id):
-            return self.form(shard_id).erase(rows)
+        with self.freeing_space(), self.noticing_damage():
+            return self.form().erase(rows)
 
-    def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> Batch:
+    # --- Reading rows. Without a ``limit`` of rows, a page is as large as the shard's budget allows.
+
+    def scan(self, after: RowKey, end: int, limit: int | None = None) -> Batch:
         """Returns one page, with only rows that are intact and in order. Only an empty one shows the end."""
-        return self._read(shard_id, lambda: self.form(shard_id).scan(after, end, limit)) or NO_ROWS
+        return self._read(lambda form: form.scan(after, end, limit or form.budget.rows)) or NO_ROWS
 
-    def scan_selected(self, shard_id: int, after: RowKey, end: int, limit: int, selection: Selection) -> Batch | RowKey:
-        """Like `scan`, for `ColumnStorage.scan_selected`. The page is not filtered yet."""
+    def scan_selected(self, after: RowKey, end: int, selection: Selection) -> Batch | RowKey:
+        """Returns one page like `scan`, by `ColumnStorage.scan_selected`. The page is not filtered yet."""
         if selection == EVERYTHING:
-            return self.scan(shard_id, after, end, limit)
-        return self._read(shard_id, lambda: self.form(shard_id).scan_selected(after, end, limit, selection)) or NO_ROWS
+            return self.scan(after, end)
+        return self._read(lambda form: form.scan_selected(after, end, form.budget.rows, selection)) or NO_ROWS
 
-    def may_query_files(self, shard_id: int) -> bool:
-        """Whether a query may go without checked scans. Only these stay clear of known damage and of deleted rows."""
-        if not self.require_tombstones(shard_id).is_erased:
-            return False
-        if not self._open_for_reading(shard_id) or self.has_failed(shard_id):
-            return False
-        return isinstance(self.form(shard_id), ColumnShard)
+    def scan_rows(self, after: RowKey, end: int, limit: int) -> list[Row]:
+        """Returns one page like `scan`, as objects."""
+        return self._read(lambda form: form.scan_rows(after, end, limit)) or []
 
-    def confirm_query(self, shard_id: int, failure: EtcdMetaError | None) -> None:
-        """For a query that has read the files by itself, and may have taken a missing one for an emptier shard."""
-        if isinstance(failure, ShardDamaged) and not self.has_failed(shard_id):
-            raise self._report(shard_id, failure.message)
-        self.check_each_file(shard_id)
-        self.check_not_emptied(shard_id)
-        if self.has_failed(shard_id):
-            raise ShardDamaged("that was found during the query", value=shard_id)
-
-    def _scan_rows(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
-        """`scan` for the digests of rows."""
-        return self._read(shard_id, lambda: self.form(shard_id).scan_rows(after, end, limit)) or []
-
-    def _read(self, shard_id: int, scan: Callable[[], _Page]) -> _Page | None:
-        if not self._open_for_reading(shard_id):
+    def _read(self, scan: Callable[[RowShard | ColumnShard], _Page]) -> _Page | None:
+        if not self.open_for_reading():
             return None
-        with self._noticing_damage(shard_id, is_reading=True):
-            rows = scan()
+        with self.noticing_damage(is_reading=True):
+            rows = scan(self.form())
         has_found_rows = bool(rows) and not isinstance(rows, RowKey)
-        if has_found_rows and not self._has_rows[shard_id] and self.tombstones(shard_id).is_erased:
+        if has_found_rows and self.state.files.presence is Presence.EMPTY and self.tombstones().is_erased:
             with suppress(OSError):  # a read must work on a full disk, and the next one tries again
-                self._record(shard_id)
+                self._record()
         return rows
 
-    def scan_valid(self, shard_id: int, after: RowKey, limit: int) -> ValidRows:
-        """For a shard that is known to be damaged."""
-        with self._noticing_damage(shard_id, is_reading=True):
-            valid = self.form(shard_id).scan_valid(after, limit)
+    def scan_valid(self, after: RowKey, limit: int) -> ValidRows:
+        """Returns what is of use in one page of a shard that is known to be damaged."""
+        with self.noticing_damage(is_reading=True):
+            valid = self.form().scan_valid(after, limit)
         if valid.has_misplaced:
-            self.misplaced.add(shard_id)
-            self.misplacements[shard_id] += 1
+            self.state.files.has_misplaced_rows = True
+            self.state.misplacements += 1
         return valid
 
-    def check_not_emptied(self, shard_id: int) -> None:
-        """For a read that has found nothing. Some storages take a file that was emptied for a shard without rows."""
-        if self._has_rows.get(shard_id):
-            self._require_rows(shard_id)
+    # --- Around a query
 
-    def _require_rows(self, shard_id: int) -> None:
-        try:
-            with self._noticing_damage(shard_id, is_reading=True):
-                has_rows = self.form(shard_id).has_rows()
-        except ShardDamaged:
-            return  # damage at the start of the shard must not keep others from using the rest
-        if not has_rows:
-            self._has_rows.pop(shard_id, None)  # a write must not make it look complete again
-            raise self._report(shard_id, "it had rows, and is empty now")
+    def may_query_files(self) -> bool:
+        """Returns whether a query may go without checked scans. Only these avoid known damage and deleted rows."""
+        if not self.require_tombstones().is_erased:
+            return False
+        if not self.open_for_reading() or self.has_failed:
+            return False
+        return isinstance(self.form(), ColumnShard)
 
-    def digest(self, shard_id: int, after: RowKey, counts: Sequence[int], *, checks_rows: bool) -> list[RowDigest]:
-        """See `ShardStorage.digests`. ``checks_rows``: the same digests are made from rows that were checked."""
-        self.open(shard_id)
-        if checks_rows:
-            return list(digest_scans(partial(self._scan_rows, shard_id), RowDigest.for_copy, after, counts))
-        digests: list[RowDigest] = []
-        with self._noticing_damage(shard_id, is_reading=True):
-            for digest in self._digest_for_copy(shard_id, after, counts):
-                if digest.last <= (digests[-1].last if digests else after):
-                    raise out_of_order(shard_id, digest.last.time)
-                digests.append(digest)
-        return digests
+    def confirm_query(self, failure: EtcdMetaError | None) -> None:
+        """Checks the files that a query has read by itself. It may have taken a missing one for an emptier shard."""
+        if isinstance(failure, ShardDamaged) and not self.has_failed:
+            raise self._report(failure.message)
+        self.check_each_file()
+        self.check_not_emptied()
+        if self.has_failed:
+            raise ShardDamaged("that was found during the query", value=self.id)
 
-    def _digest_for_copy(self, shard_id: int, after: RowKey, counts: Sequence[int]) -> Generator[RowDigest, None, None]:
-        form = self.form(shard_id)
-        if isinstance(form, RowShard):
-            return form.storage.digests(shard_id, after, counts)
-        return digest_scans(form.scan_rows, RowDigest.for_copy, after, counts)
+    # --- Damaged files that are set aside
 
-    def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
-        """The indexes of the ranges in which this node may have other rows.
+    def set_aside(self) -> None:
+        self.catalog.set_aside.add(self.id)
+        self.state.has_files_aside = True
+        self.storage.set_aside(self.id)
+        self.catalog.note_change(self.id)
 
-        ``checks_rows``: the digests are those of a verification, of the contents of rows that were checked.
-        """
-        has_files = self._open_for_reading(shard_id)
-        make_digests = partial(self._digest_for_copy, shard_id)
-        if checks_rows or not has_files:
-            make_digests = partial(digest_scans, partial(self._scan_rows, shard_id), RowDigest.of_contents)
-        theirs, differing, index = comparison.digests, [], 0
-        while index < len(theirs):
-            # After a difference the storage must begin again, because its digests no longer end at the same keys.
-            counts = [digest.rows for digest in theirs[index:]]
-            with (
-                self._noticing_damage(shard_id, is_reading=True),
-                closing(make_digests(comparison.start_of(index), counts)) as ours,
-            ):
-                while index < len(theirs) and next(ours, None) == theirs[index]:
-                    index += 1
-            if index < len(theirs):
-                differing.append(index)
-                index += 1
-        return [*differing, len(theirs)] if comparison.to_end else differing
-
-    def set_aside(self, shard_id: int) -> None:
-        self._set_aside.add(shard_id)
-        self._kept_aside.add(shard_id)
-        self.storage.set_aside(shard_id)
-        self._changed[shard_id] = True
-
-    def discard(self, shard_id: int) -> None:
-        """Removes a damaged shard without saving any row."""
-        # The new copy would wait for the space of these files. On a full disk, even their marker finds none.
-        if is_full(self.storage.folder) or not has_room(self.storage.folder):
-            self.forget(shard_id)
-            self._drop_rows(shard_id)
-        else:
-            self.set_aside(shard_id)
-        self.begin_anew(shard_id)
-        if self.tombstones(shard_id).all:
-            self._open_for_reading(shard_id)  # Only a shard that the storage lists is handed over and dropped.
-
-    def begin_anew(self, shard_id: int) -> None:
-        """For a shard whose damaged files are out of the way. It keeps its tombstones."""
-        self.tombstones(shard_id).end_damage()
-        self.forget(shard_id)
-
-    def drop_set_aside(self, shard_id: int) -> None:
-        self.storage.drop_set_aside(shard_id)
-        self._kept_aside.discard(shard_id)
+    def drop_set_aside(self) -> None:
+        self.storage.drop_set_aside(self.id)
+        self.state.has_files_aside = False
         # Without that method, the storage may still have the files, and list the shard for them.
         if type(self.storage).drop_set_aside is not BaseStorage.drop_set_aside:
-            self._set_aside.remove(shard_id)
+            self.catalog.set_aside.remove(self.id)
 
     @contextmanager
-    def freeing_space(self, shard_id: int) -> Iterator[None]:
-        """For a block that stores rows. The shard's files that were set aside must not take the space that it needs."""
-        if shard_id in self._kept_aside and not has_ample_room(self.storage.folder):
-            self._try_to_drop_set_aside(shard_id)
+    def freeing_space(self) -> Iterator[None]:
+        """Deletes the files that were set aside, if they take the space that the block needs for storing rows."""
+        state = self.state
+        if state.has_files_aside is None:
+            state.has_files_aside = self.catalog.set_aside.has(self.id)
+        if state.has_files_aside and not has_ample_room(self.storage.folder):
+            self._try_to_drop_set_aside()
         try:
             yield
         except Exception:
             # A quota does not show in the numbers of the file system.
-            if shard_id in self._kept_aside and is_full(self.storage.folder):
-                self._try_to_drop_set_aside(shard_id)
+            if state.has_files_aside and is_full(self.storage.folder):
+                self._try_to_drop_set_aside()
             raise
 
-    def _try_to_drop_set_aside(self, shard_id: int) -> None:
-        """The rows may fit all the same. After a failure, the next verification tries again, and not each write."""
+    def _try_to_drop_set_aside(self) -> None:
+        """Calls `drop_set_aside`, and only logs a failure, because the rows may fit all the same."""
         try:
-            self.drop_set_aside(shard_id)
+            self.drop_set_aside()
         except Exception as error:  # noqa: BLE001 - the storage may raise anything
-            self._kept_aside.discard(shard_id)
-            log.warning("cannot delete the files of shard %d that were set aside: %r", shard_id, error)
+            self.state.has_files_aside = False  # The next verification tries again, and not each write.
+            log.warning("cannot delete the files of shard %d that were set aside: %r", self.id, error)
 
-    @cached_property
-    def _kept_aside(self) -> set[int]:
-        """The shards whose files that were set aside may still take space. Each write asks, so this is in memory."""
-        return self._set_aside.list_ids()
+    # --- Removing
 
-    def drop(self, shard_id: int) -> None:
-        """The tombstones go before the rows, because only the storage's listing brings a second try."""
-        self.forget(shard_id)
-        file = self.tombstone_files.pop(shard_id, None) or TombstoneFile(self.storage.folder, shard_id)
+    def discard(self) -> None:
+        """Removes a damaged shard without saving any row."""
+        # The new copy would wait for the space of these files. On a full disk, even their marker finds none.
+        if is_full(self.storage.folder) or not has_room(self.storage.folder):
+            self._forget_files()
+            self._drop_rows()
+        else:
+            self.set_aside()
+        self.begin_anew()
+        if self.tombstones().all:
+            self.open_for_reading()  # Only a shard that the storage lists is handed over and dropped.
+
+    def begin_anew(self) -> None:
+        """Forgets the damage of a shard whose damaged files are out of the way. It keeps its tombstones."""
+        self.tombstones().end_damage()
+        self._forget_files()
+
+    def drop(self) -> None:
+        """Deletes all files. The tombstones go first, because only the storage's listing brings a second try."""
+        self._forget_files()
+        file = self.state.tombstones or TombstoneFile(self.storage.folder, self.id)
+        self.state.tombstones = None
         file.delete()
-        del self.merges[shard_id]
-        self._drop_rows(shard_id)
+        self._drop_rows()
+        self.catalog.forget(self.id)
 
-    def _drop_rows(self, shard_id: int) -> None:
-        self.unfinished_rescue(shard_id).unlink(missing_ok=True)
-        self.storage.drop(shard_id)
-        self._changed[shard_id] = False
-        self.rescued.remove(shard_id)
-        self._set_aside.remove(shard_id)
-        self._kept_aside.discard(shard_id)
+    def _drop_rows(self) -> None:
+        self.unfinished_rescue.unlink(missing_ok=True)
+        self.storage.drop(self.id)
+        self.catalog.note_change(self.id, may_have_files=False)
+        self.catalog.rescued.remove(self.id)
+        self.catalog.set_aside.remove(self.id)
+        self.state.has_files_aside = False
 
-    def forget(self, shard_id: int) -> None:
+    def _forget_files(self) -> None:
         """Allows the shard to be created again."""
-        self._has_rows.pop(shard_id, None)
-        self._uncreated.discard(shard_id)
-        self._recorded.remove(shard_id)
-        self._failed.discard(shard_id)
-        self.misplaced.discard(shard_id)
-        self.rescue_bytes.pop(shard_id, None)
-        self._forms.pop(shard_id, None)
+        self.state.files.presence = Presence.UNOPENED
+        self.catalog.recorded.remove(self.id)  # If this fails, the damage must stay known.
+        self.state.files = FilesState()
 
-    def _record(self, shard_id: int) -> None:
-        self._recorded.add(shard_id)
-        self._has_rows[shard_id] = True
-        self._changed[shard_id] = True  # A salvage fills the shard without this class, and ends here.
+    # --- Damage
 
     @contextmanager
-    def _noticing_damage(
-        self, shard_id: int, *, is_reading: bool = False, may_be_missing: bool = False
-    ) -> Iterator[None]:
+    def noticing_damage(self, *, is_reading: bool = False, may_be_missing: bool = False) -> Iterator[None]:
         """Reports an error of the block if it means damage, and raises it as `ShardDamaged` then."""
         try:
             yield
         except ShardDamaged as error:
-            self._report(shard_id, error.message)
+            self._report(error.message)
             raise
         except EtcdMetaError:
             raise
@@ -443,27 +379,17 @@ class CheckedStorage:
             code = error.errno if isinstance(error, OSError) else None
             if is_reading and code in READ_ERRORS:
                 reason = "its files cannot be read"
-            elif not may_be_missing and code in (None, errno.ENOENT) and self._has_vanished(shard_id):
+            elif not may_be_missing and code in (None, errno.ENOENT) and self.catalog.has_vanished(self.id):
                 reason = "its files are missing"
             else:
                 raise
-            raise self._report(shard_id, reason) from error
+            raise self._report(reason) from error
         finally:
             if not is_reading:
-                self._changed[shard_id] = True
+                self.catalog.note_change(self.id)
 
-    def _has_vanished(self, shard_id: int) -> bool:
-        """False if that is unknown. On a full disk each write fails, and must not list all shards."""
-        if self._listings.is_resting:
-            return False
-        began = clock.monotonic()
-        if shard_id not in self.list_ids():
-            return True
-        self._listings.rest_after(clock.monotonic() - began)
-        return False
-
-    def _report(self, shard_id: int, reason: str) -> ShardDamaged:
-        self._on_damage(shard_id, reason)  # It raises if the whole disk is missing, which is no damage.
-        self._failed.add(shard_id)
-        self._changed[shard_id] = True
-        return ShardDamaged(reason, value=shard_id)
+    def _report(self, reason: str) -> ShardDamaged:
+        self.catalog.on_damage(self.id, reason)  # It raises if the whole disk is missing, which is no damage.
+        self.state.files.has_failed = True
+        self.catalog.note_change(self.id)
+        return ShardDamaged(reason, value=self.id)

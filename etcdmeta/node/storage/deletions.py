@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from functools import partial
 
 from etcdmeta import clock
 from etcdmeta.errors import ShardUnavailable
+from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.storage.base import find_missing_method
 from etcdmeta.node.storage.calls import StorageCalls, make_stopping_refusal
-from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.catalog import ShardCatalog
+from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.erasure import REPEAT_SECONDS, Erasure, Step
 from etcdmeta.node.storage.hangs import LONG_CALL_SECONDS, Call
 from etcdmeta.node.storage.turns import Purpose
@@ -22,14 +24,11 @@ _MAX_RUNNING_ERASURES = 2
 
 
 class LocalDeletions:
-    """Belongs to one event loop. Its methods raise only `ShardUnavailable`."""
+    """Stores tombstones, and runs the erasures. Its methods raise only `ShardUnavailable`."""
 
-    def __init__(
-        self, checked: CheckedStorage, calls: StorageCalls, make_erasure: Callable[[int], Erasure], times: NodeTimes
-    ) -> None:
-        self._checked = checked
+    def __init__(self, catalog: ShardCatalog, calls: StorageCalls, times: NodeTimes) -> None:
+        self._catalog = catalog
         self._calls = calls
-        self._make_erasure = make_erasure
         self._times = times
         self._erasures: dict[int, asyncio.Task[None]] = {}
         self._slots = asyncio.Semaphore(_MAX_RUNNING_ERASURES)
@@ -40,27 +39,28 @@ class LocalDeletions:
             task.cancel()
 
     def find_missing_method(self) -> str:
-        """Also of the storages that have some shards as rows. This does not block."""
-        return next(filter(None, map(find_missing_method, self._checked.list_storages())), "")
+        """Names a method for deletions that the storage lacks, or one that has some of its shards as rows."""
+        return next(filter(None, map(find_missing_method, self._catalog.list_storages())), "")
 
     # --- Tombstones
 
     async def list_tombstones(self, shard_id: int, *, may_be_damaged: bool = False) -> list[Tombstone]:
-        """Each export asks. So a shard that is known to have none does not wait for its turn."""
-        known = self._checked.tombstone_files.get(shard_id)
+        """Returns a shard's tombstones. Each export asks, so one that is known to have none waits for no turn."""
+        shard = CheckedShard(self._catalog, shard_id)
+        known = shard.known.tombstones
         if known is not None and not known.all and not known.damage:
             return []
 
         def list_tombstones() -> list[Tombstone]:
-            file = self._checked.check_tombstones(shard_id)
+            file = shard.check_tombstones()
             if not may_be_damaged:
-                self._checked.require_tombstones(shard_id)
+                shard.require_tombstones()
             return list(file.all)
 
         return await self._calls.run(Call("stat", shard_id, Purpose.READ), list_tombstones)
 
     async def add(self, shard_id: int, tombstones: Sequence[Tombstone]) -> None:
-        """Returns when they are durable. From then on no answer has their rows, which are erased in the background."""
+        """Stores tombstones durably. From then on no answer has their rows, which are erased in the background."""
         if method := self.find_missing_method():
             raise ShardUnavailable(
                 f"shard {shard_id} has deleted points, but the storage lacks {method}()",
@@ -68,9 +68,11 @@ class LocalDeletions:
                 remedy="implement it; see `etcdmeta help deleting`",
             )
 
+        shard = CheckedShard(self._catalog, shard_id)
+
         def add() -> None:
-            self._checked.open(shard_id)  # Only a shard that the storage lists is ever dropped.
-            self._checked.check_tombstones(shard_id).add(tombstones)
+            shard.open()  # Only a shard that the storage lists is ever dropped.
+            shard.check_tombstones().add(tombstones)
 
         if tombstones:
             await self._calls.run(Call("fsync", shard_id, Purpose.WRITE), add)
@@ -79,18 +81,17 @@ class LocalDeletions:
     # --- Erasing
 
     def resume_erasures(self) -> None:
-        """Those that a crash, an error or damage has interrupted."""
-        for shard_id, file in self._checked.tombstone_files.copy().items():
-            if not file.is_erased and not self._checked.has_failed(shard_id):
-                self._start_erasure(shard_id)
+        """Starts the erasures that a crash, an error or damage has interrupted."""
+        for shard_id in self._catalog.find_unerased():
+            self._start_erasure(shard_id)
 
-    async def await_erasure(self, shard_id: int) -> AsyncGenerator[None, None]:
-        """Yields now and then, and ends when the files have no deleted rows. Raises if that fails, or stands still.
+    async def await_erasure(self, shard_id: int) -> AsyncGenerator[Working, None]:
+        """Waits until the files have no deleted rows. Raises if that fails, or stands still.
 
         It does not wait for later tombstones, which may never stop coming.
         """
         count = len(await self.list_tombstones(shard_id))
-        file = self._checked.tombstone_files.get(shard_id)
+        file = self._catalog.peek(shard_id).tombstones
         if file is None or file.has_erased(count):
             return
         task = self._start_erasure(shard_id)
@@ -102,7 +103,7 @@ class LocalDeletions:
                 break
             if self._stands_still(shard_id):
                 raise ShardUnavailable("the storage makes no progress in erasing deleted rows", value=shard_id)
-            yield
+            yield WORKING
         if task.cancelled():
             raise make_stopping_refusal()
         task.result()
@@ -114,16 +115,16 @@ class LocalDeletions:
         return self._erasures[shard_id]
 
     async def _erase_all(self, shard_id: int) -> None:
-        """Tombstones that arrive during one erasure share the next one."""
+        """Erases until no tombstone is left. Those that arrive during one erasure share the next one."""
         try:
-            while (file := self._checked.tombstone_files.get(shard_id)) is not None and not file.is_erased:
+            while (file := self._catalog.peek(shard_id).tombstones) is not None and not file.is_erased:
                 await self._erase(shard_id)
         finally:
             del self._erasures[shard_id]
             self._progress_at.pop(shard_id, None)
 
     async def _erase(self, shard_id: int) -> None:
-        """An erasure that waits leaves its slot to those of other shards."""
+        """Runs one `Erasure`. While that waits, it leaves its slot to those of other shards."""
         call = Call("erase_rows", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS, ends_at_hang=True)
         self._progress_at.pop(shard_id, None)
         erasure: Erasure | None = None
@@ -131,7 +132,7 @@ class LocalDeletions:
             async with self._slots:
                 self._progress_at.setdefault(shard_id, clock.monotonic())
                 if erasure is None:
-                    erasure = await self._calls.run(call, partial(self._make_erasure, shard_id))
+                    erasure = await self._calls.run(call, partial(Erasure, CheckedShard(self._catalog, shard_id)))
                 while (step := await self._calls.run(call, erasure.take_step)) is Step.GOES_ON:
                     self._progress_at[shard_id] = clock.monotonic()
             if step is Step.DONE:
@@ -139,9 +140,9 @@ class LocalDeletions:
             await asyncio.sleep(REPEAT_SECONDS)
 
     def _stands_still(self, shard_id: int) -> bool:
-        """An erasure that has not had a slot yet gets on as long as any other does."""
+        """Returns whether an erasure makes no progress. One that waits for a slot gets on while any other does."""
         now = clock.monotonic()
-        progress_at = self._progress_at.get(shard_id) or max(self._progress_at.values(), default=now)
+        progress_at = self._progress_at.get(shard_id, max(self._progress_at.values(), default=now))
         return now - progress_at >= self._times.erasure_stall
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from enum import Enum, auto
 
 from etcdmeta import clock
@@ -12,7 +12,7 @@ from etcdmeta.node.data.batches import NO_ROWS, Batch, last_key, replace_column
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.data.selection import EVERYTHING, CheckedKeys, Selection
 from etcdmeta.node.data.tombstone_set import TombstoneSet
-from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.scan_end import ScanEnd
 
 REPEAT_SECONDS = 0.1
@@ -28,31 +28,26 @@ class Step(Enum):
 
 
 class Erasure:
-    """The constructor and each step block, and need the shard's turn. It can be given up after any step."""
+    """One pass over a shard. The constructor and each step block, and need its turn. It can end after any step."""
 
-    def __init__(
-        self, checked: CheckedStorage, shard_id: int, make_scan_end: Callable[[int], ScanEnd], page_rows: int
-    ) -> None:
-        self._checked = checked
-        self._shard_id = shard_id
-        self._make_scan_end = make_scan_end
-        self._page_rows = page_rows
-        self._file = checked.tombstones(shard_id)
+    def __init__(self, shard: CheckedShard) -> None:
+        self._shard = shard
+        self._file = shard.tombstones()
         self._tombstones = TombstoneSet(self._file.list_unerased())
         self._steps = self._erase_shard()
 
     def take_step(self) -> Step:
-        checked, shard_id = self._checked, self._shard_id
-        is_dropped = checked.tombstone_files.get(shard_id) is not self._file
+        shard = self._shard
+        is_dropped = shard.known.tombstones is not self._file
         if is_dropped or not self._tombstones:
             return Step.DONE
-        if checked.has_failed(shard_id) or checked.rescued.has(shard_id):
-            raise ShardDamaged("its deleted rows are erased when it has healed", value=shard_id)
-        checked.open(shard_id)
+        if shard.has_failed or shard.catalog.rescued.has(shard.id):
+            raise ShardDamaged("its deleted rows are erased when it has healed", value=shard.id)
+        shard.open()
         return next(self._steps)
 
     def _erase_shard(self) -> Iterator[Step]:
-        checked, shard_id = self._checked, self._shard_id
+        shard = self._shard
         last_deleted = None
         for page in self._scan():
             yield Step.GOES_ON
@@ -66,30 +61,30 @@ class Erasure:
         if last_deleted is not None:
             self._require_erased(last_deleted)
         # Nobody can tell which rows damaged files have, so these go as a whole.
-        checked.unfinished_rescue(shard_id).unlink(missing_ok=True)
-        checked.drop_set_aside(shard_id)
+        shard.unfinished_rescue.unlink(missing_ok=True)
+        shard.drop_set_aside()
         self._file.note_erased(list(self._tombstones))
         yield Step.DONE
 
     def _look_for_kept_row(self) -> Iterator[Step]:
-        """Only a shard without one may become empty. Otherwise an erasure could hide the loss of all other rows."""
-        checked, shard_id = self._checked, self._shard_id
-        merges = checked.merges[shard_id]
+        """Lets the shard become empty, unless it keeps a row. An erasure must not hide the loss of such rows."""
+        shard = self._shard
+        merges = shard.state.merges
         after, limit = FIRST_KEY, 1
-        while page := checked.scan(shard_id, after, MAX_TIME, limit):
+        while page := shard.scan(after, MAX_TIME, limit):
             yield Step.GOES_ON
-            if self._tombstones.find_covered(page).false_count or checked.merges[shard_id] > merges:
+            if self._tombstones.find_covered(page).false_count or shard.state.merges > merges:
                 return
-            after, limit = last_key(page), self._page_rows
-        checked.allow_empty(shard_id)
+            after, limit = last_key(page), shard.find_budget().rows
+        shard.allow_empty()
 
     def _scan(self) -> Iterator[Batch]:
-        """Pages that have all selected rows. They may have others, or none."""
+        """Yields pages that have all selected rows. They may have others, or none."""
         first, *others = self._tombstones
         selection = EVERYTHING if others else first.selection
         after = key_before(max(MIN_TIME, min(each.start for each in self._tombstones)))
-        end = self._make_scan_end(min(MAX_TIME, max(each.end for each in self._tombstones)))
-        while found := self._checked.scan_selected(self._shard_id, after, end.time, self._page_rows, selection):
+        end = ScanEnd(self._shard, min(MAX_TIME, max(each.end for each in self._tombstones)))
+        while found := self._shard.scan_selected(after, end.time, selection):
             if isinstance(found, RowKey):
                 after = found
                 yield NO_ROWS
@@ -109,14 +104,14 @@ class Erasure:
         has_more = True
         while has_more:
             began = clock.monotonic()
-            has_more = self._checked.erase(self._shard_id, keys)
+            has_more = self._shard.erase(keys)
             is_waiting = has_more and clock.monotonic() - began < REPEAT_SECONDS
             yield Step.WAITS if is_waiting else Step.GOES_ON
 
     def _require_erased(self, key: RowKey) -> None:
-        """A sample shows a method that does nothing, such as an inherited one in a storage that changes the keys."""
+        """Checks that one erased row is gone. An inherited method does nothing in a storage that changes the keys."""
         before = key._replace(field="")
         selection = Selection(series=CheckedKeys([key.series]))
-        found = self._checked.scan_selected(self._shard_id, before, key.time + 1, self._page_rows, selection)
+        found = self._shard.scan_selected(before, key.time + 1, selection)
         if not isinstance(found, RowKey) and self._tombstones.find_covered(found).true_count:
-            raise ShardUnavailable("erase_rows() has left a row that it should have removed", value=self._shard_id)
+            raise ShardUnavailable("erase_rows() has left a row that it should have removed", value=self._shard.id)

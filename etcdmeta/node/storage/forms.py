@@ -12,21 +12,10 @@ from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data import batches
 from etcdmeta.node.data.batches import Batch
-from etcdmeta.node.data.pages import (
-    COLUMN_FACTOR,
-    FIRST_LIMIT,
-    LIMIT_GROWTH,
-    PageReader,
-    count_first_page,
-    split_batch,
-    split_pages,
-)
+from etcdmeta.node.data.pages import PageBudget, PageReader, ScanLimit, split_pages
 from etcdmeta.node.data.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
-
-_GROWING_BYTES = 3_000_000
-"""A scan of columns asks for more rows each time, until they take so much memory."""
 
 
 class ValidRows(NamedTuple):
@@ -40,7 +29,7 @@ class ValidRows(NamedTuple):
 class RowShard:
     """A shard of a `ShardStorage`. Its rows get their checksums here, and are checked against them."""
 
-    page_factor = 1
+    budget = PageBudget.AS_ROWS
 
     def __init__(self, storage: ShardStorage, shard_id: int) -> None:
         self.storage = storage
@@ -78,11 +67,11 @@ class RowShard:
         rows = self._read(after, MAX_TIME, limit)
         return _put_in_order(batches.from_rows(list(filter(is_intact, rows))), after, is_end=not rows)
 
-    def recover(self, scanned: Iterator[Batch], limit: int) -> Iterator[Batch]:
-        """All valid rows of a damaged shard. ``scanned`` yields those that scans can reach."""
+    def recover(self, scanned: Iterator[Batch]) -> Iterator[Batch]:
+        """Yields all valid rows of a damaged shard. ``scanned`` yields those that scans can reach."""
         yield from scanned
         rows = filter(is_intact, (Row(*row) for row in self.storage.recover(self._id)))
-        yield from map(batches.from_rows, split_pages(rows, limit))
+        yield from map(batches.from_rows, split_pages(rows, self.budget.rows))
 
     def _read(self, after: RowKey, end: int, limit: int) -> list[Row]:
         return self._reader.read(partial(self.storage.scan, self._id, after, end), limit)
@@ -91,13 +80,12 @@ class RowShard:
 class ColumnShard:
     """A shard of a `ColumnStorage`, which checks its own blocks. It has the methods of `RowShard`."""
 
-    page_factor = COLUMN_FACTOR
+    budget = PageBudget.AS_COLUMNS
 
     def __init__(self, storage: ColumnStorage, shard_id: int) -> None:
         self.storage = storage
         self._id = shard_id
-        self._fitting_rows = FIRST_LIMIT
-        """Most storages load all rows that they are asked for, however large those are."""
+        self._limit = ScanLimit(self.budget)
 
     def merge(self, rows: Batch) -> None:
         self.storage.merge(self._id, batches.keep_newest(batches.drop_unused_names(rows)))
@@ -113,7 +101,7 @@ class ColumnShard:
         return self._check_order(self._read(after, end, limit), after, end)
 
     def scan_selected(self, after: RowKey, end: int, limit: int, selection: Selection) -> Batch | RowKey:
-        result = self.storage.scan_selected(self._id, after, end, min(limit, self._fitting_rows), selection)
+        result = self.storage.scan_selected(self._id, after, end, min(limit, self._limit.rows), selection)
         if not isinstance(result, RowKey):
             return self._check_order(self._load(result), after, end)
         if result <= after:
@@ -134,13 +122,13 @@ class ColumnShard:
         valid = _put_in_order(page, after, is_end=not page)
         return valid._replace(rows=self._cut(valid.rows))
 
-    def recover(self, scanned: Iterator[Batch], limit: int) -> Iterator[Batch]:
+    def recover(self, scanned: Iterator[Batch]) -> Iterator[Batch]:
         blocks = self.storage.recover(self._id)
         for block in scanned if blocks is None else blocks:
-            yield from split_batch(batches.keep_newest(batches.to_batch(block)), as_rows=False, limit=limit)
+            yield from self.budget.split(batches.keep_newest(batches.to_batch(block)), self.budget.rows)
 
     def _read(self, after: RowKey, end: int, limit: int) -> Batch:
-        return self._load(self.storage.scan(self._id, after, end, min(limit, self._fitting_rows)))
+        return self._load(self.storage.scan(self._id, after, end, min(limit, self._limit.rows)))
 
     def _load(self, result: Any) -> Batch:
         page = _take_first_rows(result)
@@ -149,11 +137,8 @@ class ColumnShard:
         return batches.drop_unused_names(page)
 
     def _cut(self, page: Batch) -> Batch:
-        count = count_first_page(page, as_rows=False)
-        if count < len(page):
-            self._fitting_rows = count
-        elif count >= self._fitting_rows and page.nbytes < _GROWING_BYTES:
-            self._fitting_rows = min(count * LIMIT_GROWTH, count * _GROWING_BYTES // page.nbytes)
+        count = self.budget.count_first_page(page)
+        self._limit.note_page(count, page.nbytes, is_full=count < len(page))
         return page[:count]
 
 

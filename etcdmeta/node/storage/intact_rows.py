@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 
 import pyarrow.compute as pc
 
@@ -10,7 +10,7 @@ from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, find_zeroed_keys, int64, keep_newest, last_key
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
-from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.rescue_file import load_pages
 from etcdmeta.node.storage.scan_end import ScanEnd
 
@@ -22,18 +22,15 @@ class IntactRows:
     """One reading of a shard. Damage is reported, and raises no error.
 
     Scans alone do not find all intact rows: one damaged file hides all others of the same time. So the storage is also
-    asked to recover rows. ``count_page_rows`` may block. ``end``: for a shard that takes writes meanwhile.
+    asked to recover rows. ``page_rows``: for scans of fewer rows than the shard's budget allows.
     """
 
-    def __init__(
-        self, checked: CheckedStorage, shard_id: int, count_page_rows: Callable[[], int], end: ScanEnd | None = None
-    ) -> None:
-        self.shard_id = shard_id
-        self._checked = checked
-        self._count_page_rows = count_page_rows
-        self._end = end or ScanEnd(checked, shard_id, MAX_TIME, lambda: MIN_TIME)
-        self._was_misplaced = shard_id in checked.misplaced
-        self._earlier_misplacements = checked.misplacements[shard_id]
+    def __init__(self, shard: CheckedShard, page_rows: int | None = None) -> None:
+        self.shard = shard
+        self._page_rows = page_rows
+        self._end = ScanEnd(shard)
+        self._was_misplaced = shard.known.files.has_misplaced_rows
+        self._earlier_misplacements = shard.known.misplacements
         self._tombstone_damage = ""
         self._reached = FIRST_KEY
         self._first_damaged_time, self._last_damaged_time = MAX_TIME, MIN_TIME
@@ -44,7 +41,7 @@ class IntactRows:
     @property
     def has_misplaced_rows(self) -> bool:
         """Whether the rows so far may include a block of another shard, which has valid checksums."""
-        return self._was_misplaced or self._checked.misplacements[self.shard_id] > self._earlier_misplacements
+        return self._was_misplaced or self.shard.known.misplacements > self._earlier_misplacements
 
     def require_fit_to_give(self) -> None:
         """Raises `ShardDamaged` if no other node may get the rows so far. This does not block."""
@@ -54,7 +51,7 @@ class IntactRows:
             reason = "some are out of order, and may be those of another shard"
         else:
             return
-        raise ShardDamaged(f"the copy is damaged, and gives no rows: {reason}", value=self.shard_id)
+        raise ShardDamaged(f"the copy is damaged, and gives no rows: {reason}", value=self.shard.id)
 
     # --- Reading
 
@@ -90,13 +87,13 @@ class IntactRows:
             yield self._hide_deleted(rows.filter(pc.invert(find_zeroed_keys(rows))))
 
     def _find_blocks(self, scanned: Iterator[Batch]) -> BlockingPages:
-        checked = self._checked
-        yield from checked.form(self.shard_id).recover(scanned, self._count_page_rows())
-        if checked.rescued.has(self.shard_id):  # An interrupted salvage may have set the shard's files aside already.
-            yield from load_pages(checked.rescued.file(self.shard_id))
+        shard = self.shard
+        yield from shard.form().recover(scanned)
+        if shard.catalog.rescued.has(shard.id):  # An interrupted salvage may have set the shard's files aside already.
+            yield from load_pages(shard.catalog.rescued.file(shard.id))
 
     def _hide_deleted(self, rows: Batch) -> Batch:
-        tombstones = self._checked.tombstones(self.shard_id)
+        tombstones = self.shard.tombstones()
         self._tombstone_damage = self._tombstone_damage or tombstones.damage
         return tombstones.hide_deleted(rows)
 
@@ -104,9 +101,9 @@ class IntactRows:
 
     def _scan_page(self) -> Batch:
         """Returns the next intact rows, past any damage. Empty at the end of the shard."""
-        limit = self._count_page_rows()
+        limit = self._page_rows or self.shard.find_budget().rows
         try:
-            return self._checked.scan(self.shard_id, self._reached, MAX_TIME, limit)
+            return self.shard.scan(self._reached, MAX_TIME, limit)
         except ShardDamaged:
             self._first_damaged_time = min(self._first_damaged_time, self._reached.time)
         rows = self._scan_up_to_damage(limit) or self._scan_behind_damage()
@@ -143,7 +140,7 @@ class IntactRows:
     def _try_to_scan(self, after: RowKey, limit: int) -> Batch | None:
         """Empty at the end of the shard, and None if there is only damage."""
         try:
-            valid = self._checked.scan_valid(self.shard_id, after, limit)
+            valid = self.shard.scan_valid(after, limit)
         except ShardDamaged:
             return None
         return valid.rows if valid.rows or valid.is_end else None

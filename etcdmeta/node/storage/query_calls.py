@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
 import pyarrow as pa
@@ -12,7 +12,8 @@ import pyarrow as pa
 from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidQuery, QueriesUnsupported, ShardDamaged
 from etcdmeta.node.data.batches import ROW_SCHEMA, Batch
-from etcdmeta.node.data.queries import Answering, Question, ShardQuery, check_answer_size
+from etcdmeta.node.data.queries import Question, ShardQuery, check_answer_size
+from etcdmeta.node.data.streams import WORKING, Answering, OwnerPages
 from etcdmeta.node.loop_calls import LoopCalls
 from etcdmeta.node.storage.answer_memory import AnswerMemory, NoRoom
 from etcdmeta.node.storage.base import AnyStorage
@@ -26,11 +27,11 @@ MAX_RUNNING_QUERIES = 12
 _MIN_BATCH_BYTES = 100_000
 """Smaller batches of an answer are joined. For large ones, that would only double the memory."""
 
-_ReadPages = Callable[[], AsyncGenerator[Batch, None]]
+_ReadPages = Callable[[], OwnerPages]
 
 
 class QueryCalls:
-    """Belongs to one event loop."""
+    """Passes queries to the storage of this node."""
 
     def __init__(self, storage: AnyStorage, calls: StorageCalls, times: NodeTimes) -> None:
         self._storage = storage
@@ -50,7 +51,10 @@ class QueryCalls:
         self._threads.join()
 
     async def answer(self, question: Question, read: _ReadPages, shard_id: int | None = None) -> Answering:
-        """Raises the errors of the pages, `InvalidQuery`, `QueriesUnsupported` and `ShardUnavailable`."""
+        """Lets the storage answer from the rows that ``read`` yields, or from the files of ``shard_id``.
+
+        Raises the errors of the pages, `InvalidQuery`, `QueriesUnsupported` and `ShardUnavailable`.
+        """
         self._require_open()
         has_begun = threading.Event()
         result = asyncio.create_task(self._answer_in_place(partial(self._attempt, question, read, shard_id, has_begun)))
@@ -60,7 +64,7 @@ class QueryCalls:
                 # Without a thread, it is silent for so long that the asker tries another owner as well.
                 if has_begun.is_set() or clock.monotonic() - shown_at >= self._times.page_timeout / 2:
                     shown_at = clock.monotonic()
-                    yield None
+                    yield WORKING
             yield result.result()
         finally:
             result.cancel()
@@ -119,7 +123,7 @@ class QueryCalls:
 class _RowFeed:
     """Brings pages from the event loop to the storage's threads."""
 
-    def __init__(self, pages: AsyncGenerator[Batch, None]) -> None:
+    def __init__(self, pages: OwnerPages) -> None:
         self.calls = LoopCalls()
         self._pages = pages
         self._failure: Exception | None = None
@@ -139,7 +143,7 @@ class _RowFeed:
 
     def _read(self) -> Iterator[Batch]:
         try:
-            while page := self.calls.call(self._fetch_rows()):
+            while (page := self.calls.call(self._fetch_rows())) is not None:
                 yield page
         except Exception as error:
             self._failure = error
@@ -148,13 +152,12 @@ class _RowFeed:
     async def _fetch_rows(self) -> Batch | None:
         try:
             async for page in self._pages:
-                if page:
+                if page is not WORKING:
                     return page
             return None
         finally:
-            if (
-                self._is_closed
-            ):  # The page has overtaken the cancellation, and `close` could not end a running generator.
+            # If the page has overtaken the cancellation, `close` could not end the running generator.
+            if self._is_closed:
                 await self._pages.aclose()
 
 

@@ -12,7 +12,7 @@ from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.size_record import to_size
 from etcdmeta.node.storage.base import BaseStorage
 from etcdmeta.node.storage.calls import make_stopping_refusal, make_storage_threads, submit_call
-from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.threads import Threads
 
@@ -25,14 +25,14 @@ _UNCHANGED_SHARDS_PER_LOOK = 50
 
 
 class LocalSizes:
-    """Belongs to one event loop. For ``require_disk``, see `StorageCalls`.
+    """Measures the shards of this node. For ``require_disk``, see `StorageCalls`.
 
     The calls have threads of their own, and take no turns. So they delay no write, and if one fails or hangs, that is
     neither damage nor a problem of the storage.
     """
 
-    def __init__(self, checked: CheckedStorage, require_disk: Callable[[], None], times: NodeTimes) -> None:
-        self._checked = checked
+    def __init__(self, catalog: ShardCatalog, require_disk: Callable[[], None], times: NodeTimes) -> None:
+        self._catalog = catalog
         self._require_disk = require_disk
         self._times = times
         self._thread_for_all = make_storage_threads(1)
@@ -49,7 +49,7 @@ class LocalSizes:
     @property
     def can_measure(self) -> bool:
         """Whether the storage has `BaseStorage.shard_bytes`. An older one may use that name for a number."""
-        method = getattr(type(self._checked.storage), "shard_bytes", None)
+        method = getattr(type(self._catalog.storage), "shard_bytes", None)
         return callable(method) and method is not BaseStorage.shard_bytes
 
     def close(self) -> None:
@@ -105,11 +105,11 @@ class LocalSizes:
         return self._sizes
 
     def _update(self) -> None:
-        changed = self._checked.take_changed()
+        changed = self._catalog.take_changed()
         gone = {shard_id for shard_id, may_have_files in changed.items() if not may_have_files}
         due = set(changed)
         if not self._next_in_turn:
-            listed = self._checked.list_ids()
+            listed = self._catalog.list_ids()
             gone = (due | self._sizes.keys()) - listed
             due |= listed.difference(self._sizes)
             self._next_in_turn = sorted(listed)
@@ -126,7 +126,7 @@ class LocalSizes:
 
     def _ask_storage(self, shard_id: int) -> int | None:
         try:
-            answer: object = self._checked.storage.shard_bytes(shard_id)
+            answer: object = self._catalog.storage.shard_bytes(shard_id)
             size = to_size(answer)
         except FileNotFoundError:
             return None  # The call may overlap a drop or a compaction. The shard is measured again after those.

@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from etcdmeta.errors import PointsRefused
 from etcdmeta.node.data.batches import drop_unused_names, has_nulls
-from etcdmeta.node.data.pages import count_text_bytes, split_batch
+from etcdmeta.node.data.pages import PageBudget, count_text_bytes
 from etcdmeta.node.data.row_arrow import may_be_compressed
 from etcdmeta.node.tables.conversion import KeyedShaper
 
@@ -55,7 +55,7 @@ class StreamEncoder:
 
     def encode(self, rows: pa.RecordBatch) -> bytes:
         """``rows`` have the columns of `STREAM_SCHEMA`. This blocks."""
-        return b"".join(self._encode_page(page) for page in split_batch(rows, as_rows=False))
+        return b"".join(self._encode_page(page) for page in PageBudget.AS_COLUMNS.split(rows))
 
     def finish(self) -> bytes:
         return self._encode_page(pa.RecordBatch.from_pylist([], STREAM_SCHEMA)) + _END_OF_STREAM

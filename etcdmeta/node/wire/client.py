@@ -25,10 +25,11 @@ from pydantic import ValidationError
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
 from etcdmeta.model.outages import Silence, note_silence
-from etcdmeta.node.data.queries import Answering
+from etcdmeta.node.data.streams import WORKING, Answering
 from etcdmeta.node.owner.deletions import TombstonesFirst
 from etcdmeta.node.owner.write_queue import Reports
 from etcdmeta.node.wire import encoding, questions
+from etcdmeta.node.wire.abilities import Abilities, KnownPeers
 from etcdmeta.replication import Destination, remote_error
 
 _SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
@@ -63,21 +64,18 @@ class DeletionsUnknown(ShardUnavailable):
 
 
 class NodeClient:
-    """Belongs to one event loop. See `Peers`."""
+    """Sends HTTP requests to other nodes, and notes in ``known`` what their answers show."""
 
-    def __init__(self, certificates: ServerCertificates | None, can_share: Callable[[int], bool]) -> None:
-        self._can_share = can_share
+    def __init__(self, certificates: ServerCertificates | None, known: KnownPeers) -> None:
+        self.known = known
         self._certificates = certificates
-        self.column_nodes: set[int] = set()
-        self.deleting_nodes: set[int] = set()
-        """The nodes whose latest answer has said that they know columns, and deletions."""
         self._session = ClientSession(connector=TCPConnector(limit=0), timeout=_SILENCE, cookie_jar=DummyCookieJar())
 
     async def close(self) -> None:
         await self._session.close()
 
     async def ask(self, owner: Destination, path: str, query: str = "", body: bytes | None = None) -> Answering:
-        """For a path that answers as a query does."""
+        """Sends a request to a path that answers as a query does."""
         method = "GET" if body is None else "POST"
         try:
             async with (
@@ -111,20 +109,18 @@ class NodeClient:
             headers[encoding.CAN_WAIT_HEADER] = "1"
             good_statuses.add(HTTPStatus.ACCEPTED)
         timeout = _SILENCE if on_progress is None else _WHILE_ROUTER_WAITS
+        peer = self.known[to.node_id]
         is_comparison, has_answer = path in _COMPARING_PATHS, False
         # Older nodes refuse an unknown path in many ways, or hang up. From a newer one that is a fault, and a copy
         # without digests would lose the checksums of its rows.
-        may_not_know_path = is_comparison and not self._can_share(to.node_id)
+        may_not_know_path = is_comparison and not peer.knows_digests()
         try:
             async with self._session.request(
                 method, url, data=body, headers=headers, ssl=context or True, allow_redirects=False, timeout=timeout
             ) as response:
                 has_answer = True
-                self._note_answer(to, response, body_type)
-                if path in _SELECTING_PATHS and not _knows_selections(response):
-                    raise PathUnknown
-                if path in encoding.DELETION_PATHS and encoding.DELETIONS_HEADER not in response.headers:
-                    raise DeletionsUnknown(f"{to.host} does not know deletions; upgrade it")
+                peer.note_answer(response.headers)
+                _require_abilities(to, peer, path, body_type, response.status)
                 if on_progress is not None:
                     _report_progress_header(response, on_progress)
                 if response.status not in good_statuses:
@@ -143,22 +139,18 @@ class NodeClient:
             failure = ShardUnavailable(f"no complete answer from {to.host}: {_describe(error)}")
             raise note_silence(failure, Silence.NO_CONNECTION) from error
 
-    def _note_answer(self, to: Destination, response: ClientResponse, body_type: str) -> None:
-        if encoding.DELETIONS_HEADER in response.headers:
-            self.deleting_nodes.add(to.node_id)
-        else:
-            self.deleting_nodes.discard(to.node_id)
-        if encoding.KEEPS_HEADER in response.headers:
-            self.column_nodes.add(to.node_id)
-            return
-        self.column_nodes.discard(to.node_id)
-        if body_type == encoding.COLUMNS_TYPE:
-            raise ColumnsUnknown
 
+def _require_abilities(to: Destination, peer: Abilities, path: str, body_type: str, status: int) -> None:
+    """Raises an error if the node that has just answered does not know the request.
 
-def _knows_selections(response: ClientResponse) -> bool:
-    """At an older node, the author's routes get the request, and may answer it in any way."""
-    return encoding.KEEPS_HEADER in response.headers and response.status not in _UNKNOWN_PATH
+    At an older node, the author's routes get a request for an unknown path, and may answer it in any way.
+    """
+    if body_type == encoding.COLUMNS_TYPE and not peer.knows_columns:
+        raise ColumnsUnknown
+    if path in _SELECTING_PATHS and (not peer.knows_columns or status in _UNKNOWN_PATH):
+        raise PathUnknown
+    if path in encoding.DELETION_PATHS and not peer.knows_deletions:
+        raise DeletionsUnknown(f"{to.host} does not know deletions; upgrade it")
 
 
 async def _read_error(
@@ -202,11 +194,12 @@ async def await_result(owner: Destination, response: ClientResponse, on_progress
 async def await_own_result(reports: Reports, on_progress: OnProgress) -> None:
     async with aclosing(reports):
         async for progress in reports:
-            if progress is not None:
+            if progress is not WORKING:
                 on_progress(progress)
 
 
 async def relay(own: AsyncGenerator[T, None], convert: _ConvertError) -> AsyncGenerator[T, None]:
+    """Passes a stream of this node on, with the errors that it would have on the wire."""
     with as_remote_errors(convert):
         async with aclosing(own):
             async for page in own:

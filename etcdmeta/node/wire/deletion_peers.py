@@ -9,8 +9,8 @@ from pydantic import ValidationError
 
 from etcdmeta.errors import InvalidInput, PointsRefused, ShardUnavailable
 from etcdmeta.node.data.batches import Batch
-from etcdmeta.node.data.queries import Answering
 from etcdmeta.node.data.selection import Selection
+from etcdmeta.node.data.streams import Answering
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.data.tombstones import Tombstone, decode_tombstones, encode_tombstones
 from etcdmeta.node.owner.deletions import Inventory, TicketUse
@@ -42,10 +42,6 @@ class DeletionPeers:
         self._node_id = node_id
         self._own = own
         self._client = client
-
-    def may_have_tombstones(self, node_id: int) -> bool:
-        """For a node that has just answered another request."""
-        return node_id == self._node_id or node_id in self._client.deleting_nodes
 
     async def take_inventory(self, node: Destination) -> Inventory:
         if node.node_id == self._node_id:
@@ -94,8 +90,8 @@ class DeletionPeers:
         return self._client.ask(owner, encoding.ERASURE_PATH)
 
     async def require_not_deleted(self, owner: Destination, refused: Batch) -> None:
-        """Raises `RowsDeleted`. The wire has no reason for it, because older routers would mark the owner."""
-        if not self.may_have_tombstones(owner.node_id):
+        """Raises `RowsDeleted` if tombstones explain a refusal. On the wire, older routers would mark for that."""
+        if not self._client.known[owner.node_id].knows_deletions:
             return
         tombstones = await run_in_thread(TombstoneSet, await self.list_tombstones(owner, TicketUse.WRITE))
         covered = await run_in_thread(tombstones.find_covered, refused)

@@ -12,9 +12,10 @@ from pydantic import BaseModel, PositiveFloat
 from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidQuery, QueriesUnsupported
 from etcdmeta.node.data import row_arrow
 from etcdmeta.node.data.pages import PAGE_BYTES
-from etcdmeta.node.data.queries import Answering, Question, check_answer_size
+from etcdmeta.node.data.queries import Question, check_answer_size
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.node.data.selection_json import SelectionBody
+from etcdmeta.node.data.streams import WORKING, Answering
 from etcdmeta.node.storage.answer_memory import report_memory
 from etcdmeta.node.wire import encoding
 from etcdmeta.replication import remote_error
@@ -103,7 +104,7 @@ def raise_if_failure(page: bytes) -> None:
 
 
 async def receive_answer(stream: StreamReader) -> Answering:
-    """Raises what `owner_error` returns, EOFError if the answer is cut off, and a ValueError if it is invalid."""
+    """Decodes an answer. Raises what `owner_error` returns, EOFError if it is cut off, and ValueError if invalid."""
     body = bytearray()
     try:
         while page := await encoding.receive_page(stream):
@@ -112,7 +113,7 @@ async def receive_answer(stream: StreamReader) -> Answering:
                 body += page.removeprefix(_ANSWER)
                 # An answer may count twice, if its first owner has stalled and another one sends it again.
                 check_answer_size(report_memory(stream, len(body)) // 2)
-            yield None
+            yield WORKING
     finally:
         report_memory(stream, 0)
     yield row_arrow.decode_table(body)

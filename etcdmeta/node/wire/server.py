@@ -23,12 +23,13 @@ from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, N
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data import row_arrow, row_json
 from etcdmeta.node.data.batches import Batch
-from etcdmeta.node.data.pages import split_batch
-from etcdmeta.node.data.queries import Answering, Question
+from etcdmeta.node.data.pages import PageBudget
+from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.selection import Selection
+from etcdmeta.node.data.streams import WORKING, Answering, OwnerPages, Working
 from etcdmeta.node.data.tombstones import decode_tombstones, encode_tombstones
 from etcdmeta.node.owner.deletions import TicketUse
-from etcdmeta.node.owner.shards import Differences, ExportIncomplete, GuardedShards, Pages
+from etcdmeta.node.owner.shards import Differences, ExportIncomplete, GuardedShards
 from etcdmeta.node.owner.write_queue import LOOK_SECONDS, Reports, WriteQueue
 from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.access import PortAccess
@@ -278,10 +279,10 @@ def _encode_refusal(refusal: NodeBusy, progress: int) -> web.Response:
 
 
 async def _answer_write(request: web.Request, reports: Reports) -> web.StreamResponse:
-    """The answer is an ordinary one, unless there is progress to report to a sender that can wait."""
+    """Answers when the write has ended, or earlier if there is progress to report to a sender that can wait."""
     async for progress in reports:
         _require_sender(request)
-        if progress is not None and encoding.CAN_WAIT_HEADER in request.headers:
+        if progress is not WORKING and encoding.CAN_WAIT_HEADER in request.headers:
             return await _stream_reports(request, progress, reports)
     return web.Response(status=HTTPStatus.NO_CONTENT)
 
@@ -294,7 +295,7 @@ async def _stream_reports(request: web.Request, first: int, reports: Reports) ->
         try:
             async for progress in reports:
                 _require_sender(request)
-                if progress is not None:
+                if progress is not WORKING:
                     await response.write(encoding.WriteReport(progress=progress).encode())
             result = encoding.WriteReport(is_stored=True)
         except EtcdMetaError as error:
@@ -317,7 +318,7 @@ async def _read_body(request: web.Request) -> bytes:
 
 
 async def _read_selection(request: web.Request) -> Selection:
-    """Many thousands of values take long to check, and the event loop must keep answering writes."""
+    """Decodes the body in a thread, because many thousands of values take long to check."""
     return await run_in_thread(questions.decode_selection, await _read_body(request))
 
 
@@ -328,17 +329,17 @@ async def _stream_differences(request: web.Request, differences: Differences) ->
 
 async def _stream(
     request: web.Request,
-    pages: Pages,
+    pages: OwnerPages,
     encode_json: Callable[[Batch], bytes] = row_json.encode_rows,
     beginning: bytes = b"",
 ) -> web.StreamResponse:
     as_columns = encoding.COLUMNS_TYPE in request.headers.get("Accept", "")
     response = web.StreamResponse(headers={"Content-Type": encoding.COLUMNS_TYPE} if as_columns else None)
 
-    def encode(page: Batch) -> Iterable[bytes]:
-        if not page:
+    def encode(page: Batch | Working) -> Iterable[bytes]:
+        if page is WORKING:
             return [encoding.KEEP_ALIVE]
-        return [row_arrow.encode_batch(page)] if as_columns else map(encode_json, split_batch(page, as_rows=True))
+        return [row_arrow.encode_batch(page)] if as_columns else map(encode_json, PageBudget.AS_ROWS.split(page))
 
     async with aclosing(pages):
         page = await anext(pages, None)  # before the status, so that a refusal can still be reported
@@ -363,13 +364,13 @@ async def _stream(
 async def _stream_answer(
     request: web.Request, answering: Answering, timeout: float | None = None
 ) -> web.StreamResponse:
-    """If the asker has left, the next page cannot be written, which ends the query. The timeout is for a frozen one."""
+    """Sends an answer. The query ends when a page cannot be written, or after ``timeout`` for a frozen asker."""
     response = web.StreamResponse()
     with suppress(ConnectionError, TimeoutError):
         async with aclosing(answering), asyncio.timeout(timeout):
             await response.prepare(request)
             try:
-                while (answer := await anext(answering)) is None:
+                while (answer := await anext(answering)) is WORKING:
                     await response.write(encoding.frame(encoding.KEEP_ALIVE))
                 for content in questions.encode_answer(answer):
                     await response.write(encoding.frame(content))

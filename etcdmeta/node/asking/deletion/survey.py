@@ -16,7 +16,7 @@ from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.asking.deletion.request import DeletionRequest
-from etcdmeta.node.data.queries import Answering
+from etcdmeta.node.data.streams import WORKING, Answering
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.owner.deletions import TicketUse
 from etcdmeta.node.owner.extent import Extent, join_series
@@ -172,10 +172,10 @@ class Survey:
         self._silent_nodes.discard(node_id)
 
     async def _await_answer(self, node_id: int, answering: Answering) -> pa.Table:
-        answer = None
+        answer = WORKING
         try:
             async with aclosing(answering):
-                while answer is None:
+                while answer is WORKING:
                     async with asyncio.timeout(self._times.page_timeout):
                         answer = await anext(answering)
         except TimeoutError:
