@@ -373,7 +373,9 @@ class Agent:
             raise self._failure
 
     async def _wait_for_check_of_suspect_clock(self) -> None:
-        """After a crash, the node can ask for the time only when the lease of its previous process has expired.
+        """Waits until other nodes have checked a clock that seems wrong.
+
+        After a crash, the node can ask for the time only when the lease of its previous process has expired.
 
         A right clock does not wait for that, and no clock waits while etcd fails.
         """
@@ -449,7 +451,7 @@ class Agent:
         return saved
 
     async def _open_store_on_right_etcd(self) -> None:
-        """Raises `Refused` if the node would split its cluster between two etcds."""
+        """Opens the store. Raises `Refused` if the node would split its cluster between two etcds."""
         if self._directory is None or self._membership is None:
             self._open_store()
             return

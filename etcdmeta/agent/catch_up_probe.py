@@ -37,7 +37,7 @@ class CatchUpProbe:
         self._advanced_at = time.monotonic()
 
     async def run(self) -> None:
-        """Call it when the agent is ready. Returns when the node has caught up."""
+        """Waits until the node has caught up. Call it when the agent is ready."""
         throttle = Throttle(shortest=self._times.look, longest=self._times.longest_retry_pause)
         while True:
             throttle.begin_work()

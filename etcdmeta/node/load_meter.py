@@ -79,7 +79,7 @@ class LoadMeter:
         return [owner_id for owner_id, sends in self._open_sends.items() if sends > most / 2]
 
     def measure(self) -> NodeLoad:
-        """Call this regularly. It repeats its last result until the load has changed notably."""
+        """Returns the load. Call this regularly. It repeats its last result until the load has changed notably."""
         with self._lock:
             now = clock.monotonic()
             if now - self._current.began >= self._window / _MAX_PERIODS:

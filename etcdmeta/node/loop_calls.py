@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class LoopCalls:
-    """Create it on the node's event loop. Each call ends, at the latest with `close`."""
+    """Runs coroutines on the loop on which it was created. Each call ends, at the latest with `close`."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()

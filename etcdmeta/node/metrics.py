@@ -84,7 +84,7 @@ class NodeMetrics:
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """The duration includes the time in the intake, because the client waits for that too."""
+        """Measures a write. The duration includes the time in the intake, because the client waits for that too."""
         admitted_at = take_admission_time()
         began = clock.monotonic() if admitted_at is None else admitted_at
         with self._counting_failure(RequestKind.WRITE):

@@ -461,7 +461,7 @@ class DatabaseNode(Agent):
         raise Unavailable("the node has not started yet", remedy="wait until it is ready, or use another node")
 
     async def _wait_for_shards(self) -> GuardedShards:
-        """Other nodes write to this one as soon as it is live, which is a moment before its gate is open."""
+        """Waits a moment for the gate, because other nodes write to this one as soon as it is live."""
         if self._serving is None:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._has_started.wait(), self._times.start_wait)
@@ -489,7 +489,10 @@ class DatabaseNode(Agent):
         await self._start_serving(shards, certificates)
 
     async def _wait_until_seen_as_live(self) -> None:
-        """Until its own cache shows that the node is live, it would take itself for down, and begin no catch-up."""
+        """Waits until the node's own cache shows that it is live.
+
+        Until then it would take itself for down, and begin no catch-up.
+        """
         if self.fence() is not None:  # otherwise it starts without etcd
             with suppress(WaitTimedOut):
                 await run_in_thread(self.store.wait_for, lambda snapshot: snapshot.is_live(self.node_id))
@@ -567,11 +570,11 @@ class DatabaseNode(Agent):
             full_disk.look()
 
     def _find_disk_problem(self) -> str:
-        """The gate finds out at its start whether the disk is the node's own."""
+        """Asks the gate whether the disk is still the node's own. The gate's start checks that by itself."""
         return "" if self._gate is None else self._gate.find_disk_problem()
 
     def _report_damage(self, shard_id: int, reason: str) -> None:
-        """The node checks whatever it reads, so the rest of the shard can still be read."""
+        """Reports partial damage. The node checks whatever it reads, so the rest of the shard can still be read."""
         assert self._gate is not None  # nothing calls the storage before there is one
         self._missing_disk.require_disk()  # the files may be intact on a disk that went away during the call
         self._gate.report_damage(shard_id, reason, is_partial=True)
@@ -587,7 +590,7 @@ class DatabaseNode(Agent):
             await super()._shut_down()
 
     async def _close_storage(self, shards: LocalShards) -> None:
-        """The gate's file stays locked while a call of the storage hangs.
+        """Closes the shards and the gate, whose file stays locked while a call of the storage hangs.
 
         Otherwise the next node in this folder could acknowledge points that a late ``drop`` of this one deletes.
         """

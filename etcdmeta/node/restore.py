@@ -116,7 +116,10 @@ class Restore:
         self.pause = 0.0
 
     def _pause_or_give_up(self, cause: EtcdMetaError) -> None:
-        """A restore that has not begun is refused like any write, so that no new ones pile up in a busy node."""
+        """Sets the pause after a failed write, or raises its cause.
+
+        A restore that has not begun is refused like any write, so that no new ones pile up in a busy node.
+        """
         if self._failing_since is None:
             self._failing_since = clock.monotonic()
         has_begun = self.stored_rows + self._refused_rows > 0

@@ -118,7 +118,7 @@ class Front:
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
     async def _check_policy_exists(self, database: str, policy: str) -> None:
-        """Raises `NotFound`. Clients discard their points then, so the cache alone must not decide."""
+        """Raises `NotFound` if etcd lacks the policy. Clients discard points then, so the cache must not decide."""
         store = self._node.store
         try:
             store.latest().policy(database, policy)

@@ -82,7 +82,10 @@ class Backlog:
         return entry
 
     def remove(self, entry: Entry, *, is_finished: bool) -> None:
-        """``is_finished``: False if the write has failed or was given up, which says nothing about the pace."""
+        """Removes a write that has ended.
+
+        ``is_finished``: False if the write has failed or was given up, which says nothing about the pace.
+        """
         del self._entries[entry]
         self._bytes -= entry.size
         if is_finished:

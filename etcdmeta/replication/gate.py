@@ -142,7 +142,7 @@ class Gate:
         return self._admission(_Use.EXPORT, ticket)
 
     def prepare_resume(self, ticket: Ticket | str) -> Callable[[], Admission]:
-        """For a `read` or `export` that must not stay inside while it waits for its receiver. Call it in their block.
+        """Lets a `read` or `export` leave the gate while it waits for its receiver. Call it in their block.
 
         Then leave the block, and read each page, and the end of the shard, inside ``with resume():``. That works even
         if the node no longer owns the shard. It raises `StaleRoute` once a deletion or salvage of the shard has begun.

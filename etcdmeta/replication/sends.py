@@ -149,7 +149,7 @@ class SendMonitor:
 
     @contextmanager
     def calling(self, send: Send[P]) -> Iterator[None]:
-        """Around one call of the database's ``send``. Takes its exception as the answer."""
+        """Follows one call of the database's ``send``, and takes its exception as the answer."""
         with self._lock:
             node = self._nodes[send.to.node_id]
             send.started_at = clock.monotonic()
@@ -176,7 +176,10 @@ class SendMonitor:
             self.waiting_sends -= 1
 
     def on_return(self, send: Send[P], result: object) -> None:
-        """Only None counts as stored. A result may be a coroutine that never ran, or an answer that nobody checked."""
+        """Records the result of a call.
+
+        Only None counts as stored. A result may be a coroutine that never ran, or an answer that nobody checked.
+        """
         if result is not None:
             send.error = SendMisused(type(result).__name__)
             return
@@ -206,7 +209,7 @@ class SendMonitor:
     # --- Who is at fault
 
     def excuse(self, sends: Iterable[Send[P]], seconds: float) -> None:
-        """The router itself was held up for the last ``seconds``. A long time does not count against the owners.
+        """Leaves the last ``seconds`` out of the lateness of owners, if the router itself was held up for long.
 
         Short ones do, or a router that is always a little late would never mark an owner.
         """
@@ -220,7 +223,7 @@ class SendMonitor:
             send.excused_until = min(now, blamed_since + seconds)
 
     def find_lateness(self, send: Send[P]) -> Lateness | None:
-        """None if the send has an answer, or if its owner is not at fault."""
+        """Returns how late a send is. None if it has an answer, or if its owner is not at fault."""
         late = self._describe_if_late(send)
         return None if late is None else find_lateness(late, clock.monotonic(), self.timeout)
 
@@ -264,7 +267,7 @@ class SendMonitor:
     # --- Nodes that have fallen silent
 
     def on_silence(self, send: Send[P], snapshot: Snapshot) -> None:
-        """The node was silent at one send. If it was so at all, the next writes do not wait for it."""
+        """Records that a send met silence. If the node has answered no other, the next writes do not wait for it."""
         with self._lock:
             node, now = self._nodes[send.to.node_id], clock.monotonic()
             if node.progress.at + self.timeout <= now:

@@ -32,7 +32,7 @@ _admitted: ContextVar[AdmittedWrite | None] = ContextVar("admitted", default=Non
 
 
 def take_admission_time() -> float | None:
-    """Since when the calling task's request is in the intake with its body, by `clock.monotonic`.
+    """Returns since when the calling task's request is in the intake with its body, by `clock.monotonic`.
 
     None outside of `Intake.admit`, and after the first call: only the first write of a request has waited so long.
     """
@@ -115,7 +115,9 @@ class AdmittedWrite:
         return self._intake.bytes <= MAX_BYTES // 2
 
     async def wait_for_turn(self, has_left: Callable[[], bool]) -> None:
-        """Raises `NodeBusy` after too long a wait, and `Unavailable` if the client has left meanwhile.
+        """Waits until the request may be parsed and written.
+
+        Raises `NodeBusy` after too long a wait, and `Unavailable` if the client has left meanwhile.
 
         The node admits a whole burst, because it cannot know yet how long these requests will take.
         """

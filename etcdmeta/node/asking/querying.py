@@ -100,7 +100,10 @@ def _check_request(request: object) -> None:
 
 
 def _join_answers(answers: Sequence[pa.Table]) -> pa.Table:
-    """An answer without rows does not count, because a storage may have had to guess its types."""
+    """Returns the answers as one table.
+
+    An answer without rows does not count, because a storage may have had to guess its types.
+    """
     first, *others = [answer for answer in answers if answer] or answers[:1]
     for other in others:
         if other.column_names != first.column_names:  # Arrow would fill a missing column with nulls.

@@ -34,7 +34,7 @@ class SlowOwners:
         self._extra_requests: defaultdict[int, set[asyncio.Future[Any]]] = defaultdict(set)
 
     def record_stall(self, node_id: int) -> None:
-        """The node gave no answer, or an owner that was asked later answered first."""
+        """Remembers that the node gave no answer, or that an owner which was asked later answered first."""
         self._stalled_at[node_id] = clock.monotonic()
 
     def last_stall(self, node_id: int) -> float:
@@ -43,7 +43,7 @@ class SlowOwners:
         return stalled_at if self._is_recent(stalled_at) else -math.inf
 
     def record_extra_wait(self, node_id: int, seconds: float) -> None:
-        """An extra request has ended. The node needs at least ``seconds`` for a page, or was of no use in that time."""
+        """Remembers that an extra request to the node needed ``seconds`` for a page, or was of no use in that time."""
         self._extra_waits[node_id] = _Wait(seconds, clock.monotonic())
 
     def patience_before(self, node_id: int) -> float:

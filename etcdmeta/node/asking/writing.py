@@ -78,7 +78,7 @@ class _Outcome:
             self.failures.append((array("q", sorted(new)), cause))
 
     def count_acknowledged(self, piece: Piece) -> int:
-        """Call this before the next piece begins."""
+        """Returns how many points of the piece are safe. Call this before the next piece begins."""
         return piece.end - piece.start - len(self._failed_in_piece)
 
     def make_error(self, total: int) -> NotAcknowledged:
@@ -123,7 +123,7 @@ class PointWriter:
         """They convert the points. The event loop must keep answering other nodes, or they mark this one."""
 
     async def write_points(self, points: Sequence[AnyPoint], options: WriteOptions) -> None:
-        """`write`, whose error has the points themselves."""
+        """Writes like `write`, with an error that has the points themselves."""
         try:
             await self.write(open_points(points), options)
         except NotAcknowledged as error:
@@ -151,7 +151,7 @@ class PointWriter:
             raise outcome.make_error(source.total)
 
     async def _write_stream(self, source: PointSource, options: WriteOptions) -> None:
-        """A stream may wait for any time. So it has a thread of its own, and gets versions as its points arrive."""
+        """Writes a stream, which gets versions as its points arrive. It may wait for long, so not in a batch thread."""
         outcome, pieces = _Outcome(), read_pieces(source)
         try:
             while outcome.stopped_by is None and (piece := await run_in_thread(next, pieces, None)):
@@ -226,7 +226,7 @@ class PointWriter:
     async def _refuse_deleted(
         self, piece: Piece, rows: pa.RecordBatch, tombstones: TombstoneSet, outcome: _Outcome
     ) -> None:
-        """Only the covered rows fail. The others keep their versions, because new ones could undo a later write."""
+        """Fails only the covered rows. The others keep their versions, because new ones could undo a later write."""
         covered = await self._threads.run(tombstones.find_covered, rows)
         if others := rows.filter(pc.invert(covered)):
             piece.unsent.appendleft(others)

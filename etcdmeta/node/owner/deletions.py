@@ -25,7 +25,10 @@ class TicketUse(StrEnum):
 
 
 class Inventory(BaseModel):
-    """``shards``: those of which a node has files. ``missing_method``: what its storage lacks for deletions."""
+    """What a node says about itself before a deletion.
+
+    ``shards``: those of which a node has files. ``missing_method``: what its storage lacks for deletions.
+    """
 
     shards: list[int]
     missing_method: str = ""
@@ -36,7 +39,7 @@ class TombstonesFirst(ShardUnavailable):
 
 
 class GuardedDeletions:
-    """The methods raise the errors of `Admission` and of `LocalShards`."""
+    """Does this node's part of deletions. The methods raise the errors of `Admission` and of `LocalShards`."""
 
     def __init__(self, gate: Gate, shards: LocalShards) -> None:
         self._gate = gate
@@ -56,7 +59,7 @@ class GuardedDeletions:
             raise NodeBusy(error.message, value=ticket.shard_id, remedy=error.remedy) from error
 
     async def require_no_tombstones(self, ticket: Ticket) -> None:
-        """Before an export to an asker that has fetched none. Later ones go to it as they go to this node."""
+        """Refuses an export to an asker that lacks the tombstones. Later ones go to it as they go to this node."""
         if await self.list_tombstones(ticket, TicketUse.EXPORT):
             raise TombstonesFirst(
                 f"shard {ticket.shard_id} has deleted points, and the asking node does not know deletions",

@@ -23,7 +23,9 @@ _HASH_BYTES = 8
 
 
 class Extent(NamedTuple):
-    """``series`` has a hash of each key, because several shards can have the same series.
+    """The selected rows of one copy, counted.
+
+    ``series`` has a hash of each key, because several shards can have the same series.
 
     ``version`` is the greatest one of the selected rows, and ``tombstone_version`` that of all the copy's tombstones.
     """
@@ -35,7 +37,7 @@ class Extent(NamedTuple):
 
     @classmethod
     def from_answer(cls, answer: pa.Table) -> Extent:
-        """Raises `ShardUnavailable`."""
+        """Decodes the answer of `measure_extent`. Raises `ShardUnavailable`."""
         if answer.schema != _SCHEMA or len(answer) != 1 or not answer.drop_null():
             raise ShardUnavailable("it sent an invalid count")
         (numbers,) = answer.drop_columns("series").to_pylist()

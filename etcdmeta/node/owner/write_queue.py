@@ -53,7 +53,7 @@ class WriteQueue:
         self._waiting: dict[asyncio.Task[None], _Waiting] = {}
 
     def find_refusal(self) -> NodeBusy | None:
-        """None if there is room for another write."""
+        """Returns the error for another write, or None if there is room for it."""
         try:
             self._backlog.require_room(self._node_id)
         except NodeBusy as refusal:

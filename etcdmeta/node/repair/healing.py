@@ -86,7 +86,10 @@ class RowHealing:
         return snapshot.is_held or bool(shard.data_losses) or owner is None or owner.serves
 
     async def _has_all_rows(self, other: Destination, shard_id: int) -> bool:
-        """Raises an error if the other owner cannot read its whole copy."""
+        """Returns whether the other owner has all rows that can be read here.
+
+        Raises an error if the other owner cannot read its whole copy.
+        """
         # As a request that is sent to nobody, this counts all rows that the owner lacks, also those without a checksum.
         job = ShareJob(shard_id, compare_with=(other,), send_to=(), is_requested=True)
         comparison = RowSharing(self._shards, self._peers, job, self._times)

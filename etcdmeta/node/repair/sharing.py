@@ -97,7 +97,9 @@ class RowSharing:
         self._withheld: Counter[int] = Counter()
 
     async def run(self) -> ShareResult:
-        """Raises the errors of `Peers` and `LocalShards`, and of `IntactRows.require_fit_to_give`.
+        """Compares and sends all rows.
+
+        Raises the errors of `Peers` and `LocalShards`, and of `IntactRows.require_fit_to_give`.
 
         Other damage of this node's copy is only reported, and the owners get all its intact rows.
         """
@@ -185,7 +187,7 @@ class RowSharing:
                 await self._send(owner, part)
 
     async def _send(self, owner: Destination, rows: Batch) -> None:
-        """Being busy is not a fault of the owner. The job is cancelled if this makes no progress for very long."""
+        """Sends rows, and repeats that while the owner is busy. A job without progress is cancelled in the end."""
         for refusals in itertools.count(1):
             try:
                 await self._peers.write(owner, rows)
@@ -197,7 +199,7 @@ class RowSharing:
                 return
 
     async def _compare(self, page: _Page) -> dict[int, _Lacking]:
-        """By the id of the node."""
+        """Returns which rows of the page each owner lacks, by the id of its node."""
         return {owner.node_id: await self._compare_with(owner, page) for owner in self._job.compare_with}
 
     async def _compare_with(self, owner: Destination, page: _Page) -> _Lacking:

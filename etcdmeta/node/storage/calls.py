@@ -30,7 +30,7 @@ _LOG_INTERVAL_SECONDS = 60.0
 
 
 class StorageCalls:
-    """Belongs to one event loop. ``on_failure`` is called in a thread, for each error that is the node's own.
+    """Runs the calls of the storage. ``on_failure`` is called in a thread, for each error that is the node's own.
 
     ``require_disk`` runs in the thread before and after each call, and raises `ShardUnavailable` to refuse it.
     ``on_duration`` gets the method and the seconds of each call, without the wait for its turn.
@@ -58,7 +58,7 @@ class StorageCalls:
         """By the method of the storage and the type of its error."""
 
     def close(self) -> None:
-        """All calls fail from now on, also those that are waiting. Threads that are inside the storage continue."""
+        """Makes all calls fail from now on, also those that are waiting. Threads inside the storage continue."""
         self._is_closed = True
         self._turns.refuse(self._find_refusal)
         for result in self._running:
@@ -71,7 +71,9 @@ class StorageCalls:
         self._threads.join()
 
     async def run(self, call: Call, work: Callable[[], T]) -> T:
-        """Raises only `ShardUnavailable` and `PointsRefused`.
+        """Runs ``work`` in a thread, when it has the shard's turn.
+
+        Raises only `ShardUnavailable` and `PointsRefused`.
 
         A thread cannot be interrupted, so the shard's turn lasts until the work returns, even if this has raised. Any
         later call for the shard therefore sees its effect, and the caller need not stay in the gate.
@@ -94,7 +96,7 @@ class StorageCalls:
             raise refusal
 
     def _find_refusal(self, shard_id: int | None) -> ShardUnavailable | None:
-        """Why a call would wait for an unlimited time."""
+        """Returns the error for a call that would wait for an unlimited time."""
         stuck = self._hangs.stuck
         if self._is_closed:
             return make_stopping_refusal()
@@ -165,7 +167,7 @@ class StorageCalls:
             self._require_disk()
 
     def _is_log_due(self, method: str, error: BaseException) -> bool:
-        """A failing disk must not flood the log."""
+        """Returns whether to log this failure. A failing disk must not flood the log."""
         kind, now = (method, type(error)), clock.monotonic()
         if now < self._next_log_times.get(kind, now):
             return False
@@ -187,7 +189,7 @@ def submit_call(threads: Threads, work: Callable[[], T]) -> asyncio.Future[T]:
 
 
 async def _wait_for(call: Call, timer: HangTimer[Any]) -> None:
-    """A cancellation takes effect only when the call has returned or hangs."""
+    """Waits for a call. A cancellation takes effect only when the call has returned or hangs."""
     try:
         if call.ends_at_hang:
             await timer.wait()

@@ -147,6 +147,6 @@ class LocalDeletions:
 
 
 def _take_error(task: asyncio.Task[None]) -> None:
-    """It is in the log already, and `resume_erasures` tries again. Without this, asyncio would log it, too."""
+    """Keeps asyncio from logging the error. It is in the log already, and `resume_erasures` tries again."""
     if not task.cancelled():
         task.exception()

@@ -94,7 +94,10 @@ class Erasure:
             end.narrow()
 
     def _find_keys(self, page: Batch) -> Batch:
-        """Also the keys of newer rows, because an older file may still have the rows that these have overwritten."""
+        """Returns the keys that the tombstones select, each with their version.
+
+        That includes the keys of newer rows, because an older file may still have the rows that these have overwritten.
+        """
         if not page:
             return NO_ROWS
         versions = self._tombstones.find_versions(page)

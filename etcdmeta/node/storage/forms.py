@@ -47,7 +47,7 @@ class RowShard:
         return bool(self._read(FIRST_KEY, MAX_TIME, 1))
 
     def scan(self, after: RowKey, end: int, limit: int) -> Batch:
-        """One page. Raises `ShardDamaged` unless its rows are intact and in order."""
+        """Returns one page. Raises `ShardDamaged` unless its rows are intact and in order."""
         return batches.from_rows(self.scan_rows(after, end, limit))
 
     def scan_selected(self, after: RowKey, end: int, limit: int, selection: Selection) -> Batch | RowKey:
@@ -143,7 +143,10 @@ class ColumnShard:
 
 
 def _take_first_rows(result: Any) -> Batch:
-    """A stream may have a file open, which it must release before the next call for its shard."""
+    """Returns the first batch of a scan's result, and closes a stream.
+
+    A stream may have a file open, which it must release before the next call for its shard.
+    """
     if isinstance(result, pa.RecordBatch | pa.Table):
         return batches.to_batch(result) if result.num_rows else batches.NO_ROWS
     # The conversion would turn a `ShardDamaged` of the stream into an error of Arrow.

@@ -56,11 +56,11 @@ class IntactRows:
     # --- Reading
 
     def read_all(self) -> BlockingPages:
-        """All intact rows that are not deleted. The pages have no order, may repeat rows, and may be empty."""
+        """Yields all intact rows that are not deleted. The pages have no order, may repeat rows, and may be empty."""
         yield from self._recover(self.scan())
 
     def scan(self) -> BlockingPages:
-        """The intact rows that scans reach, in the order of their keys. They include deleted ones, as digests do."""
+        """Yields the intact rows that scans reach, in the order of their keys. As in digests, deleted ones count."""
         self._reached = FIRST_KEY
         while self._reached.time < self._end.time:
             self._end.narrow()
@@ -72,7 +72,7 @@ class IntactRows:
             yield rows
 
     def read_skipped(self) -> BlockingPages:
-        """What `read_all` adds to a finished `scan`. It leaves out the times that were scanned without an error."""
+        """Yields what `read_all` adds to a finished `scan`, without the times that were scanned without an error."""
         for rows in self._recover(iter(())):
             times = rows["time"]
             is_near_damage = pc.and_(
@@ -138,7 +138,7 @@ class IntactRows:
         return rows
 
     def _try_to_scan(self, after: RowKey, limit: int) -> Batch | None:
-        """Empty at the end of the shard, and None if there is only damage."""
+        """Returns the valid rows of a page: none at the end of the shard, and None if there is only damage."""
         try:
             valid = self.shard.scan_valid(after, limit)
         except ShardDamaged:

@@ -137,7 +137,10 @@ class _RowFeed:
         await self.calls.close(timeout=0)
 
     def raise_failure(self) -> None:
-        """The storage's library may have turned the error into one of its own, or taken it for the end of the rows."""
+        """Raises the error of the rows, if they had one.
+
+        The storage's library may have turned it into one of its own, or taken it for the end of the rows.
+        """
         if self._failure is not None:
             raise self._failure
 
@@ -183,5 +186,8 @@ def _load_answer(answer: object) -> pa.Table:
 
 
 def _shares_buffers(table: pa.Table) -> bool:
-    """On the wire, each batch would repeat its dictionaries, or all texts that its views refer to."""
+    """Returns whether the batches may have dictionaries or views.
+
+    On the wire, each batch would repeat its dictionaries, or all texts that its views refer to.
+    """
     return not all(pa.types.is_primitive(kind) or pa.types.is_string(kind) for kind in table.schema.types)

@@ -49,7 +49,7 @@ class FilesState:
 
 @dataclass(slots=True)
 class ShardState:
-    """Any thread may read it, but only a call that has the shard's turn may change it."""
+    """The state of one shard. Any thread may read it, but only a call that has the shard's turn may change it."""
 
     files: FilesState = field(default_factory=FilesState)
     tombstones: TombstoneFile | None = None

@@ -479,7 +479,7 @@ def _keep_selected(page: Batch, selection: Selection) -> Batch:
 
 
 def _make_query_check(shard_id: int) -> Call:
-    """It does not count as a scan, because these quick calls would make a slow scan look like a hang."""
+    """Makes a call that does not count as a scan. These quick ones would make a slow scan look like a hang."""
     return Call("stat", shard_id, Purpose.READ)
 
 

@@ -36,7 +36,7 @@ class RangeSlices:
             start = stop
 
     def timed(self, work: Callable[[], T]) -> Callable[[], T]:
-        """The time is taken in the thread that does the work, so that waiting for a turn does not count."""
+        """Makes the work time itself, in its thread, so that waiting for a turn does not count."""
 
         def run() -> T:
             began = clock.monotonic()

@@ -54,7 +54,7 @@ class StreamEncoder:
         self._has_begun = False
 
     def encode(self, rows: pa.RecordBatch) -> bytes:
-        """``rows`` have the columns of `STREAM_SCHEMA`. This blocks."""
+        """Returns the messages for ``rows``, which have the columns of `STREAM_SCHEMA`. This blocks."""
         return b"".join(self._encode_page(page) for page in PageBudget.AS_COLUMNS.split(rows))
 
     def finish(self) -> bytes:

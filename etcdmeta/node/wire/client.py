@@ -208,7 +208,10 @@ async def relay(own: AsyncGenerator[T, None], convert: _ConvertError) -> AsyncGe
 
 @contextmanager
 def as_remote_errors(convert: _ConvertError = remote_error) -> Iterator[None]:
-    """The router must judge this node like any other. A closed gate, for example, is a reason to mark it."""
+    """Turns this node's own errors into those that it would send.
+
+    The router must judge this node like any other. A closed gate, for example, is a reason to mark it.
+    """
     try:
         yield
     except EtcdMetaError as error:

@@ -36,7 +36,7 @@ class RowsDeleted(PointsRefused):
 
 
 class DeletionPeers:
-    """The methods raise what `remote_error` returns, and `DeletionsUnknown`."""
+    """Sends the requests for deletions. The methods raise what `remote_error` returns, and `DeletionsUnknown`."""
 
     def __init__(self, node_id: int, own: GuardedShards, client: NodeClient) -> None:
         self._node_id = node_id

@@ -146,7 +146,7 @@ class Peers:
     def export_differences(
         self, source: Destination, comparison: Comparison, *, has_tombstones: bool
     ) -> AbstractAsyncContextManager[Differences]:
-        """`read_differences` for a copy. Unless the copy has fetched them, entering may raise `TombstonesFirst`."""
+        """Compares for a copy. Unless that has fetched the tombstones, entering may raise `TombstonesFirst`."""
         query = f"&{encoding.HAS_TOMBSTONES}=1" if has_tombstones else ""
         return self._compare(source, encoding.EXPORT_DIFFERENCES_PATH, comparison, query)
 

@@ -266,7 +266,7 @@ def _is_for_nodes(request: web.Request) -> bool:
 
 
 async def _wait_for_room(request: web.Request, writes: WriteQueue) -> None:
-    """An older router would mark this node for `NodeBusy`. So its request waits, and its body stays unread."""
+    """Holds the write of an older router, with its body unread. That router would mark this node for `NodeBusy`."""
     while writes.find_refusal() is not None:
         _require_sender(request)
         await asyncio.sleep(LOOK_SECONDS)
@@ -305,7 +305,10 @@ async def _stream_reports(request: web.Request, first: int, reports: Reports) ->
 
 
 def _require_sender(request: web.Request) -> None:
-    """A sender that has left has acknowledged nothing, so its write need not keep others waiting."""
+    """Raises `Unavailable` if the sender has left.
+
+    It has acknowledged nothing then, so its write need not keep others waiting.
+    """
     if request.transport is None or request.transport.is_closing():
         raise Unavailable("the sender has disconnected")
 
@@ -409,7 +412,7 @@ def _get_ticket_use(request: web.Request) -> TicketUse:
 
 
 def get_time_range(request: web.Request) -> tuple[int, int]:
-    """The parameters ``start`` and ``end``; by default all times. Raises `InvalidInput`."""
+    """Returns the parameters ``start`` and ``end``; by default all times. Raises `InvalidInput`."""
     return _get_time(request, "start", MIN_TIME), _get_time(request, "end", MAX_TIME)
 
 

@@ -178,7 +178,7 @@ class Deletion:
     # --- The history
 
     async def _record_beginning(self, result: DeletionResult) -> None:
-        """The entry comes first, so that not even a crash can leave deleted points without one."""
+        """Tells the history. That comes first, so that not even a crash can leave deleted points without an entry."""
         try:
             await run_in_thread(self._record, BeginDeletion, result)
         except OutcomeUnknown as error:
