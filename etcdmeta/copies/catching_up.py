@@ -45,7 +45,9 @@ class _Drawbacks(NamedTuple):
 
 
 class CatchingUp(NodeJob):
-    """Begins these copies, at most ``at_once`` at a time, the newest shards first. `Copier` keeps ``running`` current.
+    """Begins the copies by which the node catches up, at most ``at_once`` at a time, the newest shards first.
+
+    `Copier` keeps ``running`` current.
 
     Shards that keep failing, as on a full disk, take turns until one succeeds, so that they do not flood the ledger.
 
@@ -78,9 +80,12 @@ class CatchingUp(NodeJob):
         return Urgency.USUAL
 
     async def step(self) -> Sleep:
-        """If an older agent does not know the command, the step fails. So all shards pause, and not only this one."""
+        """Begins the next copy, if one is due.
+
+        If an older agent does not know the command, the step fails. So all shards pause, and not only this one.
+        """
         await self._announce_gate()
-        command = self.find_next()
+        command = await self._context.threads.run(self.find_next)
         if command is None:
             return Sleep(self._context.times.check)
         log.info("node %d catches up at shard %d", self._context.node_id, command.shard_id)
@@ -88,7 +93,10 @@ class CatchingUp(NodeJob):
         return Sleep(0)
 
     async def _announce_gate(self) -> None:
-        """The gate may have started while etcd was read-only, or a restore may have lost the fact."""
+        """Records that the node uses the gate, if the metadata does not say so.
+
+        The gate may have started while etcd was read-only, or a restore may have lost the fact.
+        """
         context = self._context
         node, now = context.store.latest().find_node(context.node_id), context.monotonic()
         if node is not None and not node.uses_gate and self._announce_at <= now:
@@ -96,7 +104,10 @@ class CatchingUp(NodeJob):
             await self._context.threads.run(announce_gate, context.store, context.node_id)
 
     def find_next(self) -> BeginCatchUp | None:
-        """The copy to begin now, if any. It counts as tried. If there is none, the log says why."""
+        """Chooses the copy to begin now, which counts as tried. If there is none, the log says why.
+
+        This looks at all waiting shards, so a step calls it in a thread.
+        """
         context, node_id = self._context, self._context.node_id
         snapshot, now = context.store.latest(), context.monotonic()
         running = {copy.shard.id for copy in self._running.find_all() if copy.is_catch_up}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 
@@ -18,6 +19,7 @@ from etcdmeta.copies.copy_requests import (
     CopyKey,
     RequestedCopies,
     RequestedCopy,
+    find_requested_copy,
     is_copied_by_plan,
     is_useless,
     replacement_source,
@@ -67,7 +69,7 @@ class Copier(NodeJob):
 
     async def step(self) -> Sleep:
         """Cancels the copies that are no longer requested, and starts others."""
-        requested = {copy.key: copy for copy in self._requested.find_all()}
+        requested = await self._context.threads.run(self._list_requested)
         snapshot, now = self._context.store.latest(), clock.monotonic()
         if self._context.gate is not None and snapshot.has_unaccepted_restore:
             requested = {}  # the gates of the sources would refuse
@@ -75,13 +77,11 @@ class Copier(NodeJob):
         disk = snapshot.disk_usage(self._context.node_id)
         self._retries.keep_only(lambda key, retry: key in requested and not _has_more_room(disk, retry))
         for key, task in self._running.items():
-            if key not in requested and key not in self._reporting_result:
+            if key in requested:
+                self._check_running(snapshot, requested[key], task)
+            elif key not in self._reporting_result:
                 cancel_once(task)
-        for key, copy in requested.items():
-            if key in self._running:
-                self._restart_if_outdated(snapshot, copy, self._running[key])
-            elif len(self._running) < self._at_once and not self._retries.is_pausing(key, now):
-                self._start_if_free(copy, disk)
+        self._start_copies(snapshot, requested.values(), now)
         if self._running:
             # The time in which a source may return to etcd ends without any change of the metadata.
             return Sleep(self._context.times.check)
@@ -89,6 +89,32 @@ class Copier(NodeJob):
 
     async def close(self) -> None:
         await cancel_all([*self._running.values(), *self._source_checks.values()])
+
+    def _list_requested(self) -> dict[CopyKey, RequestedCopy]:
+        return {copy.key: copy for copy in self._requested.find_all()}
+
+    def _find_current(self, snapshot: Snapshot, listed: RequestedCopy) -> RequestedCopy | None:
+        """Returns the copy as the snapshot has it, or None if its request has ended since it was listed.
+
+        The news of that end leads to another step.
+        """
+        copy = find_requested_copy(snapshot, self._context.node_id, listed.shard.id)
+        return copy if copy is not None and copy.key == listed.key else None
+
+    def _check_running(self, snapshot: Snapshot, listed: RequestedCopy, task: asyncio.Task[None]) -> None:
+        if (copy := self._find_current(snapshot, listed)) is not None:
+            self._restart_if_outdated(snapshot, copy, task)
+
+    def _start_copies(self, snapshot: Snapshot, requested: Iterable[RequestedCopy], now: float) -> None:
+        for listed in requested:
+            if len(self._running) >= self._at_once:
+                return
+            if listed.key in self._running or self._retries.is_pausing(listed.key, now):
+                continue
+            copy = self._find_current(snapshot, listed)
+            if copy is None:
+                return  # The list is outdated, and the next step has a new one.
+            self._start_if_free(copy, snapshot.disk_usage(self._context.node_id))
 
     def _start_if_free(self, copy: RequestedCopy, disk: DiskUsage | None) -> None:
         """An earlier attempt may not have ended yet, or another job may be working on the shard."""
@@ -133,11 +159,14 @@ class Copier(NodeJob):
         return 0 if other_source and await self._may_source_return(snapshot, copy) else other_source
 
     async def _may_source_return(self, snapshot: Snapshot, copy: RequestedCopy) -> bool:
-        """A lapsed lease says nothing about the source while this node, or all nodes, are just returning to etcd."""
+        """Whether the source may only seem to be down.
+
+        A lapsed lease says nothing about the source while this node, or all nodes, are just returning to etcd.
+        """
         source = copy.shard.owner(copy.source)
         if source is None or not source.has_intact_copy or snapshot.is_storage_unusable(copy.source):
             return False
-        if copy.source in find_returning_nodes(snapshot, self._context.clock.now()):
+        if copy.source in await self._context.threads.run(find_returning_nodes, snapshot, self._context.clock.now()):
             return True
         if self._context.commits.fence is None:
             return False
@@ -150,7 +179,7 @@ class Copier(NodeJob):
         context, shard_id = self._context, copy.shard.id
         snapshot = context.store.latest()
         reason = f"its source, node {copy.source}, {_describe_unusable_source(snapshot, copy)}"
-        if is_copied_by_plan(snapshot, copy, context.node_id):
+        if await context.threads.run(is_copied_by_plan, snapshot, copy, context.node_id):
             log.info("the copy of shard %d ends: %s; its plan starts a new attempt", shard_id, reason)
             await self._fail_attempt(copy, reason)
         else:
@@ -203,7 +232,7 @@ class Copier(NodeJob):
     async def _fetch(
         self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter, claim: Claim
     ) -> BaseException | None:
-        """Returns why that has failed. Raises `StoreClosed`."""
+        """Fetches the shard. Returns why that has failed, or None. Raises `StoreClosed`."""
         context = self._context
         try:
             if not copy.progress_revision:

@@ -115,7 +115,7 @@ class ProgressReporter:
             return
 
     def _put(self, record: CopyProgress) -> None:
-        """Raises `CopyCancelled`, and the errors of the store."""
+        """Writes the progress record. Raises `CopyCancelled`, and the errors of the store."""
         absolute = self._store.keyspace.absolute
         key = absolute(keys.progress(record.database_id, record.policy_id, record.shard_id, record.node_id))
         copy, fence = self._copy, self._fence()

@@ -56,12 +56,15 @@ class RequestedCopies:
     """Keeps track of the copies that are requested of a node or, with another ``status``, of those that have failed.
 
     The first call of `find_all` scans all shard groups. Later calls only look at those that were changed since.
+    Thread-safe.
     """
 
     def __init__(self, store: MetaStore, node_id: int, status: OwnerStatus = OwnerStatus.COPYING) -> None:
         self._status = status
         self._store = store
         self._node_id = node_id
+        self._search_lock = threading.Lock()
+        """A search takes the changes, so a second one at the same time would miss them."""
         self._lock = threading.Lock()
         self._must_scan_all = True
         self._changed_groups: set[int] = set()
@@ -75,16 +78,17 @@ class RequestedCopies:
             self._changed_groups |= changed
 
     def find_all(self) -> list[RequestedCopy]:
-        """The requested copies, oldest first."""
-        with self._lock:
-            must_scan_all, self._must_scan_all = self._must_scan_all, False
-            changed_groups, self._changed_groups = self._changed_groups, set()
-        try:
-            return self._find(must_scan_all, changed_groups)
-        except Exception:
+        """Returns the requested copies, oldest first. This can take long, so call it in a thread."""
+        with self._search_lock:
             with self._lock:
-                self._must_scan_all = True  # the changes were taken, and not followed
-            raise
+                must_scan_all, self._must_scan_all = self._must_scan_all, False
+                changed_groups, self._changed_groups = self._changed_groups, set()
+            try:
+                return self._find(must_scan_all, changed_groups)
+            except Exception:
+                with self._lock:
+                    self._must_scan_all = True  # the changes were taken, and not followed
+                raise
 
     def _find(self, must_scan_all: bool, changed_groups: set[int]) -> list[RequestedCopy]:
         snapshot = self._store.latest()  # after taking the changes, so that it contains all of them

@@ -84,7 +84,10 @@ class Claim:
 
 
 class CopyRoom:
-    """Belongs to one event loop. A node that does not report its disk always has room."""
+    """Runs copies for as long as the disk has room for them.
+
+    It belongs to one event loop. A node that does not report its disk always has room.
+    """
 
     def __init__(self, context: JobContext) -> None:
         self._context = context
@@ -117,7 +120,10 @@ class CopyRoom:
         _require_room(claim)
 
     async def _run_watched(self, claim: Claim, work: Awaitable[None]) -> None:
-        """A transfer need not report, and one in another process does not get the errors of its reports."""
+        """Awaits the work, and ends it when the disk has no more room.
+
+        A transfer need not report, and one in another process does not get the errors of its reports.
+        """
 
         async def watch() -> None:
             with suppress(CopyCancelled):
@@ -173,7 +179,10 @@ class CopyRoom:
         return [other for other in older if other.is_new and not (other.missing or other.may_not_fit)]
 
     async def _look(self) -> DiskUsage | None:
-        """The node's report is too coarse for a fast copy. So this measures where the gate has its file, if it can."""
+        """Returns how full the disk is, or None if the node does not report that.
+
+        The node's report is too coarse for a fast copy. So this measures where the gate has its file, if it can.
+        """
         context = self._context
         # The report disappears with a lease, while the copy goes on.
         self._reported = context.store.latest().disk_usage(context.node_id) or self._reported

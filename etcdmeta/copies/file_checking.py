@@ -61,7 +61,7 @@ class FileChecking(NodeJob):
         return check.request if check is not None and check.request > check.answered else 0
 
     async def _check_files(self, snapshot: Snapshot) -> str:
-        """Returns why the database could not look at all shards that the node serves, or ""."""
+        """Has the database look at all shards that the node serves. Returns why it could not, or ""."""
         shard_ids = await self._context.threads.run(self._list_intact_copies, snapshot)
         try:
             await fail_if_cancelled_within(self._context.transfer.check_files(shard_ids))

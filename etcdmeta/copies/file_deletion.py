@@ -54,8 +54,9 @@ class _Decision(NamedTuple):
 
 
 class FileDeletion(NodeJob):
-    """Looks at the files every ``look_every`` seconds, and soon after a change that concerns them.
+    """Deletes the files of shards that the node no longer owns.
 
+    It looks at the files every ``look_every`` seconds, and soon after a change that concerns them.
     With a ``grace`` of None, it deletes only what an operator asks for.
     """
 
@@ -76,6 +77,7 @@ class FileDeletion(NodeJob):
             "deleting the files",
             self._delete,
             self.wake,
+            context.threads,
             first_pause=context.times.first_retry,
             longest_pause=look_every,
         )
@@ -83,6 +85,7 @@ class FileDeletion(NodeJob):
             "the hand-over",
             self._hand_over_and_delete,
             self.wake,
+            context.threads,
             first_pause=context.times.first_retry,
             longest_pause=_LOOKS_PER_HAND_OVER * look_every,
             at_once=HAND_OVERS_AT_ONCE,
@@ -98,16 +101,16 @@ class FileDeletion(NodeJob):
         self._throttle.begin_work()
         news = self._last_news = self._news.take()
         seen = self._context.store.latest()
-        record = seen.leftovers(self._context.node_id)
+        record = await self._context.threads.run(seen.leftovers, self._context.node_id)
         if news.is_by_operator:
             self._list.allow_reports()
         findings = await self._inventory.take()
         self._decision = await self._context.threads.run(self._decide, findings, record, news)
-        next_retry = self._start_tasks()
+        next_retry = await self._start_tasks()
         rest = self._throttle.end_work()
         await self._context.threads.run(self._list.discard, self._decision.epoch, self._decision.to_discard)
         if self._decision.epoch == seen.position.epoch:
-            await self._context.threads.run(self._list.store, self._decision.epoch, record, self._find_fates())
+            await self._context.threads.run(self._store_list, record)
         interval = self._find_interval(is_reported=findings.is_reported)
         return Sleep(min(next_retry, interval), rest=min(rest, interval))
 
@@ -145,18 +148,22 @@ class FileDeletion(NodeJob):
         to_share_now = self._hand_over.choose(snapshot, to_share, due)
         return _Decision(findings.epoch, origins, due, to_share, to_share_now, to_discard)
 
-    def _start_tasks(self) -> float:
-        """Returns the seconds until something that has failed may be tried again."""
+    async def _start_tasks(self) -> float:
+        """Starts the work that is due. Returns the seconds until something that has failed may be tried again."""
         decision = self._decision
         self._news.watched = decision.to_share
+        # The hand-overs come first, so that none begins for a shard that is then deleted without one.
+        next_hand_over = await self._hand_overs.want(decision.to_share_now)
         if self._hand_over is not None:
             self._hand_over.forget_others(decision.to_share, decision.to_share_now)
         # A hand-over that was just cancelled may still read the files. Its end causes another look.
-        plain = [shard_id for shard_id in sorted(decision.due - decision.to_share) if shard_id not in self._hand_overs]
-        return min(self._deletions.want(dict.fromkeys(plain)), self._hand_overs.want(decision.to_share_now))
+        plain = await self._context.threads.run(_list_plain_deletions, decision, self._hand_overs.list_running())
+        next_deletion = await self._deletions.want(plain)
+        return min(next_deletion, next_hand_over)
 
-    def _find_fates(self) -> dict[int, Fate]:
-        return {shard_id: self._find_fate(shard_id) for shard_id in self._decision.origins}
+    def _store_list(self, record: Leftovers | None) -> None:
+        fates = {shard_id: self._find_fate(shard_id) for shard_id in self._decision.origins}
+        self._list.store(self._decision.epoch, record, fates)
 
     def _find_fate(self, shard_id: int) -> Fate:
         delete_at = self._unowned.delete_at(shard_id)
@@ -201,6 +208,11 @@ class FileDeletion(NodeJob):
                 await context.drop(shard_id)
 
 
+def _list_plain_deletions(decision: _Decision, left_out: Collection[int]) -> dict[int, None]:
+    """Lists the shards that are due and need no hand-over."""
+    return dict.fromkeys(sorted(decision.due.difference(decision.to_share, left_out)))
+
+
 def _may_delete(snapshot: Snapshot, node_id: int, shard_id: int, decision: _Decision, handed: Shard | None) -> bool:
     """The last check, on a snapshot that is proven to be current. ``handed``: the shard before its hand-over."""
     if snapshot.position.epoch != decision.epoch or snapshot.unreadable:
@@ -241,7 +253,7 @@ class UnownedShards:
         self.epoch = 0
 
     def find_expired(self, shard_ids: Collection[int]) -> list[int]:
-        """The shards among these whose grace period is over. It begins for new ones, and ends for all others."""
+        """Returns those of the shards whose grace period is over. It begins for new ones, and ends for all others."""
         snapshot = self._store.latest()
         epoch = snapshot.cluster.epoch if snapshot.cluster is not None else 0
         unowned = find_unowned(snapshot, self._node_id, shard_ids) if epoch else None

@@ -59,9 +59,10 @@ class FileInventory:
         self._dropped_files = DroppedFiles(context.node_id, context.gate_path)
 
     async def take(self) -> Findings:
-        """Look at the files. Raises the errors of `JobContext.read_as_member` and of the transfer."""
+        """Looks at the files. Raises the errors of `JobContext.read_as_member` and of the transfer."""
         async with self._lock:
-            return await self._context.threads.run(self._judge, set(await self._context.transfer.shards()))
+            listed = list(await self._context.transfer.shards())
+            return await self._context.threads.run(lambda: self._judge(set(listed)))
 
     async def require_replaceable(self, shard_id: int) -> None:
         """Raises `Refused` if a copy that replaces the shard's files would destroy kept ones. Waits until it knows."""

@@ -29,7 +29,10 @@ class Failure(NamedTuple):
 
 
 class HandOver:
-    """``failures``: by shard id. ``on_problem`` is called when one is new."""
+    """Runs the hand-overs of a node, and remembers why they have failed.
+
+    ``failures``: by shard id. ``on_problem`` is called when one is new.
+    """
 
     def __init__(self, context: JobContext, sharing: Sharing, on_problem: Callable[[], None]) -> None:
         self.failures: dict[int, Failure] = {}
@@ -63,7 +66,7 @@ class HandOver:
                 cancel_once(task)
 
     async def give(self, shard_id: int) -> Shard | None:
-        """Returns the shard as it was before, if its owners have all rows now. Otherwise None."""
+        """Hands a shard over. Returns it as it was before, if its owners have all rows now. Otherwise None."""
         found = find_live_shard(self._context.store.latest(), shard_id)
         if found is None:
             return None

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
-from contextlib import ExitStack
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from etcdmeta.commands.damage import EndDamage, ReportDamage, ReportHealingProblem
@@ -29,6 +28,8 @@ log = logging.getLogger(__name__)
 _LONGEST_REST_SECONDS = 2.0
 """Also after a failure. Until damage is reported, routers keep sending requests that the gate refuses."""
 _REPORTS_PER_COMMIT = 16
+_SHARDS_PER_LISTING = 10_000
+"""Reserving more at once would hold up the event loop."""
 _UNOWNED = -1
 """In place of a shard id, for the one task that looks at all damaged shards that the node does not own."""
 
@@ -57,6 +58,7 @@ class Healing(NodeJob):
             "the salvage",
             self._run_task,
             self.wake,
+            context.threads,
             first_pause=times.first_retry,
             longest_pause=times.longest_retry,
             stall=times.stall,
@@ -76,15 +78,19 @@ class Healing(NodeJob):
         return Urgency.NONE if self._is_idle else Urgency.USUAL
 
     async def step(self) -> Sleep:
-        """The report comes last: with an older agent it fails each time, and the salvage must begin all the same."""
+        """Starts the salvages that are possible, and reports new damage.
+
+        The report comes last: with an older agent it fails each time, and the salvage must begin all the same.
+        """
         check = self._context.times.check
         is_scanned = self._scanned_in == self._context.store.latest().position.epoch
         self._is_idle = is_scanned and not self._unhealed and not self._gate.damaged_shards()
         if self._is_idle:
-            self._start_tasks(_Work())
+            self._work = _Work()
+            await self._tasks.want({})
             return Sleep(check)
         self._throttle.begin_work()
-        self._start_tasks(await self._find_work())
+        await self._start_tasks(await self._find_work())
         await self._context.threads.run(self._report)
         return Sleep(check, rest=self._throttle.end_work())
 
@@ -131,7 +137,7 @@ class Healing(NodeJob):
         return await self._context.threads.run(self._sort_damaged_shards, snapshot, damaged)
 
     async def _adopt_recorded_damage(self, snapshot: Snapshot) -> None:
-        """Only a shard that the gate calls damaged is healed.
+        """Tells the gate of damage that only the metadata has, because only what the gate calls damaged is healed.
 
         The gate may have lost its list. It also forgets a shard after its salvage, and an operator may then force the
         owner to active before it has caught up.
@@ -141,10 +147,10 @@ class Healing(NodeJob):
             self._scanned_in = snapshot.position.epoch
         # A running task may be about to commit the end of the damage. So the shards are chosen in the loop, and the
         # snapshot is read after that.
-        forgotten = [i for i in self._unhealed.difference(self._gate.damaged_shards()) if i not in self._tasks]
+        forgotten = self._unhealed.difference(self._gate.damaged_shards(), self._tasks.list_running())
         await self._context.threads.run(self._adopt_or_forget, forgotten)
 
-    def _adopt_or_forget(self, shard_ids: list[int]) -> None:
+    def _adopt_or_forget(self, shard_ids: Iterable[int]) -> None:
         snapshot = self._context.store.latest()
         if snapshot.has_unaccepted_restore or snapshot.unreadable:
             return
@@ -173,13 +179,14 @@ class Healing(NodeJob):
         is_recorded = bool(owner.damage) or self._is_agent_old  # otherwise the history would never show the damage
         return is_recorded and may_salvage(snapshot, shard, owner)
 
-    def _start_tasks(self, work: _Work) -> None:
-        """A shard that another job has reserved is left out, so that its wait does not count as a failure."""
+    async def _start_tasks(self, work: _Work) -> None:
+        """Replaces the shards that wait for a task.
+
+        A shard that another job has reserved is left out, so that its wait does not count as a failure.
+        """
         self._work = work
-        wanted = [i for i in work.salvageable if i in self._tasks or i not in self._context.reservations]
-        if work.unowned:
-            wanted.append(_UNOWNED)
-        self._tasks.want(dict.fromkeys(wanted))
+        reserved_by_others = self._context.reservations.list_taken() - self._tasks.list_running()
+        await self._tasks.want(await self._context.threads.run(_list_wanted, work, reserved_by_others))
 
     # --- Remove the damaged parts
 
@@ -198,7 +205,7 @@ class Healing(NodeJob):
                 await self._tell_problem(shard_id, _describe_problem(error))
 
     async def _tell_problem(self, shard_id: int, problem: str) -> None:
-        """Otherwise the screens would say that the copy heals by itself."""
+        """Records why the salvage fails. Otherwise the screens would say that the copy heals by itself."""
         context = self._context
         owner = find_owner(context.store.latest(), context.node_id, shard_id)
         if owner is not None and owner.damage and owner.healing_problem != problem:
@@ -206,7 +213,10 @@ class Healing(NodeJob):
             await self._context.threads.run(context.commits.try_once, report)
 
     async def _heal(self, shard_id: int) -> None:
-        """If an older agent does not know `EndDamage`, the damage stays recorded, and the shard heals again later."""
+        """Has the damaged parts of a shard removed.
+
+        If an older agent does not know `EndDamage`, the damage stays recorded, and the shard heals again later.
+        """
         context = self._context
         with context.reservations.hold(shard_id) as is_reserved:
             if not is_reserved or not context.find_damage(shard_id):
@@ -229,14 +239,15 @@ class Healing(NodeJob):
             await context.commits.commit(EndDamage(shard_id=shard_id, node_id=context.node_id, attempt=owner.attempt))
 
     async def _forget_those_without_files(self) -> None:
-        """Somebody may have deleted files that the node no longer needs. A drop ends the damage."""
-        context = self._context
-        with ExitStack() as reservations:  # so that no copy can bring new files after the list was made
-            reserved = {i for i in self._work.unowned if reservations.enter_context(context.reservations.hold(i))}
-            with_files = reserved.intersection(await context.transfer.shards())
-            self._leftovers |= with_files
-            for shard_id in reserved - with_files:
-                await context.drop(shard_id)
+        """Ends the damage of unowned shards whose files somebody has deleted, by dropping them."""
+        context, unowned = self._context, self._work.unowned
+        for start in range(0, len(unowned), _SHARDS_PER_LISTING):
+            # The shards are reserved, so that no copy can bring new files after the list was made.
+            with context.reservations.hold_free(unowned[start : start + _SHARDS_PER_LISTING]) as reserved:
+                with_files = await context.threads.run(reserved.intersection, list(await context.transfer.shards()))
+                self._leftovers |= with_files
+                for shard_id in reserved - with_files:
+                    await context.drop(shard_id)
 
 
 def mark_own_copies(context: JobContext, snapshot: Snapshot, shard_ids: Iterable[int], reason: str) -> None:
@@ -246,6 +257,13 @@ def mark_own_copies(context: JobContext, snapshot: Snapshot, shard_ids: Iterable
         if others := [other.node_id for other in shard.intact_owners() if other.node_id != node_id]:
             marks.append(Mark(shard.id, owner.attempt, others[0]))
     commit_marks(context.store, node_id, marks, reason, lambda: None)
+
+
+def _list_wanted(work: _Work, left_out: Collection[int]) -> dict[int, None]:
+    wanted = [shard_id for shard_id in work.salvageable if shard_id not in left_out]
+    if work.unowned:
+        wanted.append(_UNOWNED)
+    return dict.fromkeys(wanted)
 
 
 def _describe_problem(error: Exception) -> str:

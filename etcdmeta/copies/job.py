@@ -47,7 +47,7 @@ class Urgency(IntEnum):
 
 
 class NodeJob(ABC):
-    """One job of a node. Only `notice` is called outside of the event loop.
+    """Repeats the steps of one job of a node. Only `notice` is called outside of the event loop.
 
     In a `DatabaseNode`, that loop also serves writes and reads. So whatever blocks, or looks at all shards, belongs in
     the threads of the `JobContext`.

@@ -25,7 +25,10 @@ class Requests(NamedTuple):
 
 
 class LeftoverList:
-    """``grace`` is in nanoseconds, ``interval`` in seconds. Not thread-safe."""
+    """Writes the node's list of leftovers, and reads the requests in it.
+
+    ``grace`` is in nanoseconds, ``interval`` in seconds. Not thread-safe.
+    """
 
     def __init__(self, context: JobContext, grace: int | None, interval: float) -> None:
         self._context = context

@@ -41,10 +41,16 @@ class LeftoverNews:
         self._news = News()
 
     def note(self, publication: Publication) -> Urgency:
-        """News of a restore counts at once, that of an operator soon, and all else after the rest."""
+        """Collects the news of a publication, and returns how urgent they are.
+
+        News of a restore counts at once, that of an operator soon, and all else after the rest.
+        """
+        # The event loop takes the lock too, so it is not held while the changes are decoded.
+        news = News()
+        urgency = max((self._try_to_note(change, news) for change in publication.changes), default=Urgency.NONE)
         with self._lock:
-            urgency = max(map(self._try_to_note, publication.changes), default=Urgency.NONE)
-            self._news.is_by_operator |= urgency >= Urgency.SOON
+            self._news.gained |= news.gained
+            self._news.is_by_operator |= news.is_by_operator or urgency >= Urgency.SOON
         return urgency
 
     def take(self) -> News:
@@ -57,20 +63,20 @@ class LeftoverNews:
         with self._lock:
             self._news.gained |= news.gained
 
-    def _try_to_note(self, change: Change) -> Urgency:
+    def _try_to_note(self, change: Change, news: News) -> Urgency:
         try:
-            return self._note(change)
+            return self._note(change, news)
         except Exception:  # noqa: BLE001 - a row may be quarantined, and the other changes still count
             return Urgency.USUAL
 
-    def _note(self, change: Change) -> Urgency:
+    def _note(self, change: Change, news: News) -> Urgency:
         kind, _ = change.ref
         if is_restore_news(change, self._node_id):
             return Urgency.AT_ONCE
         if self._is_by_operator(change):
             return Urgency.SOON
         if kind is RecordKind.GROUP and change.action == "changed":
-            return self._note_owners(change)
+            return self._note_owners(change, news)
         is_group_removed = kind is RecordKind.GROUP and change.action == "removed"
         has_node_returned = kind is RecordKind.LIVENESS and change.action == "created"
         return Urgency.USUAL if is_group_removed or (has_node_returned and self.watched) else Urgency.NONE
@@ -85,15 +91,15 @@ class LeftoverNews:
             return _has_new_requests(change)
         return False
 
-    def _note_owners(self, change: Change) -> Urgency:
+    def _note_owners(self, change: Change, news: News) -> Urgency:
         (old_value, *_), (new_value, *_) = change.rows
         decode = change.snapshot.decoder.group_placements
         before, after = dict(decode(old_value)), dict(decode(new_value))
         owned_before = {shard_id for shard_id, owners in before.items() if self._node_id in owners}
         owned_after = {shard_id for shard_id, owners in after.items() if self._node_id in owners}
-        self._news.gained |= owned_after - owned_before
+        news.gained |= owned_after - owned_before
         is_deleted = bool(before) and not after
-        self._news.is_by_operator |= is_deleted
+        news.is_by_operator |= is_deleted
         if read_drops(new_value):
             return Urgency.SOON  # the node may have dropped points that nobody knows of, or has to note its ownership
         has_lost_shard = bool(owned_before - owned_after)

@@ -127,8 +127,10 @@ class ShardMerger(NodeJob):
 
     async def step(self) -> Sleep:
         snapshot = self._context.store.latest()
-        report = snapshot.file_report(self._context.node_id)
-        if report is None or not report.merge or not snapshot.is_held:
+        if not snapshot.is_held:
+            return Sleep()
+        report = await self._context.threads.run(snapshot.file_report, self._context.node_id)
+        if report is None or not report.merge:
             return Sleep()
         # Finding the steps reads all shards, so it is not repeated for each heartbeat of the cluster.
         state = (snapshot.generation, set(snapshot.tables.liveness))
@@ -172,6 +174,7 @@ class ShardMerger(NodeJob):
                         await self._do_step(epoch, step, results)
                         break
                 await self.wait_for_news(self._context.times.check)
+            await asyncio.sleep(0)  # All remaining steps may be unwanted, and then nothing else here waits.
 
     async def _do_step(self, epoch: int, step: MergeStep, results: dict[MergeStep, str]) -> None:
         task = asyncio.ensure_future(self._merge(step))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from etcdmeta.copies.cancellation import cancel_all
@@ -62,7 +63,8 @@ class NodeJobs:
 
     async def _run_jobs(self) -> None:
         call_on_loop = asyncio.get_running_loop().call_soon_threadsafe  # noqa: TID251 - news comes from a thread
-        unsubscribe = self._context.store.internal.tap(partial(self._pass_on, call_on_loop))
+        # Subscribing and unsubscribing wait for the cache, which may be publishing a change of all shards.
+        unsubscribe = await run_in_thread(self._context.store.internal.tap, partial(self._pass_on, call_on_loop))
         tasks: list[asyncio.Task[object]] = [asyncio.ensure_future(job.run()) for job in self._jobs]
         tasks.append(asyncio.ensure_future(self._stopped.wait()))
         try:
@@ -70,11 +72,10 @@ class NodeJobs:
             for task in ended:
                 task.result()
         finally:
-            unsubscribe()
-            await cancel_all(tasks)
+            await asyncio.gather(cancel_all(tasks), run_in_thread(unsubscribe))
 
     def _pass_on(self, call_on_loop: Callable[[Callable[[], None]], object], publication: Publication) -> None:
-        """Wakes the jobs that a new snapshot concerns. This runs in the thread of the cache."""
+        """Wakes the jobs that a new snapshot concerns. This never runs on the event loop."""
         for job in self._jobs:
             try:
                 urgency = job.notice(publication)
@@ -82,7 +83,8 @@ class NodeJobs:
                 log.exception("%s cannot follow a change of the metadata", job.NAME)
                 urgency = Urgency.USUAL
             if urgency is not Urgency.NONE:
-                call_on_loop(partial(job.wake, urgency))
+                with suppress(RuntimeError):  # The loop has closed before the subscription has ended.
+                    call_on_loop(partial(job.wake, urgency))
 
 
 def _make_jobs(

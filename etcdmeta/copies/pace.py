@@ -16,7 +16,10 @@ _CHECK_SECONDS = 0.02
 
 
 class Pace:
-    """For one job. Its pauses are limited by the time that it has worked, so it makes progress under any load."""
+    """Pauses one job while writes are waiting.
+
+    The pauses are limited by the time that the job has worked, so it makes progress under any load.
+    """
 
     def __init__(self, count_writes: CountWrites, times: CopyTimes) -> None:
         self._count_writes = count_writes

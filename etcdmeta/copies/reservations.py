@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 
@@ -13,8 +13,8 @@ class Reservations:
         self._shard_ids: set[int] = set()
         self._listeners: list[Callable[[], None]] = []
 
-    def __contains__(self, shard_id: int) -> bool:
-        return shard_id in self._shard_ids
+    def list_taken(self) -> frozenset[int]:
+        return frozenset(self._shard_ids)
 
     def on_release(self, listener: Callable[[], None]) -> None:
         """Calls ``listener`` whenever a shard becomes free."""
@@ -29,8 +29,7 @@ class Reservations:
 
     def release(self, shard_id: int) -> None:
         self._shard_ids.remove(shard_id)
-        for listener in self._listeners:
-            listener()
+        self._tell_listeners()
 
     @contextmanager
     def hold(self, shard_id: int) -> Iterator[bool]:
@@ -41,3 +40,19 @@ class Reservations:
         finally:
             if is_taken:
                 self.release(shard_id)
+
+    @contextmanager
+    def hold_free(self, shard_ids: Iterable[int]) -> Iterator[set[int]]:
+        """Takes those of the shards that are free for the block, and yields them."""
+        taken = set(shard_ids)
+        taken -= self._shard_ids
+        self._shard_ids |= taken
+        try:
+            yield taken
+        finally:
+            self._shard_ids -= taken
+            self._tell_listeners()
+
+    def _tell_listeners(self) -> None:
+        for listener in self._listeners:
+            listener()

@@ -46,6 +46,15 @@ class Retries(Generic[K]):
     def __iter__(self) -> Iterator[K]:
         return iter(self._retries)
 
+    def copy(self) -> Retries[K]:
+        other: Retries[K] = Retries(self._first, self.longest)
+        other._retries = self._retries.copy()
+        return other
+
+    def take_from(self, other: Retries[K], key: K) -> None:
+        """Adopts the failures that ``other`` has noted for the key."""
+        self._retries[key] = other._retries[key]
+
     def get(self, key: K) -> Retry | None:
         return self._retries.get(key)
 

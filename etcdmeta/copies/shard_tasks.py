@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections import deque
-from collections.abc import Awaitable, Callable, Hashable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
@@ -14,6 +13,7 @@ from etcdmeta import clock
 from etcdmeta.copies.cancellation import cancel_all
 from etcdmeta.copies.retries import Retries, Retry
 from etcdmeta.errors import StoreClosed
+from etcdmeta.threads import Threads
 
 log = logging.getLogger(__name__)
 
@@ -26,8 +26,15 @@ class _Running(NamedTuple):
     began_at: float
 
 
+class _Order(NamedTuple):
+    """The shards that may start, and the time at which the next pause of another one ends."""
+
+    ready: list[int]
+    next_retry_at: float
+
+
 class ShardTasks:
-    """Use it in one event loop.
+    """Runs a task for each wanted shard. Use it in one event loop.
 
     ``work`` has no result: if a shard is still wanted after it, the work has failed. ``on_idle`` is called when the
     last task has ended. ``name`` says in the log what the work is.
@@ -41,6 +48,7 @@ class ShardTasks:
         name: str,
         work: Callable[[int], Awaitable[None]],
         on_idle: Callable[[], None],
+        threads: Threads,
         *,
         first_pause: float,
         longest_pause: float,
@@ -50,42 +58,42 @@ class ShardTasks:
         self._name = name
         self._work = work
         self._on_idle = on_idle
+        self._threads = threads
         self._longest_pause = longest_pause
         self._at_once = at_once
         self._stall = stall
         self._wanted: Mapping[int, Hashable] = {}
-        self._waiting: deque[int] = deque()
+        self._waiting: Iterator[int] = iter(())
         self._running: dict[int, _Running] = {}
+        self._started: set[int] = set()
+        """The shards whose task has run at any time since the last call of `want` began."""
         self._retries: Retries[int] = Retries(first_pause, longest_pause)
 
-    def __contains__(self, shard_id: int) -> bool:
-        """Whether the work for the shard is running."""
-        return shard_id in self._running
+    def list_running(self) -> frozenset[int]:
+        return frozenset(self._running)
 
-    def want(self, shards: Mapping[int, Hashable]) -> float:
-        """Replace the shards that wait. Returns the seconds until one of the others may be tried again.
+    async def want(self, shards: Mapping[int, Hashable]) -> float:
+        """Replaces the shards that wait. Returns the seconds until one of the others may be tried again.
 
         The values describe the circumstances of each shard. If they have changed, it is tried again at once.
         """
-
-        def still_counts(shard_id: int, retry: Retry) -> bool:
-            if shard_id in shards:
-                return retry.circumstances == shards[shard_id]
-            return shard_id in self._running
-
-        now = clock.monotonic()
-        self._wanted = shards
-        self._retries.keep_only(still_counts)
-        # New shards come first, so that those which always fail cannot hold them up.
-        ready = [shard_id for shard_id in shards if self._retries.get(shard_id) is None]
-        ready += self._retries.find_due(now)
-        self._waiting = deque(shard_id for shard_id in ready if shard_id not in self._running)
+        if not shards and not self._retries:
+            self.postpone()
+            return math.inf
+        # Tasks go on starting and ending while the thread works, so it gets copies.
+        retries, self._started = self._retries.copy(), set(self._running)
+        order = await self._threads.run(_put_in_order, shards, retries, self.list_running())
+        started = frozenset(self._started)
+        for ended in started.difference(self._running):
+            retries.take_from(self._retries, ended)
+        self._wanted, self._retries = shards, retries
+        self._waiting = (shard_id for shard_id in order.ready if shard_id not in started)
         self._start_tasks()
-        return self._retries.seconds_to_next(now)
+        return max(0.0, order.next_retry_at - clock.monotonic())
 
     def postpone(self) -> None:
-        """Start no more tasks until the next call of `want`."""
-        self._waiting.clear()
+        """Starts no more tasks until the next call of `want`."""
+        self._waiting = iter(())
 
     async def close(self) -> None:
         """Cancel the tasks, and wait for them."""
@@ -93,8 +101,8 @@ class ShardTasks:
         await cancel_all([running.task for running in self._running.values()])
 
     def _start_tasks(self) -> None:
-        while self._waiting and self._has_room():
-            shard_id = self._waiting.popleft()
+        while self._has_room() and (shard_id := next(self._waiting, None)) is not None:
+            self._started.add(shard_id)
             task = asyncio.ensure_future(self._work(shard_id))
             self._running[shard_id] = _Running(task, clock.monotonic())
             task.add_done_callback(partial(self._on_ended, shard_id, self._wanted[shard_id]))
@@ -117,3 +125,19 @@ class ShardTasks:
         self._start_tasks()
         if not self._running:
             self._on_idle()
+
+
+def _put_in_order(shards: Mapping[int, Hashable], retries: Retries[int], running: Collection[int]) -> _Order:
+    """Decides which shards start next, and removes the failures that no longer count from ``retries``."""
+
+    def still_counts(shard_id: int, retry: Retry) -> bool:
+        if shard_id in shards:
+            return retry.circumstances == shards[shard_id]
+        return shard_id in running
+
+    now = clock.monotonic()
+    retries.keep_only(still_counts)
+    # New shards come first, so that those which always fail cannot hold them up.
+    ready = [shard_id for shard_id in shards if retries.get(shard_id) is None]
+    ready += retries.find_due(now)
+    return _Order(ready, next_retry_at=now + retries.seconds_to_next(now))

@@ -105,14 +105,15 @@ class Sharing:
     async def share(
         self, shard_id: int, *, is_requested: bool = False, on_progress: OnProgress = _ignore_progress
     ) -> ShareOutcome:
-        """Works whether or not the node owns the shard. Commits nothing, and raises only `StoreClosed`.
+        """Gives the owners of a shard this node's rows, whether or not the node owns it.
 
-        If the transfer fails or is interrupted, the rows that it has already sent are not counted anywhere.
+        Commits nothing, and raises only `StoreClosed`. If the transfer fails or is interrupted, the rows that it has
+        already sent are not counted anywhere.
         """
         result = ShareResult()
         try:
             before = await run_in_thread(read_current, self._store, None)
-            job = self._make_job(before, shard_id, is_requested, on_progress)
+            job = await run_in_thread(self._make_job, before, shard_id, is_requested, on_progress)
             had_damage = self._find_damage(shard_id)
             result = await self._run(job)
             after = await run_in_thread(read_current, self._store, None)

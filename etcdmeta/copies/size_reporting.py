@@ -25,7 +25,10 @@ _IDLE_REST_PER_WORK = 200
 
 
 class SizeReporting(NodeJob):
-    """Compares with the stored sizes, and not with its own last report. So restarts and restores need no rules."""
+    """Measures the node's copies, and commits the sizes that have changed.
+
+    It compares with the stored sizes, and not with its own last report. So restarts and restores need no rules.
+    """
 
     NAME = "reporting the sizes of the node's copies"
     EXPECTED_ERRORS = Exception
@@ -74,7 +77,7 @@ class SizeReporting(NodeJob):
             if context.can_measure:
                 return await self._follow_disk(snapshot.position.epoch)
             # The sizes that an earlier storage has reported would stay for ever.
-            if outdated := snapshot.copy_sizes(context.node_id):
+            if outdated := await context.threads.run(snapshot.copy_sizes, context.node_id):
                 await self._context.threads.run(self._commit, snapshot.position.epoch, outdated)
             return Sleep()
         except ReadOnly:

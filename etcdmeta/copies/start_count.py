@@ -48,7 +48,10 @@ class StartCount(NodeJob):
         return self._uncommitted is not None or self._context.count_changes() != self._counted_changes
 
     async def _raise_count(self) -> None:
-        """The disk comes first, so that its number is never below that in etcd unless it is an older image."""
+        """Raises the count on the disk, and then in etcd.
+
+        The disk comes first, so that its number is never below that in etcd unless it is an older image.
+        """
         node_id = self._context.node_id
         if self._uncommitted is None:
             changes = self._context.count_changes()  # rows that are stored from now on need another raise

@@ -14,9 +14,8 @@ from etcdmeta.model.verification_results import find_current_record
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.operations import Clock
+from etcdmeta.threads import Threads
 
-_GROUPS_PER_TURN = 200
-"""After so many groups, the other tasks of the loop get their turn."""
 _KINDS_WITH_OBSTACLES = frozenset({RecordKind.CLUSTER, RecordKind.DATABASE, RecordKind.POLICY})
 _RELEVANT_KINDS = _KINDS_WITH_OBSTACLES | {
     RecordKind.GROUP,
@@ -29,13 +28,15 @@ _RELEVANT_KINDS = _KINDS_WITH_OBSTACLES | {
 class VerificationNews:
     """Applies each snapshot in turn, so that a short damage is not missed. Only changed groups are read.
 
-    ``snapshot`` is the one that ``schedule`` reflects. Both exist after `load`.
+    ``snapshot`` is the one that ``schedule`` reflects. Both exist after `load`. Threads change the schedule during
+    `load` and `apply`, so only the task that awaits these may use it.
     """
 
     snapshot: Snapshot
     schedule: VerificationSchedule
 
-    def __init__(self, node_id: int, period: int | None, clock: Clock, first_retry: float) -> None:
+    def __init__(self, node_id: int, period: int | None, clock: Clock, first_retry: float, threads: Threads) -> None:
+        self._threads = threads
         self._node_id = node_id
         self._first_retry = first_retry
         self._period = period
@@ -51,31 +52,37 @@ class VerificationNews:
 
     async def load(self, snapshot: Snapshot) -> None:
         """Begins with a new schedule, as after a start of the node."""
+        await self._threads.run(self._load, snapshot)
+
+    async def apply(self) -> None:
+        """Brings the schedule up to date with the publications that were noted."""
+        if self._publications:
+            await self._threads.run(self._apply_all)
+        while self.schedule.discard_some_outdated():
+            await asyncio.sleep(0)
+
+    def _load(self, snapshot: Snapshot) -> None:
         schedule = VerificationSchedule(self._node_id, self._period, self._first_retry)
         now = self._clock.now()
         record = find_current_record(snapshot, self._node_id)
-        for number, row in enumerate(snapshot.tables.groups.values(), start=1):
+        for row in snapshot.tables.groups.values():
             schedule.load_group(row, record, now)
-            if number % _GROUPS_PER_TURN == 0:
-                await asyncio.sleep(0)
         schedule.note_starts({self._node_id}, now)
         self.snapshot, self.schedule = snapshot, schedule
 
-    async def apply(self) -> None:
+    def _apply_all(self) -> None:
         while self._publications:
             publication = self._publications.popleft()
             snapshot = publication.snapshot
             if snapshot.position.epoch != self.snapshot.position.epoch:
-                await self.load(snapshot)
+                self._load(snapshot)
             elif snapshot.revision > self.snapshot.revision:
-                await self._apply(publication)
+                self._apply(publication)
 
-    async def _apply(self, publication: Publication) -> None:
+    def _apply(self, publication: Publication) -> None:
         old, new, now = self.snapshot, publication.snapshot, self._clock.now()
-        for number, (before, after) in enumerate(_find_changed_groups(old, publication), start=1):
+        for before, after in _find_changed_groups(old, publication):
             self.schedule.update_group(before, after, now)
-            if number % _GROUPS_PER_TURN == 0:
-                await asyncio.sleep(0)
         started = _find_started_nodes(old, publication) - {self._node_id}
         returned = _find_returned_nodes(old, publication)
         if started:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.verification_news import VerificationNews
-from etcdmeta.copies.verification_schedule import Cause
+from etcdmeta.copies.verification_schedule import Cause, VerificationSchedule
 from etcdmeta.errors import EtcdMetaError, InvalidInput
 from etcdmeta.model.durations import HOUR, MINUTE
-from etcdmeta.model.verification_record import MAX_RECORDED_FINDINGS, Finding, format_rows_and_tombstones
+from etcdmeta.model.verification_record import MAX_RECORDED_FINDINGS, Finding, VerifiedSpan, format_rows_and_tombstones
 from etcdmeta.model.verification_results import find_current_record, summarise_times
 
 log = logging.getLogger(__name__)
@@ -108,14 +109,13 @@ class VerificationReports:
         return record is None or now - record.reported_at >= self._interval
 
     async def report_times(self) -> None:
-        """Commits nothing if there is nothing new."""
+        """Commits when each shard was verified, and which problems are solved, if any of that is new."""
         now = self._clock.now()  # before the snapshot, so that an owner that begins to serve later is not covered
         await self._news.apply()
         snapshot, solved = self._news.snapshot, self._find_solved()
         if self._unreported_since is None and not solved:
             return
-        times = sorted((shard_id, own.verified_at) for shard_id, own in self._news.schedule.shards.items())
-        spans = await self._context.threads.run(summarise_times, times)
+        spans = await self._context.threads.run(_summarise_schedule, self._news.schedule)
         command = ReportVerified(
             node_id=self._context.node_id,
             epoch=snapshot.position.epoch,
@@ -137,7 +137,7 @@ class VerificationReports:
         return is_committed
 
     async def try_to_commit(self, command: Command) -> bool:
-        """For reports that a later one makes up for."""
+        """Tries once to commit a report that a later one makes up for. Returns whether that has succeeded."""
         outcome = await self._context.threads.run(self._context.commits.try_once, command)
         return not isinstance(outcome, EtcdMetaError)
 
@@ -152,3 +152,7 @@ class VerificationReports:
             log.info("%s has failed: %s", command.NAME, error.message)
             return False
         return True
+
+
+def _summarise_schedule(schedule: VerificationSchedule) -> Sequence[VerifiedSpan]:
+    return summarise_times(sorted((shard_id, own.verified_at) for shard_id, own in schedule.shards.items()))

@@ -17,6 +17,7 @@ from etcdmeta.model.verification_results import find_reported_time
 
 _NEWEST_GROUPS = 2
 """How many of a policy's groups that have begun count as new. The last but one may have taken points until a stop."""
+_DISCARDS_AT_ONCE = 200
 
 
 class Cause(IntEnum):
@@ -154,6 +155,17 @@ class VerificationSchedule:
 
     # --- Taking work
 
+    def discard_some_outdated(self) -> bool:
+        """Removes a limited number of outdated entries from the heads of the queues. Returns whether more may follow.
+
+        Otherwise `find_due` removes them all at once, which takes long after a change of many shards.
+        """
+        left = _DISCARDS_AT_ONCE
+        for cause in Cause:
+            while left and self._discard_head_if_outdated(cause):
+                left -= 1
+        return not left
+
     def find_due(self, now: int) -> tuple[OwnShard, Cause] | None:
         """The shard to verify next. It stays due until its result is noted, or it is put aside."""
         for cause in Cause:
@@ -228,11 +240,17 @@ class VerificationSchedule:
 
     def _find_head(self, cause: Cause) -> tuple[int, int] | None:
         """The time and the id of the first shard in a queue."""
+        while self._discard_head_if_outdated(cause):
+            pass
+        return next(iter(self._queues[cause]), None)
+
+    def _discard_head_if_outdated(self, cause: Cause) -> bool:
         queue = self._queues[cause]
-        while queue:
-            time, shard_id = queue[0]
-            own = self.shards.get(shard_id)
-            if own is not None and own.place == (cause, time):
-                return time, shard_id
-            heapq.heappop(queue)
-        return None
+        if not queue:
+            return False
+        time, shard_id = queue[0]
+        own = self.shards.get(shard_id)
+        if own is not None and own.place == (cause, time):
+            return False
+        heapq.heappop(queue)
+        return True

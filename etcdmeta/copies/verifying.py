@@ -72,7 +72,9 @@ class Verifying(NodeJob):
         self._times = context.times
         self._clock = context.clock
         self._monotonic = context.monotonic
-        self._news = VerificationNews(context.node_id, period_ns, context.clock, context.times.first_retry)
+        self._news = VerificationNews(
+            context.node_id, period_ns, context.clock, context.times.first_retry, context.threads
+        )
         self._reports = VerificationReports(context, self._news, period_ns)
         self._is_loaded = False
         self._longest_rest = min(_MAX_REST_SECONDS, (period or 0.0) / 10)
