@@ -32,14 +32,14 @@ _IDLE_SECONDS = 0.5
 class Threads:
     """Runs calls in up to ``limit`` threads, which start when they are needed. Any thread may use it.
 
-    An idle thread ends by itself, so `close` is optional. With ``are_kept`` it stays until then. That is for the code
-    of users, which may keep a connection for each thread.
+    An idle thread ends by itself, so `close` is optional, and the work gets the context variables of its caller. With
+    ``are_kept``, a thread and its variables stay until `close`, because users' code may keep a connection in them.
     """
 
     def __init__(self, name: str, limit: float = math.inf, *, are_kept: bool = False) -> None:
         self.name = f"etcdmeta-{name}"
         self._limit = limit
-        self._idle_seconds = None if are_kept else _IDLE_SECONDS
+        self._are_kept = are_kept
         self._lock = threading.Lock()
         self._threads: set[threading.Thread] = set()
         self._calls: SimpleQueue[Call | None] = SimpleQueue()
@@ -47,13 +47,15 @@ class Threads:
         self._is_closed = False
 
     def submit(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Begins the work, with the caller's context variables. It can be cancelled only while it waits for a thread.
+        """Begins the work. It can be cancelled only while it waits for a thread.
 
         Raises RuntimeError after `close`, and if the process cannot start a thread.
         """
         future: Future[T] = Future()
         future.add_done_callback(self._unfinished.discard)
-        call = partial(_run, future, partial(copy_context().run, work, *args, **kwargs))
+        call: Call = partial(_run, future, partial(work, *args, **kwargs))
+        if not self._are_kept:
+            call = partial(copy_context().run, call)
         replacement = _replacement
         with self._lock:
             if self._is_closed:
@@ -105,7 +107,7 @@ class Threads:
         """Returns None if the calling thread is no longer needed."""
         while True:
             try:
-                return self._calls.get(timeout=self._idle_seconds)
+                return self._calls.get(timeout=None if self._are_kept else _IDLE_SECONDS)
             except Empty:
                 with self._lock:
                     if len(self._threads) > len(self._unfinished):

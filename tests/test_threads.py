@@ -58,6 +58,13 @@ def test_work_has_the_context_of_its_caller_and_passes_on_any_error():
     assert isinstance(Threads("test").submit(sys.exit).exception(TIMEOUT), SystemExit)
 
 
+def test_a_kept_thread_keeps_its_own_context():
+    threads, connection = Threads("test", 1, are_kept=True), contextvars.ContextVar("connection")
+    threads.submit(connection.set, "open")
+    assert threads.submit(connection.get).result(TIMEOUT) == "open"
+    threads.close()
+
+
 def test_a_replacement_decides_when_work_runs():
     threads, calls = Threads("test"), []
 

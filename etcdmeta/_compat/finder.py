@@ -20,6 +20,7 @@ T = TypeVar("T")
 _PREFIX = "etcdmeta."
 _CHANGED = {path.partition(":")[0] for path in (*NAMES, *MEMBERS, *ARGUMENTS, *FIELDS, *CALLS, *DECORATORS)}
 _PARENTS = {name[:end] for name in (*MODULES, *_CHANGED) for end, letter in enumerate(name) if letter == "."}
+_MOVED = {*MODULES, "agent.threads", "node.deletion"}
 _HANDLED = {_PREFIX + name for name in (*MODULES, *_CHANGED, *_PARENTS)}
 
 
@@ -57,7 +58,7 @@ class _Loader:
         if self._loader is not None:
             self._loader.exec_module(module)
         name = module.__name__.removeprefix(_PREFIX)
-        if name in MODULES or any(_entries(NAMES, name)):
+        if name in MODULES or name in _PARENTS or any(_entries(NAMES, name)):
             _add_names(module, name)
         for class_name, members in _entries(MEMBERS, name):
             add_members(getattr(module, class_name), members)
@@ -89,6 +90,8 @@ def _add_names(module: ModuleType, relative: str) -> None:
             if name == "__all__":
                 return [*names, *(found for found in dir(moved) if not found.startswith("_"))]
             successor = f"{MODULES[relative]}:{name}" if hasattr(moved, name) else None
+        if successor is None and f"{relative}.{name}" in _MOVED:
+            return import_module(f"{module.__name__}.{name}")  # It was an attribute once its package was imported.
         if successor is None:
             if own_lookup is not None:
                 return own_lookup(name)

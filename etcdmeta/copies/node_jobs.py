@@ -44,22 +44,25 @@ class NodeJobs:
 
         An unexpected error of one job ends all of them. It is logged, and raised.
         """
-        node_id, threads = self._context.node_id, self._context.threads
+        node_id = self._context.node_id
         try:
             await self._run_jobs()
         except StoreClosed:
             log.info("node %d stops copying shards, because the store was closed", node_id)
         except Exception:
             log.exception("node %d stops copying shards, because of an unexpected error", node_id)
+            await self._wait_for_threads()
             raise
-        finally:
-            threads.close()
-        # A cancelled step may have left a commit, or a write of the gate's file, in its thread.
-        await run_in_thread(threads.join)
+        await self._wait_for_threads()
 
     def stop(self) -> None:
         """Makes `run` interrupt the jobs and return. Call this on its event loop."""
         self._stopped.set()
+
+    async def _wait_for_threads(self) -> None:
+        """Waits for what cancelled steps have left in threads, such as a commit or a write of the gate's file."""
+        self._context.threads.close()
+        await run_in_thread(self._context.threads.join)
 
     async def _run_jobs(self) -> None:
         call_on_loop = asyncio.get_running_loop().call_soon_threadsafe  # noqa: TID251 - news comes from a thread

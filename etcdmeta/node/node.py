@@ -536,6 +536,7 @@ class DatabaseNode(Agent):
         )
         versions = Versions(self._clock.version_time)
         writer = PointWriter(store, router, versions, peers.known.choose_write_budget, self._node_metrics.count_written)
+        parts.callback(writer.close)
         calls = LoopCalls()
         parts.push_async_callback(calls.close, self._times.drain)
         reader = RowReader(router, peers, self._times)

@@ -23,7 +23,7 @@ from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.gate_start import ShardFiles, load_floor, read_current
 from etcdmeta.replication.tickets import MERGE_TOKEN, Ticket, require_trusted
 from etcdmeta.store import MetaStore
-from etcdmeta.threads import Threads, run_in_thread
+from etcdmeta.threads import Threads
 
 log = logging.getLogger("etcdmeta.replication")
 
@@ -495,10 +495,18 @@ class Admission:
     async def __aexit__(self, error_type: object = None, *_: object) -> None:
         has_succeeded = error_type is None
         if has_succeeded and self._leaving_blocks:
-            # The gate's own threads may all be waiting for this request to leave.
-            await run_in_thread(self._leave, has_succeeded)
+            await self._leave_in_thread()
         else:
             self._leave(has_succeeded)
+
+    async def _leave_in_thread(self) -> None:
+        """Leaves in another thread than the gate's own, which may all be waiting for this request."""
+        try:
+            leaving = Threads("gate").run(self._leave, True)
+        except RuntimeError:  # The process cannot start a thread, but the shard must not stay closed.
+            self._leave(True)
+        else:
+            await leaving
 
     def _run(self, step: _Step, deadline: float) -> None:
         timeout = deadline - clock.monotonic()

@@ -23,6 +23,7 @@ from etcdmeta.model.routing import Route
 from etcdmeta.node.asking import querying
 from etcdmeta.node.asking.deletion.survey import Survey
 from etcdmeta.node.data import pages, row_json
+from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.repair.healing import RowHealing
@@ -77,9 +78,9 @@ async def read_with_small_buffer(read, front, request):
 
 
 def salvage_slowly(original, *arguments, **options):
-    for _ in original(*arguments, **options):
+    for step in original(*arguments, **options):
         time.sleep(0.2)
-        yield
+        yield step
 
 
 def set_aside_slowly(original, files, shard_id):
@@ -126,7 +127,7 @@ def admit_old_tokens():
 def replace_the_file():
     async def copy(original, transfer, job):
         source = Destination(job.source.node_id, job.source.host, job.ticket)
-        exported = [page async for page in transfer._peers.export(source)]
+        exported = [page async for page in transfer._peers.export(source) if page is not WORKING]
         await asyncio.sleep(random.uniform(0, 2))
         await transfer._shards.drop(job.shard.id)
         for page in exported:

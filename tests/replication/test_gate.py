@@ -4,12 +4,14 @@ import asyncio
 import gc
 import warnings
 from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 
 from etcdmeta import errors
 from etcdmeta.replication import Gate
 from etcdmeta.store.cache_file import save_snapshot
+from etcdmeta.threads import Threads
 from tests.replication.database import NOW, Database
 from tests.store.worlds import etcd_world
 
@@ -67,6 +69,19 @@ def test_requests_that_exclude_each_other(db):
         with pytest.raises(errors.WaitTimedOut):
             enter(gate.admit(ticket()))
     assert enter(gate.admit(ticket())) == 1
+
+
+def test_a_drop_leaves_the_gate_although_no_thread_can_start(db, monkeypatch):
+    (node,) = db.create(nodes=1, replicas=1)
+
+    async def drop(patch):
+        async with node.gate.drop(999):
+            patch.setattr(Threads, "run", Mock(side_effect=RuntimeError("can't start new thread")))
+
+    with monkeypatch.context() as patch:
+        asyncio.run(drop(patch))
+    with node.gate.drop(999) as shard_id:
+        assert shard_id == 999
 
 
 def test_request_that_is_never_entered_warns(db):

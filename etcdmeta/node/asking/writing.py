@@ -119,8 +119,11 @@ class PointWriter:
         self._router = router
         self._versions = versions
         self._choose_budget = choose_budget
-        self._threads = Threads("batches", _BATCH_THREADS)
+        self._threads = Threads("batches", _BATCH_THREADS, are_kept=True)
         """They convert the points. The event loop must keep answering other nodes, or they mark this one."""
+
+    def close(self) -> None:
+        self._threads.close()
 
     async def write_points(self, points: Sequence[AnyPoint], options: WriteOptions) -> None:
         """Writes like `write`, with an error that has the points themselves."""

@@ -27,7 +27,7 @@ Pages = AsyncGenerator[Batch, None]
 """Batches of rows, in the order of their keys. None of them is empty."""
 
 OwnerPages = AsyncGenerator[Batch | Working, None]
-"""`Pages` as an owner sends them: with `WORKING` while it skips rows that are deleted or not selected."""
+"""`Pages` with `WORKING` while their owner skips rows. Only those recovered from damaged files have no order."""
 
 Answering = AsyncGenerator[pa.Table | Working, None]
 """Yields `WORKING` now and then, and finally the whole answer."""

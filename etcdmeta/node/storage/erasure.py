@@ -11,6 +11,7 @@ from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, last_key, replace_column
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.data.selection import EVERYTHING, CheckedKeys, Selection
+from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.scan_end import ScanEnd
@@ -51,6 +52,8 @@ class Erasure:
         last_deleted = None
         for page in self._scan():
             yield Step.GOES_ON
+            if page is WORKING:
+                continue
             if deleted := page.filter(self._tombstones.find_covered(page)):
                 if last_deleted is None:
                     yield from self._look_for_kept_row()
@@ -78,8 +81,8 @@ class Erasure:
             after, limit = last_key(page), shard.find_budget().rows
         shard.allow_empty()
 
-    def _scan(self) -> Iterator[Batch]:
-        """Yields pages that have all selected rows. They may have others, or none."""
+    def _scan(self) -> Iterator[Batch | Working]:
+        """Yields pages that have all selected rows. They may have others, too."""
         first, *others = self._tombstones
         selection = EVERYTHING if others else first.selection
         after = key_before(max(MIN_TIME, min(each.start for each in self._tombstones)))
@@ -87,7 +90,7 @@ class Erasure:
         while found := self._shard.scan_selected(after, end.time, selection):
             if isinstance(found, RowKey):
                 after = found
-                yield NO_ROWS
+                yield WORKING
             else:
                 after = last_key(found)
                 yield found
@@ -98,8 +101,6 @@ class Erasure:
 
         That includes the keys of newer rows, because an older file may still have the rows that these have overwritten.
         """
-        if not page:
-            return NO_ROWS
         versions = self._tombstones.find_versions(page)
         return replace_column(page, "version", versions).filter(versions.is_valid())
 

@@ -10,11 +10,12 @@ from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, find_zeroed_keys, int64, keep_newest, last_key
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
+from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.rescue_file import load_pages
 from etcdmeta.node.storage.scan_end import ScanEnd
 
-BlockingPages = Generator[Batch, None, None]
+BlockingPages = Generator[Batch | Working, None, None]
 """Each step blocks, and needs the shard's turn. So does closing it."""
 
 
@@ -29,6 +30,7 @@ class IntactRows:
         self.shard = shard
         self._page_rows = page_rows
         self._end = ScanEnd(shard)
+        """It leaves out rows that are written meanwhile. A salvage misses none, because the gate admits no write."""
         self._was_misplaced = shard.known.files.has_misplaced_rows
         self._earlier_misplacements = shard.known.misplacements
         self._tombstone_damage = ""
@@ -56,10 +58,10 @@ class IntactRows:
     # --- Reading
 
     def read_all(self) -> BlockingPages:
-        """Yields all intact rows that are not deleted. The pages have no order, may repeat rows, and may be empty."""
+        """Yields all intact rows that are not deleted. The pages have no order, and may repeat rows."""
         yield from self._recover(self.scan())
 
-    def scan(self) -> BlockingPages:
+    def scan(self) -> Iterator[Batch]:
         """Yields the intact rows that scans reach, in the order of their keys. As in digests, deleted ones count."""
         self._reached = FIRST_KEY
         while self._reached.time < self._end.time:
@@ -74,19 +76,22 @@ class IntactRows:
     def read_skipped(self) -> BlockingPages:
         """Yields what `read_all` adds to a finished `scan`, without the times that were scanned without an error."""
         for rows in self._recover(iter(())):
-            times = rows["time"]
-            is_near_damage = pc.and_(
-                pc.greater_equal(times, int64(self._first_damaged_time)),
-                pc.less_equal(times, int64(self._last_damaged_time)),
-            )
-            is_behind_scan = pc.greater_equal(times, int64(self._reached.time))
-            yield keep_newest(rows.filter(pc.or_(is_near_damage, is_behind_scan)))
+            yield WORKING if rows is WORKING else self._keep_skipped(rows)
+
+    def _keep_skipped(self, rows: Batch) -> Batch | Working:
+        times = rows["time"]
+        is_near_damage = pc.and_(
+            pc.greater_equal(times, int64(self._first_damaged_time)),
+            pc.less_equal(times, int64(self._last_damaged_time)),
+        )
+        is_behind_scan = pc.greater_equal(times, int64(self._reached.time))
+        return keep_newest(rows.filter(pc.or_(is_near_damage, is_behind_scan))) or WORKING
 
     def _recover(self, scanned: Iterator[Batch]) -> BlockingPages:
         for rows in self._find_blocks(scanned):
-            yield self._hide_deleted(rows.filter(pc.invert(find_zeroed_keys(rows))))
+            yield self._hide_deleted(rows.filter(pc.invert(find_zeroed_keys(rows)))) or WORKING
 
-    def _find_blocks(self, scanned: Iterator[Batch]) -> BlockingPages:
+    def _find_blocks(self, scanned: Iterator[Batch]) -> Iterator[Batch]:
         shard = self.shard
         yield from shard.form().recover(scanned)
         if shard.catalog.rescued.has(shard.id):  # An interrupted salvage may have set the shard's files aside already.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator
+from contextvars import copy_context
 from functools import partial
 
 import pyarrow as pa
@@ -83,7 +84,7 @@ class QueryCalls:
         query = ShardQuery(**question._asdict(), rows=rows.open(), shard_id=shard_id)
         try:
             with rows.calls.closing(pages):
-                return await submit_call(self._threads, partial(self._run, query, rows, has_begun))
+                return await submit_call(self._threads, partial(copy_context().run, self._run, query, rows, has_begun))
         finally:
             query.ended.set()
             await rows.close()

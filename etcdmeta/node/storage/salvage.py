@@ -13,7 +13,7 @@ from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.storage.base import ColumnStorage
 from etcdmeta.node.storage.checked import CheckedShard
-from etcdmeta.node.storage.intact_rows import IntactRows
+from etcdmeta.node.storage.intact_rows import BlockingPages, IntactRows
 from etcdmeta.node.storage.rescue_file import encode_page, load_pages
 from etcdmeta.node.storage.room import NoRoom, require_room
 from etcdmeta.node.storage.shard_state import SalvageSteps
@@ -22,7 +22,7 @@ from etcdmeta.replication.markers import MarkerFolder
 
 def has_valid_rows(shard: CheckedShard) -> bool:
     """Returns whether a salvage would find any row."""
-    return any(IntactRows(shard, page_rows=1).read_all())
+    return any(rows is not WORKING for rows in IntactRows(shard, page_rows=1).read_all())
 
 
 def salvage(shard: CheckedShard) -> SalvageSteps:
@@ -62,7 +62,7 @@ def _fill(shard: CheckedShard, pages: Iterable[Batch]) -> SalvageSteps:
         yield WORKING
 
 
-def _rescue(shard: CheckedShard, pages: Iterable[Batch]) -> SalvageSteps:
+def _rescue(shard: CheckedShard, pages: BlockingPages) -> SalvageSteps:
     """Saves the rows in a file, which gets its name only when it is complete and durable."""
     folder, path = shard.storage.folder, shard.catalog.rescued.file(shard.id)
     with shard.freeing_space():
@@ -75,7 +75,8 @@ def _rescue(shard: CheckedShard, pages: Iterable[Batch]) -> SalvageSteps:
         gzip.open(file, "wb", compresslevel=1) as compressed,
     ):
         for rows in pages:
-            compressed.write(encode_page(rows, as_columns=isinstance(shard.storage, ColumnStorage)))
+            if rows is not WORKING:
+                compressed.write(encode_page(rows, as_columns=isinstance(shard.storage, ColumnStorage)))
             try:
                 require_room(folder)
             except NoRoom:

@@ -49,6 +49,7 @@ from etcdmeta.node.storage.slices import RangeSlices
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 
+_ENDED = object()
 _SHARDS_PER_SECOND = 1000
 """With many shards, a listing may take longer, and the search for vanished files pauses for longer."""
 _SLOWEST_BYTES_PER_SECOND = 1_000_000
@@ -227,7 +228,7 @@ class LocalShards:
         call = _make_healing_call(shard_id)
         try:
             while (rows := await self._calls.run(call, partial(next, pages, None))) is not None:
-                yield rows or WORKING
+                yield rows
         finally:
             with suppress(ShardUnavailable):  # The storage may have a file open.
                 await self._calls.run(call, pages.close)
@@ -374,7 +375,7 @@ class LocalShards:
         def continue_salvage() -> bool:
             has_more = False
             try:
-                has_more = next(steps, None) is WORKING
+                has_more = next(steps, _ENDED) is not _ENDED
             finally:
                 if not has_more:
                     shard.state.salvage = None
