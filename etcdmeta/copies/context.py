@@ -72,7 +72,8 @@ class JobContext:
         self.clock = clock or store.internal.clock
         self.monotonic = monotonic
         self.times = times
-        self.threads = Threads("jobs", _MAX_THREADS)
+        # They are kept, because a step that cannot start a thread would end all jobs.
+        self.threads = Threads("jobs", _MAX_THREADS, are_kept=True)
         self.commits = Commits(store, node_id, fence, times, self.threads)
         self.reservations = Reservations()
         self.damage_gate = _as_damage_gate(gate)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 
 from etcdmeta.copies.cancellation import cancel_all
@@ -46,7 +46,8 @@ class NodeJobs:
         """
         node_id = self._context.node_id
         try:
-            await self._run_jobs()
+            with closing(self._context.threads):
+                await self._run_jobs()
         except StoreClosed:
             log.info("node %d stops copying shards, because the store was closed", node_id)
         except Exception:
@@ -61,7 +62,6 @@ class NodeJobs:
 
     async def _wait_for_threads(self) -> None:
         """Waits for what cancelled steps have left in threads, such as a commit or a write of the gate's file."""
-        self._context.threads.close()
         await run_in_thread(self._context.threads.join)
 
     async def _run_jobs(self) -> None:
