@@ -4,6 +4,7 @@ import asyncio
 import sys
 from collections import Counter
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -78,16 +79,20 @@ def watch(monkeypatch):
 def put_shards(rig, database, *owners):
     """Gives all shards of the database these owners. It writes to etcd directly, because commands take too long."""
     records = [(keys.id_counter(kind), encode_id_counter(SHARDS)) for kind in ("group", "shard")]
-    for number in range(GROUPS):
+    for number in reversed(range(GROUPS)):
         group = pb.ShardGroup(id=number + 1, start=NOW + number * DAY, end=NOW + (number + 1) * DAY)
         for index in range(SHARDS_PER_GROUP):
             group.shards.add(id=number * SHARDS_PER_GROUP + index + 1, owners=owners)
         key = keys.group(database.id, database.default_policy.id, group.start, group.id)
         records.append((key, group.SerializeToString()))
+    before = rig.store.latest().find_shard(1)
     put_all(rig.endpoints[0], rig.store.keyspace, records)
+    # A cache has to list all records again after such a write, and a consistent read does not wait for that.
+    wait_until(lambda: rig.store.latest().find_shard(1) != before)
 
 
 @pytest.mark.long
+@patch("os.fsync", lambda _: None)  # The gate writes a file for each damaged shard.
 def test_jobs_neither_block_the_loop_nor_pass_over_all_shards_on_it(etcd_cluster, etcd_prefix, tmp_path, watch):
     with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as rig:
         node, peer = rig.start_nodes(2)
@@ -99,21 +104,21 @@ def test_jobs_neither_block_the_loop_nor_pass_over_all_shards_on_it(etcd_cluster
         for each in (storage, peer.storage):
             each.rows.update({shard_id: {} for shard_id in range(1, SHARDS + 1)})
 
-        def wait_until_one_serves():
-            rig.wait_for(lambda now: any(now.shards_of(node_id, "active")))
-
         put_shards(rig, database, active, other)
-        rig.make_successor(node, grace=0).start()
+        node = rig.make_successor(node, grace=0)
+        node.start()
         verify_shards(rig.store, [1], timeout=TIMEOUT)
 
         put_shards(rig, database, marked, other)
-        wait_until_one_serves()
-
-        put_shards(rig, database, marked | {"damage": "bad checksum", "status": "active"}, other)
-        rig.wait_for(lambda now: any(not owner.damage for _, _, owner in now.shards_of(node_id)))
+        rig.wait_for(lambda now: any(now.shards_of(node_id, "active")))
 
         put_shards(rig, database, other)
         wait_until(lambda: len(storage.rows) < SHARDS)
+
+        node.stop()  # A node looks for damage that only the metadata has when it starts.
+        put_shards(rig, database, marked | {"damage": "bad checksum", "status": "active"}, other)
+        rig.make_successor(node).start()
+        rig.wait_for(lambda now: any(not owner.damage for _, _, owner in now.shards_of(node_id)))
 
         rig.store.drop_database(database.name)
         rig.wait_for(lambda now: now.leftovers(peer.node_id) is not None)
