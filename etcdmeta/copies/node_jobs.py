@@ -61,7 +61,7 @@ class NodeJobs:
         self._stopped.set()
 
     async def _wait_for_threads(self) -> None:
-        """Waits for what cancelled steps have left in threads, such as a commit or a write of the gate's file."""
+        """Waits until the jobs' threads have ended. A cancelled step may still be committing in one of them."""
         await run_in_thread(self._context.threads.join)
 
     async def _run_jobs(self) -> None:

@@ -571,7 +571,7 @@ class DatabaseNode(Agent):
             full_disk.look()
 
     def _find_disk_problem(self) -> str:
-        """Asks the gate whether the disk is still the node's own. The gate's start checks that by itself."""
+        """Returns why the disk is no longer the node's own. Until the gate is open, there is no known problem."""
         return "" if self._gate is None else self._gate.find_disk_problem()
 
     def _report_damage(self, shard_id: int, reason: str) -> None:

@@ -500,7 +500,7 @@ class Admission:
             self._leave(has_succeeded)
 
     async def _leave_in_thread(self) -> None:
-        """Leaves in another thread than the gate's own, which may all be waiting for this request."""
+        """Leaves the gate in a new thread, because all of the gate's threads may be waiting for this request."""
         try:
             leaving = Threads("gate").run(self._leave, True)
         except RuntimeError:  # The process cannot start a thread, but the shard must not stay closed.

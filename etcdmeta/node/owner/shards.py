@@ -133,7 +133,7 @@ class GuardedShards:
                     yield page
 
     def _answer_damage(self, ticket: Ticket, damage: ShardDamaged) -> OwnerPages:
-        """Gives a merge whatever is left. Raises the damage for a copy, which needs a complete source."""
+        """Returns the intact rows for a merge. Raises the damage for a copy, which needs a complete source."""
         if ticket.token != MERGE_TOKEN:
             raise damage
         return self._export_intact_rows(ticket, damage)

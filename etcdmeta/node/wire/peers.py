@@ -42,7 +42,7 @@ from etcdmeta.replication import Destination, remote_error
 
 
 class _Download(NamedTuple):
-    """An answer with rows. ``still_to_select``: what the receiver must do, because the owner could not."""
+    """An answer with rows. The receiver applies ``still_to_select``, because an older owner sends all rows."""
 
     response: ClientResponse
     pages: OwnerPages
@@ -146,7 +146,7 @@ class Peers:
     def export_differences(
         self, source: Destination, comparison: Comparison, *, has_tombstones: bool
     ) -> AbstractAsyncContextManager[Differences]:
-        """Compares for a copy. Unless that has fetched the tombstones, entering may raise `TombstonesFirst`."""
+        """Asks the source of a copy where it differs. Without ``has_tombstones``, it may raise `TombstonesFirst`."""
         query = f"&{encoding.HAS_TOMBSTONES}=1" if has_tombstones else ""
         return self._compare(source, encoding.EXPORT_DIFFERENCES_PATH, comparison, query)
 
