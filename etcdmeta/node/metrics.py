@@ -83,7 +83,7 @@ class NodeMetrics:
     # --- Calls of the node
 
     @contextmanager
-    def writing(self) -> Iterator[None]:
+    def writing(self, database: str) -> Iterator[None]:
         """Measures a write. The duration includes the time in the intake, because the client waits for that too."""
         admitted_at = take_admission_time()
         began = clock.monotonic() if admitted_at is None else admitted_at
@@ -92,7 +92,7 @@ class NodeMetrics:
         self._durations[RequestKind.WRITE].observe(clock.monotonic() - began)
         self._load.count_write(is_refused=False)
 
-    def count_written(self, points: int) -> None:
+    def count_written(self, database: str, points: int) -> None:
         self._written.inc(points)
         self._load.count_points(written=points)
 
@@ -132,7 +132,7 @@ class NodeMetrics:
     # --- Refusals
 
     @contextmanager
-    def admitting(self) -> Iterator[None]:
+    def admitting(self, database: str) -> Iterator[None]:
         """Counts a write that is refused before it is written, such as one that cannot be parsed."""
         try:
             yield

@@ -154,18 +154,20 @@ class DatabaseNode(Agent):
 
     # --- Writes and reads
 
-    def admit_write(self, size: int) -> AbstractContextManager[AdmittedWrite]:
+    def admit_write(self, size: int, *, database: str = "") -> AbstractContextManager[AdmittedWrite]:
         """For a route: parse and write a request of ``size`` bytes inside ``with node.admit_write(size)``.
 
         Raises `NodeBusy` if the node has more such requests than it can finish within some seconds. So it spends no
         time on parsing what it would have to refuse later. Call this only on the node's event loop.
         """
-        with self._node_metrics.admitting():
-            return self._count_refusals(self._intake.admit(self.node_id, size))
+        with self._node_metrics.admitting(database):
+            return self._count_refusals(self._intake.admit(self.node_id, size), database)
 
     @contextmanager
-    def _count_refusals(self, admission: AbstractContextManager[AdmittedWrite]) -> Iterator[AdmittedWrite]:
-        with self._node_metrics.admitting(), admission as write:
+    def _count_refusals(
+        self, admission: AbstractContextManager[AdmittedWrite], database: str
+    ) -> Iterator[AdmittedWrite]:
+        with self._node_metrics.admitting(database), admission as write:
             yield write
 
     def write(
@@ -189,7 +191,7 @@ class DatabaseNode(Agent):
         """
         serving = self._require_serving()
         options = WriteOptions(database, policy, min_copies, timeout)
-        with self._node_metrics.writing():
+        with self._node_metrics.writing(database):
             serving.calls.call(serving.writer.write_points(list(points), options))
 
     async def write_async(
@@ -204,7 +206,7 @@ class DatabaseNode(Agent):
         """`write` for asyncio. If the task is cancelled, none of its points are acknowledged."""
         serving = self._require_serving()
         options = WriteOptions(database, policy, min_copies, timeout)
-        with self._node_metrics.writing():
+        with self._node_metrics.writing(database):
             await serving.calls.call_async(serving.writer.write_points(list(points), options))
 
     def write_columns(
@@ -227,7 +229,7 @@ class DatabaseNode(Agent):
         """
         serving = self._require_serving()
         options = WriteOptions(database, policy, min_copies, timeout)
-        with self._node_metrics.writing():
+        with self._node_metrics.writing(database):
             serving.calls.call(serving.writer.write(open_table(table, layout), options))
 
     async def write_columns_async(
@@ -243,7 +245,7 @@ class DatabaseNode(Agent):
         """`write_columns` for asyncio."""
         serving = self._require_serving()
         options = WriteOptions(database, policy, min_copies, timeout)
-        with self._node_metrics.writing():
+        with self._node_metrics.writing(database):
             await serving.calls.call_async(serving.writer.write(open_table(table, layout), options))
 
     def read(

@@ -61,7 +61,7 @@ async def _run_restore(
     async with aclosing(stream_body(request, may_pause)) as chunks:
         while not restore.is_done:
             await asyncio.sleep(restore.pause)
-            with restore.step(), node.admit_write(restore.size) as write:
+            with restore.step(), node.admit_write(restore.size, database=database) as write:
                 with write.arriving():
                     while restore.needs_bytes:
                         chunk = await anext(chunks, b"")

@@ -101,7 +101,7 @@ class Front:
         if parameters.get("format") == "arrow" or request.content_type == ARROW_TYPE:
             await self._check_policy_exists(database, policy)
             return await write_arrow(self._node, request, database, policy, min_copies)
-        with self._node.admit_write(0) as write:
+        with self._node.admit_write(0, database=database) as write:
             body = await receive_body(request, write)
             scale = TimeScale.from_precision(parameters.get("precision") or "ns", self._node.now())
             await self._check_policy_exists(database, policy)

@@ -112,7 +112,7 @@ class PointWriter:
         router: AsyncRouter[RoutedRows],
         versions: Versions,
         choose_budget: Callable[[], PageBudget],
-        on_acknowledged: Callable[[int], None],
+        on_acknowledged: Callable[[str, int], None],
     ) -> None:
         self._on_acknowledged = on_acknowledged
         self._store = store
@@ -189,7 +189,7 @@ class PointWriter:
                 break
         if outcome.stopped_by is not None:
             outcome.add_failure(piece.unsent, outcome.stopped_by)
-        self._on_acknowledged(outcome.count_acknowledged(piece))
+        self._on_acknowledged(options.database, outcome.count_acknowledged(piece))
 
     async def _write_batch(
         self, piece: Piece, batch: list[RoutedRows], policy: PolicyView | None, options: WriteOptions, outcome: _Outcome
