@@ -302,7 +302,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }}{{ with printf `instance:etcdmeta_node_id{job=%q,instance=%q} > 0` $labels.job $labels.instance | query }} (node {{ . | first | value | printf `%.0f` }}){{ end }} keeps refusing {{ if $value }}{{ $value | humanizePercentage }} of its {{ end }}writes, because the cluster has too much load"
-          description: "Clients must send them again. `etcdmeta health` names the owners for which writes wait. Check their disks, add a node, or send less: `etcdmeta help stress`."
+          description: "Clients must send them again. `etcdmeta health` names the database with the most refused writes, and the owners for which writes wait. Check their disks, add a node, or send less: `etcdmeta help stress`."
       # Both problems can end for a moment and return, so a gap of one scrape does not restart the wait.
       - alert: EtcdmetaStorageHangs
         expr: max by (job, node) (last_over_time(etcdmeta_storage_hangs[90s]))

@@ -36,7 +36,7 @@ DURATION_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0
 """Seconds. A transaction on one fast etcd member takes about 1 ms; during a leader election it can take seconds."""
 
 MAX_LABELLED_DATABASES = 100
-"""It bounds the series of ``etcdmeta_stored_bytes``."""
+"""It bounds the series of each metric with the label ``database_id``."""
 
 RECONNECT_REASONS = {"silences": "silence", "stalls": "stall", "cut_offs": "cut_off", "older": "older"}
 """Counter of the follower → label ``reason`` of ``etcdmeta_reconnects``. All other reconnects are a ``failure``."""

@@ -579,12 +579,14 @@ class NodeLoad(FrozenModel):
 
     ``refused_fraction``: the part of the writes, from 0 to 1, that the node has refused because it was too busy.
     ``waits_for``: some of the owners for which its other writes were waiting then. The node can be one of them.
+    ``refused_database_ids``: the few databases with the most refused writes. Empty if none stands out, or if unknown.
     """
 
     points_written_per_second: float = 0.0
     points_read_per_second: float = 0.0
     refused_fraction: float = 0.0
     waits_for: tuple[int, ...] = ()
+    refused_database_ids: tuple[int, ...] = ()
 
 
 class Liveness(Record):

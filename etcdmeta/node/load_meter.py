@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
@@ -17,14 +17,17 @@ _MAX_PERIODS = 30
 """Of one window. The heartbeat can ask at any moment, and a very short period would give a wild rate."""
 _TOLERANCE = 0.1
 """A smaller change is not worth a write to etcd, which every cache would receive."""
-_MAX_NAMED_OWNERS = 5
+_MAX_NAMED = 5
 _MIN_PART_OF_REFUSALS = 0.25
-"""An owner is named if writes were waiting for it at this part of the refusals. Any owner has a write now and then."""
+"""An owner or a database is named if it had a part in so many of the refusals. Any of them has one now and then."""
 
 
 @dataclass(slots=True)
 class _Period:
-    """The work between two measurements. ``awaited``: by owner, at how many refusals writes were waiting for it."""
+    """The work between two measurements.
+
+    ``awaited``: by owner, at how many refusals writes were waiting for it. ``refused``: the refusals by database.
+    """
 
     began: float
     points_written: int = 0
@@ -32,6 +35,7 @@ class _Period:
     writes: int = 0
     refusals: int = 0
     awaited: Counter[int] = field(default_factory=Counter)
+    refused: Counter[int] = field(default_factory=Counter)
 
     @property
     def is_idle(self) -> bool:
@@ -54,13 +58,20 @@ class LoadMeter:
             self._current.points_written += written
             self._current.points_read += read
 
-    def count_write(self, *, is_refused: bool) -> None:
-        """``is_refused``: because of too much load."""
+    def count_write(self) -> None:
+        """For a write that has succeeded, or has failed for another reason than too much load."""
         with self._lock:
             self._current.writes += 1
-            if is_refused:
-                self._current.refusals += 1
-                self._current.awaited.update(self._find_awaited_owners())
+
+    def count_refused_write(self, database_id: int | None) -> None:
+        """For a write that was refused because of too much load. ``database_id``: None if it is unknown."""
+        with self._lock:
+            period = self._current
+            period.writes += 1
+            period.refusals += 1
+            period.awaited.update(self._find_awaited_owners())
+            if database_id is not None:
+                period.refused[database_id] += 1
 
     @contextmanager
     def waiting_for(self, owner_id: int) -> Iterator[None]:
@@ -105,20 +116,26 @@ class LoadMeter:
         seconds = now - periods[0].began
         writes = sum(period.writes for period in periods)
         refusals = sum(period.refusals for period in periods)
-        awaited = sum((period.awaited for period in periods), Counter[int]()).most_common(_MAX_NAMED_OWNERS)
-        owner_ids = [owner_id for owner_id, count in awaited if count >= _MIN_PART_OF_REFUSALS * refusals]
         return NodeLoad(
             points_written_per_second=sum(period.points_written for period in periods) / seconds,
             points_read_per_second=sum(period.points_read for period in periods) / seconds,
             refused_fraction=refusals / writes if writes else 0.0,
-            waits_for=tuple(sorted(owner_ids)),
+            waits_for=_find_most_involved((period.awaited for period in periods), refusals),
+            refused_database_ids=_find_most_involved((period.refused for period in periods), refusals),
         )
+
+
+def _find_most_involved(counts: Iterable[Counter[int]], refusals: int) -> tuple[int, ...]:
+    """The ids that had a part in many of the refusals. They are sorted by id, so that the result seldom changes."""
+    most = sum(counts, Counter[int]()).most_common(_MAX_NAMED)
+    return tuple(sorted(found_id for found_id, count in most if count >= _MIN_PART_OF_REFUSALS * refusals))
 
 
 def _is_similar(one: NodeLoad, other: NodeLoad) -> bool:
     return (
         is_busy(one) == is_busy(other)
         and one.waits_for == other.waits_for
+        and one.refused_database_ids == other.refused_database_ids
         and math.isclose(one.points_written_per_second, other.points_written_per_second, rel_tol=_TOLERANCE)
         and math.isclose(one.points_read_per_second, other.points_read_per_second, rel_tol=_TOLERANCE)
         and math.isclose(one.refused_fraction, other.refused_fraction, rel_tol=_TOLERANCE)

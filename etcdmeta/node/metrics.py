@@ -5,22 +5,27 @@ A request counts at the node that its client has called, and not at the owners. 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import aclosing, contextmanager
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import aclosing, contextmanager, suppress
 from enum import StrEnum
 from weakref import WeakSet
 
 from prometheus_client import CollectorRegistry, Counter, Histogram
+from prometheus_client.core import Metric
+from prometheus_client.registry import Collector
 
 from etcdmeta import clock, errors
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH
-from etcdmeta.agent.metrics import DURATION_BUCKETS
+from etcdmeta.agent.metric_families import counter
+from etcdmeta.agent.metrics import DURATION_BUCKETS, MAX_LABELLED_DATABASES
 from etcdmeta.node.asking.intake import take_admission_time
 from etcdmeta.node.data.batches import count_points, last_key
 from etcdmeta.node.data.streams import Pages
 from etcdmeta.node.load_meter import LoadMeter
 from etcdmeta.node.wire.busy_answers import BusyAnswers
 from etcdmeta.node.wire.encoding import is_busy
+from etcdmeta.store import MetaStore
 
 _BUCKETS = (*DURATION_BUCKETS, 30.0, 60.0)
 _BUSY = "busy"
@@ -44,11 +49,51 @@ class RequestKind(StrEnum):
     OTHER = "other"  # any other request that the node's port refuses
 
 
-class NodeMetrics:
-    """Any thread may use it."""
+class _PointsByDatabase(Collector):
+    """Has a series for each of the first databases that get points. One that is dropped makes room for another.
 
-    def __init__(self, registry: CollectorRegistry, load: LoadMeter) -> None:
+    The label is an id, because the metrics need no password, and the names of databases do.
+    """
+
+    def __init__(self, get_store: Callable[[], MetaStore]) -> None:
+        self._get_store = get_store
+        self._lock = threading.Lock()
+        self._points: dict[int, int] = {}
+        self._other_points = 0
+
+    def count(self, database_id: int | None, points: int) -> None:
+        with self._lock:
+            has_room = len(self._points) < MAX_LABELLED_DATABASES
+            if database_id is not None and (has_room or database_id in self._points):
+                self._points[database_id] = self._points.get(database_id, 0) + points
+            else:
+                self._other_points += points
+
+    def collect(self) -> Iterator[Metric]:
+        with self._lock:
+            self._forget_dropped()
+            values = {str(database_id): points for database_id, points in self._points.items()}
+            values["other"] = self._other_points
+        text = "Points acknowledged to clients, by database."
+        yield counter("database_points_written", text, values, "database_id")
+
+    def _forget_dropped(self) -> None:
+        with suppress(errors.EtcdMetaError):  # A node that is starting or stopping has no snapshot.
+            existing = self._get_store().latest().tables.databases
+            self._points = {key: points for key, points in self._points.items() if key in existing}
+
+
+class NodeMetrics:
+    """Any thread may use it. ``get_store`` may raise `Unavailable` while the node is starting.
+
+    The name of a database comes from a client, and can be anything. So only the ids of existing ones are kept.
+    """
+
+    def __init__(self, registry: CollectorRegistry, load: LoadMeter, get_store: Callable[[], MetaStore]) -> None:
         self._load = load
+        self._get_store = get_store
+        self._written_by_database = _PointsByDatabase(get_store)
+        registry.register(self._written_by_database)
         self._busy_answers = BusyAnswers(registry)
         self._written = Counter("etcdmeta_points_written", "Points acknowledged to clients.", registry=registry)
         self._read = Counter("etcdmeta_points_read", "Points that reads have returned to clients.", registry=registry)
@@ -87,14 +132,25 @@ class NodeMetrics:
         """Measures a write. The duration includes the time in the intake, because the client waits for that too."""
         admitted_at = take_admission_time()
         began = clock.monotonic() if admitted_at is None else admitted_at
-        with self._counting_failure(RequestKind.WRITE):
+        try:
             yield
+        except errors.EtcdMetaError as error:
+            self._count_refusal(RequestKind.WRITE, error, database)
+            raise
         self._durations[RequestKind.WRITE].observe(clock.monotonic() - began)
-        self._load.count_write(is_refused=False)
+        self._load.count_write()
 
     def count_written(self, database: str, points: int) -> None:
         self._written.inc(points)
+        self._written_by_database.count(self._find_database_id(database), points)
         self._load.count_points(written=points)
+
+    def _find_database_id(self, name: str) -> int | None:
+        try:
+            database = self._get_store().latest().find_database(name)
+        except errors.EtcdMetaError:  # The node is starting or stopping, or the record is quarantined.
+            return None
+        return None if database is None else database.id
 
     @contextmanager
     def querying(self) -> Iterator[None]:
@@ -138,7 +194,7 @@ class NodeMetrics:
             yield
         except errors.EtcdMetaError as error:
             if not self._is_counted(error):
-                self._count_refusal(RequestKind.WRITE, error)
+                self._count_refusal(RequestKind.WRITE, error, database)
             raise
 
     def count_error_answer(self, path: str, error: errors.EtcdMetaError) -> None:
@@ -158,11 +214,15 @@ class NodeMetrics:
             self._count_refusal(kind, error)
             raise
 
-    def _count_refusal(self, kind: RequestKind, error: errors.EtcdMetaError) -> None:
+    def _count_refusal(self, kind: RequestKind, error: errors.EtcdMetaError, database: str = "") -> None:
         self._counted.add(error)
         self._refusals.labels(kind, _name_reason(error)).inc()
-        if kind is RequestKind.WRITE:
-            self._load.count_write(is_refused=is_busy(error))
+        if kind is not RequestKind.WRITE:
+            return
+        if is_busy(error):
+            self._load.count_refused_write(self._find_database_id(database))
+        else:
+            self._load.count_write()
 
     def _is_counted(self, error: BaseException) -> bool:
         """A route may have replaced the error that was counted by one with better advice."""

@@ -139,7 +139,7 @@ class DatabaseNode(Agent):
         self._has_started = asyncio.Event()
         self._intake = Intake()
         self._load_meter = LoadMeter(times.load_window)
-        self._node_metrics = NodeMetrics(self._metrics.registry, self._load_meter)
+        self._node_metrics = NodeMetrics(self._metrics.registry, self._load_meter, lambda: self.store)
 
     async def __aenter__(self) -> Self:
         try:

@@ -15,6 +15,7 @@ from etcdmeta.model.clocks import ClockOffset, find_clock_offsets
 from etcdmeta.model.health import NodeCondition, condition_of
 from etcdmeta.model.load import find_busy_nodes
 from etcdmeta.model.outages import MAJORITY_RULE
+from etcdmeta.report.busy_nodes import BusyNodeItem, list_busy_nodes
 from etcdmeta.report.disks import find_filling_disks
 from etcdmeta.report.text import list_some
 from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_of_unchecked_databases
@@ -39,6 +40,7 @@ class NodeCounts:
     ``unchecked_databases``: the live nodes whose agents do not check whether a database runs there.
     ``clock_offsets``: the clocks that differ from those of the other nodes.
     ``busy``: the load of the nodes that refuse writes, by node id.
+    ``busy_items``: the same nodes, with the names of the databases whose writes they refuse.
     """
 
     total: int = 0
@@ -52,6 +54,7 @@ class NodeCounts:
     unchecked_databases: Sequence[int] = ()
     clock_offsets: Sequence[ClockOffset] = ()
     busy: Mapping[int, NodeLoad] = field(default_factory=dict)
+    busy_items: Sequence[BusyNodeItem] = ()
 
     def unplanned(self, node_ids: Sequence[int]) -> list[int]:
         """Those that are not in maintenance."""
@@ -164,9 +167,19 @@ def count_nodes(snapshot: Snapshot, now: int) -> NodeCounts:
     databases_down = tuple(filter(snapshot.database_problem, down))
     storage_problems, filling_disks = snapshot.all_storage_problems(), find_filling_disks(snapshot)
     unchecked, clocks = find_unchecked_databases(snapshot), tuple(find_clock_offsets(snapshot))
-    busy = find_busy_nodes(snapshot)
     return NodeCounts(
-        total, live, down, flapping, databases_down, planned, storage_problems, filling_disks, unchecked, clocks, busy
+        total,
+        live,
+        down,
+        flapping,
+        databases_down,
+        planned,
+        storage_problems,
+        filling_disks,
+        unchecked,
+        clocks,
+        busy=find_busy_nodes(snapshot),
+        busy_items=list_busy_nodes(snapshot),
     )
 
 

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from etcdmeta.errors import EtcdMetaError
-from etcdmeta.report.busy_nodes import make_busy_items
 from etcdmeta.report.clocks import make_clock_items
 from etcdmeta.report.cluster_health import ClusterHealth
 from etcdmeta.report.items import Id, Item
@@ -88,7 +87,7 @@ def make_health_listing(found: ClusterHealth, troubles: Sequence[Trouble]) -> Li
                 "databasesUnchecked": list(map(str, nodes.unchecked_databases)),
                 "aboveHighWatermark": list(map(str, nodes.filling_disks)),
                 "clockOffsets": [item.to_dict() for item in make_clock_items(nodes.clock_offsets)],
-                "busy": [item.to_dict() for item in make_busy_items(nodes.busy)],
+                "busy": [item.to_dict() for item in nodes.busy_items],
             },
             "unavailableShards": found.unavailable_shards if cache.cluster_id is not None else None,
             "shardsCatchingUp": found.catching_up if cache.cluster_id is not None else None,

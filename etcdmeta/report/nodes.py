@@ -14,11 +14,11 @@ from etcdmeta.model.entities import NEVER_CURRENT, Node
 from etcdmeta.model.epochs import generations_behind, is_report_pending
 from etcdmeta.model.health import NodeCondition, condition_of
 from etcdmeta.model.labels import show_label
-from etcdmeta.model.load import find_busy_nodes, is_busy
+from etcdmeta.model.load import is_busy
 from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
-from etcdmeta.report.busy_nodes import warn_of_busy_nodes
+from etcdmeta.report.busy_nodes import list_busy_nodes, warn_of_busy_nodes
 from etcdmeta.report.disks import ABOVE_HIGH, ABOVE_LOW, HIGH, LOW, format_disk_cell, name_level, percent_used
 from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import MAGENTA, RED, Column, Listing
@@ -135,7 +135,7 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
     # A lag comes and goes with each commit, and must not displace the rate. Among equals, the left column goes first.
     lag_priority = 0 if lacks_rates and any(item.lag for item in items) else 1
     listed = {item.id for item in items}
-    busy = {node_id: load for node_id, load in find_busy_nodes(snapshot).items() if node_id in listed}
+    busy = [node for node in list_busy_nodes(snapshot) if node.node_id in listed]
     return Listing(
         NodeItem,
         items if is_current else [NodeItem.of(item, lag=None, cache_age_seconds=None) for item in items],

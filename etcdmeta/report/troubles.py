@@ -14,13 +14,12 @@ from typing import NamedTuple
 from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored
 from etcdmeta.model.health import Health, NodeCondition, ShardStatus, condition_of
-from etcdmeta.model.load import find_busy_nodes
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import find_underused_nodes
 from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice
-from etcdmeta.report.busy_nodes import RELIEVE_BUSY_NODES, name_busy_nodes, warn_of_busy_nodes
+from etcdmeta.report.busy_nodes import RELIEVE_BUSY_NODES, list_busy_nodes, name_busy_nodes, warn_of_busy_nodes
 from etcdmeta.report.clocks import describe_clock
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth, name_node_ids
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
@@ -204,7 +203,7 @@ def _busy_nodes(facts: Facts) -> Iterator[Trouble]:
     """Only a warning: no point is lost, and a script that restarts degraded nodes would add to the load."""
     if facts.shards and facts.shards.is_too_old:
         return
-    busy, steps = find_busy_nodes(facts.snapshot), _just(RELIEVE_BUSY_NODES)
+    busy, steps = list_busy_nodes(facts.snapshot), _just(RELIEVE_BUSY_NODES)
     for warning in warn_of_busy_nodes(busy):
         yield Trouble(TroubleKind.BUSY, Health.OK, warning, steps)
         yield Trouble(TroubleKind.BUSY, Health.OK, name_busy_nodes(busy), steps, Screen.SHARD_STATUS)

@@ -117,7 +117,13 @@ def _describe_agent(node_id):
         database_unchecked=True,
         clock_report=ClockReport(question=1, answered_revision=1, offset=DAY, is_corrected=True),
         other_etcd=OtherEtcdReport(node_ids=(9,), is_successor=True),
-        load=NodeLoad(points_written_per_second=9, points_read_per_second=8, refused_fraction=0.5, waits_for=(2,)),
+        load=NodeLoad(
+            points_written_per_second=9,
+            points_read_per_second=8,
+            refused_fraction=0.5,
+            waits_for=(2,),
+            refused_database_ids=(1,),
+        ),
     )
 
 

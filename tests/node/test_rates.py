@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import subprocess
 from contextlib import ExitStack, closing
 from urllib.request import urlopen
@@ -21,7 +22,7 @@ from etcdmeta.node.data.rows import Row
 from etcdmeta.node.load_meter import LoadMeter
 from etcdmeta.node.metrics import NodeMetrics
 from etcdmeta.reference.front import make_routes
-from etcdmeta.report.busy_nodes import warn_of_busy_nodes
+from etcdmeta.report.busy_nodes import BusyNodeItem, warn_of_busy_nodes
 from tests.alerts.promtool import IS_EXPECTED
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points, shared_rig
@@ -65,6 +66,7 @@ def count_from_now(node, prefixes=("points_", "refused_", "request_seconds")):
 def test_each_way_to_write_and_read_counts_points_at_the_node_that_was_called(site):
     (node, other), database = site.nodes, site.create_database(replicas=2)
     counted, at_other, calls = count_from_now(node), count_from_now(other), count_from_now(other, "storage_call")
+    by_database = count_from_now(node, "database_points")
     # With three fields, some points are divided between two pages.
     points = [
         DataPoint(NOW + number // 2, "cpu", {"n": str(number)}, dict.fromkeys("abc", "1")) for number in range(20)
@@ -90,6 +92,7 @@ def test_each_way_to_write_and_read_counts_points_at_the_node_that_was_called(si
         "request_seconds_count read": 4,
         "request_seconds_count query": 2,
     }
+    assert by_database() == {f"database_points_written_total {site.store.snapshot().database(database).id}": 2 * 21}
     assert at_other() == {}
     assert calls()["storage_call_seconds_count merge"] >= 4
     assert 'method="answer_query"' in fetch(node, "/metrics") + fetch(other, "/metrics")
@@ -152,8 +155,10 @@ def test_the_screens_name_a_busy_node_and_the_owner_that_holds_it_up(etcd_cluste
         site.wait_for(lambda now: [load.refused_fraction for load in find_busy_nodes(now).values()] == [0.75])
 
         words = f"busy: n{router.node_id} refuses 75 % of writes"
+        words += f", chiefly to database {shard.database}"
         assert f"{words}, waiting for n{owner.node_id}" in site.run("health").text
         busy = {"nodeId": str(router.node_id), "refusedFraction": 0.75, "waitsFor": [str(owner.node_id)]}
+        busy["databases"] = [shard.database]
         assert json.loads(site.run("health -q -o json").text)["summary"]["nodes"]["busy"] == [busy]
         wait_until(lambda: words in fetch(owner, "/api/v1/summary"))
         for line, code in zip(lines, codes, strict=True):
@@ -161,20 +166,65 @@ def test_the_screens_name_a_busy_node_and_the_owner_that_holds_it_up(etcd_cluste
             assert (words in answer.text, answer.code) == (True, code), f"{line}: {answer.text}"
 
 
-def test_one_warning_covers_all_busy_nodes():
-    assert warn_of_busy_nodes({}) == []
-    assert warn_of_busy_nodes({1: NodeLoad(refused_fraction=0.875), 3: NodeLoad(refused_fraction=0.5)}) == [
-        "busy: n1, n3 refuse 50 to 87 % of writes: spread the clients over more nodes, or send less"
+@pytest.mark.parametrize(
+    ("of_first", "of_second", "named", "advice"),
+    [
+        ([], [], "", ""),
+        (["logs"], ["logs"], ", chiefly to database logs", " to that database"),
+        (["b", "a a"], ["c", "d"], ', chiefly to databases "a a", b, c and 1 more', " to those databases"),
+    ],
+)
+def test_one_warning_covers_all_busy_nodes(of_first, of_second, named, advice):
+    first = BusyNodeItem(node_id=1, refused_fraction=0.875, waits_for=(), databases=of_first)
+    second = BusyNodeItem(node_id=3, refused_fraction=0.5, waits_for=(), databases=of_second)
+    assert warn_of_busy_nodes([]) == []
+    assert warn_of_busy_nodes([first, second]) == [
+        f"busy: n1, n3 refuse 50 to 87 % of writes{named}: spread the clients over more nodes, or send less{advice}"
     ]
 
 
-def test_a_duration_has_the_wait_in_the_intake_but_not_the_pauses_of_a_reader(simulated_clock):
+def test_only_existing_databases_have_a_series_and_their_number_is_limited(meta_store, monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.metrics.MAX_LABELLED_DATABASES", 2)
+    registry = CollectorRegistry()
+    metrics = NodeMetrics(registry, LoadMeter(30), lambda: meta_store)
+    a, b, c = (str(meta_store.create_database(name).id) for name in "abc")
+
+    def count(**points):
+        for database, number in points.items():
+            metrics.count_written(database, number)
+        samples = (sample for family in registry.collect() for sample in family.samples)
+        return {s.labels["database_id"]: s.value for s in samples if s.name == "etcdmeta_database_points_written_total"}
+
+    assert count(none=1, a=2, b=4, c=8) == {a: 2, b: 4, "other": 9}
+    meta_store.drop_database("a")
+    assert count(b=16) == {b: 20, "other": 9}
+    assert count(c=32) == {b: 20, c: 32, "other": 9}
+
+
+@pytest.mark.parametrize(
+    ("refused", "named"),
+    [("aaaaab", "a"), ("bbbaaac", "ab"), ("abcde", ""), (["", "none", "\ud800\n" * 10_000, "a"], "a")],
+)
+def test_the_databases_with_the_most_refusals_are_named(meta_store, monkeypatch, refused, named):
+    ids = {name: meta_store.create_database(name).id for name in "abcde"}
+    meter = LoadMeter(30)
+    metrics = NodeMetrics(CollectorRegistry(), meter, lambda: meta_store)
+    for database in refused:
+        with pytest.raises(errors.NodeBusy), metrics.admitting(database), metrics.writing(database):
+            raise errors.NodeBusy("too many writes are waiting")
+        with pytest.raises(errors.InvalidInput), metrics.admitting("e"):
+            raise errors.InvalidInput("this is not because of the load")
+    monkeypatch.setattr("etcdmeta.node.load_meter._MAX_PERIODS", math.inf)
+    assert meter.measure() == NodeLoad(refused_fraction=0.5, refused_database_ids=tuple(ids[name] for name in named))
+
+
+def test_a_duration_has_the_wait_in_the_intake_but_not_the_pauses_of_a_reader(meta_store, simulated_clock):
     clock, registry, intake = simulated_clock, CollectorRegistry(), Intake()
-    metrics = NodeMetrics(registry, LoadMeter(30))
+    metrics = NodeMetrics(registry, LoadMeter(30), lambda: meta_store)
     with intake.admit(1, 0):
         clock.now += 5
         for _ in range(2):
-            with metrics.writing():
+            with metrics.writing("db"):
                 clock.now += 1
 
     async def make_pages():
@@ -213,7 +263,7 @@ def test_the_owners_with_the_most_open_sends_are_named_until_the_refusals_are_ov
     with ExitStack() as waits:
         for owner_id in sends:
             waits.enter_context(meter.waiting_for(owner_id))
-        meter.count_write(is_refused=True)
+        meter.count_refused_write(None)
     clock.now += 3
     assert meter.measure() == NodeLoad(refused_fraction=1, waits_for=named)
     clock.now += 30

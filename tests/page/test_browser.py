@@ -85,7 +85,7 @@ def test_the_map_shows_proportions_and_can_be_narrowed(page, serve, nodes, etcd_
 
 
 def test_sizes_rates_and_damage(page, serve, etcd_store, tmp_path, monkeypatch):
-    load = NodeLoad(points_written_per_second=12_400, refused_fraction=0.875)
+    load = NodeLoad(points_written_per_second=12_400, refused_fraction=0.875, refused_database_ids=(1, 999))
     monkeypatch.setattr(Agent, "_measure_load", lambda _: load)
     agent = serve(data_dir=tmp_path, host="db-1:8088", ttl=SECONDS)
     etcd_store.add_node("db-2:8088")
@@ -93,7 +93,7 @@ def test_sizes_rates_and_damage(page, serve, etcd_store, tmp_path, monkeypatch):
         create_groups(etcd_store, database, 1)
     page.open(agent)
     page.wait_for("#n1[data-state=busy]", "12,400 points/s written")
-    page.wait_for("#advice", "busy: n1 refuses 87 %")
+    page.wait_for("#advice", "busy: n1 refuses 87 % of writes, chiefly to database logs:")
 
     report_sizes(etcd_store, 2, {2: 3 * 2**30})
     page.wait_for("#n2", "≥3.0\xa0GiB")

@@ -260,7 +260,12 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         metrics_address=_optional(words),
         database_unchecked=st.booleans(),
         load=_optional(
-            st.builds(NodeLoad, points_written_per_second=st.floats(0, 1e9), refused_fraction=st.floats(0, 1))
+            st.builds(
+                NodeLoad,
+                points_written_per_second=st.floats(0, 1e9),
+                refused_fraction=st.floats(0, 1),
+                refused_database_ids=st.lists(ids, max_size=4).map(tuple),
+            )
         ),
         clock_report=_optional(
             st.builds(ClockReport, question=ids, answered_revision=times, offset=times, is_corrected=st.booleans())

@@ -500,16 +500,18 @@ class Liveness(_message.Message):
     def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ...) -> None: ...
 
 class NodeLoad(_message.Message):
-    __slots__ = ("points_written_per_second", "points_read_per_second", "refused_fraction", "waits_for")
+    __slots__ = ("points_written_per_second", "points_read_per_second", "refused_fraction", "waits_for", "refused_database_ids")
     POINTS_WRITTEN_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     POINTS_READ_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FRACTION_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_DATABASE_IDS_FIELD_NUMBER: _ClassVar[int]
     points_written_per_second: float
     points_read_per_second: float
     refused_fraction: float
     waits_for: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, points_written_per_second: _Optional[float] = ..., points_read_per_second: _Optional[float] = ..., refused_fraction: _Optional[float] = ..., waits_for: _Optional[_Iterable[int]] = ...) -> None: ...
+    refused_database_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, points_written_per_second: _Optional[float] = ..., points_read_per_second: _Optional[float] = ..., refused_fraction: _Optional[float] = ..., waits_for: _Optional[_Iterable[int]] = ..., refused_database_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class OtherEtcdReport(_message.Message):
     __slots__ = ("node_ids", "is_successor")
