@@ -1,8 +1,13 @@
-"""The CPU time and the memory of other processes, as Linux counts them."""
+"""The CPU time and the memory of other processes, as Linux counts them or a profiler sees them."""
 
 import ctypes
 import re
+import shlex
+import signal
+import subprocess
 import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from etcdmeta.demo.nodes import NodeProcess
@@ -24,6 +29,16 @@ def _find_cpu_clock(pid: int) -> int:
     if error := _LIBC.clock_getcpuclockid(pid, ctypes.byref(clock)):
         raise OSError(error, f"cannot read the CPU time of process {pid}")
     return clock.value
+
+
+@contextmanager
+def attach(command: str, pids: Sequence[int]) -> Iterator[None]:
+    """Runs ``command`` for each process, with its id in place of ``{pid}``. SIGINT ends it after the block."""
+    with ExitStack() as stack:
+        for pid in pids:
+            profiler = stack.enter_context(subprocess.Popen(shlex.split(command.replace("{pid}", str(pid)))))
+            stack.callback(profiler.send_signal, signal.SIGINT)
+        yield
 
 
 def read_megabytes(process: NodeProcess) -> float:

@@ -2,8 +2,20 @@
 
 import subprocess
 import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 from tests.compat.versions import ROOT, Version
+
+
+@contextmanager
+def find_release(commit: str) -> Iterator[Path | None]:
+    """Yields a temporary folder with the package of the release. None if the repository lacks its history."""
+    with tempfile.TemporaryDirectory(prefix="etcdmeta-bench-") as folder:
+        release = unpack_release(commit, Path(folder) / "source")
+        yield release and release.path
 
 
 def unpack_release(commit, folder):

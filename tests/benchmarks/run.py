@@ -36,6 +36,7 @@ from tests.benchmarks.ingest import deletions, queries, query_memory
 from tests.benchmarks.ingest import goals as ingest
 from tests.benchmarks.measure import FULL, QUICK, Result, Scale
 from tests.benchmarks.report import as_json, as_line, as_markdown
+from tests.benchmarks.small_writes import goals as small_writes
 
 BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "commands": commands.run,
@@ -46,6 +47,7 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "routing": routing.run,
     "writes": writes.run,
     "ingest": ingest.run,
+    "small_writes": small_writes.run,
     "queries": queries.run,
     "query_memory": query_memory.run,
     "deletions": deletions.run,
@@ -95,7 +97,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         type=int,
         metavar="N",
         help="number of groups; for shards, scattered and sized, of shards; for catching_up, a tenth of the rows; "
-        "for ingest, queries and deletions, a twentieth of the points; for query_memory, a tenth of the groups",
+        "for ingest, queries and deletions, a twentieth of the points; for query_memory, a tenth of the groups; "
+        "for small_writes, the most connections",
     )
     options = parser.parse_args(arguments)
     scale = QUICK if options.quick else FULL

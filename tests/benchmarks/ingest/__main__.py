@@ -1,27 +1,15 @@
 """Runs single cases of `scripts/bench --only ingest`, for profiling."""
 
 import argparse
-import shlex
-import signal
-import subprocess
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 
 from tests.benchmarks.ingest.goals import CASES
 from tests.benchmarks.ingest.runs import POINTS_PER_GROUP, Runs
 from tests.benchmarks.measure import FULL
+from tests.benchmarks.processes import attach
 from tests.benchmarks.report import as_line
-
-
-@contextmanager
-def attach(command: str, pids: Sequence[int]) -> Iterator[None]:
-    with ExitStack() as stack:
-        for pid in pids:
-            profiler = stack.enter_context(subprocess.Popen(shlex.split(command.replace("{pid}", str(pid)))))
-            stack.callback(profiler.send_signal, signal.SIGINT)
-        yield
 
 
 def main() -> None:

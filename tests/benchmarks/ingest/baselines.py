@@ -30,19 +30,23 @@ class Baseline(ABC):
         reaper.add_directory(self._folder)
         lease = PortLease("127.0.0.1", 2)
         stack.callback(lease.release)
-        self._address, self._second_address = (f"127.0.0.1:{port}" for port in lease.ports)
+        self.address, self._second_address = (f"127.0.0.1:{port}" for port in lease.ports)
         self._server = NodeProcess(self._folder / "log", reaper)
         stack.callback(self._server.kill)
 
+    @property
+    def pid(self) -> int:
+        return pid_of(self._server)
+
     def measure(self, load: Load, bodies: Sequence[bytes]) -> Cost:
-        self._start()
-        cpu_before = read_cpu_seconds(pid_of(self._server))
-        seconds = write_all([self._address], bodies)
+        self.start()
+        cpu_before = read_cpu_seconds(self.pid)
+        seconds = write_all([self.address], bodies)
         self._finish_writes()
-        cpu_seconds = wait_until_idle(pid_of(self._server)) - cpu_before
+        cpu_seconds = wait_until_idle(self.pid) - cpu_before
         megabytes = read_peak_megabytes(self._server)
         disk_bytes = self._compact()
-        stored = self._count_values()
+        stored = self.count_values()
         assert stored == load.values, f"{self.PROGRAM} has {stored:,} of {load.values:,} values"
         return Cost(load.values, seconds, cpu_seconds, megabytes, disk_bytes)
 
@@ -54,13 +58,13 @@ class Baseline(ABC):
     def _answers(self) -> bool:
         assert self._server.is_running, self._server.last_output()
         try:
-            ask(self._address, "/ping")
+            ask(self.address, "/ping")
         except ConnectionError:
             return False
         return True
 
     @abstractmethod
-    def _start(self) -> None: ...
+    def start(self) -> None: ...
 
     @abstractmethod
     def _finish_writes(self) -> None:
@@ -71,7 +75,7 @@ class Baseline(ABC):
         """Makes the files as small as the server can, and returns their bytes."""
 
     @abstractmethod
-    def _count_values(self) -> int: ...
+    def count_values(self) -> int: ...
 
 
 _INFLUXD_CONFIGURATION = """
@@ -83,6 +87,7 @@ bind-address = "{backup_address}"
 [http]
   bind-address = "{address}"
   log-enabled = false
+  auth-enabled = {has_login}
 [monitor]
   store-enabled = false
 [data]
@@ -90,6 +95,7 @@ bind-address = "{backup_address}"
   wal-dir = "{folder}/wal"
   max-values-per-tag = 0
 """
+_EXTRA_MEASUREMENT = "other"
 _COMPACT_AT_ONCE = """
   cache-snapshot-write-cold-duration = "1s"
   compact-full-write-cold-duration = "1s"
@@ -99,14 +105,28 @@ _COMPACT_AT_ONCE = """
 class Influxd(Baseline):
     PROGRAM = "influxd"
 
-    def ask(self, statement: str) -> bytes:
-        return ask(self._address, "/query?" + urlencode({"db": DATABASE, "q": statement, "epoch": "ns"}), b"")
+    def __init__(self, stack: ExitStack) -> None:
+        super().__init__(stack)
+        self._login: dict[str, str] = {}
 
-    def _start(self, data_settings: str = "") -> None:
-        places = {"folder": self._folder, "address": self._address, "backup_address": self._second_address}
+    def ask(self, statement: str) -> bytes:
+        parameters = {"db": DATABASE, "q": statement, "epoch": "ns", **self._login}
+        return ask(self.address, "/query?" + urlencode(parameters), b"")
+
+    def start_with_login(self, user: str, password: str) -> None:
+        """Every request then needs the password."""
+        self._login = {"u": user, "p": password}
+        self.start()
+
+    def start(self, data_settings: str = "") -> None:
+        places = {"folder": self._folder, "address": self.address, "backup_address": self._second_address}
         file = self._folder / "influxdb.conf"
-        file.write_text(_INFLUXD_CONFIGURATION.format(**places) + data_settings)
+        file.write_text(
+            _INFLUXD_CONFIGURATION.format(**places, has_login=json.dumps(bool(self._login))) + data_settings
+        )
         self._launch("run", "-config", str(file))
+        if self._login:
+            self.query("CREATE USER {u} WITH PASSWORD '{p}' WITH ALL PRIVILEGES".format(**self._login))
         self.query(f"CREATE DATABASE {DATABASE}")
 
     def _finish_writes(self) -> None:
@@ -115,9 +135,9 @@ class Influxd(Baseline):
     def _compact(self) -> int:
         """It has no command for this, and by default does it after four hours without writes."""
         self._server.stop()
-        self._start(_COMPACT_AT_ONCE)
+        self.start(_COMPACT_AT_ONCE)
         # It keeps the log that it has found at its start, unless it has written to that log again.
-        ask(self._address, WRITE, b"other value=1 %d" % START)
+        ask(self.address, WRITE, f"{_EXTRA_MEASUREMENT} value=1 {START}".encode())
         wait_until(self._is_compacted, "influxd has compacted its shard", TIMEOUT)
         return sum(file.stat().st_size for file in self._folder.rglob("*.tsm"))
 
@@ -130,10 +150,13 @@ class Influxd(Baseline):
         # A file that is being written ends in .tsm.tmp.
         return [file.suffix for file in self._folder.rglob("*.tsm*")] == [".tsm"]
 
-    def _count_values(self) -> int:
-        (series,) = self.query("SELECT count(*) FROM cpu")["series"]
-        ((_time, *counts),) = series["values"]
-        return sum(counts)
+    def count_values(self) -> int:
+        total = 0
+        for series in self.query("SELECT count(*) FROM /.*/")["series"]:
+            if series["name"] != _EXTRA_MEASUREMENT:
+                ((_time, *counts),) = series["values"]
+                total += sum(filter(None, counts))  # The fields of the other measurements are null.
+        return total
 
     def query(self, statement: str) -> dict:
         (result,) = json.loads(self.ask(statement))["results"]
@@ -144,20 +167,20 @@ class Influxd(Baseline):
 class VictoriaMetrics(Baseline):
     PROGRAM = "victoria-metrics"
 
-    def _start(self) -> None:
-        self._launch(f"-httpListenAddr={self._address}", "-storageDataPath=data", "-retentionPeriod=100y")
+    def start(self) -> None:
+        self._launch(f"-httpListenAddr={self.address}", "-storageDataPath=data", "-retentionPeriod=100y")
 
     def _finish_writes(self) -> None:
-        ask(self._address, "/internal/force_flush")
+        ask(self.address, "/internal/force_flush")
 
     def _compact(self) -> int:
-        ask(self._address, "/internal/force_merge")
-        wait_until_idle(pid_of(self._server))
+        ask(self.address, "/internal/force_merge")
+        wait_until_idle(self.pid)
         return self._sum_metric("vm_data_size_bytes{")
 
-    def _count_values(self) -> int:
+    def count_values(self) -> int:
         return self._sum_metric('vm_rows{type="storage/')
 
     def _sum_metric(self, prefix: str) -> int:
-        metrics = ask(self._address, "/metrics").decode()
+        metrics = ask(self.address, "/metrics").decode()
         return round(sum(map(float, re.findall(rf"^{re.escape(prefix)}.* (\S+)$", metrics, re.MULTILINE))))

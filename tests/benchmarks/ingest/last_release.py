@@ -3,10 +3,8 @@
 The baseline is release c2861b2, whose nodes work on rows. Each version has one node, and the versions take turns.
 """
 
-import tempfile
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
@@ -18,7 +16,7 @@ from tests.benchmarks.ingest.runs import Runs
 from tests.benchmarks.ingest.tsbs import Load, make_bodies
 from tests.benchmarks.measure import Pair, Result, alternate, ratio, seconds
 from tests.benchmarks.processes import read_cpu_seconds
-from tests.benchmarks.releases import unpack_release
+from tests.benchmarks.releases import find_release
 from tests.compat.versions import REFERENCE_PROGRAM, V0_3
 
 ROW = 42
@@ -26,13 +24,6 @@ MAX_ROUNDS = 3
 MAX_LATENCY_FACTOR = 2
 MAX_SQLITE_POINTS = 10_000
 SQLITE_PROGRAM = ("-c", "from etcdmeta.reference import main, storage; main(storage.Storage)")
-
-
-@contextmanager
-def find_release() -> Iterator[Path | None]:
-    with tempfile.TemporaryDirectory(prefix="etcdmeta-bench-") as folder:
-        release = unpack_release(V0_3, Path(folder) / "source")
-        yield release and release.path
 
 
 def report(what: str, setting: str, pairs: Sequence[Pair], unit: str, goal: float | None) -> Result:
@@ -43,7 +34,7 @@ def report(what: str, setting: str, pairs: Sequence[Pair], unit: str, goal: floa
 
 
 def latency(runs: Runs) -> Iterator[Result]:
-    with find_release() as release:
+    with find_release(V0_3) as release:
         for storage, program in {"default storage": REFERENCE_PROGRAM, "SQLite": SQLITE_PROGRAM}.items():
             pairs = compare_latencies(runs, release, program) if release else []
             yield report("latency of a request with one point", storage, pairs, "ms", MAX_LATENCY_FACTOR)
@@ -68,7 +59,7 @@ def compare_latencies(runs: Runs, release: Path, program: Sequence[str]) -> list
 
 def sqlite(runs: Runs) -> Iterator[Result]:
     load = Load(min(runs.load.points, MAX_SQLITE_POINTS))
-    with find_release() as release:
+    with find_release(V0_3) as release:
         pairs = compare_row_storages(runs, release, load) if release else {}
     for work in ("write", "read"):
         for clock, goal in {"time": 1, "CPU": None}.items():

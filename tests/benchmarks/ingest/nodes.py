@@ -115,9 +115,12 @@ class Nodes:
         assert not missing, f"a read lacks {len(missing):,} of {len(sent):,} points"
 
     def check_stored(self, values: int) -> None:
-        for folder in self.find_copies():
-            stored = sum(pq.read_metadata(file).num_rows for file in folder.glob("*.parquet"))
-            assert stored == values, f"{folder} has {stored:,} of {values:,} values"
+        for stored in self.count_stored():
+            assert stored == values, f"an owner has {stored:,} of {values:,} values"
+
+    def count_stored(self) -> list[int]:
+        """The values in the files of each owner."""
+        return [sum(pq.read_metadata(file).num_rows for file in copy.glob("*.parquet")) for copy in self.find_copies()]
 
     def find_non_owner(self) -> ReferenceNode:
         shard = self.store.read_consistent().shard(self._shard_id)
