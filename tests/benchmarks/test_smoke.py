@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import re
+from collections import defaultdict
 from itertools import pairwise
 
 import jsonschema
 import pytest
 
+from tests.benchmarks import fleet
 from tests.benchmarks.ingest import goals
 from tests.benchmarks.ingest.baselines import VictoriaMetrics
 from tests.benchmarks.ingest.runs import Runs
@@ -27,6 +29,7 @@ ROWS |= {34: 8, 35: 4, 36: 1, 40: 5, 41: 15, 42: 4, 43: 12, 44: 19}
 ROWS[50] = 3
 ROWS[56] = 2
 ROWS[70] = 9
+ROWS[72] = 17
 ROWS[45] = 1  # `shards_between`, row 46, needs the history too
 
 _SPREAD = {
@@ -88,6 +91,26 @@ def test_the_load_has_unsorted_tags_and_values_that_walk() -> None:
     walk = [int(re.match(r"usage_user=(\d+)i,", each)[1]) for each in fields]
     assert {0, 1, 2} <= {abs(after - before) for before, after in pairwise(walk)} <= {0, 1, 2, 3}
     assert {int(value) for value in re.findall(r"=(-?\d+)i", text)} == set(range(101))
+
+
+def test_the_fleet_reports_at_its_own_seconds_with_gaps_and_changing_pods() -> None:
+    reports = fleet.make_bodies(4000)
+    assert fleet.make_bodies(1100, lines_per_request=5000) == [b"".join(reports[:1000]), b"".join(reports[1000:1100])]
+    assert fleet.make_bodies(1, seed=2) != reports[:1]
+    times_by_host, pods = defaultdict(list), set()
+    for report in reports:
+        keys, fields, times = zip(*(line.split() for line in report.decode().splitlines()), strict=True)
+        assert [key.partition(",")[0] for key in keys] == ["cpu", "mem", "pod", "pod", "pod"]
+        assert "".join(fields).count("=") == fleet.VALUES_PER_REPORT == 23
+        (time,) = set(times)
+        times_by_host[keys[0]].append(int(time) - START)
+        pods.update(keys[2:])
+    assert len(times_by_host) == 1000
+    assert {times[0] % INTERVAL for times in times_by_host.values()} == set(range(0, INTERVAL, 10**9))
+    gaps = {after - before for times in times_by_host.values() for before, after in pairwise(times)}
+    assert {INTERVAL, 2 * INTERVAL} <= gaps <= {INTERVAL, 2 * INTERVAL, 3 * INTERVAL}
+    assert 15 <= sum(times[0] >= INTERVAL for times in times_by_host.values()) <= 45  # about 3 % miss a report
+    assert 3000 < len(pods) < 3100
 
 
 @pytest.mark.long

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import resource
 import time
 from base64 import b64encode
 from collections import deque
@@ -119,7 +120,14 @@ def send(target: Target, requests: Iterable[bytes], pace: Pace, seconds: float) 
         finally:
             await asyncio.gather(*(connection.close() for connection in connections))
 
+    _allow_all_connections()
     return asyncio.run(run())
+
+
+def _allow_all_connections() -> None:
+    """Under the usual limit of 1,024 open files, the client's own failures would count against the server."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 async def _send_in_turns(connections: list[Connection], requests: Iterator[bytes], seconds: float) -> list[Answer]:

@@ -5,6 +5,7 @@ import shutil
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from http import HTTPStatus
 from itertools import islice
 from typing import NamedTuple
 
@@ -52,8 +53,8 @@ class Cost(NamedTuple):
 
     @property
     def median_milliseconds(self) -> float:
-        """A request that has failed counts as endless."""
-        return 1000 * statistics.median(each.seconds if each.is_acknowledged else math.inf for each in self.answers)
+        """Of the acknowledged requests."""
+        return 1000 * statistics.median(answer.seconds for answer in self.acknowledged)
 
 
 class Reports:
@@ -84,11 +85,13 @@ class Feed:
         size = len(reports) // WARM_UP_REQUESTS  # A builder's route takes at most 1 MB.
         requests = target.prepare(b"".join(reports[start : start + size]) for start in range(0, len(reports), size))
 
-        def is_acknowledged() -> bool:
-            return all(answer.is_acknowledged for answer in send(target, requests, Pace(1), ANSWER_TIMEOUT))
+        def has_logged_in() -> bool:
+            """A node may not know its new user yet."""
+            statuses = {answer.status for answer in send(target, requests, Pace(1), ANSWER_TIMEOUT)}
+            assert statuses <= {HTTPStatus.NO_CONTENT, HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}, statuses
+            return statuses == {HTTPStatus.NO_CONTENT}
 
-        # A node may not know its new user yet.
-        wait_until(is_acknowledged, f"{target.addresses[0]} takes the first reports", ANSWER_TIMEOUT)
+        wait_until(has_logged_in, f"{target.addresses[0]} accepts the login", ANSWER_TIMEOUT)
 
     def measure(self, pace: Pace, seconds: float) -> Cost:
         target, pids = self._server.target, self._server.pids

@@ -46,6 +46,7 @@ def serve_with_nodes(setup: Setup, python_arguments: Sequence[str] = ()) -> Iter
         nodes = stack.enter_context(start_nodes(setup.nodes, setup.source, (*python_arguments, *program, *options)))
         target = Target([node.host for node in nodes.running])
         if setup.has_password:
+            nodes.store.create_user("admin", PASSWORD, admin=True)  # Without an admin, nobody can log in.
             nodes.store.create_user(USER, PASSWORD)
             nodes.store.grant(USER, DATABASE, "write")
             target = Target([http_port], login=_LOGIN)
