@@ -20,6 +20,7 @@ from pathlib import Path
 from etcdmeta import MetaStore, errors
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded import Cluster
+from etcdmeta.embedded.ports import PortLease
 from etcdmeta.model.durations import DAY
 from etcdmeta.testing.proxy import Proxy
 from tests.points_campaign import node as node_program
@@ -27,7 +28,9 @@ from tests.points_campaign.availability import Availability, format_availability
 from tests.points_campaign.cells import format_cells, make_decks
 from tests.points_campaign.checker import Checker, find_unsettled
 from tests.points_campaign.clients import DATABASE, ROUTER_ACTOR, NodeClient, RouterClient
+from tests.points_campaign.collectors import RETENTION, Collectors
 from tests.points_campaign.faults import LANES, Faults
+from tests.points_campaign.joining import MergeCounts, format_joining
 from tests.points_campaign.stage import Stage
 from tests.points_campaign.stalled_reader import write_wide_points
 from tests.points_campaign.writers import LaneLogs, Overload, make_steady_writers
@@ -60,11 +63,14 @@ class Round:
             with ExitStack() as writing:
                 for writer in self.writers:
                     writing.enter_context(writer)
+                writing.enter_context(self.merge_counts.running())
+                writing.enter_context(self.collectors.running())
                 with self.faults.running(self.seed, self.options.only):
                     for _ in self._keep_checking(seconds):
                         time.sleep(CHECK_SECONDS)
                 if not self.checker.findings:
                     self.checker.findings.extend(self.availability.find_idle_routers(since=began))
+                    self.checker.findings.extend(self.collectors.find_idle(since=began))
                     self.checker.findings.extend(self.checker.find_unanswered())
                     if "delete" in (self.options.only or LANES):
                         self.checker.findings.extend(self.checker.find_idle_deletions())
@@ -82,14 +88,19 @@ class Round:
         nodes = resources.enter_context(reference_nodes(4, self.folder, program=program))
         *direct, delegate = nodes
         proxies = {node: [resources.enter_context(Proxy(member)) for member in etcd.endpoints] for node in direct}
+        lease = PortLease("127.0.0.1", len(nodes))
+        resources.callback(lease.release)
+        metrics = {node: f"127.0.0.1:{port}" for node, port in zip(nodes, lease.ports, strict=True)}
+        self.merge_counts = MergeCounts(list(metrics.values()))
+        options = {node: (*NODE_OPTIONS, "--metrics", metrics[node]) for node in nodes}
         for node in direct:
-            node.start("--endpoints", ",".join(proxy.address for proxy in proxies[node]), *NODE_OPTIONS, wait=False)
-        delegate.start("--join", ",".join(node.agent for node in direct), *NODE_OPTIONS, wait=False)
+            node.start("--endpoints", ",".join(proxy.address for proxy in proxies[node]), *options[node], wait=False)
+        delegate.start("--join", ",".join(node.agent for node in direct), *options[delegate], wait=False)
         for node in nodes:
             node.wait_until_ready()
         self.note(", ".join(f"{node.folder.name} is node {node.id}" for node in nodes) + " (through agents)")
         self.store = resources.enter_context(MetaStore.open(etcd.endpoints, actor="campaign"))
-        self.store.create_database(DATABASE, replicas=replicas, group_duration="1d", timeout=60)
+        self.store.create_database(DATABASE, duration=RETENTION, replicas=replicas, group_duration="1d", timeout=60)
         router_proxies = [resources.enter_context(Proxy(member)) for member in etcd.endpoints]
         self.clients = [*map(NodeClient, nodes), _open_router(router_proxies, resources)]
         self.writers = make_steady_writers(self.clients, self.folder, self.availability, self.seed)
@@ -101,6 +112,7 @@ class Round:
         write_wide_points(lane_logs.wide, self.clients[0])
         logs = [log.path for log in lane_logs] + [writer.log for writer in self.writers + self.overload.writers]
         self.checker = Checker(self.store, logs, {node.id: node.shards for node in nodes}, self.availability)
+        self.collectors = Collectors(nodes, lane_logs.collectors, self.checker.findings, self.seed)
         self.stage = Stage(self.store, nodes, self.checker, self.note, self.options.patience)
         self.faults = Faults(
             etcd,
@@ -158,6 +170,7 @@ class Round:
             copies=commands["finish copy"],
             damage_reports=commands["report damage"],
         )
+        self.figures += self.collectors.figures + self.merge_counts.figures
 
 
 def _open_router(proxies, resources):
@@ -175,6 +188,10 @@ def print_figures(rounds, seconds):
     print(
         f"points:   {total['acknowledged']:,} acknowledged, {total['missing']:,} missing on a serving owner; "
         f"{total['unacknowledged']:,} not acknowledged; {total['wrong']:,} wrong in a read or a file",
+        f"small:    {total['small writes']:,} requests acknowledged, {total['busy small writes']:,} refused as busy, "
+        f"{total['failed small writes']:,} failed; {total['invalid small writes']:,} refused as they must be, "
+        f"{total['abandoned small writes']:,} abandoned",
+        f"joined:   {format_joining(total)}",
         f"reads:    {total['reads']:,} answered, {total['refused reads']:,} refused",
         f"selected: {total['selections']:,} answered, {total['refused selections']:,} refused",
         f"counts:   {total['counts']:,} answered, {total['refused counts']:,} refused; of {total['counted points']:,} "

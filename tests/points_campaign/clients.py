@@ -7,7 +7,7 @@ import copy
 import json
 import socket
 import time
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from enum import StrEnum
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
@@ -28,6 +28,7 @@ _DELETION_SECONDS = 60.0
 """A deletion has several steps, each of which may wait for a silent node."""
 STALLED_BUFFER_BYTES = 2**17
 """For both ends of a read that stalls. Linux would otherwise let the buffers grow to many megabytes."""
+_WRITE_PATH = f"/write?db={DATABASE}"
 _LENGTH_BYTES = 8
 _NO_COMPLETE_ANSWER = (OSError, HTTPException)
 
@@ -63,7 +64,7 @@ class NodeClient:
         self._host = node.host
 
     def write(self, lines):
-        return self._ask(f"/write?db={DATABASE}", ANSWER_SECONDS, lines.encode())
+        return self._ask(_WRITE_PATH, ANSWER_SECONDS, lines.encode())
 
     def read(self, span, timeout):
         """``span``: the start and the end, or None for all times."""
@@ -103,17 +104,45 @@ class NodeClient:
         return resume if _is_success(response) else None
 
     def _ask(self, path, timeout, body=None):
-        try:
-            with _request(self._host, path, timeout, body) as response:
-                text = response.read().decode(errors="replace")
-        except ConnectionRefusedError as error:
-            return Answer(Outcome.NODE_DOWN, repr(error))
-        except _NO_COMPLETE_ANSWER as error:
-            return Answer(Outcome.NO_ANSWER, repr(error))
-        if _is_success(response):
-            return Answer(Outcome.OK, text)
-        outcome = Outcome.BUSY if response.getheader("Retry-After") else Outcome.ERROR
-        return Answer(outcome, f"{response.status} {text}", response.status)
+        with closing(HTTPConnection(self._host, timeout=timeout)) as connection:
+            return _ask(connection, path, body)
+
+
+class KeptConnection:
+    """Writes to a reference node over one connection, and opens a new one only after that has ended."""
+
+    def __init__(self, node):
+        self.name = f"node {node.id}"
+        self._connection = HTTPConnection(node.host, timeout=ANSWER_SECONDS)
+
+    def close(self):
+        self._connection.close()
+
+    def write(self, lines):
+        return _ask(self._connection, _WRITE_PATH, lines.encode())
+
+    def hang_up(self, lines, after_seconds, missing_bytes=0):
+        """Sends a write, and does not wait for the answer. ``missing_bytes`` are announced, but never sent."""
+        body = lines.encode()
+        with closing(self._connection), suppress(*_NO_COMPLETE_ANSWER):
+            self._connection.request("POST", _WRITE_PATH, body, {"Content-Length": len(body) + missing_bytes})
+            time.sleep(after_seconds)
+
+
+def _ask(connection, path, body):
+    """POST with a body, otherwise GET. After a failure, the next request opens the connection again."""
+    try:
+        connection.request("GET" if body is None else "POST", path, body)
+        with connection.getresponse() as response:
+            text = response.read().decode(errors="replace")
+    except _NO_COMPLETE_ANSWER as error:
+        connection.close()
+        is_down = isinstance(error, ConnectionRefusedError)
+        return Answer(Outcome.NODE_DOWN if is_down else Outcome.NO_ANSWER, repr(error))
+    if _is_success(response):
+        return Answer(Outcome.OK, text)
+    outcome = Outcome.BUSY if response.getheader("Retry-After") else Outcome.ERROR
+    return Answer(outcome, f"{response.status} {text}", response.status)
 
 
 class Point(NamedTuple):

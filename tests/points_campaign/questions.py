@@ -27,7 +27,7 @@ class LoggedPoint(NamedTuple):
         return self.time, self.series, self.field
 
 
-@lru_cache(maxsize=100_000)
+@lru_cache(maxsize=250_000)
 def parse_point(line):
     """Each check needs all points of its round again."""
     series, assignment, at = line.split(" ")

@@ -52,8 +52,12 @@ class PointLog:
 
     def offer(self, client, points):
         """Like `send`, but returns the `Answer`."""
-        self._append(log_of_sent(self.path), points)
+        self.allow(points)
         return client.write(_join(points))
+
+    def allow(self, points):
+        """From now on they may be in files and reads."""
+        self._append(log_of_sent(self.path), points)
 
     def expect(self, points):
         """From now on they must be in files and reads."""
@@ -65,11 +69,12 @@ class PointLog:
 
 
 class LaneLogs(NamedTuple):
-    """For the points in which a reader stalls, those that are written twice, and those that may be deleted."""
+    """For the points in which a reader stalls, those that are written twice or may be deleted, and small ones."""
 
     wide: PointLog
     overwritten: PointLog
     deletions: PointLog
+    collectors: PointLog
 
     @classmethod
     def create(cls, folder):
