@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
+from typing import NamedTuple
 
 from etcdmeta.agent.disk_space import read_space
 from etcdmeta.node.data.batches import Batch
@@ -33,45 +34,79 @@ _claims: list[int] = []
 _claims_lock = threading.Lock()
 
 
-def compact(
-    folder: ShardFolder, file_bytes: int, known_damage: Collection[str], overwritten: OverwrittenRows, new_files: int
-) -> None:
-    """Does the steps that go with a write of ``new_files`` files. ``file_bytes`` is the size of a full file."""
-    files_before = folder.files
-    _merge(folder, file_bytes, known_damage)
-    if folder.files is not files_before:
-        new_files += len(set(folder.files).difference(files_before))
-    for _ in range(_PURGES_PER_FILE * new_files):
-        _purge(folder, file_bytes, known_damage, overwritten)
+class _IntactFiles(NamedTuple):
+    """The files without known damage, in the order of the list."""
+
+    small: list[ListedFile]
+    large: list[ListedFile]
 
 
-def _merge(folder: ShardFolder, file_bytes: int, known_damage: Collection[str]) -> None:
-    """Does the first merge that is due and for which the disk has room.
+class Compactor:
+    """Compacts one shard. ``file_bytes`` is the size of a full file.
 
-    A merge that does not fit must not hold up smaller ones, or the files of small writes would fill the disk.
+    A shard can have thousands of large files, and few writes change them. So they are searched only after a change.
     """
-    intact = [file for file in folder.files if file.name not in known_damage]
-    for chosen in filter(None, _propose_merges(intact, file_bytes)):
-        with _claim_room(folder.path, _ROOM_FACTOR * sum(file.disk_bytes for file in chosen)) as has_room:
+
+    def __init__(self, file_bytes: int) -> None:
+        self._file_bytes = file_bytes
+        self._overwritten = OverwrittenRows()
+        self._files_without_overlap: list[ListedFile] = []
+
+    def compact(self, folder: ShardFolder, known_damage: Collection[str], new_files: int) -> None:
+        """Does the steps that go with a write of ``new_files`` files."""
+        files = self._find_intact(folder, known_damage)
+        if merged := self._merge(folder, files):
+            new_files += len(merged)
+            files = self._find_intact(folder, known_damage)
+        for _ in range(_PURGES_PER_FILE * new_files):
+            if self._purge(folder, files.large):
+                files = self._find_intact(folder, known_damage)
+
+    def _find_intact(self, folder: ShardFolder, known_damage: Collection[str]) -> _IntactFiles:
+        files = _IntactFiles(small=[], large=[])
+        large_bytes = self._file_bytes // 3
+        for file in folder.files:
+            if file.name not in known_damage:
+                (files.large if file.memory_bytes >= large_bytes else files.small).append(file)
+        return files
+
+    def _merge(self, folder: ShardFolder, files: _IntactFiles) -> list[ListedFile]:
+        """Does the first merge that is due and for which the disk has room. Returns the new files.
+
+        A merge that does not fit must not hold up smaller ones, or the files of small writes would fill the disk.
+        """
+        for chosen in filter(None, self._propose_merges(files)):
+            with _claim_room(folder.path, _ROOM_FACTOR * sum(file.disk_bytes for file in chosen)) as has_room:
+                if has_room:
+                    return folder.add(_merge_files(folder, chosen, self._file_bytes), COMPACTED, replaced=chosen)
+        return []
+
+    def _propose_merges(self, files: _IntactFiles) -> Iterator[list[ListedFile]]:
+        """The files of each possible step, the most useful one first. A step that is not due has none."""
+        small = sorted(files.small, key=attrgetter("first_time"))
+        yield _fill_file(small, self._file_bytes)
+        for tier in _find_full_tiers(small, self._file_bytes):
+            yield tier[: 3 * _FILES_PER_TIER]
+            yield tier[:_FILES_PER_TIER]
+        if files.large != self._files_without_overlap:
+            overlapping = _find_overlap(sorted(files.large, key=attrgetter("first_time")), self._file_bytes)
+            if not overlapping:
+                self._files_without_overlap = files.large
+            yield overlapping
+
+    def _purge(self, folder: ShardFolder, large: Sequence[ListedFile]) -> bool:
+        """Takes the overwritten rows out of one large file, if that is due. Small files lose theirs in a merge.
+
+        Returns whether it has replaced a file.
+        """
+        due = self._overwritten.find_purge(folder, large, self._file_bytes)
+        if due is None:
+            return False
+        with _claim_room(folder.path, _ROOM_FACTOR * due.file.disk_bytes) as has_room:
             if has_room:
-                folder.add(_merge_files(folder, chosen, file_bytes), COMPACTED, replaced=chosen)
-                return
-
-
-def _purge(folder: ShardFolder, file_bytes: int, known_damage: Collection[str], overwritten: OverwrittenRows) -> None:
-    """Takes the overwritten rows out of one large file, if that is due. Small files lose theirs in a merge."""
-    large = [file for file in folder.files if _is_large(file, file_bytes) and file.name not in known_damage]
-    due = overwritten.find_purge(folder, large, file_bytes)
-    if due is None:
-        return
-    with _claim_room(folder.path, _ROOM_FACTOR * due.file.disk_bytes) as has_room:
-        if has_room:
-            rows = sort_newest([read_remaining_rows(folder, due)], BY_SERIES)
-            folder.add([rows] if rows else [], COMPACTED, replaced=[due.file])
-
-
-def _is_large(file: ListedFile, file_bytes: int) -> bool:
-    return file.memory_bytes >= file_bytes // 3
+                rows = sort_newest([read_remaining_rows(folder, due)], BY_SERIES)
+                folder.add([rows] if rows else [], COMPACTED, replaced=[due.file])
+            return has_room
 
 
 @contextmanager
@@ -99,18 +134,6 @@ def _merge_files(folder: ShardFolder, files: Sequence[ListedFile], file_bytes: i
         if split:
             yield sort_newest([rows[:split]], BY_SERIES)
     yield sort_newest(batches, BY_SERIES)
-
-
-def _propose_merges(files: Sequence[ListedFile], file_bytes: int) -> Iterator[list[ListedFile]]:
-    """The files of each possible step, the most useful one first. A step that is not due has none."""
-    by_time = sorted(files, key=attrgetter("first_time"))
-    small = [file for file in by_time if not _is_large(file, file_bytes)]
-    large = [file for file in by_time if _is_large(file, file_bytes)]
-    yield _fill_file(small, file_bytes)
-    for tier in _find_full_tiers(small, file_bytes):
-        yield tier[: 3 * _FILES_PER_TIER]
-        yield tier[:_FILES_PER_TIER]
-    yield _find_overlap(large, file_bytes)
 
 
 def _fill_file(small: Sequence[ListedFile], file_bytes: int) -> list[ListedFile]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -52,10 +52,33 @@ class ListedFile(NamedTuple):
 
 
 class FileList(NamedTuple):
-    """All files that the shard has ever had have a number below ``next_number``."""
+    """All files that the shard has ever had have a number below ``next_number``.
+
+    ``names`` and ``lines`` follow from ``files``. With them, a write need not go through thousands of older files.
+    """
 
     next_number: int = 1
     files: tuple[ListedFile, ...] = ()
+    names: frozenset[str] = frozenset()
+    lines: bytes = b""
+
+    def add(self, files: Sequence[ListedFile]) -> FileList:
+        return FileList(
+            next_number=self.next_number + len(files),
+            files=self.files + tuple(files),
+            names=self.names.union(file.name for file in files),
+            lines=self.lines + b"".join(map(_format_line, files)),
+        )
+
+    def remove(self, files: Collection[ListedFile]) -> FileList:
+        if not files:
+            return self
+        removed = {file.name for file in files}
+        kept = tuple(file for file in self.files if file.name not in removed)
+        return FileList(self.next_number, kept, self.names - removed, b"".join(map(_format_line, kept)))
+
+
+EMPTY_LIST = FileList()
 
 
 def select_files(files: Iterable[ListedFile], first_time: int, last_time: int) -> list[ListedFile]:
@@ -64,17 +87,20 @@ def select_files(files: Iterable[ListedFile], first_time: int, last_time: int) -
 
 
 def encode_list(shard_id: int, listed: FileList) -> bytes:
-    lines = [_FORMAT, f"shard {shard_id}", f"next {listed.next_number}", *map(_format_line, listed.files)]
-    body = "\n".join(lines).encode() + b"\n"
+    body = f"{_FORMAT}\nshard {shard_id}\nnext {listed.next_number}\n".encode() + listed.lines
     return body + _make_checksum_line(body)
 
 
-def decode_list(shard_id: int, content: bytes) -> FileList:
-    """Raises `ShardDamaged`. An intact list in a later format raises `ShardUnavailable`, so that nothing "heals" it."""
+def decode_list(shard_id: int, content: bytes, expected: FileList = EMPTY_LIST) -> FileList:
+    """Raises `ShardDamaged`. An intact list in a later format raises `ShardUnavailable`, so that nothing "heals" it.
+
+    If the content has the files of ``expected``, their lines are not parsed again.
+    """
     body = content[:-_CHECKSUM_LINE_BYTES]
     if not body or not content.endswith(_make_checksum_line(body)):
         raise ShardDamaged(f"its file {LIST_NAME} does not match its checksum", value=shard_id)
-    found_format, *lines = body.decode(errors="replace").splitlines()
+    format_line, *parts = body.split(b"\n", 3)
+    found_format = format_line.decode(errors="replace")
     if found_format != _FORMAT:
         raise ShardUnavailable(
             f"shard {shard_id} has the format {found_format!r}, and this release reads only {_FORMAT!r}: "
@@ -82,13 +108,14 @@ def decode_list(shard_id: int, content: bytes) -> FileList:
             value=shard_id,
         )
     try:
-        shard_line, next_line, *file_lines = lines
-        listed = FileList(int(next_line.removeprefix("next ")), tuple(map(_parse_line, file_lines)))
+        shard_line, next_line, lines = parts
+        next_number = int(next_line.removeprefix(b"next "))
+        listed = expected if lines == expected.lines else _parse_lines(lines)
     except ValueError as error:
         raise ShardDamaged(f"its file {LIST_NAME} has an invalid line", value=shard_id) from error
-    if shard_line != f"shard {shard_id}":
+    if shard_line != b"shard %d" % shard_id:
         raise ShardDamaged(f"its file {LIST_NAME} is that of another shard", value=shard_id)
-    return listed
+    return listed._replace(next_number=next_number)
 
 
 def _make_checksum_line(body: bytes) -> bytes:
@@ -96,8 +123,13 @@ def _make_checksum_line(body: bytes) -> bytes:
 
 
 @lru_cache(_CACHED_LINES)
-def _format_line(file: ListedFile) -> str:
-    return " ".join(map(str, file))
+def _format_line(file: ListedFile) -> bytes:
+    return " ".join(map(str, file)).encode() + b"\n"
+
+
+def _parse_lines(lines: bytes) -> FileList:
+    files = tuple(map(_parse_line, lines.decode(errors="replace").splitlines()))
+    return FileList(files=files, names=frozenset({file.name for file in files}), lines=lines)
 
 
 @lru_cache(_CACHED_LINES)

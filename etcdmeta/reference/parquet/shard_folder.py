@@ -21,7 +21,15 @@ from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import Batch, join_batches
 from etcdmeta.reference.parquet.data_file import DataFile, EncodedFile, FileStyle, encode_file, noticing_damage
-from etcdmeta.reference.parquet.file_list import LIST_NAME, FileList, FileName, ListedFile, decode_list, encode_list
+from etcdmeta.reference.parquet.file_list import (
+    EMPTY_LIST,
+    LIST_NAME,
+    FileList,
+    FileName,
+    ListedFile,
+    decode_list,
+    encode_list,
+)
 from etcdmeta.reference.parquet.pins import is_pinned
 
 _NEW = ".new"
@@ -34,10 +42,13 @@ class ShardFolder:
     """Serves one call of the storage, so that each call sees what is on the disk. Raises `ShardDamaged` and OSError.
 
     Only `clean_up` and `add` change files. The others may overlap a change if their files are pinned.
+    ``expected`` is the `file_list` of an earlier call. It only saves time.
     """
 
-    def __init__(self, path: Path, shard_id: int) -> None:
+    def __init__(self, path: Path, shard_id: int, expected: FileList = EMPTY_LIST) -> None:
         self.path = path
+        self._prefix = f"{path}/"
+        """The paths of files are plain strings. With `Path`, they would take a tenth of the time of a small write."""
         self.shard_id = shard_id
         self.damaged: set[str] = set()
         """The names of the listed files for which this object has raised `ShardDamaged`."""
@@ -45,10 +56,9 @@ class ShardFolder:
         # In this order, a query or another process does not take the node's latest file for a sign of an older list.
         present = _list_names(path, shard_id)
         with noticing_damage(shard_id, f"its file {LIST_NAME}"):
-            self._list = decode_list(shard_id, (path / LIST_NAME).read_bytes())
-        listed = {file.name for file in self.files}
-        self._unlisted = present - listed
-        absent = listed - present
+            self._list = decode_list(shard_id, (path / LIST_NAME).read_bytes(), expected)
+        self._unlisted = present - self._list.names - {LIST_NAME}
+        absent = self._list.names - present
         self._unrenamed = {name for name in absent if name + _NEW in present}
         # A write may have added files since the folder was listed.
         self._missing = {name for name in absent if not self._exists(name)}
@@ -56,6 +66,10 @@ class ShardFolder:
             # The numbers begin anew when a shard is created again, so a list from before that can have greater ones.
             if name.number >= self._list.next_number or self._missing:
                 raise ShardDamaged(f"its file {LIST_NAME} is older than its file {name}", value=shard_id)
+
+    @property
+    def file_list(self) -> FileList:
+        return self._list
 
     @property
     def files(self) -> tuple[ListedFile, ...]:
@@ -84,7 +98,7 @@ class ShardFolder:
         """Finds files that are missing or were cut, without reading any."""
         for file in self.files:
             with noticing_damage(self.shard_id, f"its file {file.name}"):
-                size = self._locate(file).stat().st_size
+                size = os.stat(self._locate(file)).st_size
             if size != file.disk_bytes:
                 reason = f"its file {file.name} has {size} bytes instead of {file.disk_bytes}"
                 raise ShardDamaged(reason, value=self.shard_id)
@@ -96,16 +110,17 @@ class ShardFolder:
             raise ShardDamaged(f"its file {min(missing)} is missing", value=self.shard_id)
 
     def _exists(self, name: str) -> bool:
-        return any(os.path.lexists(self.path / (name + suffix)) for suffix in _SUFFIXES)
+        return any(os.path.lexists(self._prefix + name + suffix) for suffix in _SUFFIXES)
 
     def _open(self, name: str) -> io.BufferedReader:
-        for suffix in _SUFFIXES:
+        # A listed file has ".new" only for a moment, so this first try nearly always succeeds.
+        for suffix in ("", *_SUFFIXES):
             with suppress(FileNotFoundError):
-                return (self.path / (name + suffix)).open("rb")
+                return open(self._prefix + name + suffix, "rb")
         raise ShardDamaged(f"its file {name} is missing", value=self.shard_id)
 
-    def _locate(self, file: ListedFile) -> Path:
-        return self.path / (file.name + _NEW if file.name in self._unrenamed else file.name)
+    def _locate(self, file: ListedFile) -> str:
+        return self._prefix + (file.name + _NEW if file.name in self._unrenamed else file.name)
 
     def clean_up(self) -> None:
         """Finishes or undoes a change that was interrupted, and deletes unpinned old files. Call it before `add`."""
@@ -115,7 +130,7 @@ class ShardFolder:
             if not name.endswith(_NEW):
                 replaced.append(name)
             elif name.removesuffix(_NEW) not in self._unrenamed:
-                (self.path / name).unlink()
+                os.unlink(self._prefix + name)
         if self._unrenamed or replaced:
             self._finish(self._unrenamed, replaced)
         self._unrenamed, self._unlisted = set(), set()
@@ -127,7 +142,7 @@ class ShardFolder:
     def _delete_old_files(self) -> None:
         for name in _find_old_files(self._unlisted):
             if not is_pinned(self.path, name):
-                (self.path / (name + _OLD)).unlink()
+                os.unlink(self._prefix + name + _OLD)
 
     def add(
         self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()
@@ -137,19 +152,18 @@ class ShardFolder:
         After an error, open the folder again.
         """
         added: list[ListedFile] = []
-        new_list = self.path / (LIST_NAME + _NEW)
+        new_list = self._prefix + LIST_NAME + _NEW
         try:
             for number, rows in enumerate(batches, self._list.next_number):
                 added.append(self._write_data_file(number, encode_file(self.shard_id, rows, style)))
-            kept = [file for file in self.files if file not in replaced]
-            changed = FileList(self._list.next_number + len(added), (*kept, *added))
+            changed = self._list.remove(replaced).add(added)
             _write_durably(new_list, encode_list(self.shard_id, changed))
             sync_folder(self.path)
-            new_list.replace(self.path / LIST_NAME)
+            os.replace(new_list, self._prefix + LIST_NAME)
         except Exception:
             # The list on the disk decides what is garbage, because a rename that fails may have happened all the same.
             with suppress(OSError, ShardDamaged):
-                new_list.unlink(missing_ok=True)
+                Path(new_list).unlink(missing_ok=True)
                 ShardFolder(self.path, self.shard_id).clean_up()
             raise
         self._list = changed
@@ -158,25 +172,25 @@ class ShardFolder:
 
     def _write_data_file(self, number: int, encoded: EncodedFile) -> ListedFile:
         name = str(FileName(number, encoded.checksum))
-        _write_durably(self.path / (name + _NEW), encoded.content)
+        _write_durably(self._prefix + name + _NEW, encoded.content)
         return ListedFile(name, len(encoded.content), encoded.memory_bytes, encoded.first_time, encoded.last_time)
 
     def _finish(self, added: Iterable[str], obsolete: Iterable[str]) -> None:
         """A power failure may undo these steps. `clean_up` then repeats them."""
         sync_folder(self.path)  # the list must be durable before anything that follows from it
         for name in added:
-            (self.path / (name + _NEW)).replace(self.path / name)
+            os.replace(self._prefix + name + _NEW, self._prefix + name)
         for name in obsolete:
             with suppress(FileNotFoundError):
                 if is_pinned(self.path, name):
-                    (self.path / name).replace(self.path / (name + _OLD))
+                    os.replace(self._prefix + name, self._prefix + name + _OLD)
                 else:
-                    (self.path / name).unlink()
+                    os.unlink(self._prefix + name)
 
 
 def make_empty_folder(path: Path, shard_id: int) -> None:
     path.mkdir()
-    _write_durably(path / LIST_NAME, encode_list(shard_id, FileList()))
+    _write_durably(f"{path}/{LIST_NAME}", encode_list(shard_id, EMPTY_LIST))
     sync_folder(path)
 
 
@@ -227,8 +241,12 @@ def _open_data_file(path: Path, shard_id: int) -> Iterator[DataFile]:
         yield DataFile(shard_id, name, file)
 
 
-def _write_durably(path: Path, content: bytes) -> None:
-    with path.open("wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
+def _write_durably(path: str, content: bytes) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
+    try:
+        rest = memoryview(content)
+        while rest:
+            rest = rest[os.write(descriptor, rest) :]
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -23,10 +23,10 @@ from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.rows import is_intact
 from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.reference.aggregates import Aggregation
-from etcdmeta.reference.parquet.compaction import compact
+from etcdmeta.reference.parquet.compaction import Compactor
 from etcdmeta.reference.parquet.data_file import FRESH
 from etcdmeta.reference.parquet.erasing import Eraser
-from etcdmeta.reference.parquet.overwritten import OverwrittenRows
+from etcdmeta.reference.parquet.file_list import EMPTY_LIST, FileList
 from etcdmeta.reference.parquet.pins import pin_files
 from etcdmeta.reference.parquet.querying import QueryReader
 from etcdmeta.reference.parquet.scanning import Scanner
@@ -56,7 +56,8 @@ class ParquetStorage(ColumnStorage):
         self._known_damage: dict[int, set[str]] = {}
         """Files whose damage a caller was told of. Writes avoid them, because a shard's only copy must take writes."""
         self._erasers: dict[int, Eraser] = {}
-        self._overwritten: dict[int, OverwrittenRows] = {}
+        self._compactors: dict[int, Compactor] = {}
+        self._written_lists: dict[int, FileList] = {}
 
     def shard_path(self, shard_id: int) -> Path:
         """The folder with the shard's Parquet files. They may have a key several times."""
@@ -91,6 +92,7 @@ class ParquetStorage(ColumnStorage):
                 # Compaction comes first, so that damage that it finds does not fail a write that is already durable.
                 compacted = self._try_to_compact(folder, known_damage, new_files=len(starts))
                 compacted.add([rows.slice(start, FRESH.group_rows) for start in starts], FRESH)
+                self._written_lists[shard_id] = compacted.file_list
 
     def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> pa.RecordBatch:
         with self._open(shard_id) as folder:
@@ -129,7 +131,7 @@ class ParquetStorage(ColumnStorage):
             yield (rows.select(columns) for rows in query.rows)
             return
         with pin_files(self.shard_path(query.shard_id)) as pin, self._open(query.shard_id) as folder:
-            pin.names = {file.name for file in folder.files}
+            pin.names = folder.file_list.names
             yield QueryReader(folder, query, columns, self.file_bytes).read()
 
     def check_files(self, shard_id: int) -> None:
@@ -201,7 +203,7 @@ class ParquetStorage(ColumnStorage):
         if self._has_sqlite_file(shard_id) and self._has_folder(shard_id):
             # Release 0.3.0 does not see the folder. If it has run here, each of the two may lack rows of the other.
             raise ShardDamaged("it has both Parquet files and a SQLite file", value=shard_id)
-        folder = ShardFolder(self.shard_path(shard_id), shard_id)
+        folder = ShardFolder(self.shard_path(shard_id), shard_id, self._written_lists.get(shard_id, EMPTY_LIST))
         # If the shard is dropped under a query, this set is forgotten, along with what the query adds to it.
         known_damage = self._known_damage.setdefault(shard_id, set())
         try:
@@ -212,9 +214,10 @@ class ParquetStorage(ColumnStorage):
 
     def _try_to_compact(self, folder: ShardFolder, known_damage: Collection[str], new_files: int) -> ShardFolder:
         """Returns the folder as it is afterwards."""
-        overwritten = self._overwritten.setdefault(folder.shard_id, OverwrittenRows())
+        if folder.shard_id not in self._compactors:
+            self._compactors[folder.shard_id] = Compactor(self.file_bytes)
         try:
-            compact(folder, self.file_bytes, known_damage, overwritten, new_files)
+            self._compactors[folder.shard_id].compact(folder, known_damage, new_files)
         except (OSError, MemoryError, pa.ArrowException) as error:
             level = logging.DEBUG if is_out_of_space(error) else logging.WARNING  # the node reports a full disk
             log.log(level, "cannot compact shard %d, and its next write tries again: %r", folder.shard_id, error)
@@ -240,13 +243,14 @@ class ParquetStorage(ColumnStorage):
         self._scanner.forget(shard_id)
         self._known_damage.pop(shard_id, None)
         self._erasers.pop(shard_id, None)
-        self._overwritten.pop(shard_id, None)
+        self._compactors.pop(shard_id, None)
+        self._written_lists.pop(shard_id, None)
 
     def _has_folder(self, shard_id: int) -> bool:
         return os.path.lexists(self.shard_path(shard_id))
 
     def _has_sqlite_file(self, shard_id: int) -> bool:
-        return os.path.lexists(self.folder / f"{shard_id}.sqlite")
+        return os.path.lexists(f"{self.folder}/{shard_id}.sqlite")
 
 
 def _delete(path: Path) -> None:
