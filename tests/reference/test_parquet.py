@@ -14,11 +14,20 @@ from hypothesis import strategies as st
 
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row, RowKey
-from etcdmeta.node.data.batches import from_rows, keep_newest, last_key, replace_column, to_checked_rows
+from etcdmeta.node.data.batches import (
+    from_rows,
+    join_batches,
+    keep_newest,
+    last_key,
+    prepare_to_store,
+    replace_column,
+    to_checked_rows,
+)
 from etcdmeta.node.data.rows import FIRST_KEY, compute_checksum, key_before
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.parquet.data_file import COMPACTED
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
+from etcdmeta.reference.parquet.sorting import BY_SERIES, BY_TIME, sort_newest
 from etcdmeta.reference.storage import Storage
 from tests.sizes import each_value_once, examples
 
@@ -94,6 +103,28 @@ def test_it_has_the_rows_that_a_dictionary_has(file_bytes, steps):
             expected = [model[key] for key in sorted(model) if key > after and key.time < end]
             assert read(storage, after, end, limit) == expected
         assert read(storage) == read(ParquetStorage(folder)) == sorted(model.values())
+
+
+@pytest.mark.parametrize("count", [23, 150, 1500])
+@pytest.mark.parametrize("repeated", [0, 5], ids=["each key once", "some keys again"])
+@pytest.mark.parametrize("times", [20, 2000], ids=["regular", "sparse"])
+def test_few_and_many_rows_are_sorted_and_reduced_alike(rng, count, repeated, times):
+    names = ["a", "a\0", "b", "\uffff", "😀", *"cdefg"]
+    cells = rng.sample(range(100 * times), count)
+    keys = [(cell // 100 - 3, names[cell // 10 % 10], names[cell % 10]) for cell in cells]
+    rows = [
+        row(*key, rng.randrange(2), rng.choice(["1i", "2i"]), rng.random() < 0.5) for key in keys + 3 * keys[:repeated]
+    ]
+    ranked = sorted(rows, key=lambda each: (each.version, each.value, each.checksum is not None))
+    expected = sorted({each.key: each for each in ranked}.values())
+    parts = [from_rows([row(0, "unused", "unused"), *rows[start::3]])[1:] for start in range(3)]
+
+    stored = prepare_to_store(join_batches(parts))
+    assert to_checked_rows(stored) == expected
+    assert "unused" not in stored["series"].dictionary.to_pylist()
+    assert to_checked_rows(sort_newest(parts.copy(), BY_TIME)) == expected
+    by_series = sorted(expected, key=lambda each: (each.series, each.field))
+    assert to_checked_rows(sort_newest(parts.copy(), BY_SERIES)) == by_series
 
 
 def test_duckdb_and_polars_open_the_files(tmp_path):

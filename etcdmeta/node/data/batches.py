@@ -37,6 +37,12 @@ NO_ROWS: Batch = pa.RecordBatch.from_pylist([], ROW_SCHEMA)
 TRUE = pa.scalar(True, pa.bool_())
 FALSE = pa.scalar(False, pa.bool_())
 
+_FEW_ROWS = 100
+"""Up to this number, Python goes through the rows in less time than it takes to call Arrow's functions."""
+_SORT_KEYS = ["major", "minor", "version", "value", "checked"]
+"""Arrow looks at a later column only for rows that are equal in the earlier ones, so the last three cost little."""
+_SORT_OPTIONS = pc.SortOptions([(name, "ascending") for name in _SORT_KEYS])
+
 
 def int64(number: int) -> pa.Scalar:
     """For Arrow's functions. To guess the type of a plain number takes them longer than to work on a small batch."""
@@ -126,17 +132,32 @@ def _list_names(column: pa.DictionaryArray) -> list[str]:
 def drop_unused_names(batch: Batch) -> Batch:
     """A part of a batch still has the dictionaries of the whole. Call this before it is sent or stored."""
     for name in ("series", "field"):
-        batch = replace_column(batch, name, _drop_unused(batch[name]))
+        column = batch[name]
+        if (reduced := _drop_unused(column)) is not column:
+            batch = replace_column(batch, name, reduced)
     return batch
 
 
 def _drop_unused(column: pa.DictionaryArray) -> pa.DictionaryArray:
-    if len(column.dictionary) <= 1:
+    if len(column.dictionary) <= 1 or is_surely_minimal(column):
         return column
     used = column.indices.dictionary_encode()
     if len(used.dictionary) == len(column.dictionary):
         return column
     return pa.DictionaryArray.from_arrays(used.indices, column.dictionary.take(used.dictionary), safe=False)
+
+
+def is_surely_minimal(column: pa.DictionaryArray) -> bool:
+    """A quick look whether the dictionary has only names that are used, and each once. For many rows it says False."""
+    names = column.dictionary
+    if not len(names) <= len(column) <= _FEW_ROWS:
+        return False
+    return set(column.indices.to_pylist()) == set(range(len(names))) and len(set(_list_bytes(names))) == len(names)
+
+
+def _list_bytes(names: pa.Array) -> list[bytes]:
+    """Unlike a conversion to text, this also works for damaged names."""
+    return list(names.view(pa.binary()).to_pylist())
 
 
 def renumber_names(column: pa.DictionaryArray) -> pa.DictionaryArray:
@@ -190,6 +211,9 @@ def count_until(batch: Batch, key: RowKey) -> int:
 
 def time_range(batch: Batch) -> tuple[int, int]:
     """The least and the greatest time. There must be a row."""
+    if len(batch) <= _FEW_ROWS:
+        times = batch["time"].to_pylist()
+        return min(times), max(times)
     extremes = pc.min_max(batch["time"]).as_py()
     return extremes["min"], extremes["max"]
 
@@ -214,10 +238,10 @@ def rank_series_and_field(batch: Batch) -> pa.Array:
     return pc.add(pc.multiply(rank_names(batch["series"]), int64(len(fields.dictionary))), rank_names(fields))
 
 
-def _follows_predecessor(times: pa.Array, names: pa.Array) -> pa.BooleanArray:
-    """For each row but the first, whether its key is greater than that of the row before it."""
-    has_same_time = pc.equal(times[1:], times[:-1])
-    return pc.if_else(has_same_time, pc.greater(names[1:], names[:-1]), pc.greater(times[1:], times[:-1]))
+def _follows_predecessor(major: pa.Array, minor: pa.Array) -> pa.BooleanArray:
+    """For each row but the first, whether its two numbers are greater than those of the row before it."""
+    later, earlier = major[1:], major[:-1]
+    return pc.if_else(pc.equal(later, earlier), pc.greater(minor[1:], minor[:-1]), pc.greater(later, earlier))
 
 
 def keep_newest(batch: Batch) -> Batch:
@@ -227,17 +251,30 @@ def keep_newest(batch: Batch) -> Batch:
     times, names = batch["time"], rank_series_and_field(batch)
     if not _follows_predecessor(times, names).false_count:
         return batch
-    order = _sort({"time": times, "names": names})
-    follows = _follows_predecessor(times.take(order), names.take(order))
+    return sort_and_reduce(batch, times, names)
+
+
+def prepare_to_store(batch: Batch) -> Batch:
+    """The result of `keep_newest`, without unused names."""
+    batch = drop_unused_names(batch)
+    if len(batch) > _FEW_ROWS:
+        return keep_newest(batch)
+    keys = zip(batch["time"].to_pylist(), _list_names(batch["series"]), _list_names(batch["field"]), strict=True)
+    index_by_key = {key: index for index, key in enumerate(keys)}
+    if len(index_by_key) < len(batch):
+        return keep_newest(batch)
+    return batch.take(pa.array([index_by_key[key] for key in sorted(index_by_key)], pa.int32()))
+
+
+def sort_and_reduce(batch: Batch, major: pa.Array, minor: pa.Array) -> Batch:
+    """Like `keep_newest`, in the order of two numbers that together stand for the key of each row."""
+    columns = [major, minor, batch["version"], batch["value"], batch["checked"]]
+    order = pc.sort_indices(pa.RecordBatch.from_arrays(columns, names=_SORT_KEYS), options=_SORT_OPTIONS)
+    follows = _follows_predecessor(major.take(order), minor.take(order))
     if follows.false_count:
-        ties = {name: batch[name] for name in ("version", "value", "checked")}
         is_last_of_key = pa.concat_arrays([follows, pa.repeat(TRUE, 1)])
-        order = _sort({"time": times, "names": names, **ties}).filter(is_last_of_key)
+        order = order.filter(is_last_of_key)
     return batch.take(order)
-
-
-def _sort(columns: dict[str, pa.Array]) -> pa.Array:
-    return pc.sort_indices(pa.record_batch(columns), sort_keys=[(name, "ascending") for name in columns])
 
 
 def match_keys(page: Batch, others: Batch) -> pa.Array:

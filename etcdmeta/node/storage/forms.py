@@ -88,7 +88,7 @@ class ColumnShard:
         self._limit = ScanLimit(self.budget)
 
     def merge(self, rows: Batch) -> None:
-        self.storage.merge(self._id, batches.keep_newest(batches.drop_unused_names(rows)))
+        self.storage.merge(self._id, batches.prepare_to_store(rows))
 
     def erase(self, rows: Batch) -> bool:
         keys = batches.drop_unused_names(rows).select([*batches.KEY_COLUMNS, "version"])

@@ -24,19 +24,25 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.data.batches import ROW_SCHEMA, Batch, renumber_names, replace_column, time_range
+from etcdmeta.node.data.batches import ROW_SCHEMA, Batch, is_surely_minimal, renumber_names, replace_column, time_range
 from etcdmeta.reference.parquet.file_list import FileName
 from etcdmeta.replication.gate_file import READ_ERRORS
 
 _NAME_COLUMNS = ("series", "field")
+_FILE_SCHEMA = pa.schema([column.with_nullable(False) for column in ROW_SCHEMA])
 _METADATA_KEY = b"etcdmeta"
 _TRAILER_BYTES = 8
 """A Parquet file ends with the length of its metadata in four bytes, and with ``PAR1``."""
 _MAX_DICTIONARY_BYTES = 1 << 30
 """Beyond this limit, the writer would spell out a long series key for each of its rows."""
+_SINK_BYTES = 65_536
+_TINY_BYTES = 2500
+"""The file of rows up to this size takes one block of the disk even without compression."""
 _SHORT_VALUE_BYTES = 256
 _SAMPLED_VALUES = 2000
 _SAMPLED_VERSIONS = 16_384
+_MIN_SAMPLED_VERSIONS = 256
+"""For fewer, the choice of an encoding saves less than half a block of the disk."""
 _FILLERS = pa.array(map(str, range(129)), pa.string())
 """From this size of a dictionary on, Parquet needs eight bits for an index."""
 
@@ -78,22 +84,27 @@ class RowGroup(NamedTuple):
 
 def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
     """Encodes the rows as a Parquet file, in the given order."""
-    sink = io.BytesIO()
+    written = io.BytesIO()
+    # Without a buffer, the writer would need the interpreter's lock for each header and page.
+    sink = pa.BufferedOutputStream(pa.PythonFile(written, "w"), _SINK_BYTES)
     groups: list[RowGroup] = []
-    memory_bytes = _measure_values(rows["value"])
+    schema, values = _FILE_SCHEMA, rows["value"]
+    memory_bytes = _measure_values(values)
+    is_tiny = rows.get_total_buffer_size() <= _TINY_BYTES
     dictionary_columns = list(_NAME_COLUMNS)
-    if _do_values_repeat(rows["value"]):
+    if not is_tiny and _do_values_repeat(values):
         dictionary_columns.append("value")
-        rows = replace_column(rows, "value", _align_to_bytes(rows["value"]))
-    schema = pa.schema([column.with_nullable(False) for column in rows.schema])
-    codecs = dict.fromkeys(schema.names, "zstd") | {"series": style.series_codec}
+        values = _align_to_bytes(values)
+        rows = replace_column(rows, "value", values)
+        schema = schema.set(schema.get_field_index("value"), schema.field("value").with_type(values.type))
+    codecs = dict.fromkeys(ROW_SCHEMA.names, "zstd") | {"series": style.series_codec}
     # With many series, their keys are most of the bytes, and a higher level would take most of the time.
-    levels = dict.fromkeys(schema.names, style.zstd_level) | {"series": 1}
+    levels = dict.fromkeys(codecs, style.zstd_level) | {"series": 1}
     with pq.ParquetWriter(
         sink,
         schema,
-        compression=codecs,
-        compression_level=levels,
+        compression="none" if is_tiny else codecs,
+        compression_level=None if is_tiny else levels,
         use_dictionary=dictionary_columns,
         max_rows_per_page=style.group_rows,
         dictionary_pagesize_limit=_MAX_DICTIONARY_BYTES,
@@ -104,13 +115,15 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
     ) as writer:
         start = 0
         for offset in range(0, len(rows), style.group_rows):
-            group = _prepare_group(rows.slice(offset, style.group_rows), schema)
-            writer.write_batch(group)
-            memory_bytes += group.drop_columns("value").nbytes
-            groups.append(RowGroup(start, sink.tell(), zlib.crc32(sink.getvalue()[start:])))
-            start = sink.tell()
+            columns = _prepare_group(rows.slice(offset, style.group_rows))
+            writer.write_table(pa.Table.from_arrays(list(columns.values()), schema=schema))
+            sink.flush()
+            memory_bytes += sum(column.nbytes for name, column in columns.items() if name != "value")
+            groups.append(RowGroup(start, written.tell(), zlib.crc32(written.getvalue()[start:])))
+            start = written.tell()
         writer.add_key_value_metadata({_METADATA_KEY: json.dumps({"shard": shard_id, "row_groups": groups})})
-    content = sink.getvalue()
+    sink.flush()
+    content = written.getvalue()
     if _find_footer(content) != start:  # such a file would be acknowledged, and then count as damaged
         raise RuntimeError(f"pyarrow {pa.__version__} does not write a row group at once: install another version")
     return EncodedFile(content, zlib.crc32(content[start:]), memory_bytes, *time_range(rows))
@@ -132,8 +145,8 @@ def _choose_version_encoding(rows: Batch, style: FileStyle) -> str:
 
     Differences take less space if the series arrive in a fixed order, and up to three times as much if not.
     """
-    if len(style.version_encodings) == 1:
-        return style.version_encodings[0]
+    if len(style.version_encodings) == 1 or len(rows) < _MIN_SAMPLED_VERSIONS:
+        return style.version_encodings[-1]
     sample = pa.table({"version": rows["version"][:_SAMPLED_VERSIONS]})
 
     def measure(encoding: str) -> int:
@@ -164,16 +177,15 @@ def _align_to_bytes(values: pa.Array) -> pa.Array:
     return pa.DictionaryArray.from_arrays(encoded.indices, entries, safe=False)
 
 
-def _prepare_group(rows: Batch, schema: pa.Schema) -> Batch:
-    for name in _NAME_COLUMNS:
-        rows = replace_column(rows, name, _minimize_dictionary(rows[name]))
-    return pa.RecordBatch.from_arrays(rows.columns, schema=schema)
+def _prepare_group(rows: Batch) -> dict[str, pa.Array]:
+    columns = dict(zip(ROW_SCHEMA.names, rows.columns, strict=True))
+    return columns | {name: _minimize_dictionary(columns[name]) for name in _NAME_COLUMNS}
 
 
 def _minimize_dictionary(column: pa.DictionaryArray) -> pa.DictionaryArray:
     """The writer stores unused names, too. And it spells out all names if the dictionary has one of them twice."""
     names = column.dictionary
-    if len(names) == 1:
+    if len(names) == 1 or is_surely_minimal(column):
         return column
     has_unused_names = pc.inverse_permutation(column.indices, max_index=len(names) - 1).null_count > 0
     if has_unused_names:

@@ -16,13 +16,15 @@ from etcdmeta.node.data.batches import (
     Batch,
     int64,
     keep_newest,
-    rank_series_and_field,
+    sort_and_reduce,
 )
 
 BY_TIME = KEY_COLUMNS
 BY_SERIES = ("series", "field", "time")
 
 _MAX_CELLS_PER_ROW = 8
+_MIN_GRID_ROWS = 1000
+"""Fewer rows are sorted before a grid is even set up."""
 _SAMPLED_TIMES = 10_000
 
 
@@ -37,9 +39,11 @@ def sort_newest(batches: list[Batch], columns: Sequence[str]) -> Batch:
     order = _find_order(rows, columns)
     if order is not None:
         return rows.take(order)
-    rows = keep_newest(rows)
-    # The sort is stable, so the rows of one series and field stay in the order of their times.
-    return rows if columns == BY_TIME else rows.take(pc.sort_indices(rank_series_and_field(rows)))
+    if columns == BY_TIME:
+        return keep_newest(rows)
+    series, fields = rows["series"], rows["field"]
+    names = pc.add(pc.multiply(series.indices, int64(len(fields.dictionary))), fields.indices)
+    return sort_and_reduce(rows, names, rows["time"])
 
 
 def _join_column(parts: Sequence[pa.Array]) -> pa.Array:
@@ -65,6 +69,8 @@ def _find_order(rows: Batch, columns: Sequence[str]) -> pa.Array | None:
     rows are then sorted by putting each into its cell, without any comparison. The result is None for other rows, and
     if a key occurs twice.
     """
+    if len(rows) < _MIN_GRID_ROWS:
+        return None
     sample = rows["time"][:_SAMPLED_TIMES]
     if 2 * len(sample.unique()) > len(sample):  # To number so many times would take longer than to sort them.
         return None
