@@ -18,13 +18,17 @@ from etcdmeta.agent.http.cluster_state import require_created_cluster
 from etcdmeta.errors import PermissionDenied, TooManyRequests, Unauthenticated
 from etcdmeta.model.entities import User
 from etcdmeta.model.names import is_loopback
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store import MetaStore
 from etcdmeta.store.logins import Logins
 from etcdmeta.threads import run_in_thread
 
 MAX_RUNNING_CHECKS = 2
 """Passwords that are checked at the same time. Each takes 50 ms of a core, which the database node needs too."""
-MAX_WAITING_CHECKS = 64
+MAX_RUNNING_RECHECKS = 32
+"""After a commit, each known password is compared with etcd again. That takes a thread, but no bcrypt."""
+MAX_WAITING_CHECKS = 2048
+"""After a start, all collectors log in at once, and each may have its own user."""
 MAX_WAITING_CHECKS_PER_ADDRESS = 32
 
 
@@ -34,8 +38,11 @@ class Authenticator:
     def __init__(self, config: AgentConfig, store: Callable[[], MetaStore]) -> None:
         """``store`` returns the agent's store, or raises `Unavailable` while the agent starts."""
         self._config = config
+        self._requires_login = config.requires_login
+        self._known_admin: User | None = None
         self._store = store
         self._running = asyncio.Semaphore(MAX_RUNNING_CHECKS)
+        self._rechecking = asyncio.Semaphore(MAX_RUNNING_RECHECKS)
         self._waiting: Counter[str] = Counter()
         self._checks: dict[tuple[str, str, int], asyncio.Task[User | None]] = {}
 
@@ -54,10 +61,9 @@ class Authenticator:
         """
         _refuse_other_sites(request)
         self._check_connection(request)
-        if not self._config.requires_login:
+        if not self._requires_login:
             return None
-        store = self._store()
-        if not any(user.admin for user in require_created_cluster(store.snapshot()).users()):
+        if not self._has_admin(require_created_cluster(self._store().snapshot())):
             raise PermissionDenied(
                 "error authorizing query: create admin user first or disable authentication",
                 rule="the first admin cannot be created over HTTP",
@@ -70,6 +76,13 @@ class Authenticator:
         if admin and not user.admin:
             raise PermissionDenied(f"{user.name} is not authorized to see this, requires admin privilege", value=name)
         return user
+
+    def _has_admin(self, snapshot: Snapshot) -> bool:
+        """Looks first at the admin of the last request, so that a request does not cost more with each user."""
+        admin = None if self._known_admin is None else snapshot.user_by_id(self._known_admin.id)
+        if admin is None or not admin.admin:
+            admin = self._known_admin = next((user for user in snapshot.users() if user.admin), None)
+        return admin is not None
 
     def _check_connection(self, request: web.Request) -> None:
         config = self._config
@@ -97,7 +110,8 @@ class Authenticator:
 
     async def _check(self, name: str, password: str, address: str) -> User | None:
         if self._logins.find_earlier(name, password) is not None:  # so it does not wait behind guessed passwords
-            return await run_in_thread(self._logins.check, name, password)
+            async with self._rechecking:
+                return await run_in_thread(self._logins.check, name, password)
         if self._waiting.total() >= MAX_WAITING_CHECKS or self._waiting[address] >= MAX_WAITING_CHECKS_PER_ADDRESS:
             raise TooManyRequests("too many passwords are waiting to be checked", remedy="try again in a second")
         self._waiting[address] += 1

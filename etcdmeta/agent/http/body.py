@@ -91,8 +91,7 @@ async def _receive(request: web.Request, limit: float, may_pause: Callable[[], b
     size = 0
     while True:
         try:
-            async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
-                chunk = await request.content.read(CHUNK_BYTES)
+            chunk = await _read_chunk(request)
         except TimeoutError:
             if may_pause():
                 continue
@@ -103,6 +102,14 @@ async def _receive(request: web.Request, limit: float, may_pause: Callable[[], b
             return
         _check_size(size := size + len(chunk), limit)
         yield chunk
+
+
+async def _read_chunk(request: web.Request) -> bytes:
+    """A small body arrives with its head. It needs no timer, which would cost more than all the rest of reading it."""
+    if request.content.is_eof():
+        return await request.content.read(CHUNK_BYTES)
+    async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
+        return await request.content.read(CHUNK_BYTES)
 
 
 async def _decompress(chunks: AsyncIterator[bytes], encoding: str) -> AsyncIterator[bytes]:

@@ -28,7 +28,8 @@ ChooseTls = Callable[[bool], ssl.SSLContext | None]
 class Connection(asyncio.Protocol):
     """Stands between the transport and aiohttp's protocol, and lasts from ``accept`` until the socket is closed.
 
-    ``timeout``: seconds for the first byte and the handshake. ``on_closed`` is called at least once.
+    ``timeout``: seconds for the first byte, and as many for the head of the first request. A handshake has asyncio's
+    minute, because a busy server needs long for thousands at once. ``on_closed`` is called at least once.
     """
 
     def __init__(
@@ -37,6 +38,7 @@ class Connection(asyncio.Protocol):
         make_protocol: Callable[[], asyncio.Protocol],
         choose_tls: ChooseTls,
         timeout: float | None,
+        on_request_ended: Callable[[Connection], object],
         on_closed: Callable[[Connection], object],
     ) -> None:
         self.request: web.Request | None = None
@@ -47,10 +49,13 @@ class Connection(asyncio.Protocol):
         """When the client has last sent or fetched something, or it became the client's turn to do so."""
         self._socket = accepted
         self._make_protocol = make_protocol
+        self._timeout = timeout
+        self._first_request_timer: asyncio.TimerHandle | None = None
+        self._on_request_ended = on_request_ended
         self._on_closed = on_closed
         self._transport: asyncio.Transport | None = None
         self._is_answer_stuck = False
-        self._opening = asyncio.create_task(self._open(choose_tls, timeout))
+        self._opening = asyncio.create_task(self._open(choose_tls))
         self._opening.add_done_callback(self._close_unless_open)
 
     @property
@@ -90,14 +95,24 @@ class Connection(asyncio.Protocol):
     def note_activity(self) -> None:
         self.active_at = time.monotonic()
 
+    def begin_request(self, request: web.Request) -> None:
+        self.request = request
+        self._stop_first_request_timer()
+
+    def end_request(self) -> None:
+        self.request = None
+        self.note_activity()
+        self._on_request_ended(self)
+
     # --- The beginning
 
-    async def _open(self, choose_tls: ChooseTls, timeout: float | None) -> None:
+    async def _open(self, choose_tls: ChooseTls) -> None:
         try:
-            async with asyncio.timeout(timeout):
-                context = choose_tls(await self._peek() == _TLS_HANDSHAKE)
-                self.note_activity()
-                await asyncio.get_running_loop().connect_accepted_socket(lambda: self, self._socket, ssl=context)
+            async with asyncio.timeout(self._timeout):
+                first_byte = await self._peek()
+            context = choose_tls(first_byte == _TLS_HANDSHAKE)
+            self.note_activity()
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: self, self._socket, ssl=context)
         except OSError as error:  # also timeouts and failed handshakes
             log.debug("closed a connection before its first request: %r", error)
 
@@ -116,11 +131,18 @@ class Connection(asyncio.Protocol):
             self._socket.close()
             self._on_closed(self)
 
+    def _stop_first_request_timer(self) -> None:
+        if self._first_request_timer is not None:
+            self._first_request_timer.cancel()
+            self._first_request_timer = None
+
     # --- What the transport calls
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self.note_activity()
+        if self._timeout is not None:
+            self._first_request_timer = asyncio.get_running_loop().call_later(self._timeout, self.drop)
         self._protocol = self._make_protocol()
         self._protocol.connection_made(transport)
 
@@ -142,6 +164,7 @@ class Connection(asyncio.Protocol):
         self._protocol.resume_writing()
 
     def connection_lost(self, error: Exception | None) -> None:
+        self._stop_first_request_timer()
         self._on_closed(self)
         if self._transport is not None:
             self._protocol.connection_lost(error)
@@ -160,7 +183,7 @@ async def follow_request(request: web.Request, handler: Handler) -> web.StreamRe
     """Must be the first middleware of an application that a `Listener` serves."""
     connection = find_connection(request)
     if connection is not None:
-        connection.request = request
+        connection.begin_request(request)
     try:
         return await handler(request)
     except ConnectionError:
@@ -170,5 +193,4 @@ async def follow_request(request: web.Request, handler: Handler) -> web.StreamRe
         raise web.HTTPRequestTimeout from None
     finally:
         if connection is not None:
-            connection.request = None
-            connection.note_activity()
+            connection.end_request()

@@ -10,14 +10,16 @@ import ssl
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
 from http import HTTPStatus
-from typing import IO
+from typing import IO, Any
 from urllib.parse import quote
 
 import aiohttp
 from aiohttp import web
+from aiohttp.connector import Connection
 
 from etcdmeta.agent.http.body import CHUNK_BYTES
 from etcdmeta.agent.http.refusal_reasons import ERROR_HEADER
+from etcdmeta.agent.http.server import find_connection_limit
 from etcdmeta.agent.http.write_v2 import WRITE_V2_PATH
 from etcdmeta.errors import Unavailable
 
@@ -43,6 +45,34 @@ _RESPONSE_HEADERS = (
 _NO_DATABASE = re.compile(rb'{\s*("results":\s*\[\s*{\s*"statement_id":\s*0,\s*)?"error":\s*"database not found')
 _START_BYTES = 256
 _MAX_REFUSAL_BYTES = 2**16
+_MAX_OPENING_CONNECTIONS = 8
+_MAX_QUEUE_SECONDS = 60.0
+
+
+class _Pool(aiohttp.TCPConnector):
+    """Can have a connection for each client of the port, so that no request waits for the answer to another one.
+
+    It opens only a few at a time. Most requests of a burst then get one that has become free meanwhile. A thousand
+    TLS handshakes at once would stop the event loop for seconds.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(limit=find_connection_limit())
+        self._opening = asyncio.Semaphore(_MAX_OPENING_CONNECTIONS)
+        self._connected_at = 0.0
+
+    async def connect(self, *args: Any, **kwargs: Any) -> Connection:
+        loop = asyncio.get_running_loop()
+        asked_at = loop.time()
+        async with self._opening, asyncio.timeout_at(self._find_deadline(asked_at)):
+            connection = await super().connect(*args, **kwargs)
+        self._connected_at = loop.time()
+        return connection
+
+    def _find_deadline(self, asked_at: float) -> float:
+        """While the requests before this one get connections, the database is reachable, and the queue is only long."""
+        waiting_since = max(asked_at, self._connected_at)
+        return min(waiting_since + CONNECT_TIMEOUT_SECONDS, asked_at + _MAX_QUEUE_SECONDS)
 
 
 class DataForwarder:
@@ -75,7 +105,8 @@ class DataForwarder:
             raise Unavailable("--data-url leads to an agent", remedy="use the address of the database")
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_SECONDS, sock_read=SILENCE_TIMEOUT_SECONDS),
+                connector=_Pool(),
+                timeout=aiohttp.ClientTimeout(sock_read=SILENCE_TIMEOUT_SECONDS),
                 auto_decompress=False,
                 skip_auto_headers=["Accept-Encoding"],
                 cookie_jar=aiohttp.DummyCookieJar(),
@@ -86,9 +117,9 @@ class DataForwarder:
         is_v2 = request.path == WRITE_V2_PATH
         if is_v2:
             _translate_to_v1(headers)
-        data = body if isinstance(body, Mapping) else _read_file(body)
         if not isinstance(body, Mapping):
             headers["Content-Length"] = str(body.tell())
+        data = body if isinstance(body, Mapping) else _read_file(body)
         response = web.StreamResponse(headers=self._headers)
         try:
             async with self._session.post(
@@ -166,8 +197,14 @@ def _find_remedy(error: Exception) -> str:
     return "check the database and --data-url"
 
 
-async def _read_file(file: IO[bytes]) -> AsyncIterator[bytes]:
+def _read_file(file: IO[bytes]) -> bytes | AsyncIterator[bytes]:
+    """Returns a small body whole, which is cheaper to send."""
+    size = file.tell()
     file.seek(0)
+    return file.read() if size <= CHUNK_BYTES else _read_chunks(file)
+
+
+async def _read_chunks(file: IO[bytes]) -> AsyncIterator[bytes]:
     while chunk := file.read(CHUNK_BYTES):
         yield chunk
 

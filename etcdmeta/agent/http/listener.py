@@ -34,7 +34,11 @@ _STALL_SECONDS = 1.0
 _LONG_REQUEST_SECONDS = 10.0
 """Only after this time, a request may be dropped although the server is working on it."""
 _FULL_PAUSE_SECONDS = 0.01
-_MAX_ACCEPTS_AT_ONCE = 128
+_SEARCH_PAUSE_SECONDS = 0.1
+"""A search for a stalled request looks at thousands. After one that has found none, refusals do without it so long."""
+_MAX_FREE_ROOM = 128
+_MAX_ACCEPTS_AT_ONCE = 32
+"""Their TLS handshakes take one turn of the event loop, for which everything else in the process waits."""
 _LOG_INTERVAL_SECONDS = 60.0
 _ACTIVE_AT = attrgetter("active_at")
 
@@ -42,13 +46,13 @@ _ACTIVE_AT = attrgetter("active_at")
 class Listener:
     """Serves the application of ``runner``, which needs the middleware `follow_request`. Belongs to one event loop.
 
-    ``limit``: the number of connections. ``timeout``: seconds for a connection's first byte and its handshake.
+    ``limit``: the number of connections. ``timeout``: see `Connection`.
     """
 
     def __init__(self, runner: web.AppRunner, limit: int, choose_tls: ChooseTls, timeout: float | None = None) -> None:
         self.max_client_requests = max(1, limit // 2)
         self._max_kept_for_peers = limit // 4
-        self._free_room = max(1, min(limit // 8, _MAX_ACCEPTS_AT_ONCE))
+        self._free_room = max(1, min(limit // 8, _MAX_FREE_ROOM))
         self._limit = limit
         self._runner = runner
         self._choose_tls = choose_tls
@@ -58,7 +62,8 @@ class Listener:
         self._connections: set[Connection] = set()
         """Each has a file, also one that is dropped but not closed yet."""
         self._admitted: set[Connection] = set()
-        """Those that `admit_client` has let pass. Their requests may have ended since."""
+        """Those with a running request that `admit_client` has let pass."""
+        self._next_search_at = 0.0
         self._pause: asyncio.TimerHandle | None = None
         self._warnings = Throttle(shortest=_LOG_INTERVAL_SECONDS)
 
@@ -108,21 +113,27 @@ class Listener:
         if connection is None:
             return True
         connection.is_peer = False  # a proxy uses one connection for anybody
-        self._admitted.discard(connection)
         if len(self._admitted) >= self.max_client_requests:
-            self._admitted = {other for other in self._admitted if other.request is not None and not other.is_dropped}
-        if len(self._admitted) >= self.max_client_requests:
-            stalled = next(_find_droppable(self._admitted, time.monotonic()), None)
+            stalled = self._find_stalled_request()
             if stalled is None:
                 return False
             self._drop(stalled)
         self._admitted.add(connection)
         return True
 
+    def _find_stalled_request(self) -> Connection | None:
+        now = time.monotonic()
+        if now < self._next_search_at:
+            return None
+        stalled = next(_find_droppable(self._admitted, now), None)
+        if stalled is None:
+            self._next_search_at = now + _SEARCH_PAUSE_SECONDS
+        return stalled
+
     # --- Accepting
 
     def _accept(self, listening: socket.socket) -> None:
-        room = min(self._limit - len(self._connections), self._free_room)
+        room = min(self._limit - len(self._connections), self._free_room, _MAX_ACCEPTS_AT_ONCE)
         if room <= 0:
             self._pause_accepting()
         for _ in range(room):
@@ -137,7 +148,9 @@ class Listener:
             accepted.setblocking(False)
             server = self._runner.server
             assert server is not None  # since `start`
-            self._connections.add(Connection(accepted, server, self._choose_tls, self._timeout, self._forget))
+            self._connections.add(
+                Connection(accepted, server, self._choose_tls, self._timeout, self._admitted.discard, self._forget)
+            )
 
     def _forget(self, connection: Connection) -> None:
         self._connections.discard(connection)
@@ -187,6 +200,7 @@ class Listener:
 
     def _drop(self, connection: Connection) -> None:
         self._warn(f"has too many connections, and closes those that have been silent longest; it takes {self._limit}")
+        self._admitted.discard(connection)
         connection.drop()
 
     def _warn(self, problem: str) -> None:

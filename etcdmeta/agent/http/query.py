@@ -9,18 +9,19 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from tempfile import SpooledTemporaryFile
-from typing import TypeVar
+from typing import IO, TypeVar
 
 from aiohttp import web
 
 from etcdmeta import __version__
 from etcdmeta.agent.http.auth import Authenticator
-from etcdmeta.agent.http.body import read_body
+from etcdmeta.agent.http.body import CHUNK_BYTES, read_body
 from etcdmeta.agent.http.cluster_state import is_fault_of_statement, make_request_error, require_created_cluster
 from etcdmeta.agent.http.forward import DataForwarder
 from etcdmeta.agent.http.query_forms import (
@@ -64,6 +65,8 @@ MAX_OPEN_QUERIES = 100
 MAX_WRITE_BYTES = 256 * 2**20
 _IN_MEMORY_BYTES = 4 * 2**20
 """A larger write waits in a temporary file until it is complete."""
+_MAX_WRITES_IN_MEMORY = 128
+"""Further writes in progress stay in memory only if they are small, so that thousands of large ones fit, too."""
 _HEADERS = {
     "X-Influxdb-Version": f"1.6.7+etcdmeta.{__version__}",  # clients choose their dialect by the first numbers
     "X-Influxdb-Build": "etcdmeta",
@@ -90,6 +93,7 @@ class InfluxApi:
         self._forwarder = None if data_url is None else DataForwarder(data_url, _HEADERS, data_tls)
         self._running = asyncio.Semaphore(MAX_RUNNING_QUERIES)
         self._open: set[asyncio.Task[object]] = set()
+        self._writes = 0
 
     def routes(self) -> list[web.RouteDef]:
         return [
@@ -123,9 +127,19 @@ class InfluxApi:
             raise DatabaseNotFound(f"database not found: {json.dumps(database, ensure_ascii=False)}", value=database)
         if user is not None and not self._store().snapshot().allows(user, Privilege.WRITE, database):
             raise PermissionDenied(f'"{user.name}" user is not authorized to write to database "{database}"')
-        with SpooledTemporaryFile(_IN_MEMORY_BYTES) as body:
+        with self._open_buffer() as body:
             await read_body(request, body, MAX_WRITE_BYTES)
             return await self._forwarder.forward(request, WRITE_PATH, parameters, body)
+
+    @contextmanager
+    def _open_buffer(self) -> Iterator[IO[bytes]]:
+        memory_bytes = _IN_MEMORY_BYTES if self._writes < _MAX_WRITES_IN_MEMORY else CHUNK_BYTES
+        self._writes += 1
+        try:
+            with SpooledTemporaryFile(memory_bytes) as buffer:
+                yield buffer
+        finally:
+            self._writes -= 1
 
     async def _find_missing(self, databases: Collection[str]) -> str:
         """One of these that does not exist, or "". Clients discard their points then, so the cache cannot decide."""

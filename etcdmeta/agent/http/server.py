@@ -2,8 +2,9 @@
 
 Anybody may be able to connect to the port, so the server protects itself:
 
-- A connection that sends no complete request is closed after `IDLE_TIMEOUT_SECONDS`. There are at most
-  `MAX_CONNECTIONS`, and `Listener` sees to it that silent ones cannot keep others out.
+- A new connection that sends no complete request is closed after `IDLE_TIMEOUT_SECONDS`, and one that has sent a
+  request after `KEEP_ALIVE_SECONDS`. There are at most `MAX_CONNECTIONS`, and `Listener` sees to it that silent ones
+  cannot keep others out.
 - The ``Host`` header must be an IP address or a configured name. Otherwise a web page could read the agent's data
   through a visitor's browser, with a name that it resolves to the agent's address (DNS rebinding).
 
@@ -18,6 +19,7 @@ import json
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from functools import lru_cache
 from http import HTTPStatus
 from typing import Any
 from urllib.parse import urlsplit
@@ -48,13 +50,17 @@ from etcdmeta.errors import (
 
 log = logging.getLogger("etcdmeta.agent")
 
-MAX_CONNECTIONS = 128
-"""Open connections. A Prometheus server needs one."""
+MAX_CONNECTIONS = 4096
+"""Open connections, if the limit of open files allows so many. Each collector keeps one."""
 IDLE_TIMEOUT_SECONDS = 10.0
-"""Time for a request to arrive, from the start of the connection or the end of the previous request."""
+"""Time for the first request of a connection to arrive, and for the next part of a body."""
+KEEP_ALIVE_SECONDS = 330.0
+"""Time for a further request to arrive. A write that is sent just as its connection closes fails, so this is longer
+than the usual intervals of collectors, which reach five minutes."""
 MAX_URL_BYTES = 2**16
 """Dashboards send long queries in the URL."""
 _SHUTDOWN_TIMEOUT_SECONDS = 0.5
+_REMEMBERED_HOSTS = 32
 _USAGE = (
     "use POST /write?db=NAME or /api/v2/write?bucket=NAME for points, /query for InfluxQL such as CREATE DATABASE, "
     "and /health or /metrics for monitoring; a node's own routes, such as /read, are at the port of --host"
@@ -98,7 +104,7 @@ class HttpServer:
         """
         self.port = 0
         """The port on which the server listens. 0 before the start."""
-        self._host_names = host_names
+        self._host_names = frozenset(host_names)
         self._certificates = certificates
         app = web.Application(middlewares=[follow_request, add_reasons, self._check_request])
         app.add_routes(routes)
@@ -108,11 +114,10 @@ class HttpServer:
             max_line_size=MAX_URL_BYTES,
             access_log=None,
             auto_decompress=False,  # see `etcdmeta.agent.http.body`
-            keepalive_timeout=IDLE_TIMEOUT_SECONDS,
+            keepalive_timeout=KEEP_ALIVE_SECONDS,
             shutdown_timeout=_SHUTDOWN_TIMEOUT_SECONDS,
         )
-        limit = min(MAX_CONNECTIONS, count_files(HTTP_PORT_PART))
-        self._listener = Listener(self._runner, limit, self._choose_tls, IDLE_TIMEOUT_SECONDS)
+        self._listener = Listener(self._runner, find_connection_limit(), self._choose_tls, IDLE_TIMEOUT_SECONDS)
 
     async def start(self, host: str, port: int) -> None:
         """Starts to listen. An empty host means all addresses, port 0 any free port. Raises `ConfigurationInvalid`."""
@@ -139,7 +144,7 @@ class HttpServer:
     async def _check_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Refuses unknown values of ``Host``. Other programs than browsers may leave it out."""
         host = request.headers.get("Host")
-        if host is not None and not self._is_known(host):
+        if host is not None and not _is_known(host, self._host_names):
             raise web.HTTPMisdirectedRequest(
                 text=f"unknown host {host!r}: use the agent's IP address, or a name that is configured with --metrics, "
                 "--advertise or --host\n"
@@ -151,12 +156,19 @@ class HttpServer:
         except EtcdMetaError as error:
             return error_response(error)
 
-    def _is_known(self, host: str) -> bool:
-        try:
-            name = urlsplit(f"//{host}").hostname or ""
-            return name in self._host_names or bool(ipaddress.ip_address(name))
-        except ValueError:
-            return False
+
+def find_connection_limit() -> int:
+    """How many connections the port takes with the current limit of open files."""
+    return min(MAX_CONNECTIONS, count_files(HTTP_PORT_PART))
+
+
+@lru_cache(_REMEMBERED_HOSTS)
+def _is_known(host: str, host_names: frozenset[str]) -> bool:
+    try:
+        name = urlsplit(f"//{host}").hostname or ""
+        return name in host_names or bool(ipaddress.ip_address(name))
+    except ValueError:
+        return False
 
 
 def _explain_missing_route(request: web.Request, refusal: web.HTTPException) -> web.Response:

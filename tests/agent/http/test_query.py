@@ -177,6 +177,7 @@ def test_logins_follow_the_users(http_agent: StartAgent) -> None:
 
 def test_other_machines_need_tls(http_agent: StartAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web.BaseRequest, "remote", "192.0.2.1")
+    monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 128)
     authority, renewed = certs.Authority(), certs.Authority()
     files = certs.write(tmp_path, authority.server(), authority.pem)
     trust = ssl.create_default_context(cadata=authority.pem.decode())

@@ -63,8 +63,10 @@ def test_metrics_and_health_are_served(port: int) -> None:
 
 
 @pytest.mark.long
-def test_silent_connections_do_not_keep_others_out(port: int) -> None:
-    with ExitStack() as stack:
+def test_silent_connections_do_not_keep_others_out(config: AgentConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 128)
+    with Agent(config) as agent, ExitStack() as stack:
+        port = agent.metrics_port or 0
         silent = [
             stack.enter_context(socket.create_connection(("127.0.0.1", port), SECONDS))
             for _ in range(http_server.MAX_CONNECTIONS + 8)
