@@ -22,6 +22,8 @@ class LoopCalls:
         self._loop_thread = threading.current_thread()
         self._lock = threading.Lock()
         self._running: set[Future[Any]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
+        """The calls from the loop itself, which need no way through its thread-safe queue."""
         self._generators: set[AsyncGenerator[Any, None]] = set()
         self._closing: set[asyncio.Task[None]] = set()
         """Keeps references to the tasks that close generators, as asyncio requires."""
@@ -46,8 +48,9 @@ class LoopCalls:
 
     async def call_async(self, work: Coroutine[Any, Any, T]) -> T:
         """Like `call`, for any event loop."""
+        is_own_loop = threading.current_thread() is self._loop_thread
         try:
-            return await asyncio.wrap_future(self._submit(work))
+            return await (self._begin(work) if is_own_loop else asyncio.wrap_future(self._submit(work)))
         except asyncio.CancelledError:
             caller = asyncio.current_task()
             if caller is None or caller.cancelling():
@@ -72,11 +75,13 @@ class LoopCalls:
         with self._lock:
             self._is_closed = True
             running = list(self._running)
-        if running:
-            ended = asyncio.gather(*map(asyncio.wrap_future, running), return_exceptions=True)
-            await asyncio.wait([ended], timeout=timeout)
+        ends = [*map(asyncio.wrap_future, running), *self._tasks]
+        if ends:
+            await asyncio.wait([asyncio.gather(*ends, return_exceptions=True)], timeout=timeout)
         for future in running:
             future.cancel()
+        for task in self._tasks:
+            task.cancel()
         # A read that its caller has paused would keep the gate's file locked, and so prevent the next start.
         for generator in self._generators.copy():
             self._begin_to_close(generator)
@@ -88,6 +93,15 @@ class LoopCalls:
             task = self._loop.create_task(_close_generator(generator))
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
+
+    def _begin(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        if self._is_closed:
+            work.close()
+            raise make_stopping_error()
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         with self._lock:

@@ -20,10 +20,11 @@ from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS, DEFAULT_MAX_COPIES, DROP_INTERVAL_SECONDS
 from etcdmeta.copies.node_jobs import NodeJobs
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
-from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import NodeLoad
 from etcdmeta.model.names import is_loopback
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
+from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
 from etcdmeta.node.asking.deletion.request import DeletionRequest
 from etcdmeta.node.asking.deletion.results import DeletionResult
 from etcdmeta.node.asking.deletion.run import Deletion
@@ -32,7 +33,7 @@ from etcdmeta.node.asking.querying import ClusterQuery
 from etcdmeta.node.asking.reading import RowReader, WantedRows
 from etcdmeta.node.asking.routed_rows import RoutedRows, join_parts
 from etcdmeta.node.asking.versions import Versions
-from etcdmeta.node.asking.writing import PointWriter, WriteOptions
+from etcdmeta.node.asking.writing import PointWriter
 from etcdmeta.node.data.batches import Batch, to_rows
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
@@ -48,14 +49,14 @@ from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.node.storage.full_disk import FullDiskCheck
 from etcdmeta.node.storage.missing_disk import MissingDiskCheck
 from etcdmeta.node.storage.shards import LocalShards
-from etcdmeta.node.tables.conversion import make_shaper, open_table
+from etcdmeta.node.tables.conversion import make_shaper
 from etcdmeta.node.tables.wide import TableLayout
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.node.wire.access import PortAccess, check_own_certificate
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.node.wire.server import NodeServer
 from etcdmeta.page import page_routes
-from etcdmeta.replication import AsyncRouter, Destination, Gate
+from etcdmeta.replication import Destination, Gate
 from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 from etcdmeta.store.async_store import AsyncMetaStore
@@ -158,10 +159,19 @@ class DatabaseNode(Agent):
         """For a route: parse and write a request of ``size`` bytes inside ``with node.admit_write(size)``.
 
         Raises `NodeBusy` if the node has more such requests than it can finish within some seconds. So it spends no
-        time on parsing what it would have to refuse later. Call this only on the node's event loop.
+        time on parsing what it would have to refuse later. With ``database``, a flood of writes for another one does
+        not keep this request out. Call this only on the node's event loop.
         """
+        if not self._has_database(database):  # Otherwise a client could get a further share with each new name.
+            database = ""
         with self._node_metrics.admitting(database):
-            return self._count_refusals(self._intake.admit(self.node_id, size), database)
+            return self._count_refusals(self._intake.admit(self.node_id, size, database), database)
+
+    def _has_database(self, name: str) -> bool:
+        try:
+            return bool(name) and self.store.latest().find_database(name) is not None
+        except EtcdMetaError:
+            return False  # The write reports it.
 
     @contextmanager
     def _count_refusals(
@@ -230,7 +240,7 @@ class DatabaseNode(Agent):
         serving = self._require_serving()
         options = WriteOptions(database, policy, min_copies, timeout)
         with self._node_metrics.writing(database):
-            serving.calls.call(serving.writer.write(open_table(table, layout), options))
+            serving.calls.call(serving.writer.write_table(table, layout, options))
 
     async def write_columns_async(
         self,
@@ -246,7 +256,7 @@ class DatabaseNode(Agent):
         serving = self._require_serving()
         options = WriteOptions(database, policy, min_copies, timeout)
         with self._node_metrics.writing(database):
-            await serving.calls.call_async(serving.writer.write(open_table(table, layout), options))
+            await serving.calls.call_async(serving.writer.write_table(table, layout, options))
 
     def read(
         self,
@@ -533,11 +543,10 @@ class DatabaseNode(Agent):
             with self._load_meter.waiting_for(to.node_id):
                 await peers.write(to, join_parts(parts), partial(router.note_progress, to))
 
-        router: AsyncRouter[RoutedRows] = AsyncRouter(
-            AsyncMetaStore(store), send, local_node=node_id, send_timeout=self._times.send_timeout
-        )
+        router = BatchRouter(AsyncMetaStore(store), send, node_id, self._times.send_timeout)
         versions = Versions(self._clock.version_time)
-        writer = PointWriter(store, router, versions, peers.known.choose_write_budget, self._node_metrics.count_written)
+        choose_budget = peers.known.choose_write_budget
+        writer = PointWriter(store, node_id, router, versions, choose_budget, self._node_metrics.count_written)
         parts.callback(writer.close)
         calls = LoopCalls()
         parts.push_async_callback(calls.close, self._times.drain)

@@ -54,6 +54,7 @@ from etcdmeta.reference.parameters import (
     refuse_false_selections,
     wants_arrow,
 )
+from etcdmeta.reference.parsing import is_short, parse_short
 from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.reference")
@@ -106,10 +107,11 @@ class Front:
             scale = TimeScale.from_precision(parameters.get("precision") or "ns", self._node.now())
             await self._check_policy_exists(database, policy)
             await write.wait_for_turn(partial(has_left, request))
-            points = await self._parsers.parse(body, scale)
+            points = parse_short(body, scale) if is_short(body) else await self._parsers.parse(body, scale)
             del body  # A large write would keep this memory for a long time.
+            write_points = self._node.write_async if isinstance(points, list) else self._node.write_columns_async
             try:
-                await self._node.write_columns_async(database, points, policy=policy, min_copies=min_copies)
+                await write_points(database, points, policy=policy, min_copies=min_copies)
             except NotAcknowledged as error:
                 _, cause = error.failures[0]
                 if isinstance(cause, InvalidTime):  # Its own remedy is for Python.

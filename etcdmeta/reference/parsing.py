@@ -37,6 +37,17 @@ _MIN_FAST_BYTES = 4000
 """The plain parser has read a shorter text before Arrow has compiled its pattern."""
 _MAX_PLAIN_FIELDS = 10_000
 """So many exist as Python objects at a time."""
+_MAX_SHORT_LINES = 30
+
+
+def is_short(body: bytes) -> bool:
+    """Whether parsing the body takes about as long as receiving it, so that an event loop may do that itself."""
+    return len(body) < _MIN_FAST_BYTES and body.count(b"\n") <= _MAX_SHORT_LINES
+
+
+def parse_short(body: bytes, scale: TimeScale) -> list[KeyedPoint]:
+    """Returns objects, because a node converts those of many requests together. Raises `PointsRefused`."""
+    return list(_add_keys(PlainParser(body, scale).read_points(0, len(body))))
 
 
 def parse_pieces(body: bytes, scale: TimeScale) -> Iterator[pa.RecordBatch]:

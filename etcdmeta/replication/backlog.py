@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
 
@@ -26,30 +24,23 @@ class Entry:
     """One write in a backlog."""
 
     since: float
-    size: int
 
 
 class Backlog:
     """Counts writes, and does not hold or order them. Only one thread may use it at a time.
 
-    It is full at ``max_writes``, at ``max_bytes``, or when a new write would wait for too long. That wait is an
-    estimate, so it counts only while ``min_slow`` writes have really waited for some time. Otherwise one large write,
-    or a pause that is over, would cause refusals.
+    It is full at ``max_writes``, or when a new write would wait for too long. That wait is an estimate, so it counts
+    only while ``min_slow`` writes have really waited for some time. Otherwise one large write, or a pause that is
+    over, would cause refusals.
     """
 
-    def __init__(
-        self,
-        *,
-        min_slow: int = 3,
-        max_writes: int = 1000,
-        max_bytes: float = math.inf,
-    ) -> None:
+    def __init__(self, *, min_slow: int = 3, max_writes: float = math.inf) -> None:
+        self.latest_seconds = 0.0
+        """How long the write that has finished last was in the backlog."""
         self._max_writes = max_writes
         self._min_slow = min_slow
-        self._max_bytes = max_bytes
         self._entries: dict[Entry, None] = {}
         """The oldest come first."""
-        self._bytes = 0
         self._gaps: deque[float] = deque(maxlen=_MAX_GAPS)
         """For each finished write, the newest first: the seconds since the previous one, without idle time."""
         self._finished_at = -math.inf
@@ -58,7 +49,7 @@ class Backlog:
         return len(self._entries)
 
     def is_full(self, max_wait: float = MAX_WAIT_SECONDS) -> bool:
-        if len(self._entries) >= self._max_writes or self._bytes >= self._max_bytes:
+        if len(self._entries) >= self._max_writes:
             return True
         return self._has_slow_writes() and self._estimate_wait() > max_wait
 
@@ -74,11 +65,10 @@ class Backlog:
         gaps.remove(max(gaps))  # a single pause, as for a mark, does not come again
         return len(self._entries) * sum(gaps) / len(gaps)
 
-    def add(self, size: int = 0) -> Entry:
-        """Adds a write, also if the backlog is full. ``size``: its bytes."""
-        entry = Entry(clock.monotonic(), size)
+    def add(self) -> Entry:
+        """Adds a write, also if the backlog is full."""
+        entry = Entry(clock.monotonic())
         self._entries[entry] = None
-        self._bytes += size
         return entry
 
     def remove(self, entry: Entry, *, is_finished: bool) -> None:
@@ -87,28 +77,22 @@ class Backlog:
         ``is_finished``: False if the write has failed or was given up, which says nothing about the pace.
         """
         del self._entries[entry]
-        self._bytes -= entry.size
         if is_finished:
             now = clock.monotonic()
             self._gaps.appendleft(now - max(entry.since, self._finished_at))
             self._finished_at = now
-
-    @contextmanager
-    def holding(self, size: int) -> Iterator[None]:
-        """Has a write in the backlog during the block."""
-        entry, is_finished = self.add(size), False
-        try:
-            yield
-            is_finished = True
-        finally:
-            self.remove(entry, is_finished=is_finished)
+            self.latest_seconds = now - entry.since
 
     def require_room(self, node_id: int, max_wait: float = MAX_WAIT_SECONDS) -> None:
         """Raises `NodeBusy` if the backlog is full."""
         if self.is_full(max_wait):
-            raise NodeBusy(
-                f"node {node_id} is busy: {len(self):,} writes are waiting",
-                value=node_id,
-                rule="a node takes only as many writes as it can store in time",
-                remedy="write the points again in a second; if this lasts, see `etcdmeta help stress`",
-            )
+            raise make_busy_error(node_id, f"{len(self):,} writes are waiting")
+
+
+def make_busy_error(node_id: int, why: str) -> NodeBusy:
+    return NodeBusy(
+        f"node {node_id} is busy: {why}",
+        value=node_id,
+        rule="a node takes only as many writes as it can store in time",
+        remedy="write the points again in a second; if this lasts, see `etcdmeta help stress`",
+    )

@@ -73,6 +73,10 @@ class Part(Generic[P]):
     def find_stale_routes(self) -> list[Destination]:
         return [send.to for send in self.sends.values() if isinstance(send.error, errors.StaleRoute)]
 
+    def has_failed_on_owners(self) -> bool:
+        """Whether all owners have answered, and none has called the route outdated."""
+        return all(send.is_answered for send in self.sends.values()) and not self.find_stale_routes()
+
     def find_final_refusal(self) -> EtcdMetaError | None:
         """An answer for which no owner is marked, and which another round would not change."""
         for send in self.sends.values():

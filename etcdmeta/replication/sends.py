@@ -119,7 +119,8 @@ class _Node:
 class SendMonitor:
     """What all writes of a router know about the answers of nodes. Any thread may use it."""
 
-    def __init__(self, timeout: float) -> None:
+    def __init__(self, timeout: float, *, refuses_writes: bool = True) -> None:
+        self._refuses_writes = refuses_writes
         self.timeout = check_positive("send_timeout", timeout)
         self.waiting_sends = 0
         self._lock = threading.Lock()
@@ -129,6 +130,8 @@ class SendMonitor:
 
     def require_room(self, node_ids: Iterable[int], max_wait: float) -> None:
         """Raises `NodeBusy` if a new send to one of the nodes would wait for longer."""
+        if not self._refuses_writes:
+            return
         with self._lock:
             for node_id in node_ids:
                 self._nodes[node_id].backlog.require_room(node_id, max_wait)

@@ -33,7 +33,7 @@ DEFAULT_WRITE_TIMEOUT_SECONDS = 10.0
 MAX_ETCD_CALLS = 100
 """Of one write. That is enough to create or to mark some thousand shards."""
 _MAX_CALL_SECONDS = 30.0
-_MAX_WAIT_SHARE = 0.7
+MAX_WAIT_SHARE = 0.7
 """A write is refused at once if it would spend more of its timeout behind other writes."""
 _LOOK_SECONDS = 0.1
 _LOOK_SECONDS_PER_SEND = 0.002
@@ -46,7 +46,10 @@ _FINAL = (errors.InvalidInput, errors.ClusterRestored, errors.AccessRefused, err
 
 
 class Write(Generic[P]):
-    """The state of one call of `Router.write`. Only `update_metadata` blocks."""
+    """The state of one call of `Router.write`. Only `update_metadata` blocks.
+
+    Unless it ``is_patient``, it does not try again when all owners have answered, and errors have left too few copies.
+    """
 
     def __init__(
         self,
@@ -60,9 +63,12 @@ class Write(Generic[P]):
         series: Callable[[P], AnySeries] | None = None,
         split: Callable[[PolicyView, list[P]], list[P]] | None = None,
         route: Callable[[Snapshot, P], Route | None] | None = None,
+        *,
+        is_patient: bool = True,
     ) -> None:
+        self._is_patient = is_patient
         self.deadline = clock.monotonic() + check_positive("timeout", timeout)
-        self._max_wait = timeout * _MAX_WAIT_SHARE
+        self._max_wait = timeout * MAX_WAIT_SHARE
         self._min_copies = check_positive("min_copies", min_copies)
         self._store = store
         self._monitor = monitor
@@ -237,6 +243,7 @@ class Write(Generic[P]):
             part.cause, part.is_final = refusal, True
         elif part.cause is None or clock.monotonic() < self.deadline:  # a round that was cut short explains nothing
             part.cause = part.explain_missing(route, missing, self._monitor)
+            part.is_final = not self._is_patient and not has_enough and part.has_failed_on_owners()
             for owner in missing if has_enough else ():
                 if why := self._why_mark(part, owner):
                     stored_on = next(other.node_id for other in stored if other.serves)

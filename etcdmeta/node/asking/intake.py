@@ -2,29 +2,28 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from itertools import islice
 
 from etcdmeta import clock
-from etcdmeta.errors import NodeBusy, Unavailable
-from etcdmeta.replication.backlog import MAX_WAIT_SECONDS, Backlog, Entry
+from etcdmeta.errors import Unavailable
+from etcdmeta.node.asking.lane import Lane, Turn
+from etcdmeta.node.backlogs import Backlogs, Place, Sender
+from etcdmeta.replication.backlog import MAX_WAIT_SECONDS, make_busy_error
 
 MAX_BYTES = 100_000_000
 """Of all requests, whether they arrive, wait or run."""
 SMALL_BYTES = 20_000
-_LANE_BYTES = (SMALL_BYTES, 4_000_000, math.inf)
-"""A request waits only behind those of a similar size, so that a few points never wait behind megabytes."""
+_MEDIUM_BYTES = 4_000_000
 _TURNS = 4
 """So many requests of a lane run at a time, so that the node parses while it waits for disks.
 
 More would only wait at the owners, and delay the mark of a dead one: a peer must have stored the same rows first.
 """
-_STUCK_SECONDS = 1.0
-"""If no request ends for so long, further ones get a turn. A shard that hangs must not stop all the others."""
+_SHARED_BYTES = 1_000_000
+"""Further requests run while all have less than this together, because only those that run can be joined."""
 _MAX_RUNNING_BYTES = 20_000_000
 """Of a lane, with its stuck requests. Parsed points need up to five times the memory of their lines."""
 
@@ -44,66 +43,74 @@ class Intake:
     """Belongs to one event loop."""
 
     def __init__(self) -> None:
-        self.bytes = 0
         # A few clients with very large requests are served, however long each takes.
-        self.backlog = Backlog(min_slow=2 * _TURNS)
-        self._lanes = {max_bytes: _Lane() for max_bytes in _LANE_BYTES}
+        self.backlogs = Backlogs(min_slow=2 * _TURNS, max_bytes=MAX_BYTES)
+        # A request waits only behind those of a similar size. Small ones need no turn: they wait to be joined.
+        self._lanes = {
+            SMALL_BYTES: Lane(_TURNS, shared_bytes=math.inf, max_bytes=_MAX_RUNNING_BYTES),
+            _MEDIUM_BYTES: Lane(_TURNS, shared_bytes=_SHARED_BYTES, max_bytes=_MAX_RUNNING_BYTES),
+            math.inf: Lane(_TURNS, max_bytes=_MAX_RUNNING_BYTES),
+        }
 
-    def admit(self, node_id: int, size: int) -> AbstractContextManager[AdmittedWrite]:
+    def admit(self, node_id: int, size: int, database: str = "") -> AbstractContextManager[AdmittedWrite]:
         """See `DatabaseNode.admit_write`."""
-        write = AdmittedWrite(self, node_id)
+        write = AdmittedWrite(self, node_id, database)
         write.require_room(size)
         return write.holding(size)
 
-    def find_lane(self, size: int) -> _Lane:
+    def find_lane(self, size: int) -> Lane:
         return next(lane for max_bytes, lane in self._lanes.items() if size <= max_bytes)
 
 
 class AdmittedWrite:
     """One request inside ``with node.admit_write(size) as write``. A route need not call any of its methods."""
 
-    def __init__(self, _intake: Intake, node_id: int) -> None:
+    def __init__(self, _intake: Intake, node_id: int, _database: str = "") -> None:
         # The underscore keeps `Intake` out of the offered API.
         self.size = 0
         self._intake = _intake
+        self._backlogs = _intake.backlogs
         self._node_id = node_id
-        self._entry: Entry
+        self._sender = Sender(_database, is_small=True)
+        self._database = _database
+        self._place: Place
+        self._turn: Turn | None = None
         self._is_time_taken = False
 
     def require_room(self, more_bytes: int) -> None:
-        """Raises `NodeBusy`. Small requests are bounded by their number, so that large ones cannot keep them out."""
-        is_small = self.size + more_bytes <= SMALL_BYTES
-        if self._intake.bytes >= MAX_BYTES and not is_small:
-            raise self._refusal(f"its writes have {self._intake.bytes:,} bytes")
-        is_new = self.size == 0
-        if is_new:
-            self._intake.backlog.require_room(self._node_id)
+        """Raises `NodeBusy`. Large requests, and those for other databases, cannot keep a small one out."""
+        sender = self._find_sender(self.size + more_bytes)
+        is_new = self.size == 0 or sender is not self._sender
+        find_refusal = self._backlogs.find_refusal if is_new else self._backlogs.find_refusal_of_bytes
+        if (refusal := find_refusal(sender, self._node_id)) is not None:
+            raise refusal
 
     @contextmanager
     def holding(self, size: int) -> Iterator[AdmittedWrite]:
         """Counts the request during the block, and ends its turn afterwards."""
-        self._entry, is_finished = self._intake.backlog.add(), False
         self._count(size)
+        self._place, is_finished = self._backlogs.add(self._sender), False
         _admitted.set(self)
         try:
             yield self
             is_finished = True
         finally:
-            self._intake.backlog.remove(self._entry, is_finished=is_finished)
-            self._intake.find_lane(self.size).leave(self)
+            self._backlogs.remove(self._place, is_finished=is_finished)
+            if self._turn is not None:
+                self._intake.find_lane(self._turn.size).leave(self._turn)
             self._count(-self.size)
             _admitted.set(None)
 
     @contextmanager
     def arriving(self) -> Iterator[None]:
         """Receive the body in this block. A slow client then does not make the node look slow. Raises `NodeBusy`."""
-        backlog = self._intake.backlog
-        backlog.remove(self._entry, is_finished=False)
+        self._backlogs.remove(self._place, is_finished=False)
         try:
             yield
-            backlog.require_room(self._node_id)
+            if (refusal := self._backlogs.find_refusal_of_writes(self._sender, self._node_id)) is not None:
+                raise refusal
         finally:
-            self._entry = backlog.add()
+            self._place = self._backlogs.add(self._sender)
 
     def grow(self, more_bytes: int) -> None:
         """Counts a part of the body that has arrived. Raises `NodeBusy`."""
@@ -112,7 +119,7 @@ class AdmittedWrite:
 
     def may_pause(self) -> bool:
         """Whether to wait for a client that has stopped sending. It must not use up the room of the others."""
-        return self._intake.bytes <= MAX_BYTES // 2
+        return self._backlogs.bytes <= MAX_BYTES // 2
 
     async def wait_for_turn(self, has_left: Callable[[], bool]) -> None:
         """Waits until the request may be parsed and written.
@@ -121,81 +128,29 @@ class AdmittedWrite:
 
         The node admits a whole burst, because it cannot know yet how long these requests will take.
         """
-        lane = self._intake.find_lane(self.size)
-        turn = lane.enter(self)
-        while not turn.is_set():
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_STUCK_SECONDS):
-                    await turn.wait()
+        if self._turn is None:
+            self._turn = self._intake.find_lane(self.size).enter(self._database, self.size)
+        turn = self._turn
+        while not turn.has_begun.is_set():
+            lane = self._intake.find_lane(turn.size)
+            await lane.wait(turn)
             if has_left():
                 raise Unavailable("the client has disconnected")
-            lane.give_turns()
-            is_overdue = clock.monotonic() - self._entry.since >= MAX_WAIT_SECONDS
-            if is_overdue and lane.is_far_from_turn(self):
-                raise self._refusal(f"this write has waited {MAX_WAIT_SECONDS:g} s for earlier ones")
+            is_overdue = clock.monotonic() - self._place.entry.since >= MAX_WAIT_SECONDS
+            if is_overdue and lane.is_far(turn):
+                why = f"this write has waited {MAX_WAIT_SECONDS:g} s for earlier ones"
+                raise make_busy_error(self._node_id, why)
 
     def _take_admission_time(self) -> float | None:
         was_taken, self._is_time_taken = self._is_time_taken, True
-        return None if was_taken else self._entry.since
+        return None if was_taken else self._place.entry.since
+
+    def _find_sender(self, size: int) -> Sender:
+        has_become_large = self._sender.is_small and size > SMALL_BYTES
+        return Sender(self._database) if has_become_large else self._sender
 
     def _count(self, more_bytes: int) -> None:
+        self._backlogs.count_bytes(self._sender, -self.size)
         self.size += more_bytes
-        self._intake.bytes += more_bytes
-
-    def _refusal(self, why: str) -> NodeBusy:
-        return NodeBusy(
-            f"node {self._node_id} is busy: {why}",
-            value=self._node_id,
-            rule="a node takes only as many writes as it can store in time",
-            remedy="write the points again in a second; if this lasts, see `etcdmeta help stress`",
-        )
-
-
-class _Lane:
-    """Gives requests their turns, in the order of their arrival."""
-
-    def __init__(self) -> None:
-        self._waiting: dict[AdmittedWrite, asyncio.Event] = {}
-        self._running: set[AdmittedWrite] = set()
-        self._moving: set[AdmittedWrite] = set()
-        """Those that run, and are not stuck."""
-        self._moved_at = clock.monotonic()
-
-    def enter(self, write: AdmittedWrite) -> asyncio.Event:
-        """The event is set when the request has its turn."""
-        turn = self._waiting[write] = asyncio.Event()
-        self.give_turns()
-        return turn
-
-    def leave(self, write: AdmittedWrite) -> None:
-        if write in self._running:
-            self._moved_at = clock.monotonic()
-        self._waiting.pop(write, None)
-        self._running.discard(write)
-        self._moving.discard(write)
-        self.give_turns()
-
-    def is_far_from_turn(self, write: AdmittedWrite) -> bool:
-        return write in self._waiting and write not in islice(self._waiting, _TURNS)
-
-    def give_turns(self) -> None:
-        if clock.monotonic() - self._moved_at >= _STUCK_SECONDS:
-            self._moving.clear()
-        while self._waiting:
-            write = next(iter(self._waiting))
-            if not self._has_room(write):
-                return
-            self._waiting.pop(write).set()
-            self._running.add(write)
-            self._moving.add(write)
-            self._moved_at = clock.monotonic()
-
-    def _has_room(self, write: AdmittedWrite) -> bool:
-        if self._running and _sum_sizes(self._running) + write.size > _MAX_RUNNING_BYTES:
-            return False
-        # Tiny requests share a turn, because they mostly wait for the network and for disks.
-        return len(self._moving) < _TURNS or _sum_sizes(self._moving) < _TURNS * SMALL_BYTES
-
-
-def _sum_sizes(writes: set[AdmittedWrite]) -> int:
-    return sum(write.size for write in writes)
+        self._sender = self._find_sender(self.size)
+        self._backlogs.count_bytes(self._sender, self.size)

@@ -1,10 +1,10 @@
-"""`map_in_parallel`: works on several shards at a time."""
+"""Works on several shards at a time."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from typing import Any, TypeVar
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -15,8 +15,6 @@ MAX_PARALLEL_SHARDS = 8
 
 async def map_in_parallel(work: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
     """The results, in the order of the items. The first error cancels the other work, and is raised as it is."""
-    if len(items) <= 1:
-        return [await work(item) for item in items]
     results: dict[int, R] = {}
     waiting = enumerate(items)
 
@@ -24,7 +22,16 @@ async def map_in_parallel(work: Callable[[T], Awaitable[R]], items: Sequence[T])
         for index, item in waiting:
             results[index] = await work(item)
 
-    tasks = [asyncio.create_task(take_items()) for _ in items[:MAX_PARALLEL_SHARDS]]
+    await run_all(take_items() for _ in items[:MAX_PARALLEL_SHARDS])
+    return [results[index] for index in range(len(items))]
+
+
+async def run_all(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Like `map_in_parallel`, without a limit."""
+    coroutines = list(works)
+    if len(coroutines) <= 1:
+        return [await work for work in coroutines]
+    tasks = list(map(asyncio.create_task, coroutines))
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
         for task in done:
@@ -33,4 +40,4 @@ async def map_in_parallel(work: Callable[[T], Awaitable[R]], items: Sequence[T])
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-    return [results[index] for index in range(len(items))]
+    return [task.result() for task in tasks]

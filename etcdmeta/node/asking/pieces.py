@@ -9,6 +9,7 @@ from functools import cached_property
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from etcdmeta.errors import ConcurrentDeletion, EtcdMetaError
 from etcdmeta.model.routing import may_be_series_key, to_series_hash
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -17,6 +18,7 @@ from etcdmeta.node.data.batches import TRUE, int64, time_range
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, refuse_series, refuse_time
 from etcdmeta.node.data.series_memo import SeriesMemo
+from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.replication.groups import GROUPS_PER_COMMIT
 
 _LISTS_OF_FIELDS = pa.list_(pa.field("entries", pa.struct({"key": pa.string(), "value": pa.string()})))
@@ -31,8 +33,8 @@ class Piece:
     def __init__(self, points: pa.RecordBatch, start: int) -> None:
         self.start = start
         self.end = start + len(points)
-        self.version_base = 0
-        """Set this before the first batch. A point without a version gets it, plus its position."""
+        self.new_versions: pa.Array
+        """For each point, the version that it gets if it has none. Set this before the first batch."""
         self._points = points
         self._hashes = _hashes.map(points["series"].dictionary, pa.uint64())
         self._check_series()
@@ -58,8 +60,7 @@ class Piece:
         lists = points["fields"].view(_LISTS_OF_FIELDS)
         names, values = lists.flatten().flatten()
         point_of_row = lists.value_parent_indices()
-        first_version = self.version_base + self.start
-        versions = pc.coalesce(points["version"], pa.arange(first_version, first_version + len(points)))
+        versions = pc.coalesce(points["version"], self.new_versions)
         columns = {
             "time": points["time"].take(point_of_row),
             "series": points["series"].take(point_of_row),
@@ -72,9 +73,23 @@ class Piece:
         rows = pa.record_batch(columns, ROUTED_SCHEMA)
         return deque([rows] if rows else [])
 
-    def has_own_versions(self, rows: pa.RecordBatch) -> bool:
-        """Whether the caller has chosen the versions of all these rows, which are from `take_batch`."""
-        return not self._points["version"].take(pc.subtract(rows["position"], int64(self.start))).null_count
+    def number_versions(self, first: int) -> None:
+        self.new_versions = pa.arange(first, first + len(self._points))
+
+    def route(self, rows: pa.RecordBatch) -> RoutedRows:
+        """For some of the piece's rows."""
+        return RoutedRows(rows, self._hashes)
+
+    def explain_deletion(self, rows: pa.RecordBatch, tombstones: TombstoneSet) -> EtcdMetaError:
+        """Returns the error for some rows of one write, which the tombstones cover."""
+        refusal = tombstones.find_refusal(rows)
+        assert refusal is not None
+        given_versions = self._points["version"].take(pc.subtract(rows["position"], int64(self.start)))
+        if not given_versions.null_count:
+            return refusal
+        # Clients discard points after `PointsRefused`, but these get other versions when they are written again.
+        remedy = "write them again; they are stored once the node's clock has passed that time"
+        return ConcurrentDeletion(refusal.message, value=refusal.value, rule=refusal.rule, remedy=remedy)
 
     def take_without_group(self, policy: PolicyView, end: int) -> list[pa.RecordBatch]:
         """Takes the unsent rows before ``end`` for which no shard group exists."""
@@ -97,7 +112,7 @@ class Piece:
         count = budget.count_first_page(rows)
         if count < len(rows):
             self.unsent.appendleft(rows[count:])
-        batch = RoutedRows(rows[:count], self._hashes)
+        batch = self.route(rows[:count])
         if policy is None:
             return [batch]
         parts = list(batch.split_by_group(policy, GROUPS_PER_COMMIT))

@@ -2,35 +2,34 @@
 
 from __future__ import annotations
 
-from array import array
-from collections.abc import Callable, Iterable, Sequence
-from operator import attrgetter
-from typing import Any, NamedTuple
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.errors import (
-    ConcurrentDeletion,
-    EtcdMetaError,
-    InvalidInput,
-    NodeBusy,
-    NotAcknowledged,
-    NotFound,
-    PointsRefused,
-    Unavailable,
-    WaitTimedOut,
-)
+from etcdmeta.errors import EtcdMetaError, NodeBusy, NotAcknowledged, PointsRefused, Unavailable
 from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.node.asking import small_writes
+from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
+from etcdmeta.node.asking.join_queue import JoinQueue
+from etcdmeta.node.asking.joined_batch import JoinedBatch
+from etcdmeta.node.asking.outcome import Outcome
+from etcdmeta.node.asking.parallel import run_all
 from etcdmeta.node.asking.pieces import Piece, read_pieces
-from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
+from etcdmeta.node.asking.routed_rows import RoutedRows
+from etcdmeta.node.asking.small_writes import GivenTable, SmallWrite, join_writes
 from etcdmeta.node.asking.versions import Versions
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, open_points
 from etcdmeta.node.data.rows import AnyPoint
 from etcdmeta.node.data.tombstone_set import TombstoneSet
+from etcdmeta.node.tables.conversion import open_table
+from etcdmeta.node.tables.wide import TableLayout
 from etcdmeta.node.wire.deletion_peers import RowsDeleted
-from etcdmeta.replication import AsyncRouter
+from etcdmeta.replication.async_router import Slots
 from etcdmeta.replication.groups import GROUPS_PER_COMMIT, find_retention_start
 from etcdmeta.replication.sends import check_positive
 from etcdmeta.replication.write import MAX_ETCD_CALLS
@@ -43,73 +42,17 @@ _BATCH_THREADS = 2
 """One large call must not hold up the small ones. More would only take the interpreter lock from the storage."""
 
 
-class WriteOptions(NamedTuple):
-    """See `DatabaseNode.write`."""
-
-    database: str
-    policy: str
-    min_copies: int
-    timeout: float
-
-
-class _Outcome:
-    """What has become of the points of one write, by their positions."""
-
-    def __init__(self) -> None:
-        self.read_points = 0
-        self.new_groups = 0
-        self.has_stored_rows = False
-        self.stopped_by: EtcdMetaError | None = None
-        """Why no further batch is sent."""
-        self.expiry: PointsRefused | None = None
-        """The router's refusal of expired points. It has asked etcd before that, so the cache can judge the others."""
-        self.failures: list[tuple[Sequence[int], EtcdMetaError]] = []
-        self._failed_in_piece: set[int] = set()
-        """The fields of a point can be in several batches, but it fails only once."""
-
-    def begin(self, piece: Piece) -> None:
-        self.read_points = piece.end
-        self._failed_in_piece.clear()
-
-    def add_failure(self, batches: Iterable[pa.RecordBatch], cause: EtcdMetaError) -> None:
-        positions = set[int]().union(*(rows["position"].unique().to_pylist() for rows in batches))
-        if new := positions - self._failed_in_piece:
-            self._failed_in_piece |= new
-            self.failures.append((array("q", sorted(new)), cause))
-
-    def count_acknowledged(self, piece: Piece) -> int:
-        """Returns how many points of the piece are safe. Call this before the next piece begins."""
-        return piece.end - piece.start - len(self._failed_in_piece)
-
-    def make_error(self, total: int) -> NotAcknowledged:
-        failures = sorted(self.failures, key=_first_position)
-        if self.stopped_by is not None and self.read_points < total:
-            failures.append((range(self.read_points, total), self.stopped_by))
-        error = NotAcknowledged.from_failures(failures, total)
-        _, error.__cause__ = failures[0]
-        if self.has_stored_rows and isinstance(self.stopped_by, NodeBusy | WaitTimedOut):
-            error.remedy = (
-                "write them again in a second; if that fails too, split the write by time into parts that each have "
-                "fewer points and a shorter span, and see `etcdmeta help stress`"
-            )
-        return error
-
-
-def _first_position(failure: tuple[Sequence[int], EtcdMetaError]) -> int:
-    positions, _ = failure
-    return positions[0]
-
-
 class PointWriter:
     """Writes the points of this node's callers. ``choose_budget`` returns the size of the next batch.
 
-    ``on_acknowledged`` gets the number of points whenever some are safe, also in a write that fails for others.
+    ``on_acknowledged`` gets the database and a number of points whenever some are safe, also if others fail.
     """
 
     def __init__(
         self,
         store: MetaStore,
-        router: AsyncRouter[RoutedRows],
+        node_id: int,
+        router: BatchRouter,
         versions: Versions,
         choose_budget: Callable[[], PageBudget],
         on_acknowledged: Callable[[str, int], None],
@@ -119,6 +62,7 @@ class PointWriter:
         self._router = router
         self._versions = versions
         self._choose_budget = choose_budget
+        self._queue = JoinQueue(node_id, self._write_joined)
         self._threads = Threads("batches", _BATCH_THREADS, are_kept=True)
         """They convert the points. The event loop must keep answering other nodes, or they mark this one."""
 
@@ -126,9 +70,9 @@ class PointWriter:
         self._threads.close()
 
     async def write_points(self, points: Sequence[AnyPoint], options: WriteOptions) -> None:
-        """Writes like `write`, with an error that has the points themselves."""
+        """See `DatabaseNode.write`."""
         try:
-            await self.write(open_points(points), options)
+            await self._write(open_points(points), points, options)
         except NotAcknowledged as error:
             by_cause: dict[EtcdMetaError, list[Any]] = {}
             for positions, cause in error.failures:
@@ -136,29 +80,66 @@ class PointWriter:
             error.failures = [([points[at] for at in sorted(failed)], cause) for cause, failed in by_cause.items()]
             raise
 
-    async def write(self, source: PointSource, options: WriteOptions) -> None:
+    async def write_table(self, table: Any, layout: TableLayout | None, options: WriteOptions) -> None:
         """See `DatabaseNode.write_columns`."""
+        await self._write(open_table(table, layout), GivenTable(table, layout), options)
+
+    async def _write(self, source: PointSource, given: Sequence[AnyPoint] | GivenTable, options: WriteOptions) -> None:
         check_positive("timeout", options.timeout)
         check_positive("min_copies", options.min_copies)
         if source.total is None:
             await self._write_stream(source, options)
             return
-        outcome, pieces = _Outcome(), read_pieces(source)
-        version_base = self._versions.reserve(source.total)
-        while piece := await self._threads.run(next, pieces, None):
-            piece.version_base = version_base
-            await self._write_piece(piece, options, outcome)
-            if outcome.stopped_by is not None or piece.end == source.total:
-                break
+        first_version, outcome = self._versions.reserve(source.total), None
+        if 0 < source.total <= small_writes.MAX_POINTS:
+            outcome = await self._write_small(source, SmallWrite(given, source.total, first_version), options)
+        if outcome is None:
+            outcome = await self._write_alone(source, first_version, options)
         if outcome.failures:
             raise outcome.make_error(source.total)
 
+    # --- Small writes
+
+    async def _write_small(self, source: PointSource, write: SmallWrite, options: WriteOptions) -> Outcome | None:
+        """See `JoinQueue.join`."""
+        write_alone = partial(self._write_alone, source, write.first_version, options, has_turn=True)
+        try:
+            outcome = await self._queue.join(write, options, write_alone)
+        except NodeBusy as refusal:
+            raise NotAcknowledged.from_failures([(range(write.total), refusal)], write.total) from refusal
+        if outcome is not None:
+            self._on_acknowledged(options.database, outcome.take_acknowledged())
+        return outcome
+
+    async def _write_joined(self, writes: Sequence[SmallWrite], options: WriteOptions) -> None:
+        policy = self._find_policy(options)
+        joined = await self._threads.run(join_writes, writes, policy, self._choose_budget())
+        for write in joined.alone:
+            write.leave_alone()
+        slots = Slots()
+        await run_all(
+            JoinedBatch(rows, options, self._router, slots, self._threads).write() for rows in joined.together
+        )
+
+    # --- Writes that are alone
+
+    async def _write_alone(
+        self, source: PointSource, first_version: int, options: WriteOptions, *, has_turn: bool = False
+    ) -> Outcome:
+        outcome, pieces = Outcome(), read_pieces(source)
+        while piece := await self._threads.run(next, pieces, None):
+            piece.number_versions(first_version + piece.start)
+            await self._write_piece(piece, options, outcome, has_turn=has_turn)
+            if outcome.stopped_by is not None or piece.end == source.total:
+                break
+        return outcome
+
     async def _write_stream(self, source: PointSource, options: WriteOptions) -> None:
         """Writes a stream, which gets versions as its points arrive. It may wait for long, so not in a batch thread."""
-        outcome, pieces = _Outcome(), read_pieces(source)
+        outcome, pieces = Outcome(), read_pieces(source)
         try:
             while outcome.stopped_by is None and (piece := await run_in_thread(next, pieces, None)):
-                piece.version_base = self._versions.reserve(piece.end - piece.start) - piece.start
+                piece.number_versions(self._versions.reserve(piece.end - piece.start))
                 await self._write_piece(piece, options, outcome)
         except PointsRefused as refusal:
             if outcome.failures:
@@ -174,8 +155,10 @@ class PointWriter:
                 error.message += f"; the stream was not read beyond its first {source.count_taken()} points"
             raise error
 
-    async def _write_piece(self, piece: Piece, options: WriteOptions, outcome: _Outcome) -> None:
-        outcome.begin(piece)
+    async def _write_piece(
+        self, piece: Piece, options: WriteOptions, outcome: Outcome, *, has_turn: bool = False
+    ) -> None:
+        outcome.begin_piece(piece.end)
         has_removed_expired = False
         while outcome.stopped_by is None:
             if outcome.expiry is not None and not has_removed_expired:
@@ -184,32 +167,34 @@ class PointWriter:
                 has_removed_expired = True
             policy = self._find_policy(options)
             batch = await self._threads.run(piece.take_batch, policy, self._choose_budget())
-            await self._write_batch(piece, batch, policy, options, outcome)
+            await self._write_batch(piece, batch, policy, options, outcome, has_turn=has_turn)
             if not piece.unsent:
                 break
         if outcome.stopped_by is not None:
             outcome.add_failure(piece.unsent, outcome.stopped_by)
-        self._on_acknowledged(options.database, outcome.count_acknowledged(piece))
+        self._on_acknowledged(options.database, outcome.take_acknowledged())
 
     async def _write_batch(
-        self, piece: Piece, batch: list[RoutedRows], policy: PolicyView | None, options: WriteOptions, outcome: _Outcome
+        self,
+        piece: Piece,
+        batch: list[RoutedRows],
+        policy: PolicyView | None,
+        options: WriteOptions,
+        outcome: Outcome,
+        *,
+        has_turn: bool,
     ) -> None:
         new_groups = 0 if policy is None else sum(policy.group_id_at(part.time) is None for part in batch)
         if new_groups and outcome.new_groups >= MAX_NEW_GROUPS:
-            outcome.stopped_by = _too_many_groups(outcome.new_groups)
-            outcome.add_failure([part.rows for part in batch], outcome.stopped_by)
+            outcome.add_failure([part.rows for part in batch], _too_many_groups(outcome.new_groups))
             return
         failed_rows = 0
         try:
-            await self._router.write(
-                options.database,
-                options.policy,
-                batch,
-                min_copies=options.min_copies,
-                timeout=options.timeout,
-                series=attrgetter("series_hash"),
-                split=split_parts,
-            )
+            async with nullcontext(options) if has_turn else self._queue.taking_turn(options) as remaining:
+                await self._router.write_parts(batch, remaining, Slots())
+        except NodeBusy as refusal:
+            outcome.add_failure([part.rows for part in batch], refusal)
+            return
         except NotAcknowledged as error:
             failed_rows = sum(len(part.rows) for part in error.points)
             for parts, cause in error.failures:
@@ -220,30 +205,19 @@ class PointWriter:
                 outcome.add_failure([part.rows for part in parts], cause)
                 if isinstance(cause, PointsRefused) and self._lack_groups(parts, options):
                     outcome.expiry = cause  # An owner may refuse points too, but only those that have a group.
-                if parts and not isinstance(cause, InvalidInput | NotFound):
-                    outcome.stopped_by = cause  # each further batch would use up its timeout, too
         if failed_rows < sum(len(part.rows) for part in batch):
             outcome.has_stored_rows = True
             outcome.new_groups += new_groups
 
     async def _refuse_deleted(
-        self, piece: Piece, rows: pa.RecordBatch, tombstones: TombstoneSet, outcome: _Outcome
+        self, piece: Piece, rows: pa.RecordBatch, tombstones: TombstoneSet, outcome: Outcome
     ) -> None:
         """Fails only the covered rows. The others keep their versions, because new ones could undo a later write."""
         covered = await self._threads.run(tombstones.find_covered, rows)
         if others := rows.filter(pc.invert(covered)):
             piece.unsent.appendleft(others)
-        deleted = rows.filter(covered)
-        refusal = await self._threads.run(tombstones.find_refusal, deleted)
-        if refusal is None:
-            return
-        if piece.has_own_versions(deleted):
-            outcome.add_failure([deleted], refusal)
-            return
-        # Clients discard points after `PointsRefused`, but these get other versions when they are written again.
-        remedy = "write them again; they are stored once the node's clock has passed that time"
-        cause = ConcurrentDeletion(refusal.message, value=refusal.value, rule=refusal.rule, remedy=remedy)
-        outcome.add_failure([deleted], cause)
+        if deleted := rows.filter(covered):
+            outcome.add_failure([deleted], await self._threads.run(piece.explain_deletion, deleted, tombstones))
 
     def _lack_groups(self, parts: Sequence[RoutedRows], options: WriteOptions) -> bool:
         policy = self._find_policy(options)

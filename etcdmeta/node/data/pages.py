@@ -44,14 +44,36 @@ class PageBudget(Enum):
 
     def count_first_page(self, batch: Batch, limit: int = MAX_PAGE_ROWS) -> int:
         """Returns how many of the rows fit into one page."""
+        if len(batch) <= limit and self._surely_fits(batch):
+            return len(batch)
         batch = batch[:limit]
         if len(batch) <= 1:
             return len(batch)
+        sizes = pc.cumulative_sum(self._measure_rows(batch))
+        below_limit: int = pc.less(sizes, int64(self.value * PAGE_BYTES)).true_count
+        return min(below_limit + 1, len(batch))
+
+    def count_first_batches(self, batches: Sequence[Batch]) -> int:
+        """Returns how many whole batches fit into one page. The first one always does."""
+        if len(batches) <= 1:
+            return len(batches)
+        rows = size = 0
+        for count, batch in enumerate(batches):
+            rows += len(batch)
+            size += pc.sum(self._measure_rows(batch), min_count=0).as_py()
+            if count and (rows > MAX_PAGE_ROWS or size > self.value * PAGE_BYTES):
+                return count
+        return len(batches)
+
+    def _surely_fits(self, batch: Batch) -> bool:
+        """Saves measuring a few small rows. No name is larger than the batch's memory, and nor are all its values."""
+        memory: int = batch.get_total_buffer_size()
+        return len(batch) * (memory + _ROW_OVERHEAD_BYTES) + self.value * memory < self.value * PAGE_BYTES
+
+    def _measure_rows(self, batch: Batch) -> pa.Array:
         names = pc.add(_measure_names(batch["series"]), _measure_names(batch["field"]))
         values = pc.multiply(pc.binary_length(batch["value"]), int64(self.value))
-        sizes = pc.add(pc.add(values, names), int64(_ROW_OVERHEAD_BYTES))
-        below_limit: int = pc.less(pc.cumulative_sum(sizes), int64(self.value * PAGE_BYTES)).true_count
-        return min(below_limit + 1, len(batch))
+        return pc.add(pc.add(values, names), int64(_ROW_OVERHEAD_BYTES))
 
     def split(self, batch: Batch, limit: int = MAX_PAGE_ROWS) -> Iterator[Batch]:
         """Yields the rows in pages."""

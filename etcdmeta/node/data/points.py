@@ -56,7 +56,8 @@ def open_points(points: Sequence[AnyPoint]) -> PointSource:
 
 def convert_points(points: Sequence[AnyPoint]) -> pa.RecordBatch:
     """The points must be valid."""
-    fields = [point.fields for point in points]
+    # They are copied, or a caller that changes its points meanwhile could shift the fields of other callers' points.
+    fields = [dict(point.fields) for point in points]
     columns = [
         pa.array([point.time for point in points], pa.int64()),
         pa.array(list(map(_find_series, points)), NAMES),

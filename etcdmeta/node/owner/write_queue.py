@@ -11,11 +11,11 @@ from typing import Any
 
 from etcdmeta import clock
 from etcdmeta.errors import NodeBusy
+from etcdmeta.node.backlogs import Backlogs, Sender
 from etcdmeta.node.data.batches import NO_ROWS, Batch
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.replication import Ticket
-from etcdmeta.replication.backlog import Backlog
 
 LOOK_SECONDS = 0.25
 MAX_WAITING_BYTES = 32_000_000
@@ -49,16 +49,12 @@ class WriteQueue:
         self._write = write
         self._has_columns = has_columns
         self._send_timeout = send_timeout
-        self._backlog = Backlog(max_bytes=MAX_WAITING_BYTES)
+        self._backlogs = Backlogs(max_bytes=MAX_WAITING_BYTES)
         self._waiting: dict[asyncio.Task[None], _Waiting] = {}
 
-    def find_refusal(self) -> NodeBusy | None:
+    def find_refusal(self, ticket: Ticket) -> NodeBusy | None:
         """Returns the error for another write, or None if there is room for it."""
-        try:
-            self._backlog.require_room(self._node_id)
-        except NodeBusy as refusal:
-            return refusal
-        return None
+        return self._backlogs.find_refusal(Sender(ticket.shard_id), self._node_id)
 
     def store(self, ticket: Ticket, rows: Batch, size: int) -> Reports:
         """Stores rows, and reports every `LOOK_SECONDS` until they are durable.
@@ -94,10 +90,17 @@ class WriteQueue:
     async def _store(self, ticket: Ticket, rows: Batch, size: int, own: _Waiting) -> None:
         # A router sends a full batch of columns until it learns that this shard keeps rows.
         pages = PageBudget.AS_ROWS.split(rows) if rows and not self._has_columns(ticket) else [rows]
-        with self._backlog.holding(size):
+        sender = Sender(ticket.shard_id)
+        place, is_stored = self._backlogs.add(sender), False
+        self._backlogs.count_bytes(sender, size)
+        try:
             for page in pages:
                 await self._write(ticket, page)
                 self._note_stored(page, own)
+            is_stored = True
+        finally:
+            self._backlogs.count_bytes(sender, -size)
+            self._backlogs.remove(place, is_finished=is_stored)
 
     def _note_stored(self, rows: Batch, own: _Waiting) -> None:
         self.progress += max(1, math.ceil(len(rows) / _ROWS_PER_STEP))

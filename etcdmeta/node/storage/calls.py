@@ -78,18 +78,42 @@ class StorageCalls:
         A thread cannot be interrupted, so the shard's turn lasts until the work returns, even if this has raised. Any
         later call for the shard therefore sees its effect, and the caller need not stay in the gate.
         """
+        await self.take_turn(call)
+        return await self.finish(call, self.start(call, work))
+
+    # --- The steps of `run`, for work that is chosen only when its turn has come
+
+    async def take_turn(self, call: Call) -> None:
+        """Continue at once with `start` or `end_turn`."""
         self._require_usable(call.shard_id)
         yield_seconds = 0.0 if call.is_continued else self._background.rest_seconds
         await self._turns.take(call.shard_id, call.purpose, yield_seconds)
         if self._is_closed:
             raise make_stopping_refusal()
-        timer = self._start(call, work)
+
+    def end_turn(self, call: Call) -> None:
+        self._turns.end(call.shard_id)
+
+    def start(self, call: Call, work: Callable[[], T]) -> HangTimer[T]:
+        try:
+            result = submit_call(self._threads, partial(self._explain_errors, call, work))
+        except ShardUnavailable:
+            self.end_turn(call)
+            raise
+        self._running.add(result)
+        timer = self._hangs.watch(call, result)
+        result.add_done_callback(partial(self._on_return, call, clock.monotonic()))
+        return timer
+
+    async def finish(self, call: Call, timer: HangTimer[T]) -> T:
         await _wait_for(call, timer)
         if timer.work.cancelled():
             raise make_stopping_refusal()
         if not timer.work.done():
             raise _hanging(call)
         return timer.work.result()
+
+    # --- Refusals and errors
 
     def _require_usable(self, shard_id: int | None) -> None:
         if (refusal := self._find_refusal(shard_id)) is not None:
@@ -106,24 +130,13 @@ class StorageCalls:
             return _hanging(next(iter(stuck.values())))
         return None
 
-    def _start(self, call: Call, work: Callable[[], T]) -> HangTimer[T]:
-        try:
-            result = submit_call(self._threads, partial(self._explain_errors, call, work))
-        except ShardUnavailable:
-            self._turns.end(call.shard_id)
-            raise
-        self._running.add(result)
-        timer = self._hangs.watch(call, result)
-        result.add_done_callback(partial(self._on_return, call, clock.monotonic()))
-        return timer
-
     def _on_return(self, call: Call, began: float, result: asyncio.Future[Any]) -> None:
         self._running.discard(result)
         if not result.cancelled():
             result.exception()  # otherwise asyncio would log an error that nobody has waited for
         if call.purpose is Purpose.BACKGROUND:
             self._background.rest_after(clock.monotonic() - began)
-        self._turns.end(call.shard_id)
+        self.end_turn(call)
 
     def _explain_errors(self, call: Call, work: Callable[[], T]) -> T:
         try:
@@ -197,10 +210,15 @@ async def _wait_for(call: Call, timer: HangTimer[Any]) -> None:
             # The call may only be slow, and would be so at each try. Routers, readers and jobs decide how long to wait.
             await asyncio.wait([timer.work])
     except asyncio.CancelledError:
-        while not timer.is_over:
-            with suppress(asyncio.CancelledError):
-                await timer.wait()
+        await outlast(timer)
         raise
+
+
+async def outlast(timer: HangTimer[Any]) -> None:
+    """Waits until a call has returned or hangs, even if the task is cancelled meanwhile."""
+    while not timer.is_over:
+        with suppress(asyncio.CancelledError):
+            await timer.wait()
 
 
 def make_stopping_refusal() -> ShardUnavailable:

@@ -22,6 +22,7 @@ from etcdmeta.node.data.batches import (
     Batch,
     count_until,
     drop_unused_names,
+    join_batches,
     last_key,
     replace_column,
 )
@@ -40,6 +41,7 @@ from etcdmeta.node.storage.deletions import LocalDeletions
 from etcdmeta.node.storage.full_disk import ProblemReports
 from etcdmeta.node.storage.hangs import LONG_CALL_SECONDS, Call
 from etcdmeta.node.storage.intact_rows import BlockingPages, IntactRows
+from etcdmeta.node.storage.merges import JoinedMerges, make_merge_call
 from etcdmeta.node.storage.query_calls import QueryCalls
 from etcdmeta.node.storage.room import require_room
 from etcdmeta.node.storage.salvage import has_valid_rows, salvage
@@ -52,8 +54,6 @@ from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 _ENDED = object()
 _SHARDS_PER_SECOND = 1000
 """With many shards, a listing may take longer, and the search for vanished files pauses for longer."""
-_SLOWEST_BYTES_PER_SECOND = 1_000_000
-"""A merge of large values gets the extra time that they would need at this speed."""
 
 
 class _ScanStep(NamedTuple):
@@ -85,6 +85,7 @@ class LocalShards:
         self._times = times
         self._catalog = ShardCatalog(storage, on_damage)
         self._calls = StorageCalls(reports, on_failure, times, require_disk, on_duration)
+        self._merges = JoinedMerges(self._calls, self._store_written, self._find_budget)
         self.queries = QueryCalls(storage, self._calls, times)
         self.deletions = LocalDeletions(self._catalog, self._calls, times)
         self.sizes = LocalSizes(self._catalog, require_disk, times)
@@ -113,15 +114,18 @@ class LocalShards:
 
     async def merge(self, shard_id: int, rows: Batch) -> None:
         """Stores rows durably, which count as checked from now on. Refuses all if one is deleted."""
-        shard = self._shard(shard_id)
-
-        def merge() -> None:
-            if (refusal := shard.tombstones().all.find_refusal(rows)) is not None:
-                raise refusal
-            self._store(shard, replace_column(rows, "checked", pa.repeat(TRUE, len(rows))))
-
         if rows:
-            await self._calls.run(_make_merge_call(shard_id, rows, Purpose.WRITE), merge)
+            await self._merges.merge(shard_id, rows)
+
+    def _store_written(self, shard_id: int, batches: Sequence[Batch]) -> None:
+        shard, rows = self._shard(shard_id), join_batches(batches)
+        # This comes before equal keys are reduced, or a deleted row could be acknowledged behind a newer one.
+        if (refusal := shard.tombstones().all.find_refusal(rows)) is not None:
+            raise refusal
+        self._store(shard, replace_column(rows, "checked", pa.repeat(TRUE, len(rows))))
+
+    def _find_budget(self, shard_id: int) -> PageBudget:
+        return PageBudget.AS_COLUMNS if self.has_columns(shard_id) else PageBudget.AS_ROWS
 
     async def merge_copied(self, shard_id: int, rows: Batch) -> None:
         """Stores the rows of a copy. One that had no checksum at its source stays unchecked: it may have changed."""
@@ -131,10 +135,10 @@ class LocalShards:
             if kept := shard.tombstones().all.remove_covered(page):
                 self._store(shard, kept)
 
-        budget = PageBudget.AS_COLUMNS if shard.has_columns else PageBudget.AS_ROWS
+        budget = self._find_budget(shard_id)
         # The source may have sent a larger page than this storage takes at once.
         for page in budget.split(rows, budget.rows):
-            call = _make_merge_call(shard_id, page, Purpose.BACKGROUND)
+            call = make_merge_call(shard_id, [page], Purpose.BACKGROUND)
             await self._calls.run(call, partial(merge, page))
 
     async def merge_healing(self, shard_id: int, rows: Batch) -> None:
@@ -482,10 +486,6 @@ def _keep_selected(page: Batch, selection: Selection) -> Batch:
 def _make_query_check(shard_id: int) -> Call:
     """Makes a call that does not count as a scan. These quick ones would make a slow scan look like a hang."""
     return Call("stat", shard_id, Purpose.READ)
-
-
-def _make_merge_call(shard_id: int, rows: Batch, purpose: Purpose) -> Call:
-    return Call("merge", shard_id, purpose, extra_seconds=rows.nbytes // _SLOWEST_BYTES_PER_SECOND)
 
 
 def _make_healing_call(shard_id: int) -> Call:

@@ -115,7 +115,7 @@ class Peers:
 
     async def _write_own(self, to: Destination, rows: Batch, on_progress: OnProgress) -> None:
         writes = self._own.writes
-        if (refusal := writes.find_refusal()) is not None:
+        if (refusal := writes.find_refusal(to.ticket)) is not None:
             on_progress(writes.progress)
             raise refusal
         # The rows count for no bytes here, because the request that has brought them holds them anyway.

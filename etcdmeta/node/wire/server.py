@@ -185,8 +185,8 @@ class NodeServer:
         ticket = _get_ticket(request)
         writes = (await self._wait_for_shards()).writes
         if encoding.CAN_WAIT_HEADER not in request.headers:
-            await _wait_for_room(request, writes)
-        elif (refusal := writes.find_refusal()) is not None:
+            await _wait_for_room(request, writes, ticket)
+        elif (refusal := writes.find_refusal(ticket)) is not None:
             return _encode_refusal(refusal, writes.progress)
         body = await _read_body(request)
         decode = row_arrow.decode_batch if request.content_type == encoding.COLUMNS_TYPE else row_json.decode_rows
@@ -265,9 +265,9 @@ def _is_for_nodes(request: web.Request) -> bool:
     return resource is not None and resource.canonical in _NODE_PATHS
 
 
-async def _wait_for_room(request: web.Request, writes: WriteQueue) -> None:
+async def _wait_for_room(request: web.Request, writes: WriteQueue, ticket: Ticket) -> None:
     """Holds the write of an older router, with its body unread. That router would mark this node for `NodeBusy`."""
-    while writes.find_refusal() is not None:
+    while writes.find_refusal(ticket) is not None:
         _require_sender(request)
         await asyncio.sleep(LOOK_SECONDS)
 

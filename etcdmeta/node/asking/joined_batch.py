@@ -1,0 +1,172 @@
+"""`JoinedBatch`: writes the rows of several small writes together, and gives each the outcome that it would have alone.
+
+Each shard's rows pass the router by themselves, and a write ends with its last row. So it waits for no other shard.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from functools import cached_property
+from itertools import chain, repeat
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from etcdmeta import clock
+from etcdmeta.errors import EtcdMetaError, InvalidTime, NotAcknowledged, PointsRefused, ShardUnavailable
+from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
+from etcdmeta.node.asking.outcome import Outcome
+from etcdmeta.node.asking.parallel import run_all
+from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
+from etcdmeta.node.asking.small_writes import JoinedRows
+from etcdmeta.node.data.batches import int64, replace_column
+from etcdmeta.node.data.tombstone_set import TombstoneSet
+from etcdmeta.node.wire.deletion_peers import RowsDeleted
+from etcdmeta.replication.async_router import Slots
+from etcdmeta.threads import Threads
+
+_SHORTEST_TIMEOUT = 1e-6
+"""The router takes only a positive one."""
+
+
+class _Divided(Exception):
+    """A part belongs to several shards now, because its group was created or truncated."""
+
+    def __init__(self, parts: list[RoutedRows]) -> None:
+        self.parts = parts
+
+
+class JoinedBatch:
+    """Inside, a write is known by its index in ``rows.writes``."""
+
+    def __init__(
+        self, rows: JoinedRows, options: WriteOptions, router: BatchRouter, slots: Slots, threads: Threads
+    ) -> None:
+        self._rows = rows
+        self._options = options
+        self._router = router
+        self._slots = slots
+        self._threads = threads
+        self._outcomes = [Outcome() for _ in rows.writes]
+        self._open_rows = Counter[int]()
+
+    async def write(self) -> None:
+        """Sets the outcome of each write, as soon as that is known."""
+        for part in self._rows.parts:
+            self._open_rows.update(self._count_rows(part))
+        for index, write in enumerate(self._rows.writes):
+            self._outcomes[index].begin_piece(write.total)
+            self._end_rows(index, 0)  # A table of nulls has no rows.
+        await self._store_anew(self._rows.parts)
+
+    # --- Sending
+
+    async def _store_anew(self, parts: Iterable[RoutedRows]) -> None:
+        """Each part gets the whole timeout, because no write may fail for the time that the rows of another took."""
+        deadline = clock.monotonic() + self._options.timeout
+        await run_all(self._store(part, deadline) for part in parts)
+
+    async def _store(self, part: RoutedRows, deadline: float, *, is_patient: bool = False) -> None:
+        is_shared = len(self._count_rows(part)) > 1
+        is_patient = is_patient or not is_shared
+        cause = await self._try_to_store(part, deadline, is_patient=is_patient)
+        if cause is None:
+            return
+        if isinstance(cause, RowsDeleted):
+            await self._leave_out_deleted(part, cause.tombstones)
+        elif isinstance(cause, PointsRefused | InvalidTime) and is_shared:
+            await self._store_anew(self._halve(part))
+        elif isinstance(cause, ShardUnavailable) and not is_patient and clock.monotonic() < deadline:
+            await self._look_for_failing_write(part, deadline)
+        else:
+            self._fail(part, cause)
+
+    async def _look_for_failing_write(self, part: RoutedRows, deadline: float) -> None:
+        """Owners have answered with errors. A storage may fail on one value without saying that it refuses it.
+
+        If both halves fail, the cause is taken to be the owners. Trying each write alone would only add to their load.
+        """
+        halves = self._halve(part)
+        causes = await run_all(self._try_to_store(half, deadline, is_patient=False) for half in halves)
+        failed = [half for half, cause in zip(halves, causes, strict=True) if cause is not None]
+        await run_all(self._store(half, deadline, is_patient=failed == halves) for half in failed)
+
+    async def _try_to_store(self, part: RoutedRows, deadline: float, *, is_patient: bool) -> EtcdMetaError | None:
+        """Returns why the rows are not stored, or None if nothing remains to be done for them."""
+        options = self._options._replace(timeout=max(deadline - clock.monotonic(), _SHORTEST_TIMEOUT))
+        try:
+            await self._router.write_parts([part], options, self._slots, split=_keep_whole, is_patient=is_patient)
+        except _Divided as divided:
+            await run_all(self._store(each, deadline) for each in divided.parts)
+        except NotAcknowledged as error:
+            ((_, cause),) = error.failures
+            return cause
+        else:
+            for index, count in self._count_rows(part).items():
+                self._outcomes[index].has_stored_rows = True
+                self._end_rows(index, count)
+        return None
+
+    async def _leave_out_deleted(self, part: RoutedRows, tombstones: TombstoneSet) -> None:
+        covered = await self._threads.run(tombstones.find_covered, part.rows)
+        deleted = part.rows.filter(covered)
+        if deleted:
+            for rows in self._split_by_write(part.with_rows(deleted)).values():
+                cause = await self._threads.run(self._rows.piece.explain_deletion, rows, tombstones)
+                self._fail(part.with_rows(rows), cause)
+        if others := part.rows.filter(pc.invert(covered)):
+            await self._store_anew([part.with_rows(others)])
+
+    # --- The outcomes
+
+    def _fail(self, part: RoutedRows, cause: EtcdMetaError) -> None:
+        for index, rows in self._split_by_write(part).items():
+            own_positions = pc.subtract(rows["position"], int64(self._rows.starts[index]))
+            self._outcomes[index].add_failure([replace_column(rows, "position", own_positions)], cause)
+            self._end_rows(index, len(rows))
+
+    def _end_rows(self, index: int, count: int) -> None:
+        self._open_rows[index] -= count
+        outcome = self._rows.writes[index].outcome
+        if not self._open_rows[index] and not outcome.done():  # Its caller may have left.
+            outcome.set_result(self._outcomes[index])
+
+    # --- The writes of rows
+
+    @cached_property
+    def _write_of_point(self) -> pa.Array:
+        indexes = (repeat(index, write.total) for index, write in enumerate(self._rows.writes))
+        return pa.array(list(chain.from_iterable(indexes)), pa.int64())
+
+    def _find_writes(self, part: RoutedRows) -> pa.Array:
+        """For each row, the index of its write."""
+        return self._write_of_point.take(part.rows["position"])
+
+    def _count_rows(self, part: RoutedRows) -> dict[int, int]:
+        """By the index of each write that has some."""
+        indexes, counts = self._find_writes(part).value_counts().flatten()
+        return dict(zip(indexes.to_pylist(), counts.to_pylist(), strict=True))
+
+    def _split_by_write(self, part: RoutedRows) -> dict[int, pa.RecordBatch]:
+        ordered = part.rows.take(pc.sort_indices(part.rows["position"]))
+        by_write, start = {}, 0
+        for index, count in sorted(self._count_rows(part).items()):
+            by_write[index] = ordered[start : start + count]
+            start += count
+        return by_write
+
+    def _halve(self, part: RoutedRows) -> list[RoutedRows]:
+        """The part must have rows of several writes. Those of each stay together."""
+        indexes = sorted(self._count_rows(part))
+        is_early = pc.less(self._find_writes(part), int64(indexes[len(indexes) // 2]))
+        return [part.with_rows(part.rows.filter(mask)) for mask in (is_early, pc.invert(is_early))]
+
+
+def _keep_whole(policy: PolicyView, parts: list[RoutedRows]) -> list[RoutedRows]:
+    """For the router. It would wait for all the shards of one call."""
+    divided = split_parts(policy, parts)
+    if len(divided) > 1:
+        raise _Divided(divided)
+    return divided

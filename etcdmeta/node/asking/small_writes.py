@@ -1,0 +1,154 @@
+"""`SmallWrite`, and how many of them are converted together. A conversion costs far more than a few points."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import accumulate, chain
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.node.asking.outcome import Outcome
+from etcdmeta.node.asking.pieces import Piece
+from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
+from etcdmeta.node.data.pages import PageBudget
+from etcdmeta.node.data.points import PointSource, open_points
+from etcdmeta.node.data.rows import AnyPoint
+from etcdmeta.node.tables.conversion import open_table
+from etcdmeta.node.tables.table_sources import load_table
+from etcdmeta.node.tables.wide import TableLayout
+from etcdmeta.replication.groups import GROUPS_PER_COMMIT
+
+MAX_POINTS = 500
+"""Of a small write. The points of a larger one cost more than its batch does."""
+
+
+class GivenTable(NamedTuple):
+    """The arguments of `DatabaseNode.write_columns`."""
+
+    table: Any
+    layout: TableLayout | None
+
+
+@dataclass(eq=False)
+class SmallWrite:
+    """One call of the node. Its ``total`` points have the versions from ``first_version`` on, unless they bring theirs.
+
+    The ``outcome`` is None if the caller must write the points by itself.
+    """
+
+    given: Sequence[AnyPoint] | GivenTable
+    total: int
+    first_version: int
+    outcome: asyncio.Future[Outcome | None] = field(default_factory=asyncio.Future)
+
+    def leave_alone(self) -> None:
+        if not self.outcome.done():  # Its caller may have left.
+            self.outcome.set_result(None)
+
+    def load(self) -> Hashable:
+        """Brings a table into Arrow, and returns its form. Writes of one form can be converted together."""
+        if not isinstance(self.given, GivenTable):
+            return None
+        table = load_table(self.given.table)
+        self.given = GivenTable(table, self.given.layout)
+        return self.given.layout, table.schema.remove_metadata().serialize().to_pybytes()
+
+
+class JoinedRows(NamedTuple):
+    """The rows of several writes, in ``parts`` for one shard each. No write has rows in two pages.
+
+    Their positions are those in ``piece``. There, each write has its points from its item of ``starts`` on.
+    """
+
+    writes: Sequence[SmallWrite]
+    starts: Sequence[int]
+    piece: Piece
+    parts: list[RoutedRows]
+
+
+class Joined(NamedTuple):
+    """The result of `join_writes`. Each write is in one of the two lists."""
+
+    together: list[JoinedRows]
+    alone: list[SmallWrite]
+
+
+def join_writes(writes: Sequence[SmallWrite], policy: PolicyView | None, budget: PageBudget) -> Joined:
+    """Converts the writes. One that is invalid, or needs several batches, is left alone. This blocks.
+
+    ``policy`` is None if the cache does not have it.
+    """
+    if policy is None:
+        return Joined([], list(writes))
+    joined = Joined([], [])
+    by_form: defaultdict[Hashable, list[SmallWrite]] = defaultdict(list)
+    for write in writes:
+        try:
+            by_form[write.load()].append(write)
+        except Exception:  # noqa: BLE001 - the write raises it again when it is alone
+            joined.alone.append(write)
+    unconverted: list[Sequence[SmallWrite]] = list(by_form.values())
+    while unconverted:
+        some = unconverted.pop()
+        if (rows := _try_to_convert(some, policy, budget)) is not None:
+            joined.together.append(rows)
+        elif len(some) == 1:
+            joined.alone.extend(some)
+        else:
+            middle = len(some) // 2
+            unconverted += [some[:middle], some[middle:]]
+    return joined
+
+
+def _try_to_convert(writes: Sequence[SmallWrite], policy: PolicyView, budget: PageBudget) -> JoinedRows | None:
+    """None if one of the writes is invalid, or if they are too much for one piece or for their batches."""
+    try:
+        (points,) = _open_together(writes).read()
+        piece = Piece(points, 0)
+    except Exception:  # noqa: BLE001 - the write that causes it raises it again when it is alone
+        return None
+    versions = (range(write.first_version, write.first_version + write.total) for write in writes)
+    piece.new_versions = pa.array(list(chain.from_iterable(versions)), pa.int64())
+    starts = list(accumulate((write.total for write in writes[:-1]), initial=0))
+    parts: list[RoutedRows] = []
+    for page in _cut_between_writes(piece, starts, budget):
+        if page is None:
+            return None
+        of_groups = list(piece.route(page).split_by_group(policy, GROUPS_PER_COMMIT))
+        if len(of_groups) > GROUPS_PER_COMMIT:
+            return None
+        parts += split_parts(policy, of_groups)
+    return JoinedRows(writes, starts, piece, parts)
+
+
+def _open_together(writes: Sequence[SmallWrite]) -> PointSource:
+    """They must be loaded, and have one form."""
+    tables = [write.given for write in writes if isinstance(write.given, GivenTable)]
+    if tables:
+        return open_table(pa.concat_tables([given.table for given in tables]), tables[0].layout)
+    return open_points([point for write in writes for point in write.given])
+
+
+def _cut_between_writes(piece: Piece, starts: Sequence[int], budget: PageBudget) -> Iterator[pa.RecordBatch | None]:
+    """Yields pages of whole writes, and ends with None at a write that is larger than a page.
+
+    Alone, a write that a storage refuses would leave none of its rows in that shard.
+    """
+    for rows in piece.unsent:
+        rest = rows
+        while (count := budget.count_first_page(rest)) < len(rest):
+            positions = rest["position"][: count + 1].to_pylist()
+            start_of_cut_write = starts[bisect_right(starts, positions[-1]) - 1]
+            count = bisect_right(positions, start_of_cut_write - 1)
+            if not count:
+                yield None
+                return
+            yield rest[:count]
+            rest = rest[count:]
+        yield rest

@@ -1,0 +1,123 @@
+"""`Backlogs`: decides whose writes a place refuses when too many are waiting there."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from etcdmeta.errors import NodeBusy
+from etcdmeta.replication.backlog import MAX_WAIT_SECONDS, Backlog, Entry, make_busy_error
+
+MAX_WRITES = 10_000
+"""Of all senders together. That is more than a port has connections for its clients' requests."""
+_MOST_LIMITS = 2
+"""Senders with little may pass a limit, but only until all together have so many times as much."""
+_QUEUED_SECONDS = 1.0
+
+
+class Sender(NamedTuple):
+    """Writes that wait for each other: those of one database, or those of one shard at its owner.
+
+    Small writes are joined, and do not wait behind large ones. So they count as a sender of their own.
+    """
+
+    name: str | int
+    is_small: bool = False
+
+    def describe(self) -> str:
+        if isinstance(self.name, int):
+            return f"writes for shard {self.name}"
+        return f"writes for the database {self.name!r}" if self.name else "writes"
+
+
+class Place(NamedTuple):
+    """One write in `Backlogs`."""
+
+    sender: Sender
+    entry: Entry
+
+
+class Backlogs:
+    """Has a `Backlog` for each sender, which refuses only that sender's writes if they would wait for too long.
+
+    The limits for the number and the bytes of writes are shared. They refuse the senders that have the most.
+    """
+
+    def __init__(self, *, min_slow: int = 3, max_bytes: float = math.inf) -> None:
+        self._min_slow = min_slow
+        self._backlogs: dict[Sender, Backlog] = {}
+        self._writes = _Shares(MAX_WRITES)
+        self._bytes = _Shares(max_bytes)
+
+    @property
+    def bytes(self) -> int:
+        return self._bytes.total
+
+    def add(self, sender: Sender) -> Place:
+        """Adds a write, also if there is no room for it."""
+        if sender not in self._backlogs:
+            self._backlogs[sender] = Backlog(min_slow=self._min_slow)
+        self._writes.add(sender, 1)
+        return Place(sender, self._backlogs[sender].add())
+
+    def remove(self, place: Place, *, is_finished: bool) -> None:
+        """See `Backlog.remove`."""
+        backlog = self._backlogs[place.sender]
+        backlog.remove(place.entry, is_finished=is_finished)
+        self._writes.add(place.sender, -1)
+        if not backlog:
+            del self._backlogs[place.sender]
+
+    def count_bytes(self, sender: Sender, more_bytes: int) -> None:
+        """A negative number gives bytes back."""
+        self._bytes.add(sender, more_bytes)
+
+    def find_refusal(self, sender: Sender, node_id: int, max_wait: float = MAX_WAIT_SECONDS) -> NodeBusy | None:
+        """Returns the error for another write, or None if there is room for it."""
+        return self.find_refusal_of_writes(sender, node_id, max_wait) or self.find_refusal_of_bytes(sender, node_id)
+
+    def find_refusal_of_writes(
+        self, sender: Sender, node_id: int, max_wait: float = MAX_WAIT_SECONDS
+    ) -> NodeBusy | None:
+        backlog = self._backlogs.get(sender)
+        waits_too_long = backlog is not None and _waits_too_long(sender, backlog, max_wait)
+        if waits_too_long or not self._writes.has_room(sender):
+            return make_busy_error(node_id, f"{self._writes.count(sender):,} {sender.describe()} are waiting")
+        return None
+
+    def find_refusal_of_bytes(self, sender: Sender, node_id: int) -> NodeBusy | None:
+        if self._bytes.has_room(sender):
+            return None
+        return make_busy_error(node_id, f"its {sender.describe()} have {self._bytes.count(sender):,} bytes")
+
+
+def _waits_too_long(sender: Sender, backlog: Backlog, max_wait: float) -> bool:
+    # A thousand small writes may take no longer than one. Their pace counts only once the finished ones have queued.
+    if sender.is_small and backlog.latest_seconds < _QUEUED_SECONDS:
+        return False
+    return backlog.is_full(max_wait)
+
+
+class _Shares:
+    """Divides a limit. Until the senders together have reached it, one of them may use all of it."""
+
+    def __init__(self, limit: float) -> None:
+        self.total = 0
+        self._limit = limit
+        self._amounts: dict[Sender, int] = {}
+
+    def count(self, sender: Sender) -> int:
+        return self._amounts.get(sender, 0)
+
+    def add(self, sender: Sender, amount: int) -> None:
+        self.total += amount
+        if remaining := self._amounts.pop(sender, 0) + amount:
+            self._amounts[sender] = remaining
+
+    def has_room(self, sender: Sender) -> bool:
+        if self.total < self._limit:
+            return True
+        if self.total >= _MOST_LIMITS * self._limit:
+            return False
+        equal_share = self._limit / len(self._amounts)
+        return self.count(sender) < equal_share
