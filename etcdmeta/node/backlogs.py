@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import NamedTuple
 
 from etcdmeta.errors import NodeBusy
@@ -43,11 +42,11 @@ class Backlogs:
     The limits for the number and the bytes of writes are shared. They refuse the senders that have the most.
     """
 
-    def __init__(self, *, min_slow: int = 3, max_bytes: float = math.inf) -> None:
+    def __init__(self, *, min_slow: int = 3) -> None:
         self._min_slow = min_slow
         self._backlogs: dict[Sender, Backlog] = {}
-        self._writes = _Shares(MAX_WRITES)
-        self._bytes = _Shares(max_bytes)
+        self._writes = _Shares()
+        self._bytes = _Shares()
 
     @property
     def bytes(self) -> int:
@@ -74,19 +73,15 @@ class Backlogs:
 
     def find_refusal(self, sender: Sender, node_id: int, max_wait: float = MAX_WAIT_SECONDS) -> NodeBusy | None:
         """Returns the error for another write, or None if there is room for it."""
-        return self.find_refusal_of_writes(sender, node_id, max_wait) or self.find_refusal_of_bytes(sender, node_id)
-
-    def find_refusal_of_writes(
-        self, sender: Sender, node_id: int, max_wait: float = MAX_WAIT_SECONDS
-    ) -> NodeBusy | None:
         backlog = self._backlogs.get(sender)
         waits_too_long = backlog is not None and _waits_too_long(sender, backlog, max_wait)
-        if waits_too_long or not self._writes.has_room(sender):
+        if waits_too_long or not self._writes.has_room(sender, MAX_WRITES):
             return make_busy_error(node_id, f"{self._writes.count(sender):,} {sender.describe()} are waiting")
         return None
 
-    def find_refusal_of_bytes(self, sender: Sender, node_id: int) -> NodeBusy | None:
-        if self._bytes.has_room(sender):
+    def find_refusal_of_bytes(self, sender: Sender, node_id: int, max_bytes: int) -> NodeBusy | None:
+        """Returns the error for more bytes, or None if there is room for them."""
+        if self._bytes.has_room(sender, max_bytes):
             return None
         return make_busy_error(node_id, f"its {sender.describe()} have {self._bytes.count(sender):,} bytes")
 
@@ -101,9 +96,8 @@ def _waits_too_long(sender: Sender, backlog: Backlog, max_wait: float) -> bool:
 class _Shares:
     """Divides a limit. Until the senders together have reached it, one of them may use all of it."""
 
-    def __init__(self, limit: float) -> None:
+    def __init__(self) -> None:
         self.total = 0
-        self._limit = limit
         self._amounts: dict[Sender, int] = {}
 
     def count(self, sender: Sender) -> int:
@@ -114,10 +108,10 @@ class _Shares:
         if remaining := self._amounts.pop(sender, 0) + amount:
             self._amounts[sender] = remaining
 
-    def has_room(self, sender: Sender) -> bool:
-        if self.total < self._limit:
+    def has_room(self, sender: Sender, limit: int) -> bool:
+        if self.total < limit:
             return True
-        if self.total >= _MOST_LIMITS * self._limit:
+        if self.total >= _MOST_LIMITS * limit:
             return False
-        equal_share = self._limit / len(self._amounts)
+        equal_share = limit / len(self._amounts)
         return self.count(sender) < equal_share

@@ -18,7 +18,7 @@ from etcdmeta import __version__
 from etcdmeta.agent import Agent
 from etcdmeta.agent.http.auth import Authenticator
 from etcdmeta.agent.http.refusal_page import adapt_to_browser
-from etcdmeta.agent.http.server import MAX_CONNECTIONS, Handler, error_response
+from etcdmeta.agent.http.server import Handler, error_response
 from etcdmeta.errors import EtcdMetaError, TooManyRequests
 from etcdmeta.page.documents import (
     Document,
@@ -35,8 +35,8 @@ from etcdmeta.report.verdicts import Trouble
 from etcdmeta.threads import run_in_thread
 from etcdmeta.throttle import Throttle
 
-MAX_STREAMS = MAX_CONNECTIONS // 2
-"""The other connections remain for monitoring and queries."""
+MAX_STREAMS = 64
+"""Each viewer costs work at each change, and the port's connections are meant for collectors and monitoring."""
 PING_SECONDS = 2.0
 """Interval of the event ``ping``, and of the check that the viewer is still allowed to see the events."""
 REFRESH_SECONDS = 10.0

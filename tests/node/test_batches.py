@@ -142,6 +142,7 @@ def test_rows_go_to_the_shards_of_their_points_also_after_the_groups_have_change
     meta_store.create_shard_group("metrics", "", NOW)
     points = [DataPoint(NOW + (at * 37 % 99 - 40) * 5 * HOUR, "m", {"n": str(at)}, {"v": "1"}) for at in range(99)]
     (piece,) = read_pieces(open_points(points))
+    piece.number_versions(0)
     parts = piece.take_batch(meta_store.snapshot().policy("metrics"), PageBudget.AS_COLUMNS)
 
     meta_store.truncate_shard_groups(NOW + 50 * HOUR)
@@ -166,6 +167,7 @@ def test_any_names_that_read_back_give_a_key_that_is_accepted(measurement, tags)
     """test_selections.py has the points that are refused."""
     assume(reads_back(measurement, tags))
     (piece,) = read_pieces(open_points([DataPoint(NOW, measurement, tags, {"v": "1"})]))
+    piece.number_versions(0)
     (row,) = to_rows(join_parts(piece.take_batch(None, PageBudget.AS_ROWS)))
     assert row.series.encode() == series_key(measurement, tags)
 

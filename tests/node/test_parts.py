@@ -134,7 +134,7 @@ def test_error_of_another_program(body, text):
 def make_batches(points, version_base):
     batches = []
     for piece in read_pieces(open_points(points)):
-        piece.version_base = version_base
+        piece.number_versions(version_base + piece.start)
         while batch := piece.take_batch(None, PageBudget.AS_ROWS):
             batches.append(batch)
     return batches

@@ -133,7 +133,7 @@ def test_a_refusal_counts_once(site, path, body, labels, written):
 @pytest.mark.long
 def test_the_screens_name_a_busy_node_and_the_owner_that_holds_it_up(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
     with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
-        monkeypatch.setattr("etcdmeta.replication.sends.MAX_SENDS_PER_NODE", 1)
+        monkeypatch.setattr("etcdmeta.node.backlogs.MAX_WRITES", 1)
         site.start_nodes(2, routes=make_routes, config=WITH_METRICS | {"ttl": 6})
         shard = site.create_shard(replicas=1)
         (owner,), (router,) = shard.owners, shard.others
@@ -146,7 +146,7 @@ def test_the_screens_name_a_busy_node_and_the_owner_that_holds_it_up(etcd_cluste
             assert is_held.wait(TIMEOUT)
             with pytest.raises(errors.NotAcknowledged):
                 router.write(shard.database, make_points(1))
-            for _ in range(2):  # The router refuses the first one, and the intake the second.
+            for _ in range(2):  # The queue refuses the first one, and the intake the second.
                 router.request("POST", f"/write?db={shard.database}", f"cpu,host=a load=1 {NOW}")
                 monkeypatch.setattr("etcdmeta.node.asking.intake.MAX_BYTES", 0)
                 monkeypatch.setattr("etcdmeta.node.asking.intake.SMALL_BYTES", -1)

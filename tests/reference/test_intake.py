@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from etcdmeta.errors import NodeBusy, Unavailable
-from etcdmeta.node.asking import intake
+from etcdmeta.node.asking import intake, lane
 from etcdmeta.reference.bodies import receive_body
 from tests.rigs.simulated_time import TickingClock, simulate
 
@@ -23,9 +23,9 @@ class Writes:
         self.turns = asyncio.Queue()
         self._intake = intake.Intake()
 
-    def start(self, names, size, has_left=lambda: False):
+    def start(self, names, size, has_left=lambda: False, database=""):
         async def run(name):
-            with self._intake.admit(1, size) as write:
+            with self._intake.admit(1, size, database) as write:
                 await write.wait_for_turn(has_left)
                 self.turns.put_nowait(name)
                 await self.disk_answers.wait()
@@ -42,7 +42,7 @@ def run_scenario(monkeypatch):
     """In real time, a stall lets the timer of one request wake it before another that got its turn earlier."""
 
     def run(scenario, stuck_seconds=0.01, max_wait=TIMEOUT):
-        monkeypatch.setattr(intake, "_STUCK_SECONDS", stuck_seconds)
+        monkeypatch.setattr(lane, "STUCK_SECONDS", stuck_seconds)
         monkeypatch.setattr(intake, "MAX_WAIT_SECONDS", max_wait)
         with simulate(TickingClock()) as runner:
             runner.run(asyncio.wait_for(scenario(Writes()), TIMEOUT))
@@ -58,6 +58,17 @@ def test_large_writes_wait_in_order_while_smaller_ones_pass(run_scenario):
         await writes.expect_turns("Aabcd" + "s" * 50)
         writes.disk_answers.set()
         await writes.expect_turns("Bef")
+
+    run_scenario(scenario, stuck_seconds=TIMEOUT)
+
+
+def test_databases_get_their_turns_one_after_the_other(run_scenario):
+    async def scenario(writes):
+        writes.start("abcd", 20 * MEGABYTE, database="flooded")
+        writes.start("X", 5 * MEGABYTE, database="other")
+        await writes.expect_turns("a")
+        writes.disk_answers.set()
+        await writes.expect_turns("bXcd")
 
     run_scenario(scenario, stuck_seconds=TIMEOUT)
 
@@ -96,7 +107,8 @@ def test_a_write_whose_client_has_left_gives_up_its_place(run_scenario):
 
 
 def receive(queue, *chunks):
-    request = SimpleNamespace(headers={}, content=SimpleNamespace(read=AsyncMock(side_effect=[*chunks, b""])))
+    content = SimpleNamespace(read=AsyncMock(side_effect=[*chunks, b""]), is_eof=lambda: False)
+    request = SimpleNamespace(headers={}, content=content)
     with queue.admit(1, 0) as write:
         return asyncio.run(receive_body(request, write))
 

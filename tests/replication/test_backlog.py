@@ -62,10 +62,11 @@ def test_two_writes_that_take_very_long_keep_no_others_out(simulated_clock):
         disk.store_one(30)
 
 
-@pytest.mark.parametrize("limit", [{"max_writes": 1}, {"max_bytes": 100}])
-def test_hard_limits_hold_until_the_write_ends_in_any_way(limit):
-    backlog = Backlog(**limit)
+def test_the_hard_limit_holds_until_a_write_ends_in_any_way():
+    backlog = Backlog(max_writes=1)
     backlog.require_room(7)
-    with pytest.raises(errors.NodeBusy, match="node 7 is busy"), backlog.holding(100):
+    entry = backlog.add()
+    with pytest.raises(errors.NodeBusy, match="node 7 is busy"):
         backlog.require_room(7)
+    backlog.remove(entry, is_finished=False)
     assert not backlog.is_full()

@@ -18,6 +18,7 @@ from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.storage import calls as storage_calls
 from etcdmeta.node.storage import hangs
 from etcdmeta.node.storage.shards import LocalShards
+from tests.rigs.joining import turn_off_joining
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import TIMEOUT, make_points, shared_rig, times
 from tests.rigs.times import patient_times, without_patience
@@ -140,6 +141,7 @@ async def read(shards, shard_id):
 
 def test_nothing_piles_up_behind_calls_that_hang(storage, monkeypatch):
     monkeypatch.setattr(storage_calls, "MAX_THREADS", 2)
+    turn_off_joining(monkeypatch)
 
     async def scenario(shards, _reports):
         with storage.hold("merge") as reached:

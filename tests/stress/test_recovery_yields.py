@@ -29,6 +29,7 @@ from etcdmeta.node.owner.write_queue import WriteQueue
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.replication.marks import commit_marks
 from etcdmeta.replication.tickets import make_destination
+from tests.rigs.joining import turn_off_joining
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import PAGE_ROWS, TIMEOUT, make_points, shared_rig, times
 from tests.rigs.parts import sharing_rig
@@ -60,18 +61,20 @@ def run(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("shard_of_copy", [1, 2])
-def test_writes_go_before_a_copy(run, shard_of_copy):
+def test_writes_go_before_a_copy(run, shard_of_copy, monkeypatch):
+    turn_off_joining(monkeypatch)
     stored = []
 
     async def scenario(shards, storage):
         merge = storage.merge
         storage.merge = lambda shard_id, rows: (merge(shard_id, rows), stored.append(rows[0].time))
-        await asyncio.gather(
-            shards.merge(1, from_rows(make_rows(1, first=1))),
-            shards.merge(1, from_rows(make_rows(1, first=2))),
-            shards.merge_copied(shard_of_copy, from_rows(make_rows(1, first=0))),
-            *(shards.merge(1, from_rows(make_rows(1, first=at))) for at in (3, 4)),
-        )
+        with storage.hold("merge") as is_held:
+            writes = [asyncio.create_task(shards.merge(1, from_rows(make_rows(1, first=at)))) for at in (1, 2)]
+            await asyncio.to_thread(is_held.wait, TIMEOUT)
+            copy = asyncio.create_task(shards.merge_copied(shard_of_copy, from_rows(make_rows(1, first=0))))
+            writes += [asyncio.create_task(shards.merge(1, from_rows(make_rows(1, first=at)))) for at in (3, 4)]
+            await shards.list_ids()
+        await asyncio.gather(copy, *writes)
 
     run(scenario, shortest_yield=TIMEOUT, longest_yield=TIMEOUT)
     assert stored[:3] == [1, 2, 3]
@@ -186,7 +189,7 @@ def test_a_busy_owner_is_no_finding(site, monkeypatch):
     first, second = shard.owners
     second.storage.rows[shard.id].popitem()
     refusals = [errors.NodeBusy("busy") for _ in range(3)]
-    monkeypatch.setattr(WriteQueue, "find_refusal", lambda _: refusals.pop() if refusals else None)
+    monkeypatch.setattr(WriteQueue, "find_refusal", lambda *_: refusals.pop() if refusals else None)
     assert admin.verify_shards(site.store, [shard.id], timeout=TIMEOUT).is_complete
     assert (refusals, second.storage.rows[shard.id]) == ([], first.storage.rows[shard.id])
 

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
 from queue import SimpleQueue
+from unittest.mock import Mock
 from urllib.request import urlopen
 
 import pytest
@@ -20,6 +21,7 @@ from etcdmeta.node.owner.write_queue import WriteQueue
 from etcdmeta.node.wire import encoding
 from etcdmeta.reference.front import make_routes
 from etcdmeta.replication.sends import DEFAULT_SEND_TIMEOUT_SECONDS
+from tests.rigs.joining import turn_off_joining
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points
 from tests.rigs.times import patient_times
 from tests.sizes import soak
@@ -76,7 +78,8 @@ def accepted(monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.parametrize("routers", [1, 3])
-def test_queue_of_three_seconds_is_acknowledged_and_stored_once(site, routers):
+def test_queue_of_three_seconds_is_acknowledged_and_stored_once(site, routers, monkeypatch):
+    turn_off_joining(monkeypatch)
     nodes = start_impatient_nodes(site, 3)
     shard, merges = site.create_shard(replicas=2, points=1), Counter()
     for owner in shard.owners:
@@ -93,7 +96,8 @@ def test_queue_of_three_seconds_is_acknowledged_and_stored_once(site, routers):
 
 
 @pytest.mark.long
-def test_owner_that_works_for_other_routers_is_not_taken_for_silent(site, accepted):
+def test_owner_that_works_for_other_routers_is_not_taken_for_silent(site, accepted, monkeypatch):
+    turn_off_joining(monkeypatch)
     start_impatient_nodes(site, 3)
     shard = site.create_shard(replicas=2, points=1)
     loaded, free = shard.owners
@@ -109,9 +113,28 @@ def test_owner_that_works_for_other_routers_is_not_taken_for_silent(site, accept
 
 
 @pytest.mark.long
+def test_owner_that_does_not_join_is_not_marked_because_its_peer_does(site, accepted):
+    """Like one of an earlier release, it has a queue of three seconds, where its peer needs two merges."""
+    start_impatient_nodes(site, 3)
+    shard, merges = site.create_shard(replicas=2, points=1), Counter()
+    older, joining = shard.owners
+    slow_down(joining, 0.25, merges)
+    slow_down(older, 0.25, merges)
+    older._serving.shards._shards._merges._find_budget = lambda _: Mock(count_first_batches=lambda _: 1)
+    others = [send_rows(owner, shard, number, {}) for number in range(1, 17) for owner in shard.owners]
+    accepted("entered", 16)
+    shard.others[0].write(shard.database, make_points(1, first=100), timeout=TIMEOUT)
+    assert [(owner.status, owner.attempt) for owner in shard.record().owners] == [("active", 0)] * 2
+    assert merges[joining.node_id] < merges[older.node_id]
+    for connection in others:
+        connection.close()
+
+
+@pytest.mark.long
 def test_owner_that_is_far_slower_than_its_peer_is_marked(site, monkeypatch):
     # On a busy machine the peer is slow, too. tests/replication/test_sends.py checks the real factor.
     monkeypatch.setattr("etcdmeta.replication.lateness.FAR_BEHIND_FACTOR", 0.1)
+    turn_off_joining(monkeypatch)
     start_impatient_nodes(site, 2)
     shard = site.create_shard(replicas=2, points=1)
     fast, slow = shard.owners
@@ -195,9 +218,7 @@ def test_accepted_write_without_a_result_is_not_stored(site, body, monkeypatch):
         shard.others[0].write(shard.database, make_points(1), timeout=0.5)
 
 
-@pytest.mark.parametrize(
-    "limit", ["etcdmeta.node.asking.intake.MAX_BYTES", "etcdmeta.replication.sends.MAX_SENDS_PER_NODE"]
-)
+@pytest.mark.parametrize("limit", ["etcdmeta.node.asking.intake.MAX_BYTES", "etcdmeta.node.backlogs.MAX_WRITES"])
 def test_client_beyond_the_backlog_gets_503_with_retry_after(site, limit, monkeypatch, caplog):
     monkeypatch.setattr(limit, 1)
     monkeypatch.setattr("etcdmeta.node.asking.intake.SMALL_BYTES", 0)

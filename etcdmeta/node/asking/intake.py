@@ -44,7 +44,7 @@ class Intake:
 
     def __init__(self) -> None:
         # A few clients with very large requests are served, however long each takes.
-        self.backlogs = Backlogs(min_slow=2 * _TURNS, max_bytes=MAX_BYTES)
+        self.backlogs = Backlogs(min_slow=2 * _TURNS)
         # A request waits only behind those of a similar size. Small ones need no turn: they wait to be joined.
         self._lanes = {
             SMALL_BYTES: Lane(_TURNS, shared_bytes=math.inf, max_bytes=_MAX_RUNNING_BYTES),
@@ -80,9 +80,11 @@ class AdmittedWrite:
     def require_room(self, more_bytes: int) -> None:
         """Raises `NodeBusy`. Large requests, and those for other databases, cannot keep a small one out."""
         sender = self._find_sender(self.size + more_bytes)
+        refusal = self._backlogs.find_refusal_of_bytes(sender, self._node_id, MAX_BYTES)
         is_new = self.size == 0 or sender is not self._sender
-        find_refusal = self._backlogs.find_refusal if is_new else self._backlogs.find_refusal_of_bytes
-        if (refusal := find_refusal(sender, self._node_id)) is not None:
+        if is_new and refusal is None:
+            refusal = self._backlogs.find_refusal(sender, self._node_id)
+        if refusal is not None:
             raise refusal
 
     @contextmanager
@@ -107,7 +109,7 @@ class AdmittedWrite:
         self._backlogs.remove(self._place, is_finished=False)
         try:
             yield
-            if (refusal := self._backlogs.find_refusal_of_writes(self._sender, self._node_id)) is not None:
+            if (refusal := self._backlogs.find_refusal(self._sender, self._node_id)) is not None:
                 raise refusal
         finally:
             self._place = self._backlogs.add(self._sender)

@@ -28,7 +28,8 @@ MAX_POINTS = 500
 """Of a small write. The points of a larger one cost more than its batch does."""
 
 
-class GivenTable(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class GivenTable:
     """The arguments of `DatabaseNode.write_columns`."""
 
     table: Any
@@ -132,7 +133,8 @@ def _open_together(writes: Sequence[SmallWrite]) -> PointSource:
     tables = [write.given for write in writes if isinstance(write.given, GivenTable)]
     if tables:
         return open_table(pa.concat_tables([given.table for given in tables]), tables[0].layout)
-    return open_points([point for write in writes for point in write.given])
+    lists = [write.given for write in writes if not isinstance(write.given, GivenTable)]
+    return open_points(list(chain.from_iterable(lists)))
 
 
 def _cut_between_writes(piece: Piece, starts: Sequence[int], budget: PageBudget) -> Iterator[pa.RecordBatch | None]:

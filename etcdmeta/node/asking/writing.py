@@ -117,9 +117,8 @@ class PointWriter:
         for write in joined.alone:
             write.leave_alone()
         slots = Slots()
-        await run_all(
-            JoinedBatch(rows, options, self._router, slots, self._threads).write() for rows in joined.together
-        )
+        batches = [JoinedBatch(rows, options, self._router, slots, self._threads) for rows in joined.together]
+        await run_all(batch.write() for batch in batches)
 
     # --- Writes that are alone
 

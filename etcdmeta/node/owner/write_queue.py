@@ -49,12 +49,14 @@ class WriteQueue:
         self._write = write
         self._has_columns = has_columns
         self._send_timeout = send_timeout
-        self._backlogs = Backlogs(max_bytes=MAX_WAITING_BYTES)
+        self._backlogs = Backlogs()
         self._waiting: dict[asyncio.Task[None], _Waiting] = {}
 
     def find_refusal(self, ticket: Ticket) -> NodeBusy | None:
         """Returns the error for another write, or None if there is room for it."""
-        return self._backlogs.find_refusal(Sender(ticket.shard_id), self._node_id)
+        sender = Sender(ticket.shard_id)
+        refusal = self._backlogs.find_refusal_of_bytes(sender, self._node_id, MAX_WAITING_BYTES)
+        return refusal or self._backlogs.find_refusal(sender, self._node_id)
 
     def store(self, ticket: Ticket, rows: Batch, size: int) -> Reports:
         """Stores rows, and reports every `LOOK_SECONDS` until they are durable.

@@ -1,0 +1,367 @@
+"""Small writes that wait at the same time are stored together, and each gets the result that it would get alone."""
+
+import asyncio
+import random
+import re
+import threading
+from collections import Counter
+from contextlib import contextmanager
+from http.client import HTTPConnection
+
+import pyarrow as pa
+import pytest
+
+from etcdmeta import errors
+from etcdmeta.node import DataPoint, KeyedPoint, Selection, TableLayout
+from etcdmeta.node.data.batches import to_rows
+from etcdmeta.reference.front import make_routes
+from etcdmeta.reference.parquet import ParquetStorage
+from tests.rigs.memory_storage import MemoryStorage
+from tests.rigs.nodes import HOUR, TIMEOUT, shared_rig
+from tests.sizes import soak
+
+pytestmark = pytest.mark.xdist_group("joined-writes")
+
+DAY = 24 * HOUR
+REFUSED, FATAL = '"refused"', '"fatal"'
+"""The storages refuse the first value, and fail on the second one without saying why."""
+LAYOUT = TableLayout("cpu", tags=["host"])
+
+
+class Picky:
+    """``merges``: the rows of each call that has stored some. Calls for the shards in ``held`` wait."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.merges, self.held, self.is_waiting = [], {}, threading.Event()
+
+    def merge(self, shard_id, rows):
+        listed = to_rows(rows) if isinstance(rows, pa.RecordBatch) else rows
+        if (release := self.held.get(shard_id)) is not None:
+            self.is_waiting.set()
+            release.wait(4 * TIMEOUT)
+        for row in listed:
+            if row.value == REFUSED:
+                raise errors.PointsRefused(f"{row.series} is not welcome")
+            if row.value == FATAL:
+                raise ValueError("out of range")
+        super().merge(shard_id, rows)
+        self.merges.append(listed)
+
+
+class PickyRows(Picky, MemoryStorage):
+    pass
+
+
+class PickyColumns(Picky, ParquetStorage):
+    pass
+
+
+@pytest.fixture(scope="module", params=[PickyRows, PickyColumns])
+def shared_site(request, etcd_cluster, tmp_path_factory):
+    with shared_rig(etcd_cluster, tmp_path_factory, page_rows=2000) as site:
+        site.start_nodes(2, storage=request.param, routes=make_routes, verify_every=None)
+        yield site
+
+
+@pytest.fixture
+def site(shared_site):
+    for node in shared_site.nodes:
+        node.storage.merges.clear()
+    return shared_site
+
+
+@pytest.fixture
+def node(site):
+    return site.nodes[0]
+
+
+@pytest.fixture
+def now(node):
+    """Noon of yesterday, so that the points near it have one group."""
+    return node.now() // DAY * DAY - 12 * HOUR
+
+
+def create_database(site, now, *, replicas=2, shards=1):
+    database = site.create_database(replicas, duration="30d", group_duration="1d", shards_per_group=shards)
+    site.store.create_shard_group(database, "", now)
+    for node in site.nodes:
+        node.store.read_consistent()
+    return database
+
+
+def point(time, host="a", value="1", **options):
+    return DataPoint(time, "cpu", {"host": str(host)}, {"v": value}, **options)
+
+
+def read(node, database):
+    return [(row.time, row.series, row.field, row.value) for row in node.read(database)]
+
+
+def count_merges(site):
+    return max(len(node.storage.merges) for node in site.nodes)
+
+
+def run_at_once(calls):
+    async def run():
+        return await asyncio.gather(*calls, return_exceptions=True)
+
+    return asyncio.run(run())
+
+
+# --- Any mix of requests
+
+
+def make_request(chance, number, now):
+    """Returns a function that sends the request to a node and a database."""
+    own = f"own{number}"
+    times = [now + chance.randrange(3) + chance.choice([0, 0, 0, -DAY]) for _ in range(chance.randint(1, 5))]
+    hosts = [chance.choice(["a", "b", "c", own]) for _ in times]
+    values = [str(chance.randrange(100)) for _ in times]
+    versions = [chance.choice([None, None, 5]) for _ in times]
+    options = {"min_copies": chance.choice([1] * 8 + [2, 3])}
+    at = chance.randrange(len(times))
+    match chance.choice(["refused", "expired", "deleted", "invalid", "all expired", *[""] * 12]):
+        case "refused":  # Its key is its own, because a storage never sees a row that a joined one overwrites.
+            hosts[at], values[at] = f"refused{number}", REFUSED
+        case "expired":
+            times[at] -= chance.randint(40, 42) * DAY
+        case "all expired":
+            times = [time - 50 * DAY - number for time in times]
+        case "deleted":
+            hosts[at], versions[at] = "gone", 7
+        case "invalid":
+            times[at] = 2**63 - 1
+    series = [f"cpu,host={host}" for host in hosts]
+    match chance.choice(["points", "keyed", "table", "wide", "lines"]):
+        case "points":
+            points = list(map(lambda *row: point(*row[:3], version=row[3]), times, hosts, values, versions))
+            return lambda node, database: node.write_async(database, points, **options)
+        case "keyed":
+            series[at] += chance.choice([""] * 8 + [",a=unsorted"])
+            points = list(map(KeyedPoint, times, series, [{"v": value} for value in values], versions))
+            return lambda node, database: node.write_async(database, points, **options)
+        case "table":
+            columns = {"time": times, "series": series, "field": ["v"] * len(times), "value": values}
+            table = pa.table(columns | {"version": versions})
+            return lambda node, database: node.write_columns_async(database, table, **options)
+        case "wide":
+            cells = [chance.choice([value.strip('"'), value.strip('"'), None]) for value in values]
+            table = pa.table({"time": times, "host": hosts, "v": pa.array(cells, pa.string())})
+            return lambda node, database: node.write_columns_async(database, table, layout=LAYOUT, **options)
+    # Requests on different connections have no order, so these have their own keys.
+    lines = [
+        f"web{number},host={host} v={value} {time}" for host, value, time in zip(hosts, values, times, strict=True)
+    ]
+    body = "\n".join(lines) + chance.choice(["", "", "\n", "\n# comment", '\nm s="open', "\nm\\", "\nm v="])
+    return lambda node, database: asyncio.to_thread(post, node, database, body, options["min_copies"])
+
+
+def post(node, database, body, min_copies=1):
+    response, text = node.request("POST", f"/write?db={database}&min_copies={min_copies}", body)
+    return response.status, text.decode()
+
+
+def describe(answer, database):
+    """Leaves out what differs between two databases."""
+    if isinstance(answer, errors.NotAcknowledged):
+        causes = {(type(cause), str(cause)) for _, cause in answer.failures}
+        answer = str(answer), answer.is_retryable, sorted(map(repr, answer.points)), sorted(map(repr, causes))
+    elif isinstance(answer, errors.EtcdMetaError):
+        answer = type(answer), str(answer)
+    assert not isinstance(answer, Exception), answer
+    return re.sub(r"the version \d+ \(.*?\)", "a version", repr(answer).replace(database, "DB"))
+
+
+@pytest.mark.parametrize("seed", [1, 2, *map(soak, range(3, 40))])
+def test_any_mix_has_the_same_answers_and_rows_as_one_by_one(site, node, now, seed):
+    chance = random.Random(seed)
+    requests = [make_request(chance, number, now) for number in range(50)]
+    alone, joined = (create_database(site, now, shards=1 + seed % 3) for _ in range(2))
+    for database in (alone, joined):
+        node.delete(database, selection=Selection(tags={"host": "gone"}))
+
+    expected = [describe(*run_at_once([send(node, alone)]), alone) for send in requests]
+    answers = run_at_once([send(node, joined) for send in requests])
+    assert [describe(answer, joined) for answer in answers] == expected
+    assert read(node, joined) == read(node, alone)
+    assert len(set(expected)) > 5
+
+
+# --- What is joined
+
+
+@pytest.mark.parametrize("form", ["points", "tables", "threads"])
+def test_a_burst_into_a_new_group_takes_few_merges(site, node, now, form):
+    database, count = site.create_database(replicas=2), 64 if form == "threads" else 1000
+    node.store.read_consistent()
+    if form == "points":
+        answers = run_at_once(node.write_async(database, [point(now, host)]) for host in range(count))
+    elif form == "tables":
+        tables = [pa.table({"time": [now], "host": [host], "v": [1.5]}) for host in range(count)]
+        answers = run_at_once(node.write_columns_async(database, table, layout=LAYOUT) for table in tables)
+    else:
+        threads = [threading.Thread(target=node.write, args=(database, [point(now, host)])) for host in range(count)]
+        answers = [thread.start() for thread in threads]
+        answers = [thread.join() for thread in threads]
+    assert answers == [None] * count
+    assert count_merges(site) < count / 2
+    assert len(read(node, database)) == count
+
+
+def test_a_thousand_connections_get_no_refusal(site, node, now):
+    database = create_database(site, now)
+    connections = [HTTPConnection(node.config.host, timeout=TIMEOUT) for _ in range(1001)]
+    with hold(site, database, now):
+        for host, connection in enumerate(connections):
+            connection.request("POST", f"/write?db={database}", f"cpu,host={host} v=1 {now}")
+    statuses = Counter(connection.getresponse().status for connection in connections)
+    for connection in connections:
+        connection.close()
+    assert statuses == {204: 1001}
+
+
+def test_bad_requests_leave_the_others_joined(site, node, now):
+    database = create_database(site, now)
+    node.delete(database, selection=Selection(tags={"host": "gone"}))
+    bad = [point(now - 40 * DAY), point(now, "gone", version=1), point(2**63)]
+    writes = [[bad[number % 3] if number % 5 == 0 else point(now, number)] for number in range(300)]
+    writes[77] = [point(now, "x", REFUSED)]
+    answers = run_at_once(node.write_async(database, points) for points in writes)
+    assert [number for number, answer in enumerate(answers) if answer] == sorted([*range(0, 300, 5), 77])
+    assert count_merges(site) < 60
+
+
+def test_a_value_on_which_the_storage_fails_harms_only_its_write(site, node, now):
+    database = create_database(site, now)
+    node.write(database, [point(now, "first")])
+
+    async def scenario():
+        values = [FATAL if host == 13 else "1" for host in range(20)]
+        writes = [node.write_async(database, [point(now, *each)], timeout=TIMEOUT) for each in enumerate(values)]
+        tasks = list(map(asyncio.create_task, writes))
+        fatal = tasks.pop(13)
+        await asyncio.gather(*tasks)
+        assert fatal.cancel()
+
+    asyncio.run(scenario())
+    assert len(read(node, database)) == 20
+    assert all(owner.serves for owner in find_shard(site, database, now).owners)
+
+
+def test_lines_without_a_time_keep_their_own(site, node, now):
+    database = create_database(site, now)
+    answers = run_at_once(asyncio.to_thread(post, node, database, f"cpu v={value}") for value in range(30))
+    assert answers == [(204, "")] * 30
+    assert sorted(int(value) for *_, value in read(node, database)) == list(range(30))
+
+
+def test_a_write_is_stored_although_one_that_overwrites_it_is_refused(site, node, now):
+    database = create_database(site, now)
+    writes = [[point(now, "first")], [point(now, value="1")], [point(now, value="2"), point(now, "b", REFUSED)]]
+    answers = run_at_once(node.write_async(database, points) for points in writes)
+    assert [answer is None for answer in answers] == [True, True, False]
+    assert (now, "cpu,host=a", "v", "1") in read(node, database)
+
+
+def test_a_deleted_point_is_refused_although_a_newer_one_has_its_key(site, node, now):
+    database = create_database(site, now)
+    node.delete(database, selection=Selection())
+    writes = [[point(now, "first")], [point(now, version=1)], [point(now, value="2")]]
+    answers = run_at_once(node.write_async(database, points) for points in writes)
+    assert [answer is None for answer in answers] == [True, False, True]
+
+
+def test_no_merge_has_more_than_a_page_or_half_a_write(site, node, now, monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_BYTES", 10_000)
+    database = create_database(site, now)
+    writes = [[point(now + time, host, "1" * 300) for time in range(7)] for host in range(40)]
+    assert run_at_once(node.write_async(database, points) for points in writes) == [None] * 40
+    for rows in (rows for each in site.nodes for rows in each.storage.merges):
+        assert sum(len(row.value) for row in rows) <= 10_000
+        assert set(Counter(row.series for row in rows).values()) == {7}
+
+
+# --- Shards that hang, and callers that leave
+
+
+def find_shard(site, database, now, host="a"):
+    ((route, _),) = site.store.read_consistent().route_all(database, "", [point(now, host)])
+    return route.shard
+
+
+@contextmanager
+def hold(site, database, now):
+    """The merges of the shard of host a wait during the block."""
+    shard_id, release = find_shard(site, database, now).id, threading.Event()
+    for node in site.nodes:
+        node.storage.is_waiting.clear()
+        node.storage.held[shard_id] = release
+    try:
+        yield
+    finally:
+        release.set()
+
+
+def test_a_shard_that_hangs_holds_up_only_the_writes_that_have_points_for_it(site, node, now):
+    database = create_database(site, now, shards=2)
+    stuck_shard = find_shard(site, database, now)
+    free = next(host for host in range(99) if find_shard(site, database, now, host).id != stuck_shard.id)
+
+    def write(time, *hosts):
+        return asyncio.create_task(node.write_async(database, [point(time, host) for host in hosts], timeout=TIMEOUT))
+
+    async def scenario():
+        stuck = []
+        with hold(site, database, now):
+            for time in range(now, now + 10):  # That is more batches than a router sends to a node at a time.
+                stuck += [write(time, "a"), write(time, "a", free)]
+                await asyncio.gather(write(time, free), write(time + HOUR, free))
+            assert not any(task.done() for task in stuck)
+        await asyncio.gather(*stuck)
+
+    asyncio.run(scenario())
+    assert len(read(node, database)) == 30
+
+
+def test_the_others_go_on_when_a_caller_leaves_or_times_out(site, node, now):
+    database = create_database(site, now)
+
+    async def scenario():
+        with hold(site, database, now):
+            tasks = [
+                asyncio.create_task(node.write_async(database, [point(now, host)], timeout=TIMEOUT))
+                for host in range(6)
+            ]
+            hasty = [node.write_async(database, [point(now, f"hasty{host}")], timeout=0.3) for host in range(3)]
+            answers = await asyncio.gather(*hasty, return_exceptions=True)
+            assert [(type(answer), len(answer.points)) for answer in answers] == [(errors.NotAcknowledged, 1)] * 3
+            for host in (0, 1, 3):
+                tasks[host].cancel()
+        await asyncio.gather(*(tasks[host] for host in (2, 4, 5)))
+
+    asyncio.run(scenario())
+    assert {f"cpu,host={host}" for host in (2, 4, 5)} <= {series for _, series, *_ in read(node, database)}
+
+
+# --- One database cannot shut out the others
+
+
+@pytest.mark.parametrize(
+    "limit", ["backlogs.MAX_WRITES", "asking.intake.MAX_BYTES", "owner.write_queue.MAX_WAITING_BYTES"]
+)
+def test_a_flood_of_one_database_leaves_room_for_another(site, node, now, monkeypatch, limit):
+    flooded, quiet = (create_database(site, now) for _ in range(2))
+    body = "\n".join(f"cpu,host=a v=1 {now + time}" for time in range(1000))
+    monkeypatch.setattr(f"etcdmeta.node.{limit}", 5 if limit.endswith("WRITES") else 5 * len(body))
+
+    async def scenario():
+        with hold(site, flooded, now):
+            flood = [site.background.submit(post, node, flooded, body) for _ in range(8)]
+            if "owner" not in limit:
+                status, text = await next(asyncio.as_completed(map(asyncio.wrap_future, flood)))
+                assert (status, f"writes for the database '{flooded}'" in text) == (503, True)
+            assert [post(node, quiet, lines)[0] for lines in (f"cpu v=1 {now}", body)] == [204, 204]
+        assert 204 in [sent.result()[0] for sent in flood]
+
+    asyncio.run(scenario())

@@ -1,0 +1,8 @@
+"""For tests about queues of writes that cannot be joined, such as large ones."""
+
+from etcdmeta.node.data.pages import PageBudget
+
+
+def turn_off_joining(monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.asking.small_writes.MAX_POINTS", 0)
+    monkeypatch.setattr(PageBudget, "count_first_batches", lambda _budget, _batches: 1)
