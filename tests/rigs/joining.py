@@ -5,4 +5,4 @@ from etcdmeta.node.data.pages import PageBudget
 
 def turn_off_joining(monkeypatch):
     monkeypatch.setattr("etcdmeta.node.asking.small_writes.MAX_POINTS", 0)
-    monkeypatch.setattr(PageBudget, "count_first_batches", lambda _budget, _batches: 1)
+    monkeypatch.setattr(PageBudget, "measure", lambda _budget, _batch: 1)

@@ -68,7 +68,7 @@ def test_writes_go_before_a_copy(run, shard_of_copy, monkeypatch):
     async def scenario(shards, storage):
         merge = storage.merge
         storage.merge = lambda shard_id, rows: (merge(shard_id, rows), stored.append(rows[0].time))
-        with storage.hold("merge") as is_held:
+        with storage.hold("merge", only_shard=1) as is_held:
             writes = [asyncio.create_task(shards.merge(1, from_rows(make_rows(1, first=at)))) for at in (1, 2)]
             await asyncio.to_thread(is_held.wait, TIMEOUT)
             copy = asyncio.create_task(shards.merge_copied(shard_of_copy, from_rows(make_rows(1, first=0))))

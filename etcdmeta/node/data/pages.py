@@ -53,17 +53,10 @@ class PageBudget(Enum):
         below_limit: int = pc.less(sizes, int64(self.value * PAGE_BYTES)).true_count
         return min(below_limit + 1, len(batch))
 
-    def count_first_batches(self, batches: Sequence[Batch]) -> int:
-        """Returns how many whole batches fit into one page. The first one always does."""
-        if len(batches) <= 1:
-            return len(batches)
-        rows = size = 0
-        for count, batch in enumerate(batches):
-            rows += len(batch)
-            size += pc.sum(self._measure_rows(batch), min_count=0).as_py()
-            if count and (rows > MAX_PAGE_ROWS or size > self.value * PAGE_BYTES):
-                return count
-        return len(batches)
+    def measure(self, batch: Batch) -> float:
+        """Returns how much of a page the rows fill. A whole page is 1."""
+        size: int = pc.sum(self._measure_rows(batch), min_count=0).as_py()
+        return max(len(batch) / MAX_PAGE_ROWS, size / (self.value * PAGE_BYTES))
 
     def _surely_fits(self, batch: Batch) -> bool:
         """Saves measuring a few small rows. No name is larger than the batch's memory, and nor are all its values."""

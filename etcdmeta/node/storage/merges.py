@@ -28,6 +28,24 @@ class _Write:
     call: HangTimer[None] | None = None
 
 
+@dataclass(slots=True, eq=False)
+class _Page:
+    """The writes of one call. ``share``: how much of a page they fill; it is measured only once another one comes."""
+
+    writes: list[_Write]
+    share: float | None = None
+
+    def try_to_add(self, write: _Write, budget: PageBudget) -> bool:
+        if self.share is None:
+            self.share = sum(budget.measure(own.rows) for own in self.writes)
+        share = self.share + budget.measure(write.rows)
+        if share > 1:
+            return False
+        self.writes.append(write)
+        self.share = share
+        return True
+
+
 class JoinedMerges:
     """Belongs to one event loop. No write waits for others to come: a call takes those that are there at its turn.
 
@@ -44,15 +62,17 @@ class JoinedMerges:
         self._calls = calls
         self._store = store
         self._find_budget = find_budget
-        self._open: dict[int, list[_Write]] = {}
-        """By shard id, the writes of a call that still waits for its turn, and takes further ones."""
+        self._open: dict[int, _Page] = {}
+        """By shard id, the newest page that still waits for its turn."""
         self._tasks: set[asyncio.Task[None]] = set()
         """Keeps references to them, as asyncio requires."""
 
     async def merge(self, shard_id: int, rows: Batch) -> None:
         """Returns or raises what `StorageCalls.run` would for these rows alone, and is cancelled in the same way."""
         write = _Write(rows)
-        self._add(shard_id, [write])
+        page = self._open.get(shard_id)
+        if page is None or not page.try_to_add(write, self._find_budget(shard_id)):
+            self._open[shard_id] = self._begin(shard_id, [write])
         try:
             await write.result
         except asyncio.CancelledError:
@@ -60,62 +80,47 @@ class JoinedMerges:
                 await outlast(write.call)
             raise
 
-    def _add(self, shard_id: int, writes: list[_Write]) -> None:
-        """Lets the writes join the shard's next call."""
-        if shard_id in self._open:
-            self._open[shard_id] += writes
-        else:
-            self._open[shard_id] = writes
-            self._begin(shard_id, writes)
-
-    def _begin(self, shard_id: int, writes: list[_Write]) -> None:
-        task = asyncio.create_task(self._run(shard_id, writes))
+    def _begin(self, shard_id: int, writes: list[_Write]) -> _Page:
+        page = _Page(writes)
+        task = asyncio.create_task(self._run(shard_id, page))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return page
 
-    async def _run(self, shard_id: int, writes: list[_Write]) -> None:
+    async def _run(self, shard_id: int, page: _Page) -> None:
+        turn = Call("merge", shard_id, Purpose.WRITE)
         try:
-            page = await self._take_page(shard_id, writes)
+            await self._calls.take_turn(turn)
         except EtcdMetaError as refusal:
-            _end(writes, refusal)
+            _end(page.writes, refusal)
             return
-        if not page:
-            return
+        finally:
+            if self._open.get(shard_id) is page:
+                del self._open[shard_id]
+        if writes := [write for write in page.writes if not write.result.done()]:
+            await self._store_in_turn(shard_id, writes)
+        else:
+            self._calls.end_turn(turn)
+
+    async def _store_in_turn(self, shard_id: int, writes: list[_Write]) -> None:
         try:
-            await self._call(shard_id, page)
+            await self._call(shard_id, writes)
         except Exception as error:  # noqa: BLE001 - the callers raise it
-            if len(page) == 1:
-                _end(page, error)
+            if len(writes) == 1:
+                _end(writes, error)
                 return
             # The rows of any one write may be the cause. An error for the others would get this owner marked.
-            middle = len(page) // 2
-            self._begin(shard_id, page[:middle])
-            self._begin(shard_id, page[middle:])
+            middle = len(writes) // 2
+            self._begin(shard_id, writes[:middle])
+            self._begin(shard_id, writes[middle:])
         else:
-            _end(page, None)
+            _end(writes, None)
 
-    async def _take_page(self, shard_id: int, writes: list[_Write]) -> list[_Write]:
-        """Waits for the shard's turn, and returns the writes that fit into one call. Without any, it ends the turn."""
-        call = Call("merge", shard_id, Purpose.WRITE)
-        try:
-            await self._calls.take_turn(call)
-        finally:
-            if self._open.get(shard_id) is writes:
-                del self._open[shard_id]
-        waiting = [write for write in writes if not write.result.done()]
-        if not waiting:
-            self._calls.end_turn(call)
-            return []
-        count = self._find_budget(shard_id).count_first_batches([write.rows for write in waiting])
-        if rest := waiting[count:]:
-            self._add(shard_id, rest)
-        return waiting[:count]
-
-    async def _call(self, shard_id: int, page: Sequence[_Write]) -> None:
-        batches = [write.rows for write in page]
+    async def _call(self, shard_id: int, writes: Sequence[_Write]) -> None:
+        batches = [write.rows for write in writes]
         call = make_merge_call(shard_id, batches, Purpose.WRITE)
         timer = self._calls.start(call, partial(self._store, shard_id, batches))
-        for write in page:
+        for write in writes:
             write.call = timer
         await self._calls.finish(call, timer)
 
