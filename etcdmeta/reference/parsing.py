@@ -15,7 +15,7 @@ from etcdmeta.node import DataPoint, KeyedPoint
 from etcdmeta.node.data.batches import int64
 from etcdmeta.node.data.points import MAX_POINT_BYTES, convert_points
 from etcdmeta.reference.line_protocol import PlainParser, TimeScale
-from etcdmeta.reference.simple_lines import PARSED_SCHEMA, SimpleLines, parse_simple_lines
+from etcdmeta.reference.simple_lines import PARSED_SCHEMA, SimpleLines, parse_few_simple_lines, parse_simple_lines
 
 MAX_ROWS_BYTES = 250_000_000
 MAX_GROWTH = 1000
@@ -47,7 +47,7 @@ def is_short(body: bytes) -> bool:
 
 def parse_short(body: bytes, scale: TimeScale) -> list[KeyedPoint]:
     """Returns objects, because a node converts those of many requests together. Raises `PointsRefused`."""
-    return list(_add_keys(PlainParser(body, scale).read_points(0, len(body))))
+    return parse_few_simple_lines(body, scale) or list(_add_keys(PlainParser(body, scale).read_points(0, len(body))))
 
 
 def parse_pieces(body: bytes, scale: TimeScale) -> Iterator[pa.RecordBatch]:

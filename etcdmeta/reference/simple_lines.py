@@ -1,4 +1,4 @@
-"""The fast parser, which reads all *simple* lines of a text at once, with Arrow.
+"""The fast parser, which reads all *simple* lines of a text at once, with Arrow, or those of a short one with Python.
 
 A simple line is valid, has single spaces, no backslash outside of strings, and no quote or line end inside of them.
 Nearly all lines are like that. This module refuses nothing: it leaves each doubtful line to `line_protocol`.
@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import int64
 from etcdmeta.node.data.points import POINT_SCHEMA
+from etcdmeta.node.data.rows import KeyedPoint
 from etcdmeta.node.data.series_memo import SeriesMemo
 from etcdmeta.reference.line_protocol import MAX_POINT_FIELDS, TimeScale
 
@@ -34,6 +35,10 @@ _FLOAT = rf"-?(?:{_DIGITS}(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9][0-9]?)?"
 _STRING = r'"(?:[^\\"\r]|\\[^"\r])*"'
 _FIELD = rf'[^\\,= "\t\r]+=(?:-?{_DIGITS}i|{_DIGITS}u|{_FLOAT}|{_STRING}|true|True|TRUE|false|False|FALSE|[tTfF])'
 _FIELDS_AND_TIME = rf"^{_FIELD}(?:,{_FIELD})*(?: -?{_DIGITS})?$"
+_WHOLE_FIELD = rf"(?>{_FIELD}(?![^, \t\r]))"
+"""Unlike Arrow's patterns, those of Python would try every way to match all earlier fields before they fail."""
+_REST_OF_LINE = re.compile(rf"(?P<fields>{_WHOLE_FIELD}(?:,{_WHOLE_FIELD})*+)(?: (?P<time>-?{_DIGITS}))?[ \t\r]*+")
+_NAME_AND_VALUE = re.compile(r'([^=]++)=("[^"]*+"|[^,]*+),?')
 _SERIES = re.compile(r"(?![#\t\r\0\ufeff])[^\\,=]++(?:,[^\\,=]++=[^\\,=]++)*+")
 
 _EVEN_BITS, _ODD_BITS = b"\x55", b"\xaa"
@@ -74,6 +79,25 @@ def parse_simple_lines(body: bytes, start: int, end: int, scale: TimeScale) -> S
     columns = [pc.multiply(units, int64(scale.unit)), _look_up(keys, series.indices), fields]
     points = _keep(pa.RecordBatch.from_arrays(columns, schema=PARSED_SCHEMA), is_simple)
     return SimpleLines(points, lines["start"].filter(is_simple), lines["end"].filter(is_simple))
+
+
+def parse_few_simple_lines(body: bytes, scale: TimeScale) -> list[KeyedPoint] | None:
+    """Parses a body that is too short for Arrow. Returns None unless all of its lines are simple."""
+    try:
+        lines = body.decode().split("\n")
+    except UnicodeDecodeError:
+        return None
+    points = []
+    for line in filter(None, lines):
+        series, _, rest = line.partition(" ")
+        key, parts = _series_keys[series], _REST_OF_LINE.fullmatch(rest)
+        if key is None or parts is None:
+            return None
+        time = scale.unit * int(parts["time"] or scale.default)
+        if not MIN_TIME <= time < MAX_TIME:
+            return None
+        points.append(KeyedPoint(time, key, dict(_NAME_AND_VALUE.findall(parts["fields"]))))
+    return points
 
 
 # --- Lines

@@ -11,7 +11,7 @@ from etcdmeta.model.routing import series_key
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.reference import parsing
 from etcdmeta.reference.line_protocol import PRECISIONS, TimeScale, parse
-from etcdmeta.reference.simple_lines import parse_simple_lines
+from etcdmeta.reference.simple_lines import parse_few_simple_lines, parse_simple_lines
 from tests.sizes import examples
 
 NOW = 1767225600123456789
@@ -74,6 +74,11 @@ def read_fast(body, precision):
         yield from piece.to_pylist()
 
 
+def read_short(body, precision):
+    for point in parsing.parse_short(body, TimeScale.from_precision(precision, NOW)):
+        yield {"time": point.time, "series": point.series, "fields": list(point.fields.items())}
+
+
 def find_outcome(points):
     try:
         return list(points)
@@ -83,8 +88,10 @@ def find_outcome(points):
 
 def compare(text, precision="ns", piece_bytes=100_000):
     body = text.encode(errors="surrogateescape")
+    expected = find_outcome(read_plainly(body, precision))
     with patch.multiple(parsing, _MIN_FAST_BYTES=0, _PIECE_BYTES=piece_bytes):
-        assert find_outcome(read_fast(body, precision)) == find_outcome(read_plainly(body, precision)), body
+        assert find_outcome(read_fast(body, precision)) == expected, body
+    assert find_outcome(read_short(body, precision)) == expected, body
 
 
 @settings(max_examples=examples(500))
@@ -117,3 +124,8 @@ def test_usual_lines_do_not_need_the_plain_parser():
     lines = [f"m,z=1,a=ü v={value},w=1{time}{end}" for value in VALUES for time in [*TIMES, f" {NOW}"] for end in ENDS]
     body = "".join(lines).encode()
     assert len(parse_simple_lines(body, 0, len(body), TimeScale(1, NOW)).points) == len(lines)
+    assert len(parse_few_simple_lines(body.replace(b"# v=1", b""), TimeScale(1, NOW))) == len(lines)
+
+
+def test_a_mistake_behind_many_numbers_is_found_without_trying_all_their_readings():
+    compare("m " + ",".join(f"v{number}=12" for number in range(300)) + "x")

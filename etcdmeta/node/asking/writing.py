@@ -102,7 +102,7 @@ class PointWriter:
 
     async def _write_small(self, source: PointSource, write: SmallWrite, options: WriteOptions) -> Outcome | None:
         """See `JoinQueue.join`."""
-        write_alone = partial(self._write_alone, source, write.first_version, options, has_turn=True)
+        write_alone = partial(self._write_alone, source, write.first_version, options, is_lone=True)
         try:
             outcome = await self._queue.join(write, options, write_alone)
         except NodeBusy as refusal:
@@ -123,12 +123,15 @@ class PointWriter:
     # --- Writes that are alone
 
     async def _write_alone(
-        self, source: PointSource, first_version: int, options: WriteOptions, *, has_turn: bool = False
+        self, source: PointSource, first_version: int, options: WriteOptions, *, is_lone: bool = False
     ) -> Outcome:
+        """``is_lone``: it is a small write that has waited in the queue, and has found no others there."""
         outcome, pieces = Outcome(), read_pieces(source)
-        while piece := await self._threads.run(next, pieces, None):
+        # Many writes that could not be joined come at once, and would hold up the loop together.
+        is_quick = is_lone and source.is_tiny()
+        while piece := next(pieces, None) if is_quick else await self._threads.run(next, pieces, None):
             piece.number_versions(first_version + piece.start)
-            await self._write_piece(piece, options, outcome, has_turn=has_turn)
+            await self._write_piece(piece, options, outcome, is_lone=is_lone, is_quick=is_quick)
             if outcome.stopped_by is not None or piece.end == source.total:
                 break
         return outcome
@@ -155,7 +158,7 @@ class PointWriter:
             raise error
 
     async def _write_piece(
-        self, piece: Piece, options: WriteOptions, outcome: Outcome, *, has_turn: bool = False
+        self, piece: Piece, options: WriteOptions, outcome: Outcome, *, is_lone: bool = False, is_quick: bool = False
     ) -> None:
         outcome.begin_piece(piece.end)
         has_removed_expired = False
@@ -165,8 +168,9 @@ class PointWriter:
                 outcome.add_failure(expired, outcome.expiry)
                 has_removed_expired = True
             policy = self._find_policy(options)
-            batch = await self._threads.run(piece.take_batch, policy, self._choose_budget())
-            await self._write_batch(piece, batch, policy, options, outcome, has_turn=has_turn)
+            take_batch = partial(piece.take_batch, policy, self._choose_budget())
+            batch = take_batch() if is_quick else await self._threads.run(take_batch)
+            await self._write_batch(piece, batch, policy, options, outcome, has_turn=is_lone)
             if not piece.unsent:
                 break
         if outcome.stopped_by is not None:

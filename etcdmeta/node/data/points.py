@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import accumulate, chain
+from itertools import accumulate, chain, islice
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -23,6 +23,8 @@ POINT_SCHEMA = pa.schema(
 MAX_POINT_BYTES = 64_000_000
 """Of the texts in a point's rows. Even if JSON must escape each character, they stay below the limit of the wire."""
 _PIECE_BYTES = 32_000_000
+_TINY_TEXTS = 200
+_TINY_CHARACTERS = 10_000
 _EXCERPT_CHARACTERS = 200
 _BACKSLASH = ord("\\")
 
@@ -35,11 +37,14 @@ class PointSource(NamedTuple):
 
     ``total`` is the number of points. It is None for a stream, which can be read only once. ``count_taken`` then
     says how many points the stream has given away, which may be more than the pieces so far have.
+
+    If the source ``is_tiny``, reading it takes less time than passing that work to a thread.
     """
 
     read: Callable[[], Iterator[pa.RecordBatch]]
     total: int | None
     count_taken: Callable[[], int] = lambda: 0
+    is_tiny: Callable[[], bool] = lambda: False
 
 
 def open_points(points: Sequence[AnyPoint]) -> PointSource:
@@ -51,7 +56,24 @@ def open_points(points: Sequence[AnyPoint]) -> PointSource:
             pieces.extend(list(map(convert_points, _check_points(points))))
         yield from pieces
 
-    return PointSource(read, len(points))
+    return PointSource(read, len(points), is_tiny=partial(_are_tiny, points))
+
+
+def _are_tiny(points: Sequence[AnyPoint]) -> bool:
+    """Looks at few texts, however many there are."""
+    texts = chain.from_iterable(map(_iterate_texts, points))
+    try:
+        sizes = list(map(len, islice(texts, _TINY_TEXTS)))
+    except (TypeError, AttributeError):  # The check of the points explains it.
+        return False
+    return len(sizes) < _TINY_TEXTS and sum(sizes) < _TINY_CHARACTERS
+
+
+def _iterate_texts(point: AnyPoint) -> Iterator[str]:
+    fields = chain(point.fields, point.fields.values())
+    if isinstance(point, KeyedPoint):
+        return chain([point.series], fields)
+    return chain([point.measurement], point.tags, point.tags.values(), fields)
 
 
 def convert_points(points: Sequence[AnyPoint]) -> pa.RecordBatch:
