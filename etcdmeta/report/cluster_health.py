@@ -179,7 +179,7 @@ def count_nodes(snapshot: Snapshot, now: int) -> NodeCounts:
         unchecked,
         clocks,
         busy=find_busy_nodes(snapshot),
-        busy_items=list_busy_nodes(snapshot),
+        busy_items=tuple(list_busy_nodes(snapshot)),
     )
 
 
