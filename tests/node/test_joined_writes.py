@@ -3,8 +3,10 @@
 import asyncio
 import random
 import re
+import resource
 import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from http.client import HTTPConnection
 
@@ -12,6 +14,7 @@ import pyarrow as pa
 import pytest
 
 from etcdmeta import errors
+from etcdmeta.agent.service.server import raise_open_files
 from etcdmeta.node import DataPoint, KeyedPoint, Selection, TableLayout
 from etcdmeta.node.data.batches import to_rows
 from etcdmeta.reference.front import make_routes
@@ -59,9 +62,12 @@ class PickyColumns(Picky, ParquetStorage):
 
 @pytest.fixture(scope="module", params=[PickyRows, PickyColumns])
 def shared_site(request, etcd_cluster, tmp_path_factory):
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    raise_open_files(8192)  # A port's limit is a part of the one at its start.
     with shared_rig(etcd_cluster, tmp_path_factory, page_rows=2000) as site:
         site.start_nodes(2, storage=request.param, routes=make_routes, verify_every=None)
         yield site
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 @pytest.fixture
@@ -201,14 +207,20 @@ def test_a_burst_into_a_new_group_takes_few_merges(site, node, now, form):
         tables = [pa.table({"time": [now], "host": [host], "v": [1.5]}) for host in range(count)]
         answers = run_at_once(node.write_columns_async(database, table, layout=LAYOUT) for table in tables)
     else:
-        threads = [threading.Thread(target=node.write, args=(database, [point(now, host)])) for host in range(count)]
-        answers = [thread.start() for thread in threads]
-        answers = [thread.join() for thread in threads]
+        together = threading.Barrier(count)
+
+        def write(host):
+            together.wait(TIMEOUT)
+            return node.write(database, [point(now, host)])
+
+        with ThreadPoolExecutor(count) as threads:
+            answers = list(threads.map(write, range(count)))
     assert answers == [None] * count
     assert count_merges(site) < count / 2
     assert len(read(node, database)) == count
 
 
+@pytest.mark.long
 def test_a_thousand_connections_get_no_refusal(site, node, now):
     database = create_database(site, now)
     connections = [HTTPConnection(node.config.host, timeout=TIMEOUT) for _ in range(1001)]
