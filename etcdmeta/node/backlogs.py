@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from etcdmeta.errors import NodeBusy
@@ -23,10 +25,12 @@ class Sender(NamedTuple):
     name: str | int
     is_small: bool = False
 
-    def describe(self) -> str:
-        if isinstance(self.name, int):
-            return f"writes for shard {self.name}"
-        return f"writes for the database {self.name!r}" if self.name else "writes"
+    def describe_part(self, amount: int) -> str:
+        """Continues a text about all writes. It names no other sender, because any client may get it."""
+        if not self.name or not amount:
+            return ""
+        whom = f"shard {self.name}" if isinstance(self.name, int) else f"the database {self.name!r}"
+        return f", {amount:,} of them for {whom}"
 
 
 class Place(NamedTuple):
@@ -67,6 +71,18 @@ class Backlogs:
         if not backlog:
             del self._backlogs[place.sender]
 
+    @contextmanager
+    def holding(self, sender: Sender, size: int = 0) -> Iterator[None]:
+        """Has a write of ``size`` bytes in the backlog during the block."""
+        place, is_finished = self.add(sender), False
+        self.count_bytes(sender, size)
+        try:
+            yield
+            is_finished = True
+        finally:
+            self.count_bytes(sender, -size)
+            self.remove(place, is_finished=is_finished)
+
     def count_bytes(self, sender: Sender, more_bytes: int) -> None:
         """A negative number gives bytes back."""
         self._bytes.add(sender, more_bytes)
@@ -76,14 +92,16 @@ class Backlogs:
         backlog = self._backlogs.get(sender)
         waits_too_long = backlog is not None and _waits_too_long(sender, backlog, max_wait)
         if waits_too_long or not self._writes.has_room(sender, MAX_WRITES):
-            return make_busy_error(node_id, f"{self._writes.count(sender):,} {sender.describe()} are waiting")
+            own, total = self._writes.count(sender), self._writes.total
+            return make_busy_error(node_id, f"{total:,} writes are waiting{sender.describe_part(own)}")
         return None
 
     def find_refusal_of_bytes(self, sender: Sender, node_id: int, max_bytes: int) -> NodeBusy | None:
         """Returns the error for more bytes, or None if there is room for them."""
         if self._bytes.has_room(sender, max_bytes):
             return None
-        return make_busy_error(node_id, f"its {sender.describe()} have {self._bytes.count(sender):,} bytes")
+        own, total = self._bytes.count(sender), self._bytes.total
+        return make_busy_error(node_id, f"its writes have {total:,} bytes{sender.describe_part(own)}")
 
 
 def _waits_too_long(sender: Sender, backlog: Backlog, max_wait: float) -> bool:

@@ -545,8 +545,8 @@ class DatabaseNode(Agent):
 
         router = BatchRouter(AsyncMetaStore(store), send, node_id, self._times.send_timeout)
         versions = Versions(self._clock.version_time)
-        choose_budget = peers.known.choose_write_budget
-        writer = PointWriter(store, node_id, router, versions, choose_budget, self._node_metrics.count_written)
+        admit, choose_budget = partial(self._intake.admit_call, node_id), peers.known.choose_write_budget
+        writer = PointWriter(store, router, versions, admit, choose_budget, self._node_metrics.count_written)
         parts.callback(writer.close)
         calls = LoopCalls()
         parts.push_async_callback(calls.close, self._times.drain)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractAsyncContextManager
 from typing import Generic
 
 from etcdmeta import clock
@@ -27,16 +29,6 @@ from etcdmeta.threads import Threads
 _MAX_WAITING_THREADS = 32
 
 
-class Slots(dict[int, asyncio.Semaphore]):
-    """Limits the sends to each node that run at the same time."""
-
-    def __init__(self, sends_per_node: int = DEFAULT_SENDS_PER_NODE) -> None:
-        self._sends_per_node = sends_per_node
-
-    def __missing__(self, node_id: int) -> asyncio.Semaphore:
-        return self.setdefault(node_id, asyncio.Semaphore(self._sends_per_node))
-
-
 class AsyncRouter(Generic[P]):
     """A `Router` for one event loop. ``send`` is a coroutine function, and is cancelled when it is no longer needed.
 
@@ -57,7 +49,7 @@ class AsyncRouter(Generic[P]):
         self._send: Callable[[Destination, list[P]], Awaitable[object]] = send
         self._shard_finder = ShardFinder(local_node)
         self._monitor = SendMonitor(send_timeout)
-        self._slots = Slots(sends_per_node)
+        self._slots: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(sends_per_node))
         self._threads = Threads("router", _MAX_WAITING_THREADS)
 
     async def write(
@@ -82,7 +74,7 @@ class AsyncRouter(Generic[P]):
         write = Write(
             self._store.sync, self._monitor, database, policy, points, min_copies, timeout, series, split, route
         )
-        await self._run_rounds(write, self._slots)
+        await self._run_rounds(write)
 
     async def shards_between(
         self,
@@ -103,27 +95,30 @@ class AsyncRouter(Generic[P]):
         """See `Router.note_progress`."""
         self._monitor.on_report(to, stored)
 
-    async def _run_rounds(self, write: Write[P], slots: Slots) -> None:
+    async def _run_rounds(self, write: Write[P]) -> None:
         running: dict[asyncio.Task[None], Send[P]] = {}
         try:
-            await self._run_round(write, slots, running)
+            await self._run_round(write, running)
             while write.end_round() and await self._update_metadata(write):
-                await self._run_round(write, slots, running)
+                await self._run_round(write, running)
         finally:
             write.abandon_sends()
             _cancel_abandoned(running)
         write.finish()
 
-    async def _run_round(self, write: Write[P], slots: Slots, running: dict[asyncio.Task[None], Send[P]]) -> None:
-        running |= {asyncio.create_task(self._run(send, slots)): send for send in write.begin_round()}
+    async def _run_round(self, write: Write[P], running: dict[asyncio.Task[None], Send[P]]) -> None:
+        running |= {asyncio.create_task(self._run(send)): send for send in write.begin_round()}
         _cancel_abandoned(running)
         while (seconds := write.seconds_to_wait()) > 0:
             done, _ = await asyncio.wait(running, timeout=seconds)
             for task in done:
                 del running[task]
 
-    async def _run(self, send: Send[P], slots: Slots) -> None:
-        async with slots[send.to.node_id]:
+    def _take_slot(self, to: Destination) -> AbstractAsyncContextManager[None]:
+        return self._slots[to.node_id]
+
+    async def _run(self, send: Send[P]) -> None:
+        async with self._take_slot(send.to):
             while not send.is_abandoned:
                 with self._monitor.calling(send):
                     self._monitor.on_return(send, await self._send(send.to, send.points))

@@ -30,13 +30,13 @@ class Writers:
 
     def __init__(self, seconds=BATCH_SECONDS):
         self.batches = []
-        self.queue = join_queue.JoinQueue(1, self._write_joined)
+        self.queue = join_queue.JoinQueue(self._write_joined)
         self._seconds = seconds
 
     async def write(self, options=OPTIONS):
         """Returns the latency."""
         began = clock.monotonic()
-        await self.queue.join(SmallWrite([], 1, 0), options, self._write_alone)
+        await self.queue.join(SmallWrite([], 1, 0, options), self._write_alone)
         return clock.monotonic() - began
 
     async def _write_alone(self, size=1):
@@ -44,7 +44,7 @@ class Writers:
         await asyncio.sleep(self._seconds)
         return Outcome()
 
-    async def _write_joined(self, writes, _options):
+    async def _write_joined(self, writes):
         outcome = await self._write_alone(len(writes))
         for write in writes:
             write.outcome.set_result(outcome)
@@ -94,20 +94,11 @@ def test_writes_with_other_options_are_not_joined(change):
     run(scenario)
 
 
-def test_large_batches_take_turns_and_are_refused_within_their_timeout():
+def test_writes_with_nearly_the_same_timeout_are_joined():
     async def scenario():
-        queue, timeouts = Writers().queue, []
-
-        async def write(options):
-            async with queue.taking_turn(options) as remaining:
-                timeouts.append(remaining.timeout)
-                await asyncio.sleep(0.5)
-
-        hasty, other = OPTIONS._replace(timeout=0.1), OPTIONS._replace(database="other")
-        calls = map(write, [*[OPTIONS] * (join_queue.TURNS + 1), other, hasty])
-        *_, refusal = await asyncio.gather(*calls, return_exceptions=True)
-        assert isinstance(refusal, errors.NodeBusy)
-        assert timeouts == pytest.approx([10] * (join_queue.TURNS + 1) + [9.5])
+        writers = Writers()
+        await asyncio.gather(*(writers.write(OPTIONS._replace(timeout=10 - number / 1000)) for number in range(100)))
+        assert writers.batches == [1, 99]
 
     run(scenario)
 
@@ -123,7 +114,7 @@ def test_only_the_sender_whose_writes_wait_too_long_is_refused(simulated_clock, 
     for place in places[:10]:
         simulated_clock.now += 0.3
         backlogs.remove(place, is_finished=True)
-    assert "30 writes for the database 'slow'" in backlogs.find_refusal(slow, 1).message
+    assert "31 writes are waiting, 30 of them for the database 'slow'" in backlogs.find_refusal(slow, 1).message
     assert backlogs.find_refusal(other, 1) is None
 
 

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from http.client import HTTPConnection
 
+import polars as pl
 import pyarrow as pa
 import pytest
 
@@ -36,9 +37,10 @@ class Picky:
 
     def __init__(self, folder):
         super().__init__(folder)
-        self.merges, self.held, self.is_waiting = [], {}, threading.Event()
+        self.merges, self.calls, self.held, self.is_waiting = [], 0, {}, threading.Event()
 
     def merge(self, shard_id, rows):
+        self.calls += 1
         listed = to_rows(rows) if isinstance(rows, pa.RecordBatch) else rows
         if (release := self.held.get(shard_id)) is not None:
             self.is_waiting.set()
@@ -86,6 +88,12 @@ def node(site):
 def now(node):
     """Noon of yesterday, so that the points near it have one group."""
     return node.now() // DAY * DAY - 12 * HOUR
+
+
+@pytest.fixture
+def _patience(monkeypatch):
+    """For tests that count merges. On a busy machine, a batch would not wait for the previous one."""
+    monkeypatch.setattr("etcdmeta.node.asking.join_queue.PATIENCE_SECONDS", TIMEOUT)
 
 
 def create_database(site, now, *, replicas=2, shards=1):
@@ -198,6 +206,7 @@ def test_any_mix_has_the_same_answers_and_rows_as_one_by_one(site, node, now, se
 
 
 @pytest.mark.parametrize("form", ["points", "tables", "threads"])
+@pytest.mark.usefixtures("_patience")
 def test_a_burst_into_a_new_group_takes_few_merges(site, node, now, form):
     database, count = site.create_database(replicas=2), 64 if form == "threads" else 1000
     node.store.read_consistent()
@@ -233,6 +242,7 @@ def test_a_thousand_connections_get_no_refusal(site, node, now):
     assert statuses == {204: 1001}
 
 
+@pytest.mark.usefixtures("_patience")
 def test_bad_requests_leave_the_others_joined(site, node, now):
     database = create_database(site, now)
     node.delete(database, selection=Selection(tags={"host": "gone"}))
@@ -242,6 +252,31 @@ def test_bad_requests_leave_the_others_joined(site, node, now):
     answers = run_at_once(node.write_async(database, points) for points in writes)
     assert [number for number, answer in enumerate(answers) if answer] == sorted([*range(0, 300, 5), 77])
     assert count_merges(site) < 60
+
+
+@pytest.mark.usefixtures("_patience")
+def test_many_refused_writes_cost_fewer_calls_than_no_joining(site, node, now):
+    database, values = create_database(site, now), [REFUSED if host % 16 == 5 else "1" for host in range(128)]
+    node.storage.calls = 0
+    answers = run_at_once(node.write_async(database, [point(now, *each)]) for each in enumerate(values))
+    assert [answer and answer.is_retryable for answer in answers] == [None if v == "1" else False for v in values]
+    assert node.storage.calls < 100
+
+
+def test_a_caller_that_changes_its_frame_does_not_harm_the_others(site, node, now):
+    database = create_database(site, now)
+    frames = [pl.DataFrame({"time": [now], "host": [host], "v": [1]}) for host in range(4)]
+
+    async def scenario():
+        with hold(site, database, now):
+            writes = [node.write_columns_async(database, frame, layout=LAYOUT, timeout=TIMEOUT) for frame in frames]
+            tasks = list(map(asyncio.create_task, writes))
+            await asyncio.to_thread(node.storage.is_waiting.wait, TIMEOUT)
+            frames[2].extend(frames[2].with_columns(host=pl.col("host") + 10))
+        await asyncio.gather(*tasks)
+
+    asyncio.run(scenario())
+    assert {f"cpu,host={host}" for host in range(4)} <= {series for _, series, *_ in read(node, database)}
 
 
 def test_a_value_on_which_the_storage_fails_harms_only_its_write(site, node, now):
@@ -329,6 +364,8 @@ def test_a_shard_that_hangs_holds_up_only_the_writes_that_have_points_for_it(sit
             for time in range(now, now + 10):  # That is more batches than a router sends to a node at a time.
                 stuck += [write(time, "a"), write(time, "a", free)]
                 await asyncio.gather(write(time, free), write(time + HOUR, free))
+            stuck += [write(now, *["a"] * 501) for _ in range(40)]
+            await write(now, *[free] * 501)
             assert not any(task.done() for task in stuck)
         await asyncio.gather(*stuck)
 
@@ -372,7 +409,7 @@ def test_a_flood_of_one_database_leaves_room_for_another(site, node, now, monkey
             flood = [site.background.submit(post, node, flooded, body) for _ in range(8)]
             if "owner" not in limit:
                 status, text = await next(asyncio.as_completed(map(asyncio.wrap_future, flood)))
-                assert (status, f"writes for the database '{flooded}'" in text) == (503, True)
+                assert (status, f"of them for the database '{flooded}'" in text) == (503, True)
             assert [post(node, quiet, lines)[0] for lines in (f"cpu v=1 {now}", body)] == [204, 204]
         assert 204 in [sent.result()[0] for sent in flood]
 

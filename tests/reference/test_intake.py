@@ -126,5 +126,5 @@ def test_arriving_bodies_are_bounded_but_small_ones_pass():
         with pytest.raises(NodeBusy):
             receive(queue, chunk, chunk)
         assert receive(queue, chunk) == chunk
-        with queue.admit(1, MEGABYTE):
+        with queue.admit(1, 2 * intake.MAX_BYTES):
             assert receive(queue, b"m v=1") == b"m v=1"

@@ -1,18 +1,24 @@
-"""`BatchRouter`: the router of a node, whose writes have already waited in its `JoinQueue`."""
+"""`BatchRouter`: the router of a node, whose writes its intake has admitted."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from operator import attrgetter
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
 from etcdmeta.replication import AsyncRouter, Destination
-from etcdmeta.replication.async_router import Slots
-from etcdmeta.replication.sends import SendMonitor
+from etcdmeta.replication.sends import DEFAULT_SENDS_PER_NODE, SendMonitor
 from etcdmeta.replication.write import Write
 from etcdmeta.store.async_store import AsyncMetaStore
+
+_SENDS_PER_SHARD = DEFAULT_SENDS_PER_NODE
+_SENDS_PER_NODE = 4 * _SENDS_PER_SHARD
+"""Each needs a connection. A shard that hangs, or one that is flooded, leaves most of them to the others."""
 
 
 class WriteOptions(NamedTuple):
@@ -25,7 +31,7 @@ class WriteOptions(NamedTuple):
 
 
 class BatchRouter(AsyncRouter[RoutedRows]):
-    """Refuses no batch, and lets none wait for another. A shard that hangs would hold up those for all other shards."""
+    """Refuses no batch, because it could not tell the databases apart. A send waits behind those for its own shard."""
 
     def __init__(
         self,
@@ -34,19 +40,20 @@ class BatchRouter(AsyncRouter[RoutedRows]):
         local_node: int,
         send_timeout: float,
     ) -> None:
-        super().__init__(store, send, local_node=local_node, send_timeout=send_timeout)
+        super().__init__(store, send, local_node=local_node, send_timeout=send_timeout, sends_per_node=_SENDS_PER_NODE)
         self._monitor = SendMonitor(send_timeout, refuses_writes=False)
+        self._slots_of_shards = WeakValueDictionary[tuple[int, int], asyncio.Semaphore]()
+        """By the ids of the owner and the shard, while a send has one or waits for one."""
 
     async def write_parts(
         self,
         parts: list[RoutedRows],
         options: WriteOptions,
-        slots: Slots,
         *,
         split: Callable[[PolicyView, list[RoutedRows]], list[RoutedRows]] = split_parts,
         is_patient: bool = True,
     ) -> None:
-        """Like `write`. ``slots`` belong to the batch, and limit its connections. For ``is_patient``, see `Write`."""
+        """Like `write`. For ``is_patient``, see `Write`."""
         write = Write(
             self._store.sync,
             self._monitor,
@@ -59,4 +66,12 @@ class BatchRouter(AsyncRouter[RoutedRows]):
             split=split,
             is_patient=is_patient,
         )
-        await self._run_rounds(write, slots)
+        await self._run_rounds(write)
+
+    @asynccontextmanager
+    async def _take_slot(self, to: Destination) -> AsyncIterator[None]:
+        of_shard = self._slots_of_shards.setdefault(
+            (to.node_id, to.ticket.shard_id), asyncio.Semaphore(_SENDS_PER_SHARD)
+        )
+        async with of_shard, super()._take_slot(to):
+            yield

@@ -1,10 +1,10 @@
-"""`Intake`: where the writes of clients wait unparsed for their turn, or are refused because the node is busy."""
+"""`Intake`: admits each write once, or refuses it because the node is busy. Large requests wait here unparsed."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 
 from etcdmeta import clock
@@ -58,6 +58,15 @@ class Intake:
         write.require_room(size)
         return write.holding(size)
 
+    def admit_call(self, node_id: int, sender: Sender, max_wait: float) -> AbstractContextManager[None]:
+        """For a small write, or for one batch of a large one. Raises `NodeBusy`, unless its request is admitted."""
+        request = _admitted.get()
+        if request is not None and request._is_held_by(self):  # noqa: SLF001 - routes must not see it
+            return nullcontext()
+        if (refusal := self.backlogs.find_refusal(sender, node_id, max_wait)) is not None:
+            raise refusal
+        return self.backlogs.holding(sender)
+
     def find_lane(self, size: int) -> Lane:
         return next(lane for max_bytes, lane in self._lanes.items() if size <= max_bytes)
 
@@ -76,11 +85,12 @@ class AdmittedWrite:
         self._place: Place
         self._turn: Turn | None = None
         self._is_time_taken = False
+        self._has_ended = False
 
     def require_room(self, more_bytes: int) -> None:
-        """Raises `NodeBusy`. Large requests, and those for other databases, cannot keep a small one out."""
+        """Raises `NodeBusy`. Small requests are bounded by their number, so that large ones cannot keep them out."""
         sender = self._find_sender(self.size + more_bytes)
-        refusal = self._backlogs.find_refusal_of_bytes(sender, self._node_id, MAX_BYTES)
+        refusal = None if sender.is_small else self._backlogs.find_refusal_of_bytes(sender, self._node_id, MAX_BYTES)
         is_new = self.size == 0 or sender is not self._sender
         if is_new and refusal is None:
             refusal = self._backlogs.find_refusal(sender, self._node_id)
@@ -101,6 +111,7 @@ class AdmittedWrite:
             if self._turn is not None:
                 self._intake.find_lane(self._turn.size).leave(self._turn)
             self._count(-self.size)
+            self._has_ended = True
             _admitted.set(None)
 
     @contextmanager
@@ -142,6 +153,10 @@ class AdmittedWrite:
             if is_overdue and lane.is_far(turn):
                 why = f"this write has waited {MAX_WAIT_SECONDS:g} s for earlier ones"
                 raise make_busy_error(self._node_id, why)
+
+    def _is_held_by(self, intake: Intake) -> bool:
+        """A task that a request has started keeps its context, also after the request."""
+        return self._intake is intake and not self._has_ended
 
     def _take_admission_time(self) -> float | None:
         was_taken, self._is_time_taken = self._is_time_taken, True

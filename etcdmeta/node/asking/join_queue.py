@@ -1,27 +1,19 @@
-"""`JoinQueue`: where the writes of a node's callers wait for the router, or are refused because too many do.
-
-Small writes wait to be joined. The batches of large ones wait for a turn.
-"""
+"""`JoinQueue`: where small writes wait for each other, in place of a turn."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager
+import math
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from etcdmeta import clock
 from etcdmeta.node.asking.batch_router import WriteOptions
-from etcdmeta.node.asking.lane import Lane
 from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.small_writes import SmallWrite
-from etcdmeta.node.backlogs import Backlogs, Sender
-from etcdmeta.replication.backlog import make_busy_error
-from etcdmeta.replication.write import MAX_WAIT_SHARE
 
-TURNS = 8
-"""So many batches of one database's large writes run at a time. Further ones would only wait at the owners."""
 PATIENCE_SECONDS = 0.1
 """How long small writes wait for the previous batch. Its shard may hang, and a slow owner joins what waits there."""
 MAX_PAUSE_SECONDS = 0.025
@@ -29,71 +21,33 @@ _PAUSE_PER_WORK = 2
 """After a batch, the next one waits at most so many times as long for its writers to come back."""
 _MAX_JOINED_POINTS = 5000
 
-WriteJoined = Callable[[Sequence[SmallWrite], WriteOptions], Coroutine[Any, Any, None]]
-"""Sets the outcome of each write."""
+_TIMEOUT_FACTOR = 1.2
+"""Timeouts that are joined differ by less. Callers that pass the rest of their own time never have equal ones."""
+
+WriteJoined = Callable[[Sequence[SmallWrite]], Coroutine[Any, Any, None]]
+"""Sets the outcome of each write. Their options differ only in their timeouts."""
 
 
 class JoinQueue:
-    """Belongs to one event loop. Its methods raise `NodeBusy` for a write that is refused."""
+    """Belongs to one event loop."""
 
-    def __init__(self, node_id: int, write_joined: WriteJoined) -> None:
-        self._node_id = node_id
+    def __init__(self, write_joined: WriteJoined) -> None:
         self._write_joined = write_joined
-        self._backlogs = Backlogs()
         self._lines: dict[WriteOptions, _Line] = {}
-        self._lanes: dict[str, Lane] = {}
-        """By database."""
 
-    async def join(
-        self, write: SmallWrite, options: WriteOptions, write_alone: Callable[[], Coroutine[Any, Any, Outcome]]
-    ) -> Outcome | None:
-        """Writes it with the others that wait, or with ``write_alone`` if there are none.
-
-        Returns None if it cannot be joined. Then it must be written like a large one.
-        """
-        sender = Sender(options.database, is_small=True)
-        self._require_room(sender, options)
-        if options not in self._lines:
-            self._lines[options] = _Line(write.outcome.get_loop(), options, self._write_joined, self._lines.pop)
-        line, place, is_stored = self._lines[options], self._backlogs.add(sender), False
+    async def join(self, write: SmallWrite, write_alone: Callable[[], Coroutine[Any, Any, Outcome]]) -> Outcome:
+        """Writes it with the others that wait. Uses ``write_alone`` if there are none, or if it cannot be joined."""
+        key = write.options._replace(timeout=math.floor(math.log(write.options.timeout, _TIMEOUT_FACTOR)))
+        if key not in self._lines:
+            self._lines[key] = _Line(write.outcome.get_loop(), self._write_joined, partial(self._lines.pop, key))
+        line, is_stored = self._lines[key], False
         batch = line.enter(write)
         try:
-            outcome = await write.outcome
-            if batch.task is None:
-                outcome = await write_alone()
-            is_stored = outcome is not None and not outcome.failures
+            outcome = await write.outcome or await write_alone()
+            is_stored = not outcome.failures
             return outcome
         finally:
             line.leave(write, batch, is_stored=is_stored)
-            self._backlogs.remove(place, is_finished=is_stored)
-
-    @asynccontextmanager
-    async def taking_turn(self, options: WriteOptions) -> AsyncIterator[WriteOptions]:
-        """For one batch of a large write. Returns the options with the rest of their timeout."""
-        sender, began = Sender(options.database), clock.monotonic()
-        self._require_room(sender, options)
-        lane = self._lanes.setdefault(options.database, Lane(TURNS))
-        place, turn, is_stored = self._backlogs.add(sender), lane.enter(options.database, 0), False
-        try:
-            max_wait = options.timeout * MAX_WAIT_SHARE
-            waited = 0.0
-            while not turn.has_begun.is_set():
-                if waited >= max_wait:
-                    raise make_busy_error(self._node_id, f"this write has waited {max_wait:g} s for earlier ones")
-                await lane.wait(turn, max_wait - waited)
-                waited = min(clock.monotonic() - began, max_wait)
-            yield options._replace(timeout=options.timeout - waited)
-            is_stored = True
-        finally:
-            self._backlogs.remove(place, is_finished=is_stored)
-            lane.leave(turn)
-            if lane.is_empty:
-                del self._lanes[options.database]
-
-    def _require_room(self, sender: Sender, options: WriteOptions) -> None:
-        refusal = self._backlogs.find_refusal(sender, self._node_id, options.timeout * MAX_WAIT_SHARE)
-        if refusal is not None:
-            raise refusal
 
 
 @dataclass(slots=True, eq=False)
@@ -113,14 +67,9 @@ class _Line:
     """
 
     def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        options: WriteOptions,
-        write_joined: WriteJoined,
-        on_idle: Callable[[WriteOptions], object],
+        self, loop: asyncio.AbstractEventLoop, write_joined: WriteJoined, on_idle: Callable[[], object]
     ) -> None:
         self._loop = loop
-        self._options = options
         self._write_joined = write_joined
         self._on_idle = on_idle
         self._next = _Batch()
@@ -159,7 +108,7 @@ class _Line:
         batch, self._next = self._next, _Batch()
         if not batch.writes:
             self._unanswered = None
-            self._on_idle(self._options)
+            self._on_idle()
             return
         self._unanswered, self._began_at, self._began_with = batch, clock.monotonic(), len(batch.writes)
         self._begin_after(PATIENCE_SECONDS)
@@ -171,7 +120,7 @@ class _Line:
 
     async def _write(self, writes: Sequence[SmallWrite]) -> None:
         try:
-            await self._write_joined(writes, self._options)
+            await self._write_joined(writes)
         except Exception as error:  # noqa: BLE001 - the callers raise it
             for write in writes:
                 if not write.outcome.done():

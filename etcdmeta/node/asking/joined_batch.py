@@ -6,7 +6,6 @@ Each shard's rows pass the router by themselves, and a write ends with its last 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
 from functools import cached_property
 from itertools import chain, repeat
 
@@ -24,7 +23,6 @@ from etcdmeta.node.asking.small_writes import JoinedRows
 from etcdmeta.node.data.batches import int64, replace_column
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.wire.deletion_peers import RowsDeleted
-from etcdmeta.replication.async_router import Slots
 from etcdmeta.threads import Threads
 
 _SHORTEST_TIMEOUT = 1e-6
@@ -41,16 +39,15 @@ class _Divided(Exception):
 class JoinedBatch:
     """Inside, a write is known by its index in ``rows.writes``."""
 
-    def __init__(
-        self, rows: JoinedRows, options: WriteOptions, router: BatchRouter, slots: Slots, threads: Threads
-    ) -> None:
+    def __init__(self, rows: JoinedRows, options: WriteOptions, router: BatchRouter, threads: Threads) -> None:
         self._rows = rows
         self._options = options
         self._router = router
-        self._slots = slots
         self._threads = threads
         self._outcomes = [Outcome() for _ in rows.writes]
         self._open_rows = Counter[int]()
+        self._latest_deadline = 0.0
+        """For rows that are sent again because of those of another write, which must not use up their time."""
 
     async def write(self) -> None:
         """Sets the outcome of each write, as soon as that is known."""
@@ -59,29 +56,43 @@ class JoinedBatch:
         for index, write in enumerate(self._rows.writes):
             self._outcomes[index].begin_piece(write.total)
             self._end_rows(index, 0)  # A table of nulls has no rows.
-        await self._store_anew(self._rows.parts)
+        deadline = clock.monotonic() + self._options.timeout
+        self._latest_deadline = deadline + self._options.timeout
+        await run_all(self._store(part, deadline) for part in self._rows.parts)
 
     # --- Sending
 
-    async def _store_anew(self, parts: Iterable[RoutedRows]) -> None:
-        """Each part gets the whole timeout, because no write may fail for the time that the rows of another took."""
-        deadline = clock.monotonic() + self._options.timeout
-        await run_all(self._store(part, deadline) for part in parts)
-
-    async def _store(self, part: RoutedRows, deadline: float, *, is_patient: bool = False) -> None:
-        is_shared = len(self._count_rows(part)) > 1
+    async def _store(self, part: RoutedRows, deadline: float, *, is_patient: bool = False) -> EtcdMetaError | None:
+        """Ends all rows of the part. Returns why its first try has failed."""
+        is_shared = self._is_shared(part)
         is_patient = is_patient or not is_shared
         cause = await self._try_to_store(part, deadline, is_patient=is_patient)
         if cause is None:
-            return
+            return None
         if isinstance(cause, RowsDeleted):
             await self._leave_out_deleted(part, cause.tombstones)
         elif isinstance(cause, PointsRefused | InvalidTime) and is_shared:
-            await self._store_anew(self._halve(part))
+            await self._look_for_refused_writes(part)
         elif isinstance(cause, ShardUnavailable) and not is_patient and clock.monotonic() < deadline:
             await self._look_for_failing_write(part, deadline)
         else:
             self._fail(part, cause)
+        return cause
+
+    async def _look_for_refused_writes(self, part: RoutedRows) -> None:
+        """A refusal does not say which rows it means, so this tries fewer and fewer writes."""
+        if self._rows.policy.group_id_at(part.time) is None:
+            # All of them may be expired, but the error of each names its own time.
+            singles = map(part.with_rows, self._split_by_write(part).values())
+            await run_all(self._store(single, self._latest_deadline) for single in singles)
+            return
+        # The halves go one after the other, or their owners would join them again.
+        first, second = self._halve(part)
+        has_first_passed = await self._store(first, self._latest_deadline) is None
+        if has_first_passed and self._is_shared(second):
+            await self._look_for_refused_writes(second)
+        else:
+            await self._store(second, self._latest_deadline)
 
     async def _look_for_failing_write(self, part: RoutedRows, deadline: float) -> None:
         """Owners have answered with errors. A storage may fail on one value without saying that it refuses it.
@@ -91,13 +102,14 @@ class JoinedBatch:
         halves = self._halve(part)
         causes = await run_all(self._try_to_store(half, deadline, is_patient=False) for half in halves)
         failed = [half for half, cause in zip(halves, causes, strict=True) if cause is not None]
-        await run_all(self._store(half, deadline, is_patient=failed == halves) for half in failed)
+        have_both_failed = len(failed) == len(halves)
+        await run_all(self._store(half, deadline, is_patient=have_both_failed) for half in failed)
 
     async def _try_to_store(self, part: RoutedRows, deadline: float, *, is_patient: bool) -> EtcdMetaError | None:
         """Returns why the rows are not stored, or None if nothing remains to be done for them."""
         options = self._options._replace(timeout=max(deadline - clock.monotonic(), _SHORTEST_TIMEOUT))
         try:
-            await self._router.write_parts([part], options, self._slots, split=_keep_whole, is_patient=is_patient)
+            await self._router.write_parts([part], options, split=_keep_whole, is_patient=is_patient)
         except _Divided as divided:
             await run_all(self._store(each, deadline) for each in divided.parts)
         except NotAcknowledged as error:
@@ -117,7 +129,7 @@ class JoinedBatch:
                 cause = await self._threads.run(self._rows.piece.explain_deletion, rows, tombstones)
                 self._fail(part.with_rows(rows), cause)
         if others := part.rows.filter(pc.invert(covered)):
-            await self._store_anew([part.with_rows(others)])
+            await self._store(part.with_rows(others), self._latest_deadline)
 
     # --- The outcomes
 
@@ -148,6 +160,9 @@ class JoinedBatch:
         """By the index of each write that has some."""
         indexes, counts = self._find_writes(part).value_counts().flatten()
         return dict(zip(indexes.to_pylist(), counts.to_pylist(), strict=True))
+
+    def _is_shared(self, part: RoutedRows) -> bool:
+        return len(self._find_writes(part).unique()) > 1
 
     def _split_by_write(self, part: RoutedRows) -> dict[int, pa.RecordBatch]:
         ordered = part.rows.take(pc.sort_indices(part.rows["position"]))

@@ -1,4 +1,4 @@
-"""`Lane`: lets a few large writes run at a time, and the others wait for their turns."""
+"""`Lane`: lets a few requests of the intake run at a time, and the others wait for their turns."""
 
 from __future__ import annotations
 
@@ -41,20 +41,16 @@ class Lane:
         """Those that run, and are not stuck."""
         self._moved_at = clock.monotonic()
 
-    @property
-    def is_empty(self) -> bool:
-        return not self._waiting and not self._running.members
-
     def enter(self, database: str, size: int) -> Turn:
         turn = Turn(database, size)
         self._waiting.setdefault(database, {})[turn] = None
         self._give_turns()
         return turn
 
-    async def wait(self, turn: Turn, timeout: float = math.inf) -> None:
+    async def wait(self, turn: Turn) -> None:
         """Waits for the turn, but at most `STUCK_SECONDS`. Call this again until the turn has begun."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(min(timeout, STUCK_SECONDS)):
+            async with asyncio.timeout(STUCK_SECONDS):
                 await turn.has_begun.wait()
         self._give_turns()
 

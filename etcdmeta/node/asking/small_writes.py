@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.node.asking.batch_router import WriteOptions
 from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.pieces import Piece
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
@@ -46,6 +47,7 @@ class SmallWrite:
     given: Sequence[AnyPoint] | GivenTable
     total: int
     first_version: int
+    options: WriteOptions
     outcome: asyncio.Future[Outcome | None] = field(default_factory=asyncio.Future)
 
     def leave_alone(self) -> None:
@@ -57,6 +59,8 @@ class SmallWrite:
         if not isinstance(self.given, GivenTable):
             return None
         table = load_table(self.given.table)
+        if len(table) != self.total:  # The positions of the other writes' points would be wrong.
+            raise ValueError("the caller has changed its table")
         self.given = GivenTable(table, self.given.layout)
         return self.given.layout, table.schema.remove_metadata().serialize().to_pybytes()
 
@@ -67,6 +71,7 @@ class JoinedRows(NamedTuple):
     Their positions are those in ``piece``. There, each write has its points from its item of ``starts`` on.
     """
 
+    policy: PolicyView
     writes: Sequence[SmallWrite]
     starts: Sequence[int]
     piece: Piece
@@ -92,7 +97,7 @@ def join_writes(writes: Sequence[SmallWrite], policy: PolicyView | None, budget:
     for write in writes:
         try:
             by_form[write.load()].append(write)
-        except Exception:  # noqa: BLE001 - the write raises it again when it is alone
+        except Exception:  # noqa: BLE001 - only this write may meet it, when it is alone
             joined.alone.append(write)
     unconverted: list[Sequence[SmallWrite]] = list(by_form.values())
     while unconverted:
@@ -125,7 +130,7 @@ def _try_to_convert(writes: Sequence[SmallWrite], policy: PolicyView, budget: Pa
         if len(of_groups) > GROUPS_PER_COMMIT:
             return None
         parts += split_parts(policy, of_groups)
-    return JoinedRows(writes, starts, piece, parts)
+    return JoinedRows(policy, writes, starts, piece, parts)
 
 
 def _open_together(writes: Sequence[SmallWrite]) -> PointSource:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 import pyarrow as pa
@@ -22,6 +24,7 @@ from etcdmeta.node.asking.pieces import Piece, read_pieces
 from etcdmeta.node.asking.routed_rows import RoutedRows
 from etcdmeta.node.asking.small_writes import GivenTable, SmallWrite, join_writes
 from etcdmeta.node.asking.versions import Versions
+from etcdmeta.node.backlogs import Sender
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, open_points
 from etcdmeta.node.data.rows import AnyPoint
@@ -29,10 +32,9 @@ from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.tables.conversion import open_table
 from etcdmeta.node.tables.wide import TableLayout
 from etcdmeta.node.wire.deletion_peers import RowsDeleted
-from etcdmeta.replication.async_router import Slots
 from etcdmeta.replication.groups import GROUPS_PER_COMMIT, find_retention_start
 from etcdmeta.replication.sends import check_positive
-from etcdmeta.replication.write import MAX_ETCD_CALLS
+from etcdmeta.replication.write import MAX_ETCD_CALLS, MAX_WAIT_SHARE
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import Threads, run_in_thread
 
@@ -42,18 +44,32 @@ _BATCH_THREADS = 2
 """One large call must not hold up the small ones. More would only take the interpreter lock from the storage."""
 
 
-class PointWriter:
-    """Writes the points of this node's callers. ``choose_budget`` returns the size of the next batch.
+@dataclass(slots=True)
+class _LoneWrite:
+    """A write that is not joined with others.
 
+    ``is_admitted``: as a whole, so that its batches need not be. ``is_tiny``: see `PointSource`.
+    """
+
+    options: WriteOptions
+    is_admitted: bool = False
+    is_tiny: bool = False
+    outcome: Outcome = field(default_factory=Outcome)
+
+
+class PointWriter:
+    """Writes the points of this node's callers.
+
+    ``admit``: see `Intake.admit_call`. ``choose_budget`` returns the size of the next batch.
     ``on_acknowledged`` gets the database and a number of points whenever some are safe, also if others fail.
     """
 
     def __init__(
         self,
         store: MetaStore,
-        node_id: int,
         router: BatchRouter,
         versions: Versions,
+        admit: Callable[[Sender, float], AbstractContextManager[None]],
         choose_budget: Callable[[], PageBudget],
         on_acknowledged: Callable[[str, int], None],
     ) -> None:
@@ -62,7 +78,8 @@ class PointWriter:
         self._router = router
         self._versions = versions
         self._choose_budget = choose_budget
-        self._queue = JoinQueue(node_id, self._write_joined)
+        self._admit = admit
+        self._queue = JoinQueue(self._write_joined)
         self._threads = Threads("batches", _BATCH_THREADS, are_kept=True)
         """They convert the points. The event loop must keep answering other nodes, or they mark this one."""
 
@@ -90,59 +107,59 @@ class PointWriter:
         if source.total is None:
             await self._write_stream(source, options)
             return
-        first_version, outcome = self._versions.reserve(source.total), None
+        first_version = self._versions.reserve(source.total)
         if 0 < source.total <= small_writes.MAX_POINTS:
-            outcome = await self._write_small(source, SmallWrite(given, source.total, first_version), options)
-        if outcome is None:
-            outcome = await self._write_alone(source, first_version, options)
+            await self._write_small(source, SmallWrite(given, source.total, first_version, options))
+            return
+        outcome = await self._write_alone(source, first_version, _LoneWrite(options))
         if outcome.failures:
             raise outcome.make_error(source.total)
 
     # --- Small writes
 
-    async def _write_small(self, source: PointSource, write: SmallWrite, options: WriteOptions) -> Outcome | None:
-        """See `JoinQueue.join`."""
-        write_alone = partial(self._write_alone, source, write.first_version, options, is_lone=True)
+    async def _write_small(self, source: PointSource, write: SmallWrite) -> None:
+        options = write.options
+
+        async def write_alone() -> Outcome:
+            lone = _LoneWrite(options, is_admitted=True, is_tiny=source.is_tiny())
+            return await self._write_alone(source, write.first_version, lone)
+
         try:
-            outcome = await self._queue.join(write, options, write_alone)
+            admission = self._admit(Sender(options.database, is_small=True), options.timeout * MAX_WAIT_SHARE)
         except NodeBusy as refusal:
             raise NotAcknowledged.from_failures([(range(write.total), refusal)], write.total) from refusal
-        if outcome is not None:
-            self._on_acknowledged(options.database, outcome.take_acknowledged())
-        return outcome
+        with admission:
+            outcome = await self._queue.join(write, write_alone)
+            self._count_acknowledged(options, outcome)
+            if outcome.failures:
+                raise outcome.make_error(write.total)
 
-    async def _write_joined(self, writes: Sequence[SmallWrite], options: WriteOptions) -> None:
-        policy = self._find_policy(options)
-        joined = await self._threads.run(join_writes, writes, policy, self._choose_budget())
+    async def _write_joined(self, writes: Sequence[SmallWrite]) -> None:
+        options = max((write.options for write in writes), key=attrgetter("timeout"))
+        joined = await self._threads.run(join_writes, writes, self._find_policy(options), self._choose_budget())
         for write in joined.alone:
             write.leave_alone()
-        slots = Slots()
-        batches = [JoinedBatch(rows, options, self._router, slots, self._threads) for rows in joined.together]
-        await run_all(batch.write() for batch in batches)
+        await run_all(JoinedBatch(rows, options, self._router, self._threads).write() for rows in joined.together)
 
     # --- Writes that are alone
 
-    async def _write_alone(
-        self, source: PointSource, first_version: int, options: WriteOptions, *, is_lone: bool = False
-    ) -> Outcome:
-        """``is_lone``: it is a small write that has waited in the queue, and has found no others there."""
-        outcome, pieces = Outcome(), read_pieces(source)
-        # Many writes that could not be joined come at once, and would hold up the loop together.
-        is_quick = is_lone and source.is_tiny()
-        while piece := next(pieces, None) if is_quick else await self._threads.run(next, pieces, None):
+    async def _write_alone(self, source: PointSource, first_version: int, write: _LoneWrite) -> Outcome:
+        read_piece = partial(next, read_pieces(source), None)
+        while piece := read_piece() if write.is_tiny else await self._threads.run(read_piece):
             piece.number_versions(first_version + piece.start)
-            await self._write_piece(piece, options, outcome, is_lone=is_lone, is_quick=is_quick)
-            if outcome.stopped_by is not None or piece.end == source.total:
+            await self._write_piece(piece, write)
+            if write.outcome.stopped_by is not None or piece.end == source.total:
                 break
-        return outcome
+        return write.outcome
 
     async def _write_stream(self, source: PointSource, options: WriteOptions) -> None:
         """Writes a stream, which gets versions as its points arrive. It may wait for long, so not in a batch thread."""
-        outcome, pieces = Outcome(), read_pieces(source)
+        write, pieces = _LoneWrite(options), read_pieces(source)
+        outcome = write.outcome
         try:
             while outcome.stopped_by is None and (piece := await run_in_thread(next, pieces, None)):
                 piece.number_versions(self._versions.reserve(piece.end - piece.start))
-                await self._write_piece(piece, options, outcome)
+                await self._write_piece(piece, write)
         except PointsRefused as refusal:
             if outcome.failures:
                 earlier = outcome.make_error(outcome.read_points)
@@ -157,9 +174,8 @@ class PointWriter:
                 error.message += f"; the stream was not read beyond its first {source.count_taken()} points"
             raise error
 
-    async def _write_piece(
-        self, piece: Piece, options: WriteOptions, outcome: Outcome, *, is_lone: bool = False, is_quick: bool = False
-    ) -> None:
+    async def _write_piece(self, piece: Piece, write: _LoneWrite) -> None:
+        options, outcome = write.options, write.outcome
         outcome.begin_piece(piece.end)
         has_removed_expired = False
         while outcome.stopped_by is None:
@@ -169,32 +185,31 @@ class PointWriter:
                 has_removed_expired = True
             policy = self._find_policy(options)
             take_batch = partial(piece.take_batch, policy, self._choose_budget())
-            batch = take_batch() if is_quick else await self._threads.run(take_batch)
-            await self._write_batch(piece, batch, policy, options, outcome, has_turn=is_lone)
+            batch = take_batch() if write.is_tiny else await self._threads.run(take_batch)
+            await self._write_batch(piece, batch, policy, write)
             if not piece.unsent:
                 break
         if outcome.stopped_by is not None:
             outcome.add_failure(piece.unsent, outcome.stopped_by)
-        self._on_acknowledged(options.database, outcome.take_acknowledged())
+        self._count_acknowledged(options, outcome)
+
+    def _count_acknowledged(self, options: WriteOptions, outcome: Outcome) -> None:
+        if points := outcome.take_acknowledged():
+            self._on_acknowledged(options.database, points)
 
     async def _write_batch(
-        self,
-        piece: Piece,
-        batch: list[RoutedRows],
-        policy: PolicyView | None,
-        options: WriteOptions,
-        outcome: Outcome,
-        *,
-        has_turn: bool,
+        self, piece: Piece, batch: list[RoutedRows], policy: PolicyView | None, write: _LoneWrite
     ) -> None:
+        options, outcome = write.options, write.outcome
         new_groups = 0 if policy is None else sum(policy.group_id_at(part.time) is None for part in batch)
         if new_groups and outcome.new_groups >= MAX_NEW_GROUPS:
             outcome.add_failure([part.rows for part in batch], _too_many_groups(outcome.new_groups))
             return
         failed_rows = 0
         try:
-            async with nullcontext(options) if has_turn else self._queue.taking_turn(options) as remaining:
-                await self._router.write_parts(batch, remaining, Slots())
+            max_wait = options.timeout * MAX_WAIT_SHARE
+            with nullcontext() if write.is_admitted else self._admit(Sender(options.database), max_wait):
+                await self._router.write_parts(batch, options)
         except NodeBusy as refusal:
             outcome.add_failure([part.rows for part in batch], refusal)
             return

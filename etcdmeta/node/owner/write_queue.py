@@ -92,17 +92,10 @@ class WriteQueue:
     async def _store(self, ticket: Ticket, rows: Batch, size: int, own: _Waiting) -> None:
         # A router sends a full batch of columns until it learns that this shard keeps rows.
         pages = PageBudget.AS_ROWS.split(rows) if rows and not self._has_columns(ticket) else [rows]
-        sender = Sender(ticket.shard_id)
-        place, is_stored = self._backlogs.add(sender), False
-        self._backlogs.count_bytes(sender, size)
-        try:
+        with self._backlogs.holding(Sender(ticket.shard_id), size):
             for page in pages:
                 await self._write(ticket, page)
                 self._note_stored(page, own)
-            is_stored = True
-        finally:
-            self._backlogs.count_bytes(sender, -size)
-            self._backlogs.remove(place, is_finished=is_stored)
 
     def _note_stored(self, rows: Batch, own: _Waiting) -> None:
         self.progress += max(1, math.ceil(len(rows) / _ROWS_PER_STEP))

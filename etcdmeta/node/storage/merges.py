@@ -9,7 +9,7 @@ from functools import partial
 
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.hang_timer import HangTimer
-from etcdmeta.node.data.batches import Batch
+from etcdmeta.node.data.batches import NO_ROWS, Batch
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.storage.calls import StorageCalls, outlast
 from etcdmeta.node.storage.hangs import Call
@@ -76,6 +76,7 @@ class JoinedMerges:
         try:
             await write.result
         except asyncio.CancelledError:
+            write.rows = NO_ROWS  # Its page may wait for long, and nothing counts these bytes any more.
             if write.call is not None:
                 await outlast(write.call)
             raise
