@@ -166,8 +166,7 @@ def overlook_lost_files():
 
     def open_folder(original, folder, *arguments):
         original(folder, *arguments)
-        present = tuple(file for file in folder.files if file.name not in folder._missing)
-        folder._list = folder._list._replace(files=present)
+        folder._list = folder._list.remove([file for file in folder.files if file.name in folder._missing])
         folder._missing.clear()
 
     wrap(Storage, "_transaction", begin)
