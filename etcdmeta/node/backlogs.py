@@ -13,7 +13,6 @@ MAX_WRITES = 10_000
 """Of all senders together. That is more than a port has connections for its clients' requests."""
 _MOST_LIMITS = 2
 """Senders with little may pass a limit, but only until all together have so many times as much."""
-_QUEUED_SECONDS = 1.0
 
 
 class Sender(NamedTuple):
@@ -106,7 +105,7 @@ class Backlogs:
 
 def _waits_too_long(sender: Sender, backlog: Backlog, max_wait: float) -> bool:
     # A thousand small writes may take no longer than one. Their pace counts only once the finished ones have queued.
-    if sender.is_small and backlog.latest_seconds < _QUEUED_SECONDS:
+    if sender.is_small and backlog.latest_seconds < max_wait / 2:
         return False
     return backlog.is_full(max_wait)
 

@@ -118,6 +118,15 @@ def test_only_the_sender_whose_writes_wait_too_long_is_refused(simulated_clock, 
     assert backlogs.find_refusal(other, 1) is None
 
 
+def test_a_burst_of_small_writes_is_not_refused_for_the_pace_of_earlier_ones(simulated_clock):
+    backlogs, sender = Backlogs(), Sender("db", is_small=True)
+    places = [backlogs.add(sender) for _ in range(1000)]
+    for place in places[:10]:
+        simulated_clock.now += 0.22
+        backlogs.remove(place, is_finished=True)
+    assert backlogs.find_refusal(sender, 1) is None
+
+
 def test_small_writes_for_a_shard_that_hangs_do_not_get_those_for_others_refused(simulated_clock):
     backlogs, sender = Backlogs(), Sender("db", is_small=True)
     for _ in range(1000):

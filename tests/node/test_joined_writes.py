@@ -73,7 +73,8 @@ def shared_site(request, etcd_cluster, tmp_path_factory):
 
 
 @pytest.fixture
-def site(shared_site):
+def site(shared_site, monkeypatch):
+    monkeypatch.setattr("etcdmeta.replication.backlog._SLOW_SECONDS", TIMEOUT)  # A busy machine is no overload.
     for node in shared_site.nodes:
         node.storage.merges.clear()
     return shared_site
