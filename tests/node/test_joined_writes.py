@@ -18,6 +18,7 @@ from etcdmeta import errors
 from etcdmeta.agent.service.server import raise_open_files
 from etcdmeta.node import DataPoint, KeyedPoint, Selection, TableLayout
 from etcdmeta.node.data.batches import to_rows
+from etcdmeta.node.data.pages import MAX_PAGE_ROWS, PAGE_ROWS
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.rigs.memory_storage import MemoryStorage
@@ -330,6 +331,14 @@ def test_no_merge_has_more_than_a_page_or_half_a_write(site, node, now, monkeypa
         assert set(Counter(row.series for row in rows).values()) == {7}
 
 
+def test_a_storage_of_rows_gets_no_more_joined_ones_than_it_scans_at_once(site, node, now):
+    database = create_database(site, now)
+    writes = [[point(now + time, host) for time in range(100)] for host in range(45)]
+    assert run_at_once(node.write_async(database, points) for points in writes) == [None] * 45
+    limit = PAGE_ROWS if isinstance(node.storage, PickyRows) else MAX_PAGE_ROWS
+    assert max(len(rows) for each in site.nodes for rows in each.storage.merges) <= limit
+
+
 # --- Shards that hang, and callers that leave
 
 
@@ -395,6 +404,28 @@ def test_the_others_go_on_when_a_caller_leaves_or_times_out(site, node, now):
 
 
 # --- One database cannot shut out the others
+
+
+def test_small_writes_pass_large_ones_that_are_being_converted(site, node, now):
+    flooded, quiet = (create_database(site, now) for _ in range(2))
+    release = threading.Event()
+
+    class SlowFields(dict):
+        def values(self):
+            release.wait(2 * TIMEOUT)
+            return super().values()
+
+    async def scenario():
+        large = [KeyedPoint(now + time, "cpu", SlowFields(v="1")) for time in range(501)]
+        flood = [asyncio.create_task(node.write_async(flooded, large)) for _ in range(4)]
+        try:
+            small = (node.write_async(quiet, [point(now, host)]) for host in range(5))
+            await asyncio.wait_for(asyncio.gather(*small), TIMEOUT)
+        finally:
+            release.set()
+        await asyncio.gather(*flood)
+
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ def _cut_between_writes(piece: Piece, starts: Sequence[int], budget: PageBudget)
     """
     for rows in piece.unsent:
         rest = rows
-        while (count := budget.count_first_page(rest)) < len(rest):
+        while (count := budget.count_first_page(rest, budget.joined_rows)) < len(rest):
             positions = rest["position"][: count + 1].to_pylist()
             start_of_cut_write = starts[bisect_right(starts, positions[-1]) - 1]
             count = bisect_right(positions, start_of_cut_write - 1)

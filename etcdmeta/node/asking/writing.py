@@ -41,7 +41,7 @@ from etcdmeta.threads import Threads, run_in_thread
 MAX_NEW_GROUPS = MAX_ETCD_CALLS * GROUPS_PER_COMMIT
 """Of one write. Times in a wrong unit must not fill etcd."""
 _BATCH_THREADS = 2
-"""One large call must not hold up the small ones. More would only take the interpreter lock from the storage."""
+"""One slow call must not hold up all others. More would only take the interpreter lock from the storage."""
 
 
 @dataclass(slots=True)
@@ -52,6 +52,7 @@ class _LoneWrite:
     """
 
     options: WriteOptions
+    threads: Threads
     is_admitted: bool = False
     is_tiny: bool = False
     outcome: Outcome = field(default_factory=Outcome)
@@ -82,9 +83,12 @@ class PointWriter:
         self._queue = JoinQueue(self._write_joined)
         self._threads = Threads("batches", _BATCH_THREADS, are_kept=True)
         """They convert the points. The event loop must keep answering other nodes, or they mark this one."""
+        self._threads_of_small = Threads("small-writes", _BATCH_THREADS, are_kept=True)
+        """A small write must not wait behind a flood of large ones."""
 
     def close(self) -> None:
         self._threads.close()
+        self._threads_of_small.close()
 
     async def write_points(self, points: Sequence[AnyPoint], options: WriteOptions) -> None:
         """See `DatabaseNode.write`."""
@@ -111,7 +115,7 @@ class PointWriter:
         if 0 < source.total <= small_writes.MAX_POINTS:
             await self._write_small(source, SmallWrite(given, source.total, first_version, options))
             return
-        outcome = await self._write_alone(source, first_version, _LoneWrite(options))
+        outcome = await self._write_alone(source, first_version, _LoneWrite(options, self._threads))
         if outcome.failures:
             raise outcome.make_error(source.total)
 
@@ -121,7 +125,7 @@ class PointWriter:
         options = write.options
 
         async def write_alone() -> Outcome:
-            lone = _LoneWrite(options, is_admitted=True, is_tiny=source.is_tiny())
+            lone = _LoneWrite(options, self._threads_of_small, is_admitted=True, is_tiny=source.is_tiny())
             return await self._write_alone(source, write.first_version, lone)
 
         try:
@@ -136,16 +140,17 @@ class PointWriter:
 
     async def _write_joined(self, writes: Sequence[SmallWrite]) -> None:
         options = max((write.options for write in writes), key=attrgetter("timeout"))
-        joined = await self._threads.run(join_writes, writes, self._find_policy(options), self._choose_budget())
+        threads = self._threads_of_small
+        joined = await threads.run(join_writes, writes, self._find_policy(options), self._choose_budget())
         for write in joined.alone:
             write.leave_alone()
-        await run_all(JoinedBatch(rows, options, self._router, self._threads).write() for rows in joined.together)
+        await run_all(JoinedBatch(rows, options, self._router, threads).write() for rows in joined.together)
 
     # --- Writes that are alone
 
     async def _write_alone(self, source: PointSource, first_version: int, write: _LoneWrite) -> Outcome:
         read_piece = partial(next, read_pieces(source), None)
-        while piece := read_piece() if write.is_tiny else await self._threads.run(read_piece):
+        while piece := read_piece() if write.is_tiny else await write.threads.run(read_piece):
             piece.number_versions(first_version + piece.start)
             await self._write_piece(piece, write)
             if write.outcome.stopped_by is not None or piece.end == source.total:
@@ -154,7 +159,7 @@ class PointWriter:
 
     async def _write_stream(self, source: PointSource, options: WriteOptions) -> None:
         """Writes a stream, which gets versions as its points arrive. It may wait for long, so not in a batch thread."""
-        write, pieces = _LoneWrite(options), read_pieces(source)
+        write, pieces = _LoneWrite(options, self._threads), read_pieces(source)
         outcome = write.outcome
         try:
             while outcome.stopped_by is None and (piece := await run_in_thread(next, pieces, None)):
@@ -180,12 +185,12 @@ class PointWriter:
         has_removed_expired = False
         while outcome.stopped_by is None:
             if outcome.expiry is not None and not has_removed_expired:
-                expired = await self._threads.run(self._take_expired, piece, options)
+                expired = await write.threads.run(self._take_expired, piece, options)
                 outcome.add_failure(expired, outcome.expiry)
                 has_removed_expired = True
             policy = self._find_policy(options)
             take_batch = partial(piece.take_batch, policy, self._choose_budget())
-            batch = take_batch() if write.is_tiny else await self._threads.run(take_batch)
+            batch = take_batch() if write.is_tiny else await write.threads.run(take_batch)
             await self._write_batch(piece, batch, policy, write)
             if not piece.unsent:
                 break
@@ -218,7 +223,7 @@ class PointWriter:
             for parts, cause in error.failures:
                 if isinstance(cause, RowsDeleted):
                     for part in parts:
-                        await self._refuse_deleted(piece, part.rows, cause.tombstones, outcome)
+                        await self._refuse_deleted(piece, part.rows, cause.tombstones, write)
                     continue
                 outcome.add_failure([part.rows for part in parts], cause)
                 if isinstance(cause, PointsRefused) and self._lack_groups(parts, options):
@@ -228,14 +233,14 @@ class PointWriter:
             outcome.new_groups += new_groups
 
     async def _refuse_deleted(
-        self, piece: Piece, rows: pa.RecordBatch, tombstones: TombstoneSet, outcome: Outcome
+        self, piece: Piece, rows: pa.RecordBatch, tombstones: TombstoneSet, write: _LoneWrite
     ) -> None:
         """Fails only the covered rows. The others keep their versions, because new ones could undo a later write."""
-        covered = await self._threads.run(tombstones.find_covered, rows)
+        covered = await write.threads.run(tombstones.find_covered, rows)
         if others := rows.filter(pc.invert(covered)):
             piece.unsent.appendleft(others)
         if deleted := rows.filter(covered):
-            outcome.add_failure([deleted], await self._threads.run(piece.explain_deletion, deleted, tombstones))
+            write.outcome.add_failure([deleted], await write.threads.run(piece.explain_deletion, deleted, tombstones))
 
     def _lack_groups(self, parts: Sequence[RoutedRows], options: WriteOptions) -> bool:
         policy = self._find_policy(options)

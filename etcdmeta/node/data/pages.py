@@ -21,6 +21,8 @@ PAGE_ROWS = 2000
 """In one call of a `ShardStorage` that reads or copies."""
 MAX_PAGE_ROWS = 64_000
 """In any page. In ranges of `RANGE_ROWS`, so many fit into one comparison."""
+_JOINED_ROWS = 2000
+_JOINED_ROWS_AS_COLUMNS = 8000
 _ROW_OVERHEAD_BYTES = 60
 _FIRST_LIMIT = 64
 _LIMIT_GROWTH = 8
@@ -42,6 +44,11 @@ class PageBudget(Enum):
         """The most rows in one call of a storage that reads or copies."""
         return PAGE_ROWS * self.value
 
+    @property
+    def joined_rows(self) -> int:
+        """The most rows in a page of several writes. More would save little, and let a slow storage seem silent."""
+        return _JOINED_ROWS if self is PageBudget.AS_ROWS else _JOINED_ROWS_AS_COLUMNS
+
     def count_first_page(self, batch: Batch, limit: int = MAX_PAGE_ROWS) -> int:
         """Returns how many of the rows fit into one page."""
         if len(batch) <= limit and self._surely_fits(batch):
@@ -54,9 +61,9 @@ class PageBudget(Enum):
         return min(below_limit + 1, len(batch))
 
     def measure(self, batch: Batch) -> float:
-        """Returns how much of a page the rows fill. A whole page is 1."""
+        """Returns how much of a page of joined writes the rows fill. A whole page is 1."""
         size: int = pc.sum(self._measure_rows(batch), min_count=0).as_py()
-        return max(len(batch) / MAX_PAGE_ROWS, size / (self.value * PAGE_BYTES))
+        return max(len(batch) / self.joined_rows, size / (self.value * PAGE_BYTES))
 
     def _surely_fits(self, batch: Batch) -> bool:
         """Saves measuring a few small rows. No name is larger than the batch's memory, and nor are all its values."""
