@@ -156,7 +156,7 @@ class DatabaseNode(Agent):
     # --- Writes and reads
 
     def admit_write(self, size: int, *, database: str = "") -> AbstractContextManager[AdmittedWrite]:
-        """For a route: parse and write a request of ``size`` bytes inside ``with node.admit_write(size)``.
+        """For a route: parse and write a request of ``size`` bytes inside ``with node.admit_write(size, …)``.
 
         Raises `NodeBusy` if the node has more such requests than it can finish within some seconds. So it spends no
         time on parsing what it would have to refuse later. With ``database``, a flood of writes for another one does
@@ -194,6 +194,8 @@ class DatabaseNode(Agent):
         - ``policy``: empty for the default policy.
         - ``min_copies``: how many serving owners must have the points. Others that fail are marked, and catch up later.
         - ``timeout``: seconds for each of the batches into which the node cuts a large write.
+
+        Small writes that wait at the same time are joined, and each gets its own result.
 
         Raises `PointsRefused` for an invalid point, and stores nothing then. Raises `NotAcknowledged` with the points
         that are not safe; its cause is `NodeBusy` if too many writes are waiting. Raises `Unavailable` before the

@@ -20,7 +20,6 @@ MAX_PAUSE_SECONDS = 0.025
 _PAUSE_PER_WORK = 2
 """After a batch, the next one waits at most so many times as long for its writers to come back."""
 _MAX_JOINED_POINTS = 5000
-
 _TIMEOUT_FACTOR = 1.2
 """Timeouts that are joined differ by less. Callers that pass the rest of their own time never have equal ones."""
 
