@@ -104,8 +104,9 @@ class Backlogs:
 
 
 def _waits_too_long(sender: Sender, backlog: Backlog, max_wait: float) -> bool:
-    # A thousand small writes may take no longer than one. Their pace counts only once the finished ones have queued.
-    if sender.is_small and backlog.latest_seconds < max_wait / 2:
+    # A thousand small writes may take no longer than one, and refusing one costs half as much as storing it. So an
+    # estimate is not enough for them: the finished ones must really have waited too long.
+    if sender.is_small and backlog.latest_seconds < max_wait:
         return False
     return backlog.is_full(max_wait)
 

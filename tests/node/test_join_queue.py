@@ -112,7 +112,7 @@ def test_only_the_sender_whose_writes_wait_too_long_is_refused(simulated_clock, 
     places = [backlogs.add(slow) for _ in range(40)]
     backlogs.add(other)
     for place in places[:10]:
-        simulated_clock.now += 0.3
+        simulated_clock.now += 0.6
         backlogs.remove(place, is_finished=True)
     assert "31 writes are waiting, 30 of them for the database 'slow'" in backlogs.find_refusal(slow, 1).message
     assert backlogs.find_refusal(other, 1) is None

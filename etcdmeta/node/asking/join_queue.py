@@ -16,7 +16,7 @@ from etcdmeta.node.asking.small_writes import SmallWrite
 
 PATIENCE_SECONDS = 0.1
 """How long small writes wait for the previous batch. Its shard may hang, and a slow owner joins what waits there."""
-MAX_PAUSE_SECONDS = 0.025
+MAX_PAUSE_SECONDS = 0.01
 _PAUSE_PER_WORK = 2
 """After a batch, the next one waits at most so many times as long for its writers to come back."""
 _MAX_JOINED_POINTS = 5000

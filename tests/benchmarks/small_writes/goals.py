@@ -96,7 +96,7 @@ def burst(runs: Runs) -> Iterator[Figure]:
 
 def overload(runs: Runs) -> Iterator[Figure]:
     """As in `tests.benchmarks.overload`, the load is the rate of clients that wait. Then four fleets send."""
-    seconds = 2 * runs.seconds
+    seconds = 5 * runs.seconds
     with runs.feed_nodes(Setup()) as feed:
         load = feed.measure(runs.make_pace(CONNECTIONS), runs.seconds).requests_per_second
         cost = feed.measure(runs.make_pace(OVERLOAD_FACTOR * fleet.HOSTS, OVERLOAD_FACTOR * load), seconds)
