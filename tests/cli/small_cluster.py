@@ -11,6 +11,7 @@ from etcdmeta.model.plans import MovePlan
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import Cli
+from tests.cli.stored_keys import read_keys
 from tests.services.applying.plans import finishing_copies
 
 HOUR = 3600 * 10**9
@@ -42,8 +43,9 @@ class SmallCluster:
         for shard_id in self.shards:
             assert list(self.owners(shard_id).values()) == [OwnerStatus.ACTIVE] * 2, shard_id
 
-    def revision(self) -> str:
-        return self.cli("cluster", "revision").out
+    def revision(self) -> dict[bytes, int]:
+        """Of each key."""
+        return read_keys(self.store)
 
 
 @contextmanager

@@ -7,6 +7,7 @@ import pytest
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.labels import parse_label_changes
 from tests.cli.conftest import Cli
+from tests.cli.stored_keys import read_keys
 
 
 @pytest.fixture
@@ -37,15 +38,15 @@ def test_json_has_the_new_record(node: Cli) -> None:
     assert [operation["changed"] for operation in result.json["summary"]["operations"]] == [True]
 
 
-def test_a_dry_run_changes_nothing(node: Cli) -> None:
-    before = node("cluster", "revision").out
+def test_a_dry_run_changes_nothing(node: Cli, etcd_store) -> None:
+    before = read_keys(etcd_store)
     result = node("node", "label", "1", "zone=b", "--dry-run", "-o", "json")
     assert (result.json["kind"], result.items[0]["command"], result.items[0]["changed"]) == (
         "PlanList",
         "label node",
         True,
     )
-    assert (node("cluster", "revision").out, labels(node)["zone"]) == (before, "a")
+    assert (read_keys(etcd_store), labels(node)["zone"]) == (before, "a")
 
 
 def test_errors(node: Cli) -> None:

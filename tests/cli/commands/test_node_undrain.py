@@ -12,6 +12,7 @@ from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import Cli
+from tests.cli.stored_keys import read_keys
 
 HOUR = 3600 * 10**9
 
@@ -117,13 +118,13 @@ def test_a_proposed_plan_is_not_aborted(cluster: DrainedCluster) -> None:
 def test_a_dry_run_changes_nothing(cluster: DrainedCluster) -> None:
     plan = cluster.propose_drain(1)
     cluster.store.drain_node(2)
-    before = cluster.cli("cluster", "revision").out
+    before = read_keys(cluster.store)
     assert cluster.cli("node", "undrain", "1", "--dry-run").code == 4
     result = cluster.cli("node", "undrain", "1", "2", "--abort", "--dry-run", "-o", "json")
     assert f"without --dry-run this aborts plan {plan}" in result.err
     assert [item["command"] for item in result.items] == ["abort plan", "undrain node"]
     assert result.items[0]["result"]["plan_id"] == plan
-    assert cluster.cli("cluster", "revision").out == before
+    assert read_keys(cluster.store) == before
 
 
 def test_errors(cluster: DrainedCluster) -> None:

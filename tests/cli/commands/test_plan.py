@@ -17,6 +17,7 @@ from etcdmeta.model.states import NodeState
 from etcdmeta.services.scheduler import RetryPolicy
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import FORMATS, Cli, CliResult, timing_out
+from tests.cli.stored_keys import read_keys
 from tests.services.applying.plans import HOUR, finishing_copies, owner_statuses
 from tests.store.worlds import wait_until
 
@@ -149,7 +150,7 @@ def test_apply_option(cluster: PlanCluster) -> None:
 
 def test_a_dry_run_writes_nothing(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
-    revision = cluster.cli("cluster", "revision").out
+    before = read_keys(cluster.store)
     for arguments in (("rebalance",), ("decommission", "1", "--remove", "--apply"), ("replication", "metrics")):
         result = cluster.run(*arguments, "--dry-run", "-o", "json")
         assert (result.code, result.json["kind"]) == (0, "MovePlanList"), arguments
@@ -164,7 +165,7 @@ def test_a_dry_run_writes_nothing(cluster: PlanCluster) -> None:
     table = cluster.run("rebalance", "--dry-run")
     assert "  expects  state/plan/" in table.out
     assert "dry run: nothing was written" in table.err
-    assert cluster.cli("cluster", "revision").out == revision
+    assert read_keys(cluster.store) == before
 
 
 @pytest.mark.soak

@@ -13,6 +13,7 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import FORMATS, Cli, idle_steps, timing_out
 from tests.cli.processes import Process
+from tests.cli.stored_keys import read_keys
 
 NOW = "2026-11-23T12:00:00Z"
 
@@ -108,11 +109,11 @@ def test_set_status_asks_before_an_owner_stops_serving(metrics: Cli, owners: tup
     assert (again.code, "nothing changed" in again.out) == (0, True)
 
 
-def test_dry_run_changes_nothing(metrics: Cli, owners: tuple[str, str, str]) -> None:
-    before = metrics("cluster", "revision").out
+def test_dry_run_changes_nothing(metrics: Cli, store: MetaStore, owners: tuple[str, str, str]) -> None:
+    before = read_keys(store)
     result = metrics("shard", "set-status", "1", owners[0], "failed", "--reason", "x", "--dry-run", "-o", "json")
     assert (result.code, result.json["kind"], result.items[0]["command"]) == (0, "PlanList", "set owner status")
-    assert metrics("cluster", "revision").out == before
+    assert read_keys(store) == before
 
 
 WRONG = [

@@ -11,6 +11,7 @@ import pytest
 
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import FORMATS, Cli, press_ctrl_c, timing_out, while_waiting
+from tests.cli.stored_keys import read_keys
 
 TIME = "2026-11-23T12:00:00Z"
 
@@ -59,7 +60,7 @@ def test_copy(cluster: ThreeNodes) -> None:
 
 
 def test_a_dry_run_writes_nothing(cluster: ThreeNodes) -> None:
-    before = cluster.cli("cluster", "revision").out
+    before = read_keys(cluster.store)
     wanted = [
         (copy_command(cluster), "begin copy"),
         (("shard", "remove-owner", "1", str(cluster.first), "--force", "--reason", "x"), "remove owner"),
@@ -67,7 +68,7 @@ def test_a_dry_run_writes_nothing(cluster: ThreeNodes) -> None:
     for arguments, command in wanted:
         result = cluster.cli(*arguments, "--dry-run", "-o", "json")
         assert (result.code, result.json["kind"], result.items[0]["command"]) == (0, "PlanList", command)
-    assert cluster.cli("cluster", "revision").out == before
+    assert read_keys(cluster.store) == before
 
 
 def test_wait_for_a_copy(cluster: ThreeNodes) -> None:
