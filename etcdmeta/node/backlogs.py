@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from etcdmeta.errors import NodeBusy
 from etcdmeta.replication.backlog import MAX_WAIT_SECONDS, Backlog, Entry, make_busy_error
 
 MAX_WRITES = 10_000
@@ -86,21 +85,19 @@ class Backlogs:
         """A negative number gives bytes back."""
         self._bytes.add(sender, more_bytes)
 
-    def find_refusal(self, sender: Sender, node_id: int, max_wait: float = MAX_WAIT_SECONDS) -> NodeBusy | None:
-        """Returns the error for another write, or None if there is room for it."""
+    def require_room(self, sender: Sender, node_id: int, max_wait: float = MAX_WAIT_SECONDS) -> None:
+        """Raises `NodeBusy` if there is no room for another write."""
         backlog = self._backlogs.get(sender)
         waits_too_long = backlog is not None and _waits_too_long(sender, backlog, max_wait)
         if waits_too_long or not self._writes.has_room(sender, MAX_WRITES):
             own, total = self._writes.count(sender), self._writes.total
-            return make_busy_error(node_id, f"{total:,} writes are waiting{sender.describe_part(own)}")
-        return None
+            raise make_busy_error(node_id, f"{total:,} writes are waiting{sender.describe_part(own)}")
 
-    def find_refusal_of_bytes(self, sender: Sender, node_id: int, max_bytes: int) -> NodeBusy | None:
-        """Returns the error for more bytes, or None if there is room for them."""
-        if self._bytes.has_room(sender, max_bytes):
-            return None
-        own, total = self._bytes.count(sender), self._bytes.total
-        return make_busy_error(node_id, f"its writes have {total:,} bytes{sender.describe_part(own)}")
+    def require_bytes(self, sender: Sender, node_id: int, max_bytes: int) -> None:
+        """Raises `NodeBusy` if there is no room for more bytes."""
+        if not self._bytes.has_room(sender, max_bytes):
+            own, total = self._bytes.count(sender), self._bytes.total
+            raise make_busy_error(node_id, f"its writes have {total:,} bytes{sender.describe_part(own)}")
 
 
 def _waits_too_long(sender: Sender, backlog: Backlog, max_wait: float) -> bool:

@@ -106,6 +106,13 @@ def test_writes_with_nearly_the_same_timeout_are_joined():
 # --- Refusals
 
 
+def find_refusal(require, *arguments):
+    try:
+        return require(*arguments)
+    except errors.NodeBusy as refusal:
+        return refusal.message
+
+
 @pytest.mark.parametrize("is_small", [False, True])
 def test_only_the_sender_whose_writes_wait_too_long_is_refused(simulated_clock, is_small):
     backlogs, slow, other = Backlogs(), Sender("slow", is_small), Sender("other", is_small)
@@ -114,8 +121,8 @@ def test_only_the_sender_whose_writes_wait_too_long_is_refused(simulated_clock, 
     for place in places[:10]:
         simulated_clock.now += 0.6
         backlogs.remove(place, is_finished=True)
-    assert "31 writes are waiting, 30 of them for the database 'slow'" in backlogs.find_refusal(slow, 1).message
-    assert backlogs.find_refusal(other, 1) is None
+    assert "31 writes are waiting, 30 of them for the database 'slow'" in find_refusal(backlogs.require_room, slow, 1)
+    assert find_refusal(backlogs.require_room, other, 1) is None
 
 
 def test_a_burst_of_small_writes_is_not_refused_for_the_pace_of_earlier_ones(simulated_clock):
@@ -124,7 +131,7 @@ def test_a_burst_of_small_writes_is_not_refused_for_the_pace_of_earlier_ones(sim
     for place in places[:10]:
         simulated_clock.now += 0.22
         backlogs.remove(place, is_finished=True)
-    assert backlogs.find_refusal(sender, 1) is None
+    assert find_refusal(backlogs.require_room, sender, 1) is None
 
 
 def test_small_writes_for_a_shard_that_hangs_do_not_get_those_for_others_refused(simulated_clock):
@@ -132,7 +139,7 @@ def test_small_writes_for_a_shard_that_hangs_do_not_get_those_for_others_refused
     for _ in range(1000):
         backlogs.add(sender)
     for _ in range(100):
-        assert backlogs.find_refusal(sender, 1) is None
+        assert find_refusal(backlogs.require_room, sender, 1) is None
         place = backlogs.add(sender)
         simulated_clock.now += 0.05
         backlogs.remove(place, is_finished=True)
@@ -146,7 +153,7 @@ def test_a_shared_limit_refuses_the_senders_with_the_most(held, refused):
     backlogs = Backlogs()
     for name, size in held.items():
         backlogs.count_bytes(Sender(name), size)
-    assert "".join(name for name in "abc" if backlogs.find_refusal_of_bytes(Sender(name), 1, 100)) == refused
+    assert "".join(name for name in "abc" if find_refusal(backlogs.require_bytes, Sender(name), 1, 100)) == refused
 
 
 # --- At the owner

@@ -1,6 +1,10 @@
 """Writes wait for their turn in bounded memory, and neither a hanging shard nor a stalled upload stops the others."""
 
 import asyncio
+import gc
+import io
+import weakref
+from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -128,3 +132,21 @@ def test_arriving_bodies_are_bounded_but_small_ones_pass():
         assert receive(queue, chunk) == chunk
         with queue.admit(1, 2 * intake.MAX_BYTES):
             assert receive(queue, b"m v=1") == b"m v=1"
+
+
+def test_a_refusal_does_not_keep_its_request_until_the_garbage_collector_runs():
+    queue, bodies = intake.Intake(), weakref.WeakSet()
+
+    def handle():
+        body = io.BytesIO()
+        bodies.add(body)
+        with queue.admit(1, MEGABYTE):
+            pytest.fail("it was admitted")
+
+    gc.disable()
+    try:
+        with queue.admit(1, intake.MAX_BYTES), suppress(NodeBusy):
+            handle()
+        assert not bodies
+    finally:
+        gc.enable()

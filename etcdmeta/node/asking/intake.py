@@ -63,8 +63,7 @@ class Intake:
         request = _admitted.get()
         if request is not None and request._is_held_by(self):  # noqa: SLF001 - routes must not see it
             return nullcontext()
-        if (refusal := self.backlogs.find_refusal(sender, node_id, max_wait)) is not None:
-            raise refusal
+        self.backlogs.require_room(sender, node_id, max_wait)
         return self.backlogs.holding(sender)
 
     def find_lane(self, size: int) -> Lane:
@@ -90,12 +89,11 @@ class AdmittedWrite:
     def require_room(self, more_bytes: int) -> None:
         """Raises `NodeBusy`. Small requests are bounded by their number, so that large ones cannot keep them out."""
         sender = self._find_sender(self.size + more_bytes)
-        refusal = None if sender.is_small else self._backlogs.find_refusal_of_bytes(sender, self._node_id, MAX_BYTES)
+        if not sender.is_small:
+            self._backlogs.require_bytes(sender, self._node_id, MAX_BYTES)
         is_new = self.size == 0 or sender is not self._sender
-        if is_new and refusal is None:
-            refusal = self._backlogs.find_refusal(sender, self._node_id)
-        if refusal is not None:
-            raise refusal
+        if is_new:
+            self._backlogs.require_room(sender, self._node_id)
 
     @contextmanager
     def holding(self, size: int) -> Iterator[AdmittedWrite]:
@@ -120,8 +118,7 @@ class AdmittedWrite:
         self._backlogs.remove(self._place, is_finished=False)
         try:
             yield
-            if (refusal := self._backlogs.find_refusal(self._sender, self._node_id)) is not None:
-                raise refusal
+            self._backlogs.require_room(self._sender, self._node_id)
         finally:
             self._place = self._backlogs.add(self._sender)
 

@@ -55,8 +55,12 @@ class WriteQueue:
     def find_refusal(self, ticket: Ticket) -> NodeBusy | None:
         """Returns the error for another write, or None if there is room for it."""
         sender = Sender(ticket.shard_id)
-        refusal = self._backlogs.find_refusal_of_bytes(sender, self._node_id, MAX_WAITING_BYTES)
-        return refusal or self._backlogs.find_refusal(sender, self._node_id)
+        try:
+            self._backlogs.require_bytes(sender, self._node_id, MAX_WAITING_BYTES)
+            self._backlogs.require_room(sender, self._node_id)
+        except NodeBusy as refusal:
+            return refusal
+        return None
 
     def store(self, ticket: Ticket, rows: Batch, size: int) -> Reports:
         """Stores rows, and reports every `LOOK_SECONDS` until they are durable.
