@@ -9,9 +9,9 @@ from typing import NamedTuple
 from etcdmeta.replication.backlog import MAX_WAIT_SECONDS, Backlog, Entry, make_busy_error
 
 MAX_WRITES = 10_000
-"""Of all senders together. That is more than a port has connections for its clients' requests."""
-_MOST_LIMITS = 2
-"""Senders with little may pass a limit, but only until all together have so many times as much."""
+"""Of all senders together. With the usual limit of open files, a port has fewer requests in progress."""
+_HARD_LIMIT_FACTOR = 2
+"""At a limit, senders below their share are still admitted. At this multiple of the limit, nobody is."""
 
 
 class Sender(NamedTuple):
@@ -24,7 +24,10 @@ class Sender(NamedTuple):
     is_small: bool = False
 
     def describe_part(self, amount: int) -> str:
-        """Continues a text about all writes. It names no other sender, because any client may get it."""
+        """Returns the sender's part for the end of an error message.
+
+        It names no other sender, because any client may get the message.
+        """
         if not self.name or not amount:
             return ""
         whom = f"shard {self.name}" if isinstance(self.name, int) else f"the database {self.name!r}"
@@ -126,7 +129,7 @@ class _Shares:
     def has_room(self, sender: Sender, limit: int) -> bool:
         if self.total < limit:
             return True
-        if self.total >= _MOST_LIMITS * limit:
+        if self.total >= _HARD_LIMIT_FACTOR * limit:
             return False
         equal_share = limit / len(self._amounts)
         return self.count(sender) < equal_share

@@ -73,7 +73,7 @@ class Part(Generic[P]):
     def find_stale_routes(self) -> list[Destination]:
         return [send.to for send in self.sends.values() if isinstance(send.error, errors.StaleRoute)]
 
-    def has_failed_on_owners(self) -> bool:
+    def has_all_answers(self) -> bool:
         """Whether all owners have answered, and none has called the route outdated."""
         return all(send.is_answered for send in self.sends.values()) and not self.find_stale_routes()
 

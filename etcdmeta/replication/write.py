@@ -243,7 +243,7 @@ class Write(Generic[P]):
             part.cause, part.is_final = refusal, True
         elif part.cause is None or clock.monotonic() < self.deadline:  # a round that was cut short explains nothing
             part.cause = part.explain_missing(route, missing, self._monitor)
-            part.is_final = not self._is_patient and not has_enough and part.has_failed_on_owners()
+            part.is_final = not self._is_patient and not has_enough and part.has_all_answers()
             for owner in missing if has_enough else ():
                 if why := self._why_mark(part, owner):
                     stored_on = next(other.node_id for other in stored if other.serves)

@@ -31,7 +31,7 @@ class WriteOptions(NamedTuple):
 
 
 class BatchRouter(AsyncRouter[RoutedRows]):
-    """Refuses no batch, because it could not tell the databases apart. A send waits behind those for its own shard."""
+    """Sends batches to their owners, with a limit of sends for each shard. It leaves refusals to the intake."""
 
     def __init__(
         self,

@@ -37,7 +37,7 @@ class _Divided(Exception):
 
 
 class JoinedBatch:
-    """Inside, a write is known by its index in ``rows.writes``."""
+    """Writes one `JoinedRows`. Its methods refer to a write by its index in ``rows.writes``."""
 
     def __init__(self, rows: JoinedRows, options: WriteOptions, router: BatchRouter, threads: Threads) -> None:
         self._rows = rows

@@ -1,4 +1,4 @@
-"""`SmallWrite`, and how many of them are converted together. A conversion costs far more than a few points."""
+"""Converts the points of several small writes at once, because each conversion has a high fixed cost."""
 
 from __future__ import annotations
 
