@@ -250,11 +250,11 @@ class EndpointPicker:
             health, last_good = self._health, self._last_good
             return sorted(health, key=lambda name: (max(0.0, health[name].retry_at - now), name != last_good))
 
-    def recently_reached(self, now: float) -> str | None:
-        """The endpoint that answered last, if that was within `RECENT_ANSWER_SECONDS` and it has not failed since."""
+    def recently_reached(self, now: float, within: float = RECENT_ANSWER_SECONDS) -> str | None:
+        """The endpoint that answered last, if that was within these seconds and it has not failed since."""
         with self._lock:
             last_good = self._last_good
-            return last_good if now - self._health[last_good].answered_at < RECENT_ANSWER_SECONDS else None
+            return last_good if now - self._health[last_good].answered_at < within else None
 
     def has_failed(self, endpoint: str) -> bool:
         """Whether the latest call to the endpoint failed."""

@@ -27,6 +27,7 @@ from etcdmeta.records.transaction import Compare, Put, Read, ReadResult, Transac
 log = logging.getLogger(__name__)
 
 RENEWALS_PER_LEASE = 4
+_MIN_REQUEST_SECONDS, _MAX_REQUEST_SECONDS = 1.0, 5.0
 _REVOKE_TIMEOUT_SECONDS = 1.5
 
 
@@ -73,7 +74,9 @@ class LeasedKey:
         self._description = description
         self._lease_seconds = lease_seconds
         self._renewal_interval = lease_seconds / RENEWALS_PER_LEASE
-        self._request_timeout = max(1.0, min(3.0, self._renewal_interval))  # allows several attempts per lease
+        # As long as possible, for a slow etcd. But two attempts must fit between a due renewal and the lease's end.
+        half_of_rest = (lease_seconds - self._renewal_interval) / 2
+        self._request_timeout = max(_MIN_REQUEST_SECONDS, min(_MAX_REQUEST_SECONDS, half_of_rest))
         self._monotonic = monotonic
         self._valid_until = 0.0  # the lease exists at least until then, by ``monotonic``
         self._create_revision = 0  # of the key; 0 while this process does not hold it
@@ -91,10 +94,12 @@ class LeasedKey:
 
         Returns None if this process holds the key now, otherwise a linearizable read of the other process's key.
         """
+        if self.lease_id and self.renew() and self.write(value):  # continues an attempt that has failed
+            return None
         while True:
+            # A read is cheaper for etcd than a lease that turns out to be of no use.
             found = self._strategy.read(self._key, deadline=self._deadline())
-            if found.kvs and (not self.lease_id or found.kvs[0].lease != self.lease_id):
-                self.release()
+            if found.kvs:
                 return found
             if self.write(value):
                 return None
@@ -124,6 +129,8 @@ class LeasedKey:
                 if answer_lost:
                     raise Unavailable(f"etcd did not confirm {self._description}: {lost}") from lost
                 answer_lost = True
+                if not self.renew():  # two attempts in a row could outlast the lease
+                    return False
                 continue
             if result.succeeded:
                 self._mod_revision = result.header.revision
@@ -135,6 +142,8 @@ class LeasedKey:
                 return False
             # An earlier write succeeded, but its answer was lost.
             self._create_revision, self._mod_revision = kv.create_revision, kv.mod_revision
+            if kv.value == value:
+                return True
 
     def renew(self) -> bool:
         """Renews the lease if that is due. Returns False if it has expired, and the key with it."""

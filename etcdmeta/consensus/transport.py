@@ -117,6 +117,10 @@ class Transport(ABC):
     def to_exception(self, error: grpc.RpcError, endpoint: str, *, repeatable: bool) -> Exception:
         """The exception for a failed call. `Ambiguous` if it is not repeatable and may have had an effect."""
 
+    def least_timeout(self) -> float:
+        """The seconds that a server gets before the next one is tried, even if that leaves no time for the others."""
+        return 0.0
+
     def preferred_endpoints(self) -> tuple[str, ...]:
         """The servers to try, best first."""
         return tuple(self.picker.best_first(time.monotonic()))
@@ -185,7 +189,7 @@ class Transport(ABC):
         wait_for_connection = wait_for_connection and WAITS_FOR_CONNECTION.get()
         try:
             while True:
-                for endpoint, until in _split_time(self.preferred_endpoints(), deadline, small=small):
+                for endpoint, until in self._split_time(deadline, small=small):
                     self.check_usable()
                     try:
                         return attempt(endpoint, until)
@@ -205,6 +209,21 @@ class Transport(ABC):
                 self.pause(delay)
         finally:
             reasons.clear()  # the errors refer to this frame: see `etcdmeta.consensus.channels.drop_traceback`
+
+    def _split_time(self, deadline: float, *, small: bool) -> Iterator[tuple[str, float]]:
+        """Yields each server with its deadline.
+
+        The remaining time is divided among the servers not tried yet, so that a silent one does not use it all.
+        """
+        order = self.preferred_endpoints()
+        for position, endpoint in enumerate(order):
+            now = time.monotonic()
+            if now >= deadline:
+                return
+            timeout = (deadline - now) / (len(order) - position)
+            if small and len(order) > 1:
+                timeout = min(timeout, SMALL_CALL_TIMEOUT)
+            yield endpoint, min(deadline, now + max(timeout, self.least_timeout()))
 
     def pause(self, seconds: float) -> None:
         """Waits for this time. Raises `StoreClosed` as soon as the transport is closed."""
@@ -347,19 +366,6 @@ class Transport(ABC):
         for channel in channels:
             channel.channel.close()
         self._last_errors.clear()  # the errors refer to frames that refer to this object
-
-
-def _split_time(order: Sequence[str], deadline: float, *, small: bool) -> Iterator[tuple[str, float]]:
-    """Yields each server with its deadline.
-
-    The remaining time is divided among the servers not tried yet, so that a silent one does not use it all.
-    """
-    for position, endpoint in enumerate(order):
-        now = time.monotonic()
-        if now >= deadline:
-            return
-        timeout = (deadline - now) / (len(order) - position)
-        yield endpoint, now + (min(timeout, SMALL_CALL_TIMEOUT) if small and len(order) > 1 else timeout)
 
 
 def _was_connected(reason: EtcdMetaError) -> bool:

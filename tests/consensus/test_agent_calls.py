@@ -27,7 +27,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Compare, Put, Read, Transaction
 from etcdmeta.rpc.pb import agent_pb2 as pb
-from etcdmeta.store import ledger, new_operation_id
+from etcdmeta.store import ledger_pruning, new_operation_id
 from etcdmeta.store.ledger import PruneResult
 from etcdmeta.testing.stores import serve_agent
 from tests.consensus.agents import Agents, in_thread, query
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 
 def test_pruning_reports_undecodable_ledger_entries(agents: Agents, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ledger, "MIN_KEPT_ENTRIES", 1)
+    monkeypatch.setattr(ledger_pruning, "MIN_KEPT_ENTRIES", 1)
     agents.world.commit(Put(b"ledger/strange", b"\xff"))
     agents.stores[0].init_cluster()
     with MetaStore.open("agent://" + agents.addresses[0], cluster="prod", timeout=TIMEOUT) as store:

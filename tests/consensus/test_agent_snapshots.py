@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
 
 from etcdmeta import errors
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.database import CreateDatabase
+from etcdmeta.model.entities import Liveness
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put, Transaction
 from tests.consensus.agents import Agents, query
 from tests.store.invariants import check_cache
@@ -36,6 +41,25 @@ def test_agent_with_an_older_snapshot_is_refused(agents: Agents) -> None:
     wait_live(store)
     assert store.execute(query("q")).changed
     check_cache(agents.world, store)
+
+
+def test_a_read_with_liveness_waits_for_an_agent_whose_watch_is_late(one_agent: Agents, monkeypatch) -> None:
+    """A liveness record changes no generation, so the agent cannot tell that its snapshot lacks one."""
+    store, cache, arrives = one_agent.open(), one_agent.stores[0]._cache, threading.Event()
+    handle = cache._handle
+    monkeypatch.setattr(cache, "_handle", lambda message: arrives.wait(TIMEOUT) and handle(message))
+    try:
+        record = Liveness(node_id=1, instance=1, since=1, host="n1:1")
+        one_agent.world.commit(Put(keys.liveness(1), encode_record(record)))
+        with monkeypatch.context() as patch:
+            # Only the wait is short. The reads before it need their time on a busy machine.
+            wait = store._cache.wait_for_known_successor
+            patch.setattr(store._cache, "wait_for_known_successor", lambda seen, _: wait(seen, new_deadline(0.3)))
+            with pytest.raises(errors.WaitTimedOut, match="which nodes are live"):
+                store.internal.read_with_liveness()
+    finally:
+        arrives.set()
+    assert store.internal.read_with_liveness().liveness(1) is not None
 
 
 def test_age_includes_that_of_an_agent_without_etcd(one_agent: Agents) -> None:

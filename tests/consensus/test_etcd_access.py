@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import os
+import re
+import threading
+import time
+import urllib.request
+from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
 
 from etcdmeta import errors
-from etcdmeta.consensus.etcd import EtcdStrategy
+from etcdmeta.consensus.etcd import EtcdStrategy, tokens
+from etcdmeta.consensus.transport import Transport
 from etcdmeta.embedded import Cluster
 from etcdmeta.testing.stores import make_certificates
 from tests.sizes import soak
@@ -72,19 +79,108 @@ def test_token_is_renewed_after_etcd_restarted(etcd_with_users: Cluster, root: C
 def test_token_is_renewed_again_if_a_member_refuses_the_one_of_another_thread(root, monkeypatch, call):
     """A member does not know a token that another one has issued until it has applied the sign-in."""
     first, transport = root.put("a"), root.strategy._transport
-    sign_in, unknown = transport.sign_in, ["unknownToTheMmbr.1", "unknownToTheMmbr.2"]
+    sign_in, unknown = transport.tokens.get, ["unknownToTheMmbr.1", "unknownToTheMmbr.2"]
 
     def sign_in_while_another_thread_does(*arguments, **options):
         if unknown:
-            transport._token = unknown.pop()
+            transport.tokens.token = unknown.pop()
         return sign_in(*arguments, **options)
 
-    monkeypatch.setattr(transport, "sign_in", sign_in_while_another_thread_does)
+    monkeypatch.setattr(transport.tokens, "get", sign_in_while_another_thread_does)
     if call == "put":
         assert root.put("b") == first + 1
     else:
         assert len(root.watch(first).events(1)) == 1
     assert not unknown
+
+
+def count_sign_ins(etcd):
+    with urllib.request.urlopen(f"http://{etcd.endpoints[0]}/metrics", timeout=30) as answer:
+        return int(
+            re.search(r'grpc_server_started_total{grpc_method="Authenticate".* (\d+)', answer.read().decode())[1]
+        )
+
+
+@pytest.mark.parametrize("is_signed_in", [False, True])
+def test_calls_that_time_out_cause_no_further_sign_in(
+    etcd_with_users, proxy_factory, open_client, monkeypatch, is_signed_in
+):
+    # On a busy machine, the two reads that check a token can be answered far apart.
+    monkeypatch.setattr(tokens, "SUSPICIOUS_SILENCE", 60)
+    proxy, before = proxy_factory(etcd_with_users.endpoints[0]), count_sign_ins(etcd_with_users)
+    client = open_client(EtcdStrategy(proxy.address, user="root", password=PASSWORD))
+    client.names()
+    if not is_signed_in:  # but connected, so that each sign-in would reach etcd
+        client.strategy._transport.tokens.token = None
+    proxy.hold_answers()
+    for _ in range(2):
+        with pytest.raises(errors.Unavailable):
+            client.strategy.read(b"x", deadline=time.monotonic() + 0.2)
+    proxy.heal()
+    assert client.names() == []
+    assert count_sign_ins(etcd_with_users) - before == (1 if is_signed_in else 2)
+
+
+def test_a_connection_signs_in_again_only_when_the_member_is_not_busy(etcd_with_users, root, monkeypatch):
+    root.put("a")
+    transport, before = root.strategy._transport, count_sign_ins(etcd_with_users)
+    sign_ins_at_pauses = []
+
+    def pause(_):
+        sign_ins_at_pauses.append(count_sign_ins(etcd_with_users) - before)
+        if len(sign_ins_at_pauses) == 3:
+            monkeypatch.setattr(tokens, "_BUSY_SECONDS", 60)
+
+    monkeypatch.setattr(tokens, "_BUSY_SECONDS", -60)
+    monkeypatch.setattr(transport, "pause", pause)
+    transport.tokens.token = "expiredLongBefore.1"
+    assert root.names() == ["a"]
+    assert sign_ins_at_pauses == [0, 0, 0]
+
+
+def test_sign_ins_at_a_member_that_stays_busy_do_not_come_together(root, monkeypatch):
+    """The pauses of each renewal pass at once, on a clock that only its own thread sees."""
+    root.put("a")
+    transport, waited = root.strategy._transport, Counter()
+
+    def pause(seconds):
+        waited[threading.current_thread()] += seconds
+
+    def monotonic():
+        return time.monotonic() + waited[threading.current_thread()]
+
+    monkeypatch.setattr(tokens, "_BUSY_SECONDS", -60)
+    monkeypatch.setattr(tokens, "time", SimpleNamespace(monotonic=monotonic))
+    monkeypatch.setattr(transport, "pause", pause)
+    for _ in range(12):
+        transport.tokens.token = "expiredLongBefore.1"
+        assert root.names() == ["a"]
+    assert len(waited) == 12
+    assert max(waited.values()) - min(waited.values()) > 40
+    assert max(waited.values()) < 400
+
+
+def test_token_is_renewed_if_etcd_waits_for_its_index(etcd_with_users, proxy_factory, open_client, monkeypatch):
+    """As after a restore from a snapshot."""
+    proxy = proxy_factory(etcd_with_users.endpoints[0])
+    root = open_client(EtcdStrategy(proxy.address, user="root", password=PASSWORD))
+    root.put("a")
+    transport, start_call = root.strategy._transport, Transport.start_call
+    transport.tokens.token = "fromBeforeRestor.1000000000"
+
+    def start_short_call(self, endpoint, method, request, _deadline):
+        """Its time begins only here, so that a busy machine cannot shorten the member's silence."""
+        return start_call(self, endpoint, method, request, time.monotonic() + 0.2)
+
+    proxy.hold_answers()  # etcd refuses the token at the call's deadline, and that can arrive just before our timeout.
+    with monkeypatch.context() as patch:
+        patch.setattr(Transport, "start_call", start_short_call)
+        patch.setattr(transport, "may_repeat", lambda: False)
+        with pytest.raises(errors.Unavailable):
+            root.names()
+    proxy.heal()
+    monkeypatch.setattr(tokens, "_DOUBT_SECONDS", 60)  # or a slow renewal would let the next call use the old token
+    assert root.names() == ["a"]
 
 
 def test_token_is_renewed_after_users_changed(etcd_with_users: Cluster, root: Client) -> None:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import time
+from types import SimpleNamespace
+
 import pytest
 
+from etcdmeta.agent.heartbeat import lease_seconds
 from etcdmeta.consensus.leased_key import LeasedKey
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.errors import Unavailable
@@ -122,3 +126,38 @@ def test_a_key_that_was_changed_by_others_is_lost(key: LeasedKey, cluster: Local
     assert cluster.keep_alive(lease_id) == 0, "the lease is revoked"
     assert stored_value(cluster) == (b"theirs" if is_taken else None)
     assert (key.acquire(b"ours") is None) is not is_taken
+
+
+@pytest.mark.parametrize("answer_seconds", [3.0, 4.5])
+def test_a_node_stays_live_while_answers_are_slow(strategy, clock, monkeypatch, answer_seconds):
+    calls = []
+    monkeypatch.setattr("etcdmeta.consensus.leased_key.time", SimpleNamespace(monotonic=clock))
+
+    def slow_down(name):
+        method = getattr(strategy, name)
+
+        def call(*arguments, deadline):
+            calls.append(name)
+            if deadline - clock() < answer_seconds:
+                raise Unavailable("timed out")
+            clock.seconds += answer_seconds
+            return method(*arguments, deadline=time.monotonic() + 60)
+
+        monkeypatch.setattr(strategy, name, call)
+
+    for name in ("read", "grant_lease", "transact", "keep_alive"):
+        slow_down(name)
+    key = LeasedKey(strategy, KEYSPACE, b"lead/x", "the key", lease_seconds(10), monotonic=clock)
+    assert key.acquire(b"") is None
+    assert calls == ["read", "grant_lease", "transact"]
+    for _ in range(5):
+        for step in (key.renew, lambda: key.write(b"again")):
+            assert key.fence() is not None
+            assert step()
+
+
+def test_a_write_whose_answer_is_lost_is_not_committed_again(key, strategy, cluster):
+    before = cluster.revision
+    strategy.lose_answer()
+    assert key.acquire(b"once") is None
+    assert cluster.revision == before + 1

@@ -65,3 +65,12 @@ def test_unsafe_url_is_never_contacted(given: str, advertised: dict[int, str]) -
 )
 def test_saved_endpoints_count_only_for_the_same_cluster(network: Network, expected: str) -> None:
     assert follow(MemberTracker(parse_endpoints("a:1"), parse_endpoints("b:1"), 7), {}, network) == expected
+
+
+def test_one_member_is_asked_while_nothing_changes():
+    network, asked = etcd(AB), []
+    tracker = MemberTracker(parse_endpoints("a:1"))
+    follow(tracker, network)
+    for _ in range(4):
+        assert tracker.update(lambda endpoint: asked.append(str(endpoint)) or network[str(endpoint)])
+    assert sorted(asked) == ["a:1", "a:1", "b:1", "b:1"]

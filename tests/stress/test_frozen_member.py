@@ -116,9 +116,9 @@ def test_watch_on_the_frozen_member_holds_up_nobody(etcd):
 
 @pytest.mark.long
 def test_requests_to_the_frozen_member_go_on_at_another(etcd, monkeypatch):
-    monkeypatch.setattr("etcdmeta.consensus.transport._split_time", give_each_all_the_time)
+    monkeypatch.setattr("etcdmeta.consensus.etcd.transport.EtcdTransport.least_timeout", lambda _: NEVER)
     monkeypatch.setattr("etcdmeta.store.commit_thread._send_deadline", lambda deadline: deadline + NEVER)
-    monkeypatch.setattr("etcdmeta.store.outcome_resolver._ATTEMPT_TIMEOUT_SECONDS", NEVER)
+    monkeypatch.setattr("etcdmeta.store.outcome_resolver.find_attempt_timeout", lambda _: NEVER)
     reader, committer, holder = (etcd.open() for _ in range(3))
     lease = holder.acquire_lease("job", "me")
     committer.create_database("old")
@@ -132,10 +132,6 @@ def test_requests_to_the_frozen_member_go_on_at_another(etcd, monkeypatch):
     assert dropped.result().changed
     assert read.result().cluster is not None
     assert renewed.result().token == lease.token
-
-
-def give_each_all_the_time(order, deadline, *, small):
-    return ((endpoint, deadline) for endpoint in order)
 
 
 @pytest.mark.long

@@ -314,6 +314,7 @@ class EtcdStrategy(Strategy):
         """Ends all calls and watches, and their threads. May be called repeatedly."""
         self._transport.close()
         self._transport.watchdog.join()
+        self._transport.tokens.join()
         if self._sync is not None:
             self._sync.join()
 

@@ -11,7 +11,8 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -49,6 +50,9 @@ def decode_member_list(response: Any) -> MemberList:
     return MemberList(response.header.cluster_id, response.header.member_id, advertised)
 
 
+_Ask = Callable[[Endpoint], MemberList | None]
+
+
 class MemberTracker:
     """Chooses the endpoints of a connection. Not thread-safe.
 
@@ -64,12 +68,27 @@ class MemberTracker:
         self._requires_tls = any(endpoint.tls for endpoint in given)
         self._saved = [endpoint for endpoint in saved if endpoint.tls or not self._requires_tls]
         self._last_answers: dict[Endpoint, MemberList] = {}
+        self._settled: deque[Endpoint] = deque()
+        """All known endpoints, if the last update has reached every member through them. Otherwise empty."""
 
-    def update(self, ask: Callable[[Endpoint], MemberList | None]) -> bool:
+    def update(self, ask: _Ask) -> bool:
         """Asks all known endpoints and all new members. ``ask`` returns None if there is no answer.
 
         Returns False if no member has answered. Then the endpoints stay as they are.
+
+        Each member knows the whole list. So while all are reached, one is asked in turn, until an answer changes.
         """
+        if self._settled and self._is_next_answer_unchanged(ask):
+            return True
+        self._settled.clear()
+        return self._ask_all(ask)
+
+    def _is_next_answer_unchanged(self, ask: _Ask) -> bool:
+        self._settled.rotate()
+        endpoint = self._settled[0]
+        return ask(endpoint) == self._last_answers[endpoint]
+
+    def _ask_all(self, ask: _Ask) -> bool:
         # Given endpoints are asked even after their member has left, because a name may be moved to its successor.
         known = dict.fromkeys((*self._given, *self.endpoints, *self._saved))
         answers = {endpoint: answer for endpoint in known if (answer := ask(endpoint))}
@@ -80,14 +99,30 @@ class MemberTracker:
         reached = {endpoint: answers[endpoint].member_id for endpoint in answers if self._is_member(endpoint, current)}
         if not reached:  # the member that answered is just being removed
             return False
-        for member_id, endpoint in self._candidates(current, reached):
-            if member_id not in reached.values() and endpoint not in known and (answer := ask(endpoint)):
-                self._last_answers[endpoint] = answer
-                if self._is_member(endpoint, current):
-                    reached[endpoint] = answer.member_id
+        reached = self._reach_new_members(ask, current, known, reached)
         self.endpoints = tuple(each for each in {**known, **reached} if each in reached or self._stays(each, current))
         self.cluster_id, self._saved = current.cluster_id, []
+        if self._is_settled(current, known, reached):
+            self._settled = deque(reached)
         return True
+
+    def _reach_new_members(
+        self, ask: _Ask, current: MemberList, known: Collection[Endpoint], reached: Mapping[Endpoint, int]
+    ) -> dict[Endpoint, int]:
+        """Returns ``reached`` with the advertised addresses at which further members answer."""
+        found = dict(reached)
+        for member_id, endpoint in self._candidates(current, reached):
+            if member_id not in found.values() and endpoint not in known and (answer := ask(endpoint)):
+                self._last_answers[endpoint] = answer
+                if self._is_member(endpoint, current):
+                    found[endpoint] = answer.member_id
+        return found
+
+    def _is_settled(self, current: MemberList, known: Collection[Endpoint], reached: Mapping[Endpoint, int]) -> bool:
+        is_every_endpoint_reached = set(known) <= reached.keys()
+        is_every_member_reached = current.advertised.keys() <= set(reached.values())
+        do_all_agree = all(self._last_answers[endpoint].advertised == current.advertised for endpoint in reached)
+        return is_every_endpoint_reached and is_every_member_reached and do_all_agree
 
     def _choose_list(self, answers: Mapping[Endpoint, MemberList]) -> MemberList | None:
         """The list to follow. Only an endpoint in use can report a new cluster id, as after a restore of etcd."""
@@ -171,7 +206,7 @@ class MemberSync:
         """Raises `StoreClosed`. A learner refuses the call, so it is not used until it is promoted."""
         transport, name = self._transport, str(endpoint)
         transport.add_address(name, endpoint)
-        deadline = time.monotonic() + SMALL_CALL_TIMEOUT
+        deadline = time.monotonic() + max(SMALL_CALL_TIMEOUT, transport.least_timeout())
         try:
             # Not `call`, which would make this member the one that gets the next transaction.
             answer = decode_member_list(transport.start_call(name, "member_list", rpc.MemberListRequest(), deadline))

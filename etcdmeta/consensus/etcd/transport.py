@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections import Counter
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
@@ -13,31 +12,28 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from etcdmeta.consensus.channels import ClientTls, Endpoint, code_and_message, drop_traceback
+from etcdmeta.consensus.channels import RECENT_ANSWER_SECONDS, ClientTls, Endpoint, code_and_message, drop_traceback
 from etcdmeta.consensus.etcd import errors
 from etcdmeta.consensus.etcd.messages import rpc
+from etcdmeta.consensus.etcd.tokens import HAS_LEADER, PROBE_REQUEST, SUSPICIOUS_SILENCE, TokenKeeper
 from etcdmeta.consensus.etcd.watchdog import MemberWatchdog
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.consensus.transport import Metadata, ServerChannel, Transport
 from etcdmeta.errors import PermissionDenied, Unavailable
-from etcdmeta.model.outages import timed_out
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 log = logging.getLogger("etcdmeta.follower")
 
-_HAS_LEADER = ("hasleader", "true")
-"""Metadata that makes a member refuse the call if it has no leader. Otherwise it might never answer."""
 _METHODS_WITHOUT_LEADER = frozenset({"txn", "status"})
-"""Methods that are sent without `_HAS_LEADER`. A transaction may wait for an election, and a member can report its
+"""Methods that are sent without `HAS_LEADER`. A transaction may wait for an election, and a member can report its
 status without a leader."""
 _METHODS_ABOUT_ONE_MEMBER = frozenset({"status", "alarm"})
 """These examine a member, so no other one could answer instead. They are sent with the present token, because a new
 sign-in needs a majority."""
-_PROBE_REQUEST = rpc.RangeRequest(key=b"\0", count_only=True)
-_SUSPICIOUS_SILENCE = 0.15
-"""If a call fails after at least these seconds, the member may be waiting for the index in its token."""
+SLOW_CALL_TIMEOUT = 5.0
+"""Seconds for a small call to a member that is slow, but not frozen."""
 TOKEN_RENEWALS = 3
 """For one request. The next token may come from another thread and member, and a member refuses a token until it has
 applied the sign-in (etcd's issue 18437)."""
@@ -49,10 +45,6 @@ class EtcdTransport(Transport):
     If there is a user, the transport signs in and sends the token with each call. A token is valid on every member.
     etcd3 passes it to gRPC as call credentials, which newer versions of gRPC refuse on a channel without TLS. Plain
     metadata works on both.
-
-    A simple token contains the raft index of its sign-in. An etcd that was restored from a snapshot does not refuse it,
-    but waits for that index (failure mode F17, schemas/README.md). So the token is also renewed after a watch has
-    failed, and before the next call to a member that has not answered.
     """
 
     service, server = "etcd", "etcd member"
@@ -60,20 +52,14 @@ class EtcdTransport(Transport):
 
     def __init__(self, endpoints: Sequence[Endpoint], tls: ClientTls, user: str | None, password: str | None) -> None:
         super().__init__({str(endpoint): endpoint for endpoint in endpoints}, tls)
-        self._user, self._password = user, password
-        self._token: str | None = None if user else ""
-        """None before the sign-in; empty if none is needed."""
-        self._doubted: dict[str, str] = {}
-        """For each member, the token that must be renewed before it is sent there again."""
-        self._sign_in_locks: dict[str, threading.Lock] = {}
-        """One for each member, so that a frozen one does not keep other threads from signing in."""
-        self._give_ups: Counter[str] = Counter()
+        self._user = user
         self.watchdog = MemberWatchdog(self)
+        self.tokens = TokenKeeper(self, self.watchdog, user, password)
 
     @property
     def signed_in_user(self) -> str | None:
         """The user whose password etcd has accepted. None before that, and if etcd's authentication is off."""
-        return self._user if self._token else None
+        return self._user if self.tokens.token else None
 
     @property
     def has_user(self) -> bool:
@@ -99,10 +85,8 @@ class EtcdTransport(Transport):
         )
 
     def metadata(self, method: str) -> Metadata:
-        if method == "authenticate":
-            return (_HAS_LEADER,)
-        token = (("token", self._token),) if self._token else ()
-        return token if method in _METHODS_WITHOUT_LEADER else (*token, _HAS_LEADER)
+        token = (("token", self.tokens.token),) if self.tokens.token else ()
+        return token if method in _METHODS_WITHOUT_LEADER else (*token, HAS_LEADER)
 
     def to_exception(self, error: grpc.RpcError, endpoint: str, *, repeatable: bool) -> Exception:
         return errors.call_error(error, endpoint, repeatable=repeatable)
@@ -114,9 +98,13 @@ class EtcdTransport(Transport):
         with self.watchdog.observing(endpoint):
             return super().call(endpoint, method, request, deadline, repeatable=repeatable)
 
+    def least_timeout(self) -> float:
+        """While all members are slow, another one would be no faster, and a repeated request adds to their load."""
+        return SLOW_CALL_TIMEOUT if self.watchdog.slow_seconds() else 0.0
+
     def start_probe(self, channel: ServerChannel) -> Any:
         """Starts a linearizable read that waits for a connection, and returns gRPC's future. It has no deadline."""
-        return channel.stub.range.future(_PROBE_REQUEST, metadata=(_HAS_LEADER,), wait_for_ready=True)
+        return channel.stub.range.future(PROBE_REQUEST, metadata=(HAS_LEADER,), wait_for_ready=True)
 
     def start_call(self, endpoint: str, method: str, request: Any, deadline: float) -> Any:
         """Repeats a request if etcd refused the token.
@@ -124,58 +112,21 @@ class EtcdTransport(Transport):
         Such a request had no effect, because etcd checks the token before it proposes a change, and again before it
         applies it.
         """
-        token = self._token if method in _METHODS_ABOUT_ONE_MEMBER and self._token else self.sign_in(endpoint, deadline)
+        token = self.tokens.token
+        if not (token and method in _METHODS_ABOUT_ONE_MEMBER):
+            token = self.tokens.get(endpoint, deadline)
         for _ in range(TOKEN_RENEWALS):
             sent_at = time.monotonic()
             try:
                 return super().start_call(endpoint, method, request, deadline)
             except grpc.RpcError as error:
-                if token and time.monotonic() - sent_at >= _SUSPICIOUS_SILENCE:
-                    self._doubted[endpoint] = token
+                if token and time.monotonic() - sent_at >= SUSPICIOUS_SILENCE:
+                    self.tokens.doubt(token, [endpoint])
                 if not self._user or not errors.needs_new_token(*code_and_message(error), had_token=bool(token)):
                     raise
                 drop_traceback(error)
-            token = self.sign_in(endpoint, deadline, refused=token)
+            token = self.tokens.get(endpoint, deadline, refused=token)
         return super().start_call(endpoint, method, request, deadline)
-
-    def give_up(self, endpoint: str, *, instead: str) -> None:
-        self._give_ups[endpoint] += 1
-        super().give_up(endpoint, instead=instead)
-
-    def doubt_token(self) -> None:
-        """Renews the token before the next call to any member."""
-        if token := self._token:
-            self._doubted = dict.fromkeys(self.endpoints, token)
-
-    def sign_in(self, endpoint: str, deadline: float, refused: str | None = None) -> str:
-        """Gets a token from this member if there is none yet, or only a refused or doubted one.
-
-        If several threads need a new token from a member, one signs in. Raises an `EtcdMetaError`.
-        """
-        if self._token is not None and self._token not in (refused, self._doubted.get(endpoint)):
-            return self._token
-        lock = self._sign_in_locks.setdefault(endpoint, threading.Lock())
-        give_ups = self._give_ups[endpoint]
-        timeout = max(0.0, min(deadline - time.monotonic(), threading.TIMEOUT_MAX))
-        if not lock.acquire(timeout=timeout):
-            raise timed_out(f"{endpoint} did not answer the sign-in in time", endpoint)
-        try:
-            if self._give_ups[endpoint] != give_ups:  # otherwise each waiting thread would try this member in turn
-                raise timed_out(f"{endpoint} did not answer in time", endpoint)
-            if self._token in (None, refused, self._doubted.get(endpoint)):
-                request = rpc.AuthenticateRequest(name=self._user, password=self._password)
-                try:
-                    self._token = super().start_call(endpoint, "authenticate", request, deadline).token
-                except grpc.RpcError as error:
-                    # Like etcd's own clients, accept a user although this etcd does not require one.
-                    if "authentication is not enabled" not in code_and_message(error)[1]:
-                        raise self.record_failure(error, endpoint) from error
-                    self._token = ""
-                self._doubted = {}  # a new JWT can be equal to the old one
-            assert self._token is not None
-            return self._token
-        finally:
-            lock.release()
 
     def stream_range(self, endpoint: str, request: Any, deadline: float) -> Iterator[Any]:
         """The key-values of a range in chunks, none of them empty. They may end at any key, without an error.
@@ -202,13 +153,15 @@ class EtcdTransport(Transport):
         then raises `Unavailable`: a definite error, because the transaction was not sent yet.
         """
         self.check_usable()
-        recently_reached = self.picker.recently_reached(time.monotonic())
+        # A member that has answered while etcd was slow has a quorum, and the read would use the transaction's time.
+        within = max(RECENT_ANSWER_SECONDS, min(self.watchdog.slow_seconds(), 2 * SLOW_CALL_TIMEOUT))
+        recently_reached = self.picker.recently_reached(time.monotonic(), within)
         if recently_reached is not None:
             return recently_reached
 
         def probe(endpoint: str, until: float) -> str:
             with suppress(PermissionDenied):  # the user may not read this key, but the member answered with a quorum
-                self.call(endpoint, "range", _PROBE_REQUEST, until)
+                self.call(endpoint, "range", PROBE_REQUEST, until)
             return endpoint
 
         ready: str = self.try_each(probe, deadline, small=True, wait_for_connection=False)

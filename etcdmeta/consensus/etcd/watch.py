@@ -50,7 +50,7 @@ class EtcdWatchStream(GrpcWatchStream):
                 yield from responses
 
     def _responses_with_token(self) -> Generator[RawWatchResponse, None, None]:
-        token = self._etcd.sign_in(self.endpoint, time.monotonic() + SIGN_IN_TIMEOUT)
+        token = self._etcd.tokens.get(self.endpoint, time.monotonic() + SIGN_IN_TIMEOUT)
         began = False
         for _ in range(TOKEN_RENEWALS):
             try:
@@ -64,7 +64,7 @@ class EtcdWatchStream(GrpcWatchStream):
                     raise
             else:
                 return
-            token = self._etcd.sign_in(self.endpoint, time.monotonic() + SIGN_IN_TIMEOUT, refused=token)
+            token = self._etcd.tokens.get(self.endpoint, time.monotonic() + SIGN_IN_TIMEOUT, refused=token)
         yield from self._stream()
 
     def _stream(self) -> Iterator[RawWatchResponse]:
@@ -82,9 +82,9 @@ class EtcdWatchStream(GrpcWatchStream):
             is_answering = False
             raise
         finally:
-            # The watchdog gives up only a member that is silent without a token, too. A sign-in would cost time.
+            # The watchdog gives up only a member that is silent without a token, too. A check would cost time.
             if not is_answering and not self._is_given_up:
-                self._etcd.doubt_token()
+                self._etcd.tokens.doubt(self._etcd.tokens.token, self._etcd.endpoints)
 
     def _open(self, stub: Any) -> Any:
         return stub.watch(self._request, metadata=self._transport.metadata("watch"))

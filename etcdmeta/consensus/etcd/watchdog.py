@@ -3,7 +3,7 @@
 A timeout cannot do that: one that is short enough would also end the calls to an etcd that is only busy, and repeating
 them would add to its load. So members are compared with each other. When a call has waited for a moment, all members
 get the same small read. If one of them serves it and another gives no answer at all, the silent one is given up. If all
-are slow, or none has a majority, nothing happens, and the call keeps its time.
+are slow, or none has a majority, the call keeps its time, later calls get more, and the comparisons become rarer.
 
 Agents are not compared like that. A client leaves a frozen agent only after its usual timeouts.
 """
@@ -11,6 +11,7 @@ Agents are not compared like that. A client leaves a frozen agent only after its
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Iterator
@@ -32,9 +33,13 @@ FIRST_ANSWER_SECONDS = 0.5
 """If no member serves the read in this time, none is judged. It is also the least time between two comparisons."""
 GRACE_SECONDS = 0.4
 """A member is silent if it has not answered this long after the first one that served the read."""
+_MAX_PAUSE_SECONDS = 3.0
+"""Between two comparisons, while no member serves the read."""
+_SLOW_SECONDS = 10.0
+"""The members count as slow for this time after such a comparison, unless a later one is served."""
 _JOIN_TIMEOUT_SECONDS = 2.0
 
-_SERVED = frozenset(
+SERVED_CODES = frozenset(
     {
         grpc.StatusCode.OK,
         # etcd asks the majority before it looks at the user, so the read needs no sign-in to prove that.
@@ -78,6 +83,7 @@ class MemberWatchdog:
         self._calls: dict[object, _Call] = {}
         self._channels: dict[str, ServerChannel] = {}
         """Connections of its own, because on a shared one the answer could be stuck behind a large page of a list."""
+        self._slow_since = self._slow_until = -math.inf
         self._is_idle = True
         self._wakeups: SimpleQueue[None] = SimpleQueue()
         self._first_call = threading.Lock()
@@ -95,6 +101,11 @@ class MemberWatchdog:
             yield
         finally:
             self._calls.pop(key, None)
+
+    def slow_seconds(self) -> float:
+        """For how long the comparisons have found no member that serves a read in time. 0 if etcd is not slow."""
+        now = time.monotonic()
+        return now - self._slow_since if now < self._slow_until else 0.0
 
     def join(self) -> None:
         """Waits for the thread. To be called after the transport was closed."""
@@ -122,12 +133,16 @@ class MemberWatchdog:
         oldest = min((call.sent_at for call in self._calls.copy().values()), default=None)
         if oldest is not None and now >= oldest + OVERDUE_SECONDS:
             self._give_up_silent_members()
-            return max(0.0, now + FIRST_ANSWER_SECONDS - time.monotonic())
+            return max(0.0, now + self._comparison_interval() - time.monotonic())
         self._close_channels()
         if oldest is not None:
             return oldest + OVERDUE_SECONDS - now
         self._wait_for_call()
         return OVERDUE_SECONDS  # so that frequent calls do not wake this thread each time
+
+    def _comparison_interval(self) -> float:
+        """Short during an election. It grows if etcd stays slow, because the reads of all clients add to its load."""
+        return min(_MAX_PAUSE_SECONDS, max(FIRST_ANSWER_SECONDS, self.slow_seconds() / 6))
 
     def _wait_for_call(self) -> None:
         self._is_idle = True
@@ -138,7 +153,12 @@ class MemberWatchdog:
     def _give_up_silent_members(self) -> None:
         serving, silent = self._compare()
         if serving is None:
+            now = time.monotonic()
+            if now >= self._slow_until:
+                self._slow_since = now
+            self._slow_until = now + _SLOW_SECONDS
             return
+        self._slow_until = -math.inf
         in_use = {call.endpoint for call in self._calls.copy().values()} | self._members.watched_endpoints()
         for endpoint in silent & in_use:
             log.info("etcd at %s does not answer, but %s does: its calls and watches are ended", endpoint, serving)
@@ -154,7 +174,7 @@ class MemberWatchdog:
             while silent:
                 endpoint, code = answers.get(timeout=max(0.0, deadline - time.monotonic()))
                 silent.remove(endpoint)
-                if serving is None and code in _SERVED:
+                if serving is None and code in SERVED_CODES:
                     serving, deadline = endpoint, time.monotonic() + GRACE_SECONDS
         for probe in probes.values():
             probe.cancel()
