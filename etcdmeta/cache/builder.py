@@ -14,6 +14,7 @@ Shard groups are nearly all of the records, up to 100,000. Therefore `SnapshotLo
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
@@ -220,11 +221,15 @@ class TablesBuilder:
         if kind is RecordKind.CLUSTER:
             before, tables.cluster = tables.cluster, row
             return before
+        if kind is RecordKind.LIVENESS:
+            tables.live_node_ids = _with_id(tables.live_node_ids, int(ids[0]), is_present=row is not None)
         if kind in FLAT_TABLES:
             return self._set_in_table(FLAT_TABLES[kind], ids[0], row)
         if kind is RecordKind.PROGRESS:
             policy_row = None if row is None else (*row, ids[0], ids[1])
             return self._set_in_table("progress", (ids[2], ids[3]), policy_row)
+        if kind is RecordKind.SIZES:
+            self._index_size_page(int(ids[0]), int(ids[1]), exists=row is not None)
         if kind in PAGED_TABLES:
             return self._set_in_table(PAGED_TABLES[kind], (ids[0], ids[1]), row)
         database = self._copy_database(ids[0])
@@ -254,6 +259,11 @@ class TablesBuilder:
         elif before is not None:
             setattr(self._tables, table, rows.remove(key))
         return before
+
+    def _index_size_page(self, node_id: int, page: int, *, exists: bool) -> None:
+        pages = self._tables.size_pages.get(node_id, ())
+        if exists != (page in pages):
+            self._set_in_table("size_pages", node_id, tuple(sorted({*pages} ^ {page})) or None)
 
     def _copy_database(self, database_id: Any) -> DatabaseTable:
         """A copy that may be changed. `_replace_database` puts it back."""
@@ -297,8 +307,7 @@ class TablesBuilder:
         policy_id: Any = ref[1][1]
         tables.groups = tables.groups.set(new.id, (*row, database_id, policy_id))
         if old is None or old.shard_ids != new.shard_ids:
-            for shard_id in new.shard_ids:
-                tables.shards = tables.shards.set(shard_id, new.id)
+            tables.shards = tables.shards.set_all(new.shard_ids, new.id)
             for shard_id in set(old.shard_ids if old else ()) - set(new.shard_ids):
                 self._remove_shard(shard_id, new.id)
         if old is None or old[:-1] != new[:-1]:  # a field other than shard_ids, which the indexes do not contain
@@ -376,6 +385,15 @@ def index_entries(group: GroupSummary | None) -> Iterator[tuple[str, Entry]]:
         yield "truncated", (group.start, group.end, group.id)
 
 
+def _with_id(ids: tuple[int, ...], changed: int, *, is_present: bool) -> tuple[int, ...]:
+    """Adds an id to sorted ones, or removes it."""
+    place = bisect_left(ids, changed)
+    was_present = place < len(ids) and ids[place] == changed
+    if was_present == is_present:
+        return ids
+    return (*ids[:place], changed, *ids[place:]) if is_present else ids[:place] + ids[place + 1 :]
+
+
 def _with_row(rows: Mapping[Any, Row], key: Any, row: Row | None) -> tuple[Row | None, dict[Any, Row]]:
     before = rows.get(key)
     if row is not None:
@@ -386,7 +404,8 @@ def _with_row(rows: Mapping[Any, Row], key: Any, row: Row | None) -> tuple[Row |
 # --- Loading a complete list
 #
 # Shard groups go directly into plain dicts and lists, so that building a snapshot of 100,000 groups takes less time
-# than reading them. All other records go through `TablesBuilder`.
+# than reading them. So do the pages of sizes, of which each node has many. All other records go through
+# `TablesBuilder`.
 
 _GROUP_KEY_SUFFIX: Final = 33
 """Length of the part of a group's key that follows its policy's prefix: start, slash, id."""
@@ -400,6 +419,7 @@ class SnapshotLoader:
         self._builder = TablesBuilder(Tables())
         self._groups: dict[int, PolicyChildRow] = {}
         self._shards: dict[int, int] = {}
+        self._sizes: dict[tuple[int, int], Row] = {}
 
     def add(self, kvs: Iterable[RawKeyValue]) -> None:
         """Adds one page. Pages may come in any order."""
@@ -414,7 +434,10 @@ class SnapshotLoader:
                 ref = keys.parse_key(key[prefix_length:])
                 if ref[0] is not RecordKind.GROUP:
                     row = (kv.value, kv.mod_revision, kv.create_revision)
-                    builder.put(key[prefix_length:], ref, row, kv.version)
+                    if ref[0] is RecordKind.SIZES:
+                        self._add_size_page(key[prefix_length:], ref, row)
+                    else:
+                        builder.put(key[prefix_length:], ref, row, kv.version)
                     continue
                 # The following keys need not be parsed as long as they start with the same policy.
                 policy_prefix = key[:-_GROUP_KEY_SUFFIX]
@@ -444,11 +467,25 @@ class SnapshotLoader:
             else:
                 serving.append((start, end, group_id))
 
+    def _add_size_page(self, key: bytes, ref: RecordRef, row: Row) -> None:
+        try:
+            check_value(RecordKind.SIZES, row[0])
+        except ValueError as error:
+            self._builder.add_unreadable(key, row, str(error))
+        else:
+            _, (node_id, page) = ref
+            self._sizes[int(node_id), int(page)] = row
+
     def finish(self, revision: int, *, restores: int = 0) -> Snapshot:
         """The snapshot of all pages. ``revision``: the one at which they were listed."""
         tables = self._builder.finish()
         tables.groups = PersistentMap.from_dict(self._groups)
         tables.shards = PersistentMap.from_dict(self._shards)
+        tables.sizes = PersistentMap.from_dict(self._sizes)
+        pages: defaultdict[int, list[int]] = defaultdict(list)
+        for node_id, page in sorted(self._sizes):
+            pages[node_id].append(page)
+        tables.size_pages = PersistentMap.from_dict({node_id: tuple(found) for node_id, found in pages.items()})
         return Snapshot(tables, revision, RecordDecoder(), restores=restores)
 
     def _quarantine(self, key: bytes, kv: RawKeyValue) -> None:

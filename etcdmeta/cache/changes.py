@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from etcdmeta.model.entities import Database, Record, RetentionPolicy
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.records.codec import RECORD_TYPES
+from etcdmeta.records.codec import RECORD_TYPES, decode_record
 from etcdmeta.records.keys import RecordKind, RecordRef
 
 ChangeAction = Literal["created", "changed", "removed"]
@@ -113,21 +113,22 @@ class Change:
     @property
     def before(self) -> Record | None:
         """None if the record was created, is an index, or cannot be decoded."""
-        return self._decode(self._old, self._before)
+        return self._decode(self._before)
 
     @property
     def after(self) -> Record | None:
         """None if the record was removed, is an index, or cannot be decoded."""
-        return self._decode(self._new, self._after)
+        return self._decode(self._after)
 
     @property
     def where(self) -> str:
         """The record's name for people, such as ``metrics``, ``metrics.autogen`` or ``n3 db-3:8088``."""
         return display_name(self.ref, self._new if self._after is not None else self._old)
 
-    def _decode(self, snapshot: Snapshot, row: Any) -> Record | None:
+    def _decode(self, row: Any) -> Record | None:
+        """A group is never lazy here, because a listener may look at the type of the record."""
         model = RECORD_TYPES.get(self.ref[0])
-        return None if row is None or model is None else snapshot.decoder.record(model, row, self.ref[1])
+        return None if row is None or model is None else decode_record(model, row, self.ref[1])
 
 
 RowChange = tuple[RecordRef, Any, Any]

@@ -34,6 +34,7 @@ class FollowerConfig:
     probe_after_silence: float = 3.0
     """A probe is sent after the watch has been silent for this time."""
     probe_timeout: float = 2.0
+    """After a slow answer, a probe gets twice the time of that answer, up to ``request_timeout``."""
     probe_retry_delay: float = 0.5
     """From a failed probe to the next one, and between probes while a caller waits for a late watch."""
     max_probe_failures: int = 3
@@ -44,7 +45,7 @@ class FollowerConfig:
 
     ephemeral_check_interval: float = 60.0
     """How often the snapshot's ephemeral keys are compared with etcd. A lost event of theirs leaves no gap in the
-    generation, so nothing else would notice it."""
+    generation, so nothing else would notice it. In a large cluster, the interval grows with the live nodes."""
     max_held_events: int = 100_000
     """If more events arrive before a new watch is verified, the follower lists all records instead."""
 

@@ -23,6 +23,7 @@ from etcdmeta.cache.messages import Action
 from etcdmeta.cache.state import FollowerCounters
 from etcdmeta.errors import EtcdMetaError, PermissionDenied, Unauthenticated, Unavailable
 from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.liveness_reports import MAX_NODES_OF_SMALL_CLUSTER, is_large_cluster
 from etcdmeta.model.outages import PEERS_ENDPOINT, name_endpoint
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
@@ -81,6 +82,7 @@ class MemberConnection:
         self._config = config
         self._ids = itertools.count(1)
         self._reads: dict[int, PendingRead] = {}
+        self._probe_timeout = config.probe_timeout
 
     @property
     def member_count(self) -> int:
@@ -127,8 +129,10 @@ class MemberConnection:
         pending = PendingRead(ReadPurpose.ACKNOWLEDGED_COMMIT, now, snapshot, commit_revision=commit.position.revision)
         self._request_read(pending, commit.ledger_key)
 
-    def request_probe(self, now: float, snapshot: Snapshot) -> None:
+    def request_probe(self, now: float, snapshot: Snapshot) -> float:
+        """Returns its timeout. That grows with the time of the last answer, so that a slow member is not given up."""
         self._request_read(PendingRead(ReadPurpose.PROBE, now, snapshot), keys.GENERATION)
+        return self._probe_timeout
 
     def request_ephemeral_keys(self, now: float, snapshot: Snapshot) -> None:
         for kind, (start, end) in EPHEMERAL_RANGES.items():
@@ -140,8 +144,7 @@ class MemberConnection:
     ) -> None:
         request_id = next(self._ids)
         self._reads[request_id] = pending
-        config = self._config
-        timeout = config.probe_timeout if pending.purpose is ReadPurpose.PROBE else config.request_timeout
+        timeout = self._probe_timeout if pending.purpose is ReadPurpose.PROBE else self._config.request_timeout
         end = None if range_end is None else self._prefix + range_end
         deadline = pending.sent_at + timeout
         self.actions.append(
@@ -156,6 +159,11 @@ class MemberConnection:
         if pending is None:
             self.counters.superseded += 1
         return pending
+
+    def note_answer(self, pending: PendingRead, now: float) -> None:
+        if pending.purpose is not ReadPurpose.EPHEMERAL_KEYS:  # that answer is large
+            wanted = min(2 * (now - pending.sent_at), self._config.request_timeout)
+            self._probe_timeout = max(self._config.probe_timeout, wanted)
 
     def is_expected(self, answer_id: int, expected_id: int | None) -> bool:
         """Whether an answer belongs to the current list or watch."""
@@ -287,7 +295,8 @@ class WatchMonitor:
         self._stall_timeout = config.stall_timeout if stall_timeout is None else stall_timeout
         self._stalled = False
         self._next_probe = now
-        self._probe_sent_at: float | None = None
+        self._probe_overdue_at: float | None = None
+        """None while no probe is on its way."""
         self._probe_ended_at = -math.inf
         self._failures = 0
         self._probed_revision: int | None = None
@@ -308,12 +317,12 @@ class WatchMonitor:
         self._last_progress = now
         self._stall_timeout = self._config.stall_timeout
 
-    def on_probe_sent(self, now: float) -> None:
-        self._probe_sent_at = now
+    def on_probe_sent(self, now: float, timeout: float) -> None:
+        self._probe_overdue_at = now + 2 * timeout
 
     def on_probe_answered(self, now: float, last_commit: int, published: int) -> None:
         """``last_commit``, ``published``: mod revisions of the last commit in etcd, and in our snapshot; 0 for none."""
-        self._probe_sent_at, self._probe_ended_at = None, now
+        self._probe_overdue_at, self._probe_ended_at = None, now
         self._failures = 0
         self._next_probe = now + self._config.probe_after_silence
         if self._probed_revision is None or published >= self._probed_revision:
@@ -323,7 +332,7 @@ class WatchMonitor:
 
     def on_probe_failed(self, now: float) -> bool:
         """Returns True if the follower should switch to another member."""
-        self._probe_sent_at, self._probe_ended_at = None, now
+        self._probe_overdue_at, self._probe_ended_at = None, now
         self._failures += 1
         self._next_probe = now + self._config.probe_retry_delay
         return self._failures >= self._config.max_probe_failures
@@ -339,20 +348,19 @@ class WatchMonitor:
         return self._stalled
 
     def is_probe_due(self, now: float) -> bool:
-        return self._probe_sent_at is None and now >= self._next_probe
+        return self._probe_overdue_at is None and now >= self._next_probe
 
     def may_probe_early(self, now: float) -> bool:
         """Whether a caller that waits for the watch may cause a probe. Many callers must not cause many probes."""
-        return self._probe_sent_at is None and now >= self._probe_ended_at + self._config.probe_retry_delay
+        return self._probe_overdue_at is None and now >= self._probe_ended_at + self._config.probe_retry_delay
 
     def is_probe_overdue(self, now: float) -> bool:
         """Whether a probe has no answer, although the driver should have ended it at its deadline."""
-        return self._probe_sent_at is not None and now >= self._probe_sent_at + 2 * self._config.probe_timeout
+        return self._probe_overdue_at is not None and now >= self._probe_overdue_at
 
     def next_check(self, published: int) -> float:
         """The time at which one of the conditions above may become true."""
-        sent_at = self._probe_sent_at
-        times = [self._next_probe if sent_at is None else sent_at + 2 * self._config.probe_timeout]
+        times = [self._next_probe if self._probe_overdue_at is None else self._probe_overdue_at]
         if self._probed_revision is not None and published < self._probed_revision:
             times.append(self._last_progress + self._stall_timeout)
         return min(times)
@@ -444,6 +452,18 @@ EPHEMERAL_RANGES = {
     RecordKind.LIVENESS: (b"state/live/", b"state/live0"),
     RecordKind.PROGRESS: (b"state/progress/", b"state/progress0"),
 }
+
+
+def ephemeral_check_delay(config: FollowerConfig, snapshot: Snapshot, random: Callable[[], float]) -> float:
+    """The seconds until the next comparison.
+
+    It reads a key of each live node. So in a large cluster the delay grows with the nodes, which keeps the bytes for
+    each cache the same, and it is random, because caches that start together would otherwise read together.
+    """
+    live_node_ids = snapshot.tables.liveness
+    if not is_large_cluster(live_node_ids):
+        return config.ephemeral_check_interval
+    return config.ephemeral_check_interval * len(live_node_ids) / MAX_NODES_OF_SMALL_CLUSTER * (0.5 + random())
 
 
 def find_divergence(

@@ -36,6 +36,7 @@ from etcdmeta.cache.connection import (
     UpstreamFreshness,
     WatchMonitor,
     cancel_error,
+    ephemeral_check_delay,
     find_divergence,
     is_compaction,
 )
@@ -119,6 +120,7 @@ class Follower:
         self._failures: dict[str, EtcdMetaError] = {}  # the latest of each member, since one was last followed
         self._upstream = UpstreamFreshness()
         self._config = config
+        self._random = random
         self._prefix_length = len(prefix)
         self._deadline = 0.0
         """When the current phase times out, or the next attempt starts."""
@@ -419,6 +421,8 @@ class Follower:
         pending = self._connection.take_read(item.request_id)
         if pending is None:
             return
+        if isinstance(item, messages.ReadAnswered):
+            self._connection.note_answer(pending, self._now)
         match pending.purpose, item:
             case ReadPurpose.PROBE, messages.ReadAnswered():
                 self._probe_answered(pending, item)
@@ -430,7 +434,7 @@ class Follower:
                 self._acknowledged_commit_answered(pending, item)
             case ((ReadPurpose.PUBLISHED_GENERATION | ReadPurpose.LEDGER_ENTRY | ReadPurpose.ACKNOWLEDGED_COMMIT), _):
                 self._verification_answered(pending, item)
-            case _:  # a comparison of ephemeral keys failed; the next one follows in a minute
+            case _:  # a comparison of ephemeral keys failed; the next one is already scheduled
                 pass
 
     def _verification_answered(self, pending: PendingRead, item: messages.ReadOutcome) -> None:
@@ -577,12 +581,16 @@ class Follower:
             self._was_live = True
             self._connection_problem = None
             self._failures.clear()
-            self._next_ephemeral_check = self._now + self._config.ephemeral_check_interval
+            self._schedule_ephemeral_check()
             if self._resumed:
                 # The generation proves that no commit was lost. A restore may still have undone changes of ephemeral
                 # keys.
                 self._connection.request_ephemeral_keys(self._now, self._published.current)
             self._backoff.mark_healthy(self._now)
+
+    def _schedule_ephemeral_check(self) -> None:
+        delay = ephemeral_check_delay(self._config, self._published.current, self._random)
+        self._next_ephemeral_check = self._now + delay
 
     def _on_inconsistency_found(self, item: messages.InconsistencyFound) -> None:
         if self.phase in PUBLISHING_PHASES:  # otherwise the snapshot is about to be verified or listed anyway
@@ -595,8 +603,8 @@ class Follower:
             self._send_probe()
 
     def _send_probe(self) -> None:
-        self._monitor.on_probe_sent(self._now)
-        self._connection.request_probe(self._now, self._published.current)
+        timeout = self._connection.request_probe(self._now, self._published.current)
+        self._monitor.on_probe_sent(self._now, timeout)
 
     def _probe_answered(self, pending: PendingRead, item: messages.ReadAnswered) -> None:
         last_commit, current = pending.snapshot.generation_record, generation_record_of(item.result.kvs)
@@ -644,7 +652,7 @@ class Follower:
         if self.phase in PUBLISHING_PHASES and self._monitor.is_probe_due(self._now):
             self._send_probe()
         if self.phase is Phase.FOLLOWING and self._now >= self._next_ephemeral_check:
-            self._next_ephemeral_check = self._now + self._config.ephemeral_check_interval
+            self._schedule_ephemeral_check()
             self._connection.request_ephemeral_keys(self._now, self._published.current)
 
     def _next_tick(self) -> float | None:

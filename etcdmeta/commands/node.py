@@ -530,7 +530,7 @@ def delete_node_reports(builder: TransactionBuilder, snapshot: Snapshot, node_id
         builder.delete(keys.leftovers(node_id))
     if node_id in snapshot.tables.verifications:
         builder.delete(keys.verification(node_id))
-    if any(reporter == node_id for reporter, _ in snapshot.tables.sizes):
+    if node_id in snapshot.tables.size_pages:
         builder.delete_range(*keys.sizes_range(node_id))
 
 

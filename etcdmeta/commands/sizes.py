@@ -101,5 +101,5 @@ def _sort_into_pages(shard_ids: Iterable[int]) -> defaultdict[int, list[int]]:
 
 def _find_removed_reporters(snapshot: Snapshot) -> list[int]:
     """A removal is final, so these nodes need no compare."""
-    reporters = map(snapshot.find_node, sorted({node_id for node_id, _ in snapshot.tables.sizes}))
+    reporters = map(snapshot.find_node, sorted(snapshot.tables.size_pages))
     return [node.id for node in reporters if node is not None and node.state == NodeState.REMOVED]

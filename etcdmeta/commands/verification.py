@@ -125,7 +125,7 @@ class AnswerVerification(Command):
         if self.failed_shards:
             summary += f"; {len(self.failed_shards):,} failed"
         last = record.answer
-        is_outdated = last is not None and last.request == self.request and last.done > self.done
+        is_outdated = last is not None and last.request == self.request and _progress(last) > _progress(answer)
         if is_outdated or answer == last:
             return unchanged(summary, result)
         return _update(record, answer=answer).build(summary, result)
@@ -180,6 +180,7 @@ class ReportVerified(Command):
     """Records when a node has pushed its rows, according to what it knew at ``revision`` and at the time ``at``.
 
     ``spans``: first shard, last shard and time of each `VerifiedSpan`. ``solved``: the shards whose problems are over.
+    A repeated or outdated report changes nothing, because it could remove a problem that was found after it.
 
     Compares: ``mod(verification/N)``.
     Writes: ``verification/N``.
@@ -201,10 +202,17 @@ class ReportVerified(Command):
         _check_times((self.revision, self.at))
         spans = tuple(_make_span(*span) for span in self.spans)
         record = _read_in_epoch(context.snapshot, self.node_id, self.epoch)
+        summary, result = f"node {self.node_id} has reported when it verified its shards", {"node_id": self.node_id}
+        is_repeated = (self.revision, self.at) == (record.revision, record.reported_at)
+        if is_repeated or self.revision < record.revision:
+            return unchanged(summary, result)
         findings = tuple(each for each in record.findings if not (each.problem and each.shard_id in self.solved))
         builder = _update(record, revision=self.revision, reported_at=self.at, verified=spans, findings=findings)
-        summary = f"node {self.node_id} has reported when it verified its shards"
-        return builder.build(summary, {"node_id": self.node_id})
+        return builder.build(summary, result)
+
+
+def _progress(answer: VerificationAnswer) -> tuple[int, int]:
+    return answer.done, answer.compared_rows
 
 
 def pack_finding(each: Finding) -> PackedFinding:

@@ -9,11 +9,13 @@ from typing import Final, NamedTuple
 from etcdmeta.model.clock_vote import TOLERANCE
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import Liveness
+from etcdmeta.model.liveness_reports import WITNESSES, is_large_cluster
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import NodeState
 
 MAX_AHEAD_OF_PEERS: Final = MINUTE
 _MAX_REPORT_AGE: Final = 6 * MINUTE
-"""A live node reports its clock about every 5 minutes."""
+"""A node that reports its clock does so about every 5 minutes."""
 
 
 class ClockOffset(NamedTuple):
@@ -33,7 +35,7 @@ def find_clock_offsets(snapshot: Snapshot) -> list[ClockOffset]:
     """The clocks that an operator should look at. One cause gives one entry."""
     offsets = [
         ClockOffset(record.node_id, report.offset, report.is_corrected)
-        for record in _liveness_records(snapshot)
+        for record in _liveness_records(snapshot, snapshot.tables.live_node_ids)
         if (report := record.clock_report) is not None and report.offset
     ]
     if corrected := [each for each in offsets if each.is_corrected]:
@@ -44,8 +46,14 @@ def find_clock_offsets(snapshot: Snapshot) -> list[ClockOffset]:
 
 
 def peer_clocks(snapshot: Snapshot, node_id: int) -> list[int]:
-    """The last reported time of each live node, except the node ``node_id``. It can be some minutes old."""
-    records = [record for record in _liveness_records(snapshot) if record.node_id != node_id and record.clock]
+    """The times that the live nodes have reported last, except the node ``node_id``. They can be some minutes old.
+
+    In a large cluster, only the nodes with the lowest ids report theirs.
+    """
+    node_ids = snapshot.tables.live_node_ids
+    if is_large_cluster(node_ids):
+        node_ids = node_ids[:WITNESSES]
+    records = [record for record in _liveness_records(snapshot, node_ids) if record.node_id != node_id and record.clock]
     if len(records) == 1:  # its correction may only repeat the caller's own clock
         return [records[0].clock]
     return [_corrected_clock(record) for record in records]
@@ -75,5 +83,8 @@ def _corrected_clock(record: Liveness) -> int:
     return record.clock - report.offset if report is not None and report.is_corrected else record.clock
 
 
-def _liveness_records(snapshot: Snapshot) -> list[Liveness]:
-    return [record for node in snapshot.nodes() if (record := snapshot.liveness(node.id)) is not None]
+def _liveness_records(snapshot: Snapshot, node_ids: Sequence[int]) -> list[Liveness]:
+    """Leaves out the records of processes whose nodes are unknown or removed."""
+    nodes = filter(None, map(snapshot.find_node, node_ids))
+    records = (snapshot.liveness(node.id) for node in nodes if node.state != NodeState.REMOVED)
+    return list(filter(None, records))

@@ -309,12 +309,20 @@ class ShardGroup(Record):
         """Whether the group accepts points of that time. A deleted group accepts none."""
         return not self.is_deleted and self.start <= time < self.effective_end
 
+    @property
+    def shard_count(self) -> int:
+        return len(self.shards)
+
     def shard_for(self, point_hash: int) -> Shard:
         """The shard that stores a point: InfluxDB takes `etcdmeta.point_hash` modulo the number of shards."""
         return self.shards[point_hash % len(self.shards)]
 
     def shard(self, shard_id: int) -> Shard | None:
-        return next((shard for shard in self.shards if shard.id == shard_id), None)
+        shards = self.shards
+        usual_index = shard_id - shards[0].id if shards else 0  # The shards of a new group get consecutive ids.
+        if 0 <= usual_index < len(shards) and shards[usual_index].id == shard_id:
+            return shards[usual_index]
+        return next((shard for shard in shards if shard.id == shard_id), None)
 
 
 class CopyProgress(Record):
@@ -596,7 +604,8 @@ class Liveness(Record):
     - ``generation``, ``cache_age``: the state of the node's local cache. An age of 0 means that it is up to date.
     - ``interruptions``: when the node came back after a restart or a lost lease, most recent ones only.
     - ``lease_seconds``: how long the record outlives its last renewal, 0 if unknown.
-    - ``clock``: the node's clock when it wrote the record, 0 if unknown. Cluster services compare it with their own.
+    - ``clock``: the node's clock when it wrote the record. Cluster services compare it with their own. 0 if unknown,
+      and for most nodes of a large cluster.
     - ``schema_version``: the newest version of the schema that the agent reads and writes.
     - ``database_problem``: why the agent's check of its database fails, since ``database_down_since``. The node is
       down then. Empty if the check passes, or if there is none.

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from etcdmeta.errors import ClusterRestored, InvalidInput
 from etcdmeta.model.entities import ClusterRecord, EpochStart, Liveness
-from etcdmeta.model.liveness_reports import agents_take_turns
+from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.snapshot import Snapshot
 
 ID_MARGIN = 100_000
@@ -190,21 +190,21 @@ def supersedes(cluster: ClusterRecord, other: ClusterRecord) -> bool:
 def generations_behind(snapshot: Snapshot, liveness: Liveness) -> int | None:
     """How far the generation that a node has reported is behind the snapshot.
 
-    None if it may be of another history, or if it says nothing about the node: see `is_report_pending`.
+    None if it may be of another history, or if it says nothing about the node: see `is_generation_unreported`.
     """
-    if _may_be_of_other_history(snapshot, liveness) or is_report_pending(snapshot, liveness):
+    if _may_be_of_other_history(snapshot, liveness) or is_generation_unreported(snapshot, liveness):
         return None
     return max(0, snapshot.generation - liveness.generation)  # the node can be ahead of a snapshot that is stale
 
 
-def is_report_pending(snapshot: Snapshot, liveness: Liveness) -> bool:
-    """Whether a node's cache is up to date, and its agent only waits for its turn to report a newer generation.
+def is_generation_unreported(snapshot: Snapshot, liveness: Liveness) -> bool:
+    """Whether a node's record has an older generation, although the node may have the snapshot's.
 
-    An agent whose cache falls behind reports that without waiting for a turn.
+    In a large cluster a commit alone causes no report. Only a node that reports its clock keeps its lag up to date.
     """
     return (
-        agents_take_turns(snapshot.tables.liveness)
-        and liveness.cache_age == 0
+        is_large_cluster(snapshot.tables.liveness)
+        and not (liveness.cache_age and liveness.clock)
         and liveness.generation < snapshot.generation
         and not _may_be_of_other_history(snapshot, liveness)
     )

@@ -56,7 +56,7 @@ def find_places(snapshot: Snapshot, shard_ids: Iterable[int]) -> dict[int, Shard
         value, _, _, database_id, policy_id = row
         if tables.policy(database_id, policy_id) is None:
             continue
-        group = snapshot.decoder.group_patterns(value)
+        group = snapshot.decoder.group_patterns(snapshot.decoder.keep_shards(value, wanted))
         for shard_id, pattern in group.shards:
             if shard_id in wanted:
                 places[shard_id] = ShardPlace(database_id, policy_id, group.is_deleted, nodes_of(pattern))

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
@@ -17,7 +17,7 @@ from etcdmeta.model.entities import Shard
 from etcdmeta.model.moves import SETTLED_MOVE_STATES, UNCOPIED_MOVE_STATES, assess_move, move_state, needs_new_target
 from etcdmeta.model.plans import Move, MovePlan, PlanKind
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
+from etcdmeta.model.states import SERVING_STATUSES, NodeState, OwnerStatus
 
 LOST_AFTER: Final = 15 * MINUTE
 """How long plans and automatic repair wait for a node that is down."""
@@ -48,13 +48,18 @@ class Retargeting(NamedTuple):
     dropped: int = 0
 
 
-def find_lost_nodes(snapshot: Snapshot, now: int) -> frozenset[int]:
-    """The nodes that plans no longer wait for. If no agent has recorded since when a node is down, it is not lost."""
+def find_lost_nodes(snapshot: Snapshot, now: int, among: Iterable[int] | None = None) -> frozenset[int]:
+    """The nodes that plans no longer wait for. If no agent has recorded since when a node is down, it is not lost.
+
+    ``among``: the ids of the nodes to look at, by default all.
+    """
+    nodes = snapshot.nodes() if among is None else filter(None, map(snapshot.find_node, among))
     return frozenset(
         node.id
-        for node in snapshot.nodes()
+        for node in nodes
         if (since := snapshot.down_since(node.id)) is not None and now - since >= LOST_AFTER
-    ) - find_nodes_in_maintenance(snapshot, now)
+        if node.state != NodeState.REMOVED and not node.is_in_maintenance(now)
+    )
 
 
 def find_nodes_in_maintenance(snapshot: Snapshot, now: int) -> frozenset[int]:

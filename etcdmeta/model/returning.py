@@ -8,37 +8,54 @@ would stay on the first nodes for its whole life.
 from __future__ import annotations
 
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import Liveness, Node
+from etcdmeta.model.entities import Node
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import NodeState
 
 RETURN_TIME = 10 * SECOND
-"""How long after the first node the others may take to get their leases back."""
+"""How long after one node the next may take to get its lease back."""
+_RETURN_TIME_OF_EACH_NODE = SECOND // 5
+"""With authentication, each sign-in takes about half of that on one of etcd's cores."""
+
+
+def find_longest_return(snapshot: Snapshot) -> int:
+    """How long after the first node the last one may take to get its lease back, in nanoseconds."""
+    return max(RETURN_TIME, len(snapshot.nodes()) * _RETURN_TIME_OF_EACH_NODE)
 
 
 def find_returning_nodes(snapshot: Snapshot, now: int) -> frozenset[int]:
     """The nodes without a lease that are expected back in a moment. ``now``: nanoseconds since 1970.
 
-    Empty as soon as one node has been live for `RETURN_TIME`: it proves that etcd could be reached for that long.
+    Empty as soon as one node has been live for `find_longest_return`: it proves that etcd could be reached for that
+    long. It is also empty when no further node has returned for `RETURN_TIME`.
     """
-    reports = {node.id: snapshot.liveness(node.id) for node in snapshot.nodes()}
-    live = [report for report in reports.values() if report is not None]
-    if not all(_has_just_returned(report, now) for report in live):
+    longest = find_longest_return(snapshot)
+    live = []
+    for report in map(snapshot.liveness, snapshot.tables.live_node_ids):
+        if report is None or not _is_member(snapshot, report.node_id):
+            continue
+        if not (report.interruptions and _is_within(longest, report.since, now)):
+            return frozenset()
+        live.append(report)
+    if live and not any(_is_within(RETURN_TIME, report.since, now) for report in live):
         return frozenset()
     if not live and not all(node.reports_liveness for node in snapshot.nodes()):
         # Some nodes have no agent, and so no lease. That the others are down does not point to an outage of etcd.
         return frozenset()
-    return frozenset(node.id for node in snapshot.nodes() if reports[node.id] is None and _has_just_lapsed(node, now))
+    absent = (node for node in snapshot.nodes() if node.id not in snapshot.tables.liveness)
+    return frozenset(node.id for node in absent if _has_just_lapsed(node, now))
 
 
-def _has_just_returned(report: Liveness, now: int) -> bool:
-    return bool(report.interruptions) and _is_recent(report.since, now)
+def _is_member(snapshot: Snapshot, node_id: int) -> bool:
+    node = snapshot.find_node(node_id)
+    return node is not None and node.state != NodeState.REMOVED
 
 
 def _has_just_lapsed(node: Node, now: int) -> bool:
     """A node that was known to be down before is not expected back."""
-    return node.reports_liveness and (not node.down_since or _is_recent(node.down_since, now))
+    return node.reports_liveness and (not node.down_since or _is_within(RETURN_TIME, node.down_since, now))
 
 
-def _is_recent(time: int, now: int) -> bool:
+def _is_within(duration: int, time: int, now: int) -> bool:
     """The time is of another node's clock. One that is far ahead must not count as recent for long."""
-    return abs(now - time) < RETURN_TIME
+    return abs(now - time) < duration

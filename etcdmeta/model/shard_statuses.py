@@ -127,6 +127,10 @@ class ShardStatuses(CountedStatuses):
     def kinds(self) -> list[tuple[ShardStatus, int]]:
         return [(kind.first, kind.size) for kind in self._kinds]
 
+    def patterns_by_kind(self, policy: PolicyName) -> Iterator[tuple[ShardStatus, ShardsByPattern]]:
+        """The first shard of each kind, and the policy's shards of that kind. Their owners have the same conditions."""
+        return ((kind.first, kind.members[policy]) for kind in self._kinds if policy in kind.members)
+
     def of_kind(self, matches: Callable[[ShardStatus], object]) -> ShardStatuses:
         """The shards that match. The function may look only at what shards of one kind have in common."""
         kinds = [kind for kind in self._kinds if matches(kind.first)]

@@ -4,9 +4,18 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import Protocol
 
-from etcdmeta.model.size_record import SizeReport
+
+class _Report(Protocol):
+    """A `SizeReport`, or its stored message, which is much faster to read."""
+
+    @property
+    def shards(self) -> Sequence[int]: ...
+
+    @property
+    def sizes(self) -> Sequence[int]: ...
 
 
 class SizePage:
@@ -14,10 +23,11 @@ class SizePage:
 
     __slots__ = ("_shards", "_sizes", "largest")
 
-    def __init__(self, report: SizeReport) -> None:
-        self._shards = array("Q", report.shards[: len(report.sizes)])
-        self._sizes = array("Q", report.sizes)
-        self.largest = max(report.sizes, default=0)
+    def __init__(self, report: _Report) -> None:
+        sizes = report.sizes[:]
+        self._shards = array("Q", report.shards[: len(sizes)])
+        self._sizes = array("Q", sizes)
+        self.largest = max(sizes) if sizes else 0
 
     def get(self, shard_id: int) -> int | None:
         place = bisect_left(self._shards, shard_id)

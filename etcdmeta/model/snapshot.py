@@ -7,7 +7,7 @@
     snapshot.shard(7).owners
 
 Any thread may read a snapshot without locking. Shard groups are found by time, and shards by id, without a scan.
-Records are decoded when they are needed.
+Records are decoded when they are needed, and so is each shard of a large group.
 
 Lists of databases, policies, queries, subscriptions and users are in order of creation. A record is invisible if its
 parent no longer exists, for example a shard group of a dropped policy (invariant I2, schemas/README.md).
@@ -19,6 +19,7 @@ answer would be correct.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from typing import NamedTuple, TypeVar, cast
 
@@ -67,7 +68,7 @@ from etcdmeta.model.retention import group_window
 from etcdmeta.model.routing import AnySeries, MissingGroup, Point, Route, TimedPoint, to_series_hash, to_series_hashes
 from etcdmeta.model.shard_index import ShardIndex, ShardsByPattern
 from etcdmeta.model.size_page import SizePage
-from etcdmeta.model.size_record import SizeReport, page_of
+from etcdmeta.model.size_record import page_of
 from etcdmeta.model.size_totals import DataSize, SizeSums, SizeTotal, add_up_sizes
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege
 from etcdmeta.model.tables import (
@@ -284,24 +285,24 @@ class Snapshot:
         """
         view, points = self.policy(database, policy), list(points)
         hashes = self._hash_points(points, series)
-        by_group: dict[int, list[list[P]]] = {}
+        by_group: dict[int, defaultdict[int, list[P]]] = {}
         missing: dict[tuple[int, int], list[P]] = {}
         # The group of the previous point. Nearly all points of a batch are in the same one.
-        start, end, by_shard = 0, 0, list[list[P]]()
+        start, end, shard_count = 0, 0, 0
+        by_shard: dict[int, list[P]] = {}
         for point, series_hash in zip(points, hashes, strict=True):
             if not start <= point.time < end:
                 group = view.group_at(point.time)
                 if group is None:
                     missing.setdefault(group_window(point.time, view.group_duration), []).append(point)
                     continue
-                start, end = group.start, group.effective_end
-                by_shard = by_group.setdefault(group.id, [[] for _ in group.shards])
-            by_shard[series_hash % len(by_shard)].append(point)
+                start, end, shard_count = group.start, group.effective_end, group.shard_count
+                by_shard = by_group.setdefault(group.id, defaultdict(list))
+            by_shard[series_hash % shard_count].append(point)
         routed = [
-            (self._route_to(group, shard), batch)
+            (self._route_to(group, group.shard_for(index)), by_group[group.id][index])
             for group in map(self.group, by_group)
-            for shard, batch in zip(group.shards, by_group[group.id], strict=True)
-            if batch
+            for index in sorted(by_group[group.id])
         ]
         return [*routed, *((MissingGroup(database, view.name, batch[0].time), batch) for batch in missing.values())]
 
@@ -368,23 +369,37 @@ class Snapshot:
     ) -> Iterator[tuple[ShardGroup, Shard, ShardOwner]]:
         """All shards that a node owns, except in deleted groups. None: those of all nodes.
 
-        With ``status``, only where the owner has this status. This scans all shard groups, but decodes only those with
-        such an owner.
+        With ``status``, only where the owner has this status. This scans all shard groups, but decodes only the shards
+        with such an owner.
         """
-
-        def matches(owner_id: int, owner_status: str) -> bool:
-            return node_id in (None, owner_id) and status in (None, owner_status)
-
-        stored_status = b"" if status is None or status == OwnerStatus.ACTIVE else status.encode()
         for row in self.tables.groups.values():
-            if stored_status not in row[0]:
-                continue
-            placements = self.decoder.group_placements(row[0])
-            if any(matches(*owner) for _, owners in placements for owner in owners.items()):
-                group = self.decode_group(row)
-                if self.tables.policy(row[3], row[4]) is not None:
-                    for shard in group.shards:
-                        yield from ((group, shard, o) for o in shard.owners if matches(o.node_id, o.status))
+            if shard_ids := self.find_owned_shards(row, node_id, status):
+                yield from self._decode_owners(row, shard_ids, node_id, status)
+
+    def find_owned_shards(self, row: PolicyChildRow, node_id: int | None, status: str | None = None) -> list[int]:
+        """The ids of the shards of one stored group that have an owner as in `shards_of`. This builds no models."""
+        stored_status = b"" if status is None or status == OwnerStatus.ACTIVE else status.encode()
+        value = row[0]
+        if stored_status not in value:
+            return []
+        if node_id is not None or stored_status:
+            value = self.decoder.keep_shards_of(value, node_id, stored_status)
+        return [
+            shard_id
+            for shard_id, statuses in self.decoder.group_placements(value)
+            if any(node_id in (None, owner_id) and status in (None, has) for owner_id, has in statuses.items())
+        ]
+
+    def _decode_owners(
+        self, row: PolicyChildRow, shard_ids: Iterable[int], node_id: int | None, status: str | None
+    ) -> Iterator[tuple[ShardGroup, Shard, ShardOwner]]:
+        if self.tables.policy(row[3], row[4]) is None:
+            return
+        group = self.decode_group(row)
+        for shard in filter(None, map(group.shard, shard_ids)):
+            for owner in shard.owners:
+                if node_id in (None, owner.node_id) and status in (None, owner.status):
+                    yield group, shard, owner
 
     def shard_index(self) -> ShardIndex:
         """All shards by the pattern of their owners.
@@ -417,6 +432,10 @@ class Snapshot:
 
     def nodes(self, *, include_removed: bool = False) -> tuple[Node, ...]:
         """The nodes in order of id, which is the order in which they joined."""
+        key = ("nodes", include_removed)
+        return self._cache.get(key, self.tables.nodes, self._list_nodes, include_removed)
+
+    def _list_nodes(self, include_removed: bool) -> tuple[Node, ...]:
         found = [self.decode(Node, row, node_id) for node_id, row in self.tables.nodes.items()]
         return tuple(sorted((n for n in found if include_removed or n.state != NodeState.REMOVED), key=lambda n: n.id))
 
@@ -665,11 +684,9 @@ class Snapshot:
     def copy_sizes(self, node_id: int) -> dict[int, int]:
         """Each known `copy_size` of a node, by shard id. That includes its leftover files."""
         sizes: dict[int, int] = {}
-        # A sum asks for each node, and a list is much faster to search than the table.
-        pages: list[tuple[int, int]] = self._cache.get("size pages", self.tables.sizes, list, self.tables.sizes)
-        for reporter, page in pages:
-            if reporter == node_id:
-                sizes.update(self._size_page(self.tables.sizes[node_id, page], node_id, page).items())
+        for page in self.tables.size_pages.get(node_id, ()):
+            # Not through the cache: the pages of many nodes would push all other records out of it.
+            sizes.update(self.decoder.size_page(self.tables.sizes[node_id, page]).items())
         return sizes
 
     def largest_copy_size(self) -> int:
@@ -713,10 +730,7 @@ class Snapshot:
         return self._size_sums
 
     def _size_page(self, row: Row, node_id: int, page: int) -> SizePage:
-        return self._cache.get(("sizes", node_id, page), row, self._decode_size_page, row, node_id, page)
-
-    def _decode_size_page(self, row: Row, node_id: int, page: int) -> SizePage:
-        return SizePage(self.decoder.record(SizeReport, row, (node_id, page)))
+        return self._cache.get(("sizes", node_id, page), row, self.decoder.size_page, row)
 
     # --- Imports
 

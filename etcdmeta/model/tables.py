@@ -11,7 +11,7 @@ not change: the large tables are `PersistentMap`s, and unchanged databases and p
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
@@ -20,6 +20,7 @@ from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
 from etcdmeta.model.plans import Move
 from etcdmeta.model.routing import SeriesHashes
 from etcdmeta.model.shard_index import GroupPatterns, ShardIndex
+from etcdmeta.model.size_page import SizePage
 from etcdmeta.model.states import StoredOwnerStatus
 from etcdmeta.model.timeindex import TimeIndex
 
@@ -48,11 +49,20 @@ class Decoder(Protocol):
     def moves(self, row: Row) -> tuple[Move, ...]:
         """A page of a plan's moves."""
 
+    def size_page(self, row: Row) -> SizePage:
+        """A page of a node's sizes."""
+
     def named_id(self, row: Row) -> int:
         """The id that a name refers to."""
 
     def group_placements(self, value: bytes) -> tuple[ShardOwners, ...]:
         """The owners of each shard, from an encoded shard group, without decoding all of it. Empty if it is deleted."""
+
+    def keep_shards_of(self, value: bytes, node_id: int | None, status: bytes = b"") -> bytes:
+        """An encoded shard group without most shards that have no owner on this node and with this stored status."""
+
+    def keep_shards(self, value: bytes, shard_ids: Container[int]) -> bytes:
+        """An encoded shard group without most shards that have other ids."""
 
     def count_owners(self, values: Iterable[bytes]) -> Mapping[int, int]:
         """How many shards each node owns in these encoded shard groups."""
@@ -138,7 +148,9 @@ class Tables(_Table):
     - ``shards``: the id of the shard group, by shard id.
     - ``plan_moves``: the pages of moves, by plan id and page number.
     - ``sizes``: the pages of reported sizes, by node id and page number.
+    - ``size_pages``: the numbers of the pages in ``sizes``, by node id. A node without pages is left out.
     - ``progress``: the progress of copies, by shard id and node id.
+    - ``live_node_ids``: the keys of ``liveness``, in ascending order.
 
     ``unreadable`` has the keys of quarantined records, relative to the cluster's prefix, and why each could not be
     decoded. Their rows are in ``others``, together with keys that only a newer version knows.
@@ -159,6 +171,7 @@ class Tables(_Table):
     plan_moves: PersistentMap[tuple[int, int], Row] = EMPTY_MAP
     imports: PersistentMap[int, Row] = EMPTY_MAP
     liveness: PersistentMap[int, Row] = EMPTY_MAP
+    live_node_ids: tuple[int, ...] = ()
     progress: PersistentMap[tuple[int, int], PolicyChildRow] = EMPTY_MAP
     others: PersistentMap[bytes, Row] = EMPTY_MAP
     unreadable: Mapping[bytes, str] = _EMPTY
@@ -166,6 +179,7 @@ class Tables(_Table):
     verifications: PersistentMap[int, Row] = EMPTY_MAP
     leftovers: PersistentMap[int, Row] = EMPTY_MAP
     sizes: PersistentMap[tuple[int, int], Row] = EMPTY_MAP
+    size_pages: PersistentMap[int, tuple[int, ...]] = EMPTY_MAP
 
     def policy(self, database_id: int, policy_id: int) -> PolicyTable | None:
         """The table of a retention policy. None if the record of the policy or of its database does not exist."""

@@ -9,9 +9,10 @@ instead of the models.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from functools import cache
-from typing import Any, NamedTuple, TypeVar
+from array import array
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
+from functools import cache, lru_cache, partial
+from typing import Any, NamedTuple, TypeVar, cast
 
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
@@ -35,6 +36,7 @@ from etcdmeta.model.entities import (
     Record,
     RestoreNotice,
     RetentionPolicy,
+    Shard,
     ShardGroup,
     ShardOwner,
     StorageProblem,
@@ -42,16 +44,19 @@ from etcdmeta.model.entities import (
     User,
 )
 from etcdmeta.model.files_after_restore_record import FileReport
+from etcdmeta.model.lazy_group import with_lazy_shards
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.names import text_from_bytes, text_to_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanLimits
 from etcdmeta.model.shard_index import GroupPatterns
+from etcdmeta.model.size_page import SizePage
 from etcdmeta.model.size_record import SizeReport
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.tables import PolicyChildRow, Row, ShardOwners
 from etcdmeta.model.verification_record import FileCheck, Finding, Verification, VerificationAnswer, VerifiedSpan
 from etcdmeta.records import keys
+from etcdmeta.records.group_parts import MAX_SMALL_GROUP_BYTES, keep_shards, keep_shards_of, read_shard_ids
 from etcdmeta.records.group_patterns import count_owners, read_group_patterns
 from etcdmeta.records.keys import RecordKind, format_key
 from etcdmeta.records.packed_reports import pack_report, read_packed_lists, unpack_report
@@ -108,8 +113,9 @@ RECORD_TYPES: dict[RecordKind, type[Record]] = {format_.kind: model for model, f
 
 def encode_record(record: Record) -> bytes:
     """The record as it is stored in etcd. Raises `RecordTooLarge`."""
+    fields = vars(record)  # This comes first, because it turns a lazy shard group into a plain one.
     message = parse_message(_FORMATS[type(record)].message, record.stored)
-    set_fields(message, type(record), vars(record))
+    set_fields(message, type(record), fields)
     if isinstance(record, MovePlan):
         set_fields(message, PlanLimits, vars(record.limits))
     if isinstance(message, pb.FileReport):
@@ -266,6 +272,27 @@ def _read_group(m: pb.ShardGroup, shards: Iterable[pb.Shard]) -> dict[str, Any]:
     }
 
 
+def _decode_lazy_group(row: Row | PolicyChildRow, ids: Iterable[int | str]) -> ShardGroup:
+    value = row[0]
+    message = _parse_recent_group(value)
+    if not message.shards:
+        return decode_record(ShardGroup, row, ids)
+    fields = _read_group(message, ())
+    fields.update(zip(_FORMATS[ShardGroup].ids, ids, strict=False))
+    group = ShardGroup(stored=value, mod_revision=row[1], create_revision=row[2], **fields)
+    return with_lazy_shards(group, array("Q", read_shard_ids(value)), partial(_decode_shard, value))
+
+
+def _decode_shard(group_value: bytes, index: int) -> Shard:
+    return Shard(**_read_shard(_parse_recent_group(group_value).shards[index]))
+
+
+@lru_cache(maxsize=4)
+def _parse_recent_group(value: bytes) -> pb.ShardGroup:
+    """A message takes several times the memory of its value, so lazy groups do not keep theirs. Do not change it."""
+    return parse_group(value)
+
+
 def _read_shard(s: pb.Shard) -> dict[str, Any]:
     fields = {"id": s.id, "last_attempt": s.last_attempt, "owners": tuple([_read_owner(o) for o in s.owners[:]])}
     if s.data_losses:
@@ -394,15 +421,19 @@ parse_group = pb.ShardGroup.FromString
 
 def decode_group_summary(value: bytes) -> GroupSummary:
     """Raises DecodeError."""
-    return summarise_group(parse_group(value))
+    if len(value) <= MAX_SMALL_GROUP_BYTES:
+        return summarise_group(parse_group(value))
+    return summarise_group(parse_group(value), read_shard_ids(value))
 
 
-def summarise_group(m: pb.ShardGroup) -> GroupSummary:
+def summarise_group(m: pb.ShardGroup, ids: Iterable[int] | None = None) -> GroupSummary:
+    """``ids``: those of the shards, if the caller has a faster way to them."""
     end, shards = m.end, m.shards
     is_truncated = m.HasField("truncated_at")
     effective_end = min(end, m.truncated_at) if is_truncated else end
-    shard_ids = (shards[0].id,) if len(shards) == 1 else tuple([shard.id for shard in shards])
-    return GroupSummary(m.id, m.start, end, effective_end, m.HasField("deleted_at"), is_truncated, shard_ids)
+    if ids is None:
+        ids = (shards[0].id,) if len(shards) == 1 else [shard.id for shard in shards]
+    return GroupSummary(m.id, m.start, end, effective_end, m.HasField("deleted_at"), is_truncated, tuple(ids))
 
 
 def check_value(kind: RecordKind, value: bytes) -> None:
@@ -437,7 +468,12 @@ class RecordDecoder:
         return format_key((RecordKind(kind), ids))
 
     def record(self, model: type[R], row: Row | PolicyChildRow, ids: Iterable[int | str] = ()) -> R:
+        if model is ShardGroup and len(row[0]) > MAX_SMALL_GROUP_BYTES:
+            return cast("R", _decode_lazy_group(row, ids))
         return decode_record(model, row, ids)
+
+    def size_page(self, row: Row) -> SizePage:
+        return SizePage(pb.SizeReport.FromString(row[0]))
 
     def named_id(self, row: Row) -> int:
         return pb.NameRef.FromString(row[0]).id
@@ -450,6 +486,12 @@ class RecordDecoder:
         if m.HasField("deleted_at"):
             return ()
         return tuple([(s.id, {o.node_id: o.status or OwnerStatus.ACTIVE for o in s.owners}) for s in m.shards])
+
+    def keep_shards_of(self, value: bytes, node_id: int | None, status: bytes = b"") -> bytes:
+        return keep_shards_of(value, node_id, status)
+
+    def keep_shards(self, value: bytes, shard_ids: Container[int]) -> bytes:
+        return keep_shards(value, shard_ids)
 
     def count_owners(self, values: Iterable[bytes]) -> Mapping[int, int]:
         return count_owners(values)

@@ -142,13 +142,12 @@ def _find_shards_of_series(
     hashes = set(to_series_hashes([series] if isinstance(series, AnySeries) else list(series)))
 
     @cache
-    def find_indexes(shard_count: int) -> set[int]:
-        return {series_hash % shard_count for series_hash in hashes}
+    def find_indexes(shard_count: int) -> list[int]:
+        return sorted({series_hash % shard_count for series_hash in hashes}) if shard_count else []
 
     for group in groups:
-        for index, shard in enumerate(group.shards):
-            if index in find_indexes(len(group.shards)):
-                yield group, shard
+        for index in find_indexes(group.shard_count):
+            yield group, group.shard_for(index)
 
 
 def _describe_node(snapshot: Snapshot, local_node: int | None, node_id: int) -> _NodeFacts:

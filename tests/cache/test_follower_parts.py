@@ -73,3 +73,24 @@ def test_age_without_a_snapshot_is_infinite() -> None:
     follower.receive(messages.Start(), 5.0)
     assert follower.age(6.0) == float("inf")
     assert follower.state is FollowerState.SYNCING
+
+
+@pytest.mark.parametrize(
+    ("nodes", "jitter", "seconds"), [(20, 0.0, 60), (40, 0.5, 120), (200, 0.5, 600), (200, 0, 300)]
+)
+def test_ephemeral_keys_cost_the_same_at_any_size(nodes, jitter, seconds):
+    history = ["init", *(f"live {number + 1}" for number in range(nodes))]
+    config = {"probe_after_silence": 10_000}
+    runner = CaseRunner({"history": history, "jitter": jitter, "config": config, "after": ["follow"]})
+    runner.run(f"wait {seconds - 1}")
+    assert not runner.reads
+    runner.run("wait 1")
+    assert len(runner.reads) == 2
+
+
+def test_probes_get_more_time_while_answers_are_slow():
+    runner = CaseRunner({"history": ["init"], "after": ["start", "list", "watch created", "wait 3", "read"]})
+    assert [read.deadline - runner.now for read in runner.reads] == [5]
+    for line in ("read", "wait 3"):
+        runner.run(line)
+    assert [read.deadline - runner.now for read in runner.reads] == [2]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import pickle
 from unittest import mock
 
 import pytest
@@ -50,6 +52,11 @@ class MapChanges(RuleBasedStateMachine):
         old, model = self.maps_and_models[index]
         return self.keep(old.set(key, value), {**model, key: value})
 
+    @rule(target=maps, index=maps, some_keys=st.lists(keys), value=values)
+    def put_all(self, index: int, some_keys: list[int], value: int | None) -> int:
+        old, model = self.maps_and_models[index]
+        return self.keep(old.set_all(some_keys, value), model | dict.fromkeys(some_keys, value))
+
     @rule(target=maps, index=maps, key=keys)
     def remove(self, index: int, key: int) -> int:
         old, model = self.maps_and_models[index]
@@ -58,6 +65,12 @@ class MapChanges(RuleBasedStateMachine):
                 old.remove(key)
             return index
         return self.keep(old.remove(key), {k: v for k, v in model.items() if k != key})
+
+    @rule(one=maps, other=maps)
+    def compare(self, one: int, other: int) -> None:
+        (ours, our_model), (theirs, their_model) = self.maps_and_models[one], self.maps_and_models[other]
+        expected = {key for key, _ in our_model.items() ^ their_model.items()}
+        assert sorted(ours.keys_that_differ(theirs)) == sorted(expected)
 
     @invariant()
     def maps_are_unchanged(self) -> None:
@@ -105,3 +118,30 @@ def test_merge_does_not_change_older_maps() -> None:
     assert dict(found.items()) == model
     assert "base 2000" not in repr(found)  # there was a merge
     assert dict(first.items()) == base
+
+
+def test_comparison_looks_only_at_the_changes_between_two_maps() -> None:
+    class Key(int):
+        hashed = 0
+
+        def __hash__(self) -> int:
+            Key.hashed += 1
+            return int(self)
+
+    def count_hashes(earlier_changes: int) -> int:
+        before = PersistentMap.from_dict({})
+        for key in range(earlier_changes):
+            before = before.set(Key(key), "old")
+        after = before.set(Key(3), "new")
+        Key.hashed = 0
+        assert after.keys_that_differ(before) == [3]
+        return Key.hashed
+
+    assert count_hashes(1_000) == count_hashes(10)
+
+
+@pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda value: pickle.loads(pickle.dumps(value))])
+def test_a_map_with_many_changes_can_be_copied_and_pickled(duplicate):
+    """A program can send a snapshot to another process."""
+    changed = PersistentMap.from_dict({-1: 0, -2: 0}).remove(-1).set_all(range(1000), 1)
+    assert dict(duplicate(changed).items()) == dict(changed.items())
