@@ -92,13 +92,20 @@ class SavedState:
             return False
         is_same_epoch = self.cluster.epoch == other.cluster.epoch
         if is_same_epoch and operation_id:
-            if self.is_complete and self.cluster.ledger_floor <= other.snapshot.revision:
-                return keys.ledger(operation_id) in self.records
+            if self.is_complete and keys.ledger(operation_id) in self.records:
+                return True
+            if self.is_complete and self.cluster.ledger_floor <= other._last_commit_revision:
+                return False  # the entry cannot have been pruned
             if self._last_change[0] == generation and self._last_change[1]:
                 return self._last_change[1] == operation_id
         if other.is_complete and self.changed_at and (other.changed_at or 0) > self.changed_at:
             return False
         return not is_same_epoch or self._has_same_past(other)
+
+    @property
+    def _last_commit_revision(self) -> int:
+        commit = self.snapshot.generation_record
+        return 0 if commit is None else commit.mod_revision
 
     def _has_same_past(self, earlier: SavedState) -> bool:
         """Whether each record that is old enough for the earlier state is in it, as far as it has not changed since."""

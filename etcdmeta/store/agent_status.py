@@ -10,8 +10,8 @@ from typing import Final
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.rpc.pb import agent_pb2 as pb
 
-MAX_CONCURRENT_CALLS: Final = 16
-"""Further agents wait. Each of them still gets the full timeout."""
+MAX_CONCURRENT_CALLS: Final = 128
+"""Further agents wait. Each of them still gets the full timeout, so 1,000 that hang take eight timeouts."""
 
 
 def read_agent_statuses(

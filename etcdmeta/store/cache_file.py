@@ -4,8 +4,12 @@ This covers failure mode F15 (schemas/README.md). The file has one line of JSON,
 and SHA-256 checksum, followed by all records.
 
 A large file is continued by a *changes file*, whose name has the suffix ``.changes``. It has the same form, and the
-records that have changed since the cache file was written. It applies only to the file whose checksum it names. Older
-releases ignore it.
+records that have changed since the cache file was written; of several with one key, the last counts. It applies only to
+the file whose checksum it names. The oldest releases ignore it.
+
+The changes file grows in place: records are appended and synced, and then the header is overwritten, which fits into
+one sector of a disk. A reader ignores what lies behind the size in the header, so a crash between the two loses nothing
+that was saved before.
 
 A snapshot from the file is stale. The follower checks that it is part of etcd's history before it continues from it.
 """
@@ -15,6 +19,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import os
 import struct
 import time
 from collections.abc import Iterator, Mapping
@@ -39,6 +44,8 @@ CHANGES_SUFFIX = ".changes"
 _RECORD_HEADER = struct.Struct(">IIQQQ")
 """Length of the key and of the value, mod revision, create revision, version. Version 0 stands for a deleted key."""
 _HEADER_CHECKSUM = "headerSha256"
+_HEADER_ROOM = 48
+"""Spaces behind the first header of a changes file, for the numbers of later ones."""
 _PARSE_ERRORS = (ValueError, TypeError, KeyError, OverflowError, RecursionError, struct.error)
 
 
@@ -58,18 +65,23 @@ class ParsedCacheFile(NamedTuple):
     warning: str = ""
 
 
+class _Stamp(NamedTuple):
+    inode: int
+    size: int
+    modified_at: int
+
+
 class WrittenFile(NamedTuple):
-    """A cache file that this process has written. ``stamp``: its inode, size and time of modification."""
+    """A cache file that this process has written."""
 
     path: Path
-    sha256: str
-    has_changes_file: bool
-    stamp: tuple[int, int, int]
+    stamp: _Stamp
+    changes: ChangesFile | None
 
     def is_untouched(self) -> bool:
-        """False if somebody has deleted, replaced or changed the file."""
+        """False if somebody has deleted, replaced or changed the file or its changes file."""
         try:
-            return _read_stamp(self.path) == self.stamp
+            return _read_stamp(self.path) == self.stamp and (self.changes is None or self.changes.is_untouched())
         except OSError:
             return False
 
@@ -94,46 +106,78 @@ def save_snapshot(
     """Write a snapshot to a cache file. Raises OSError.
 
     ``age``: seconds since it was last known to be current. ``changes_above``: a file with more bytes than this gets a
-    changes file, which `save_changes` keeps current.
+    changes file, which the caller keeps current.
     """
     body = b"".join(_encode_record(snapshot, *record) for record in list_records(snapshot))
     has_changes_file = changes_above is not None and len(body) > changes_above
     header = {"format": CACHE_FILE_FORMAT, **_describe(cluster, snapshot, age), "hasChangesFile": has_changes_file}
-    sha256 = _write_content(path, header, body)
-    file = WrittenFile(path, sha256, has_changes_file, _read_stamp(path))
-    if has_changes_file:
-        save_changes(file, cluster, snapshot, {}, age=age)  # so that a reader can tell when it is missing
-    else:
+    sha256 = hashlib.sha256(body).hexdigest()
+    replace_file(path, _encode_header(header, len(body), sha256) + b"\n" + body)
+    stamp = _read_stamp(path)  # at once, because damage before this moment is never noticed
+    if not has_changes_file:
         changes_file_of(path).unlink(missing_ok=True)
-    return file
+        return WrittenFile(path, stamp, None)
+    changes = ChangesFile(changes_file_of(path), cluster, CachedSnapshot(snapshot, age), continues=sha256)
+    return WrittenFile(path, stamp, changes)
 
 
-def save_changes(
-    base: WrittenFile, cluster: str, snapshot: Snapshot, rows: Mapping[RecordRef, Any], *, age: float
-) -> None:
-    """Write the changes file. Raises OSError.
+class ChangesFile:
+    """The changes file of a cache file that this process has just written. After an OSError it cannot be used."""
 
-    ``rows``: all in which the snapshot differs from the one in ``base``; None for a record that was deleted.
-    """
+    def __init__(self, path: Path, cluster: str, saved: CachedSnapshot, *, continues: str) -> None:
+        """Writes it without records, so that a reader can tell when it is missing."""
+        self.size = 0
+        """The bytes of its records."""
+        self._path = path
+        self._cluster = cluster
+        self._continues = continues
+        self._checksum = hashlib.sha256()
+        header = self._encode_header(saved) + b" " * _HEADER_ROOM
+        self._header_length = len(header)
+        replace_file(path, header + b"\n")
+        self._stamp = _read_stamp(path)
+
+    def is_untouched(self) -> bool:
+        """The size is also calculated, because the stamp includes what others have appended during a sync."""
+        return _read_stamp(self._path) == self._stamp and self._stamp.size == self._header_length + 1 + self.size
+
+    def append(self, current: CachedSnapshot, rows: Mapping[RecordRef, Any]) -> None:
+        """``rows``: all in which the snapshot differs from the one that was last saved; None for a deleted record."""
+        records = _encode_changes(current.snapshot, rows)
+        self._checksum.update(records)
+        self.size += len(records)
+        header = self._encode_header(current).ljust(self._header_length)
+        with self._path.open("r+b") as file:
+            for offset, content in ((self._stamp.size, records), (0, header)):
+                file.seek(offset)
+                file.write(content)
+                file.flush()
+                os.fsync(file.fileno())
+        self._stamp = _read_stamp(self._path)
+
+    def _encode_header(self, current: CachedSnapshot) -> bytes:
+        described = _describe(self._cluster, current.snapshot, current.age)
+        fields = {"format": CHANGES_FILE_FORMAT, **described, "continues": self._continues}
+        return _encode_header(fields, self.size, self._checksum.hexdigest())
+
+
+def _encode_changes(snapshot: Snapshot, rows: Mapping[RecordRef, Any]) -> bytes:
     # Deletions come first, because a record that enters or leaves quarantine is deleted and put under the same key.
     deleted = [relative_key(ref) for ref, row in rows.items() if row is None]
     parts = [_RECORD_HEADER.pack(len(key), 0, 0, 0, 0) + key for key in deleted]
     parts += [_encode_record(snapshot, relative_key(ref), *row[:3]) for ref, row in rows.items() if row is not None]
-    header = {"format": CHANGES_FILE_FORMAT, **_describe(cluster, snapshot, age), "continues": base.sha256}
-    _write_content(changes_file_of(base.path), header, b"".join(parts))
+    return b"".join(parts)
 
 
 def _describe(cluster: str, snapshot: Snapshot, age: float) -> dict[str, Any]:
     return {"cluster": cluster, "revision": snapshot.revision, "provenAt": time.time_ns() - int(age * 1e9)}
 
 
-def _write_content(path: Path, fields: Mapping[str, Any], body: bytes) -> str:
-    """Returns the checksum of the body."""
-    sha256 = hashlib.sha256(body).hexdigest()
-    header = {**fields, "bytes": len(body), "sha256": sha256}
+def _encode_header(fields: Mapping[str, Any], size: int, sha256: str) -> bytes:
+    """``size``, ``sha256``: of the records that follow."""
+    header = {**fields, "bytes": size, "sha256": sha256}
     header[_HEADER_CHECKSUM] = _hash_header(header)
-    replace_file(path, json.dumps(header).encode() + b"\n" + body)
-    return sha256
+    return json.dumps(header).encode()
 
 
 def _hash_header(header: Mapping[str, Any]) -> str:
@@ -147,9 +191,9 @@ def _encode_record(snapshot: Snapshot, key: bytes, value: bytes, mod_revision: i
     return _RECORD_HEADER.pack(len(key), len(value), mod_revision, create_revision, version) + key + value
 
 
-def _read_stamp(path: Path) -> tuple[int, int, int]:
+def _read_stamp(path: Path) -> _Stamp:
     status = path.stat()
-    return status.st_ino, status.st_size, status.st_mtime_ns
+    return _Stamp(status.st_ino, status.st_size, status.st_mtime_ns)
 
 
 # --- Reading
@@ -203,7 +247,9 @@ def parse_cache_file(raw: bytes, changes_file: Path | None = None) -> ParsedCach
         try:
             changes = _read_changes(changes_file, base)
         except ValueError as problem:
-            warning = f"{changes_file} {problem}: the cache file beside it may lack the shard groups of its last minute"
+            warning = (
+                f"{changes_file} {problem}: the cache file beside it may lack the latest shard groups and other changes"
+            )
     header = (changes or base).header
     try:
         revision, current_at, name = int(header["revision"]), int(header["provenAt"]), header["cluster"]
@@ -237,6 +283,8 @@ def _parse_content(raw: bytes, format_name: str) -> _Content | None:
     line, _, body = raw.partition(b"\n")
     try:
         header = json.loads(line)
+        if format_name == CHANGES_FILE_FORMAT:
+            body = body[: header["bytes"]]
         if header["format"] != format_name or hashlib.sha256(body).hexdigest() != header["sha256"]:
             return None
         # Older releases write no checksum of the header.

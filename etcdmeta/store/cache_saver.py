@@ -2,7 +2,7 @@
 
 If etcd is lost together with all agents, their cache files are the newest metadata. A shard group that is in none of
 them takes its points along, because no query finds them. So a new group is saved at once, and other changes within a
-minute. For a large cluster, "at once" writes only the records that have changed since the whole file was written.
+minute. A large file is not written again for that: the records that have changed are appended to its changes file.
 """
 
 from __future__ import annotations
@@ -18,17 +18,20 @@ from typing import Any, NamedTuple
 from etcdmeta.cache.changes import Change
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind, RecordRef
-from etcdmeta.store.cache_file import CachedSnapshot, WrittenFile, save_changes, save_snapshot
+from etcdmeta.store.cache_file import CachedSnapshot, ChangesFile, WrittenFile, save_snapshot
 from etcdmeta.throttle import Throttle
 
 log = logging.getLogger("etcdmeta.cache")
 
 SAVE_INTERVAL_SECONDS = 60.0
-"""After this time the whole file is written again, if anything has changed."""
+"""Changes that are not urgent are saved after this time."""
 SMALL_FILE_BYTES = 256 << 10
 """A file up to this size is always written as a whole. Then it is all that a recovery or an older release needs."""
 MAX_CHANGED_RECORDS = 10_000
-"""After more changes than that, the next save writes the whole file."""
+"""After more changes than that since the last save, the next one writes the whole file."""
+MAX_CHANGES_RATIO = 2
+"""The whole file is written when its changes file is this many times as large. On average, that adds half to the bytes
+of the changes, whatever the size of the file."""
 _MAX_PAUSE_SECONDS = 1.0
 _RETRY_SECONDS = 5.0
 _URGENT_KINDS = frozenset({RecordKind.GROUP, RecordKind.DATABASE})
@@ -40,6 +43,15 @@ class _Base(NamedTuple):
 
     snapshot: Snapshot
     file: WrittenFile
+
+    @property
+    def has_changes(self) -> bool:
+        return self.file.changes is not None and self.file.changes.size > 0
+
+    def find_changes_file(self) -> ChangesFile | None:
+        """None if there is none, or if it has grown too large."""
+        changes = self.file.changes
+        return None if changes is None or changes.size > MAX_CHANGES_RATIO * self.file.stamp.size else changes
 
 
 class CacheSaver:
@@ -67,8 +79,8 @@ class CacheSaver:
         self._base: _Base | None = None
         self._published: Snapshot | None = None
         self._changes: dict[RecordRef, Any] | None = None
-        """The rows that lead from the base to the published snapshot; None for a deleted one. None if unknown."""
-        self._next_whole_save = time.monotonic() + SAVE_INTERVAL_SECONDS
+        """The rows that lead from the last save to the published snapshot; None for a deleted one. None if unknown."""
+        self._next_save = time.monotonic() + SAVE_INTERVAL_SECONDS
         self._has_failed = False
         self._requested = threading.Event()
         self._closed = threading.Event()
@@ -105,17 +117,14 @@ class CacheSaver:
         # While groups are created without a break, saving them takes about a twentieth of a core.
         saves = Throttle(20, shortest=0.1, longest=_MAX_PAUSE_SECONDS)
         while not self._closed.is_set():
-            is_requested = self._requested.wait(max(0.0, self._next_whole_save - time.monotonic()))
+            self._requested.wait(max(0.0, self._next_save - time.monotonic()))
             self._requested.clear()
             if self._closed.is_set():
                 return
             began = time.thread_time()
-            if is_requested:
-                self._save(whole=False)
+            self._next_save = time.monotonic() + SAVE_INTERVAL_SECONDS
+            self._save(whole=False)
             pause = saves.rest_after(time.thread_time() - began)
-            if time.monotonic() >= self._next_whole_save:
-                self._next_whole_save = time.monotonic() + SAVE_INTERVAL_SECONDS
-                self._save(whole=True)
             if self._has_failed:
                 self._requested.set()
                 self._closed.wait(_RETRY_SECONDS)
@@ -125,24 +134,23 @@ class CacheSaver:
     def _save(self, *, whole: bool) -> None:
         """``whole``: also if it would do to write the changes. A failure is logged."""
         base = self._base if self._base is not None and self._base.file.is_untouched() else None
-        may_write_changes = not whole and base is not None and base.file.has_changes_file
+        changes_file = None if whole or base is None else base.find_changes_file()
         with self._lock:
             current = self._find_snapshot()
-            if current is None or (base is not None and current.snapshot is base.snapshot):
+            if current is None:
                 self._has_failed = False
                 return
+            is_saved = base is not None and current.snapshot is base.snapshot and not base.has_changes
             is_published = current.snapshot is self._published
-            changes = None
-            if may_write_changes and is_published and self._changes is not None:
-                changes = dict(self._changes)
-            else:
-                self._changes = {} if is_published else None
+            changes = self._changes if is_published else None
+            self._changes = {} if is_published else None
         try:
-            if base is not None and changes is not None:
-                save_changes(base.file, self._cluster, current.snapshot, changes, age=current.age)
-            else:
+            if changes_file is not None and changes is not None:
+                changes_file.append(current, changes)  # also without any, so that the file reports its true age
+            elif not is_saved:
                 self._save_whole(current)
         except OSError as error:
+            self._base = None  # because the changes since the last save are forgotten
             if not self._has_failed:
                 log.warning("cannot write the cache file %s: %s", self._path, error)
             self._has_failed = True
@@ -150,7 +158,6 @@ class CacheSaver:
             self._has_failed = False
 
     def _save_whole(self, current: CachedSnapshot) -> None:
-        self._base = None  # also if this fails, because the changes since the old one are forgotten
         changes_above = None if self._closed.is_set() else SMALL_FILE_BYTES
         file = save_snapshot(self._path, self._cluster, current.snapshot, age=current.age, changes_above=changes_above)
         self._base = _Base(current.snapshot, file)

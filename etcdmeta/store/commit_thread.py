@@ -79,7 +79,7 @@ from etcdmeta.store.outcome_resolver import (
 log = logging.getLogger("etcdmeta.commit")
 
 LEDGER_RETENTION_NS = 30 * 86_400_000_000_000
-"""Ledger entries are kept for at least this time. An operation id can be repeated for the same time."""
+"""An operation id can be repeated for this time. Its entry is kept as long, unless a repetition is harmless."""
 MAX_SEND_SECONDS = 2.5
 """How long to wait for the answer to a transaction before the ledger is asked instead. If the leader of etcd dies, the
 other members answer the requests that they had sent to it only after seven seconds. The ledger can be asked as soon as
@@ -459,6 +459,9 @@ class CommitThread:
                 self._require(snapshot, attempt[0].revision, request.ledger_keys()[0])
                 self._answer(request, self.resolver.to_outcomes(request, attempt, snapshot))
                 return True
+            if not all(entry.void for entry in attempt):
+                # The other entries were pruned. Another attempt would execute this operation a second time.
+                raise unknown_outcome(request, NotFound("the ledger has entries of only some of its operations"))
             request.begin_next_attempt(attempt)
         for operation in request.operations:
             check_operation_id(operation.id, self._clock.now())

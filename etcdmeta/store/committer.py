@@ -20,6 +20,7 @@ from etcdmeta.errors import (
     Unavailable,
     WaitTimedOut,
 )
+from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_secret
@@ -27,7 +28,8 @@ from etcdmeta.records.keys import Keyspace
 from etcdmeta.store.commit_requests import CommitRequest, prepare_request
 from etcdmeta.store.commit_thread import LEDGER_RETENTION_NS, CommitThread, check_ledger_not_lost
 from etcdmeta.store.ids import read_next_ids
-from etcdmeta.store.ledger import PruneResult, delete_entries, find_prunable
+from etcdmeta.store.ledger import PruneResult
+from etcdmeta.store.ledger_pruning import LedgerPruning, PruneSelection
 from etcdmeta.store.listeners import acquire_reporting_delay, seconds_until
 from etcdmeta.store.local_cache import LocalCache, is_other_history
 from etcdmeta.store.operations import Clock, Operation, Outcome, new_operation_id
@@ -154,17 +156,15 @@ class EtcdCommitter:
         return self._passwords.verify(user.id, password, decode_secret(kvs[0].value) if kvs else UNKNOWN_USER_HASH)
 
     def prune(self, actor: str, deadline: float, fence: Fence | None = None, now: int | None = None) -> PruneResult:
-        self._cache.wait_for_first_snapshot(deadline)
+        def raise_floor(floor: int) -> Snapshot:
+            command = RaiseLedgerFloor(floor=floor)
+            self.commit([Operation(new_operation_id(), command, actor, self._clock.now(), fence=fence)], deadline)
+            return self._cache.snapshot()
+
+        snapshot = self._cache.wait_for_first_snapshot(deadline)
         before = (self._clock.now() if now is None else now) - LEDGER_RETENTION_NS
-        candidates = find_prunable(self._strategy, self._keyspace, before, deadline)
-        if not candidates.prunable:
-            return candidates.to_result(0)
-        raise_floor = RaiseLedgerFloor(floor=candidates.prunable[-1].revision + 1)
-        self.commit([Operation(new_operation_id(), raise_floor, actor, self._clock.now(), fence=fence)], deadline)
-        deleted = delete_entries(
-            self._strategy, self._keyspace, self._cache.snapshot(), candidates.prunable, deadline, fence
-        )
-        return candidates.to_result(deleted)
+        selection = PruneSelection(before, is_early=is_large_cluster(snapshot.tables.liveness))
+        return LedgerPruning(self._strategy, self._keyspace, raise_floor, deadline, fence).run(selection)
 
     def close(self) -> None:
         self._thread.close()

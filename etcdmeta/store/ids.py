@@ -5,8 +5,9 @@ command needs new ids, they are reserved by a transaction of their own, before t
 handed out twice. Reserved ids that a command does not use are lost.
 
 A store reserves exactly as many ids as it needs, so a single writer leaves no gaps. After a conflict with another
-store it reserves blocks that double in size, up to 64, so that 50 nodes can join at once without queueing for one
-counter. After 10 seconds without a conflict it reserves exactly again.
+store it reserves blocks that double in size, up to 64, so that busy writers do not queue for one counter. After 10
+seconds without a conflict it reserves exactly again. The ids of nodes never come in blocks: an agent joins only once,
+so the rest of its block would be a gap in the ids that operators read and type.
 """
 
 from __future__ import annotations
@@ -18,12 +19,14 @@ from dataclasses import dataclass, field
 
 from etcdmeta.consensus.base import Ambiguous, Strategy
 from etcdmeta.errors import ConflictPersists, EtcdMetaError, RecordUnreadable, Unavailable
+from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.epochs import ID_KINDS
 from etcdmeta.records import keys
 from etcdmeta.records.codec import parse_message
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.records.transaction import Compare, Put, RawKeyValue, Read, Transaction
+from etcdmeta.store.outcome_resolver import find_attempt_timeout
 
 MAX_BLOCK_SIZE = 64
 BLOCK_RESET_SECONDS = 10.0
@@ -60,16 +63,21 @@ class IdReserver:
 
         Raises `ConflictPersists`, `Unavailable` and the other errors of the strategy.
         """
-        started = time.monotonic()
+        started, answered, unanswered = time.monotonic(), 0, 0
         while True:
             missing = {kind: count - len(self._counter(kind).reserved) for kind, count in needed.items()}
             missing = {kind: count for kind, count in missing.items() if count > 0}
             if not missing:
                 break
+            _pause_after_conflicts(answered, deadline)
             if time.monotonic() >= deadline:
                 raise _out_of_time(needed, had_conflict=self._last_conflict >= started)
-            if self._reserve_block(missing, deadline, last_commit):
+            attempt_deadline = min(deadline, time.monotonic() + find_attempt_timeout(unanswered))
+            if self._reserve_block(missing, attempt_deadline, last_commit):
                 last_commit = None  # the counters were just read
+                answered += 1
+            else:
+                unanswered += 1
         taken = {}
         for kind, count in needed.items():
             reserved = self._counter(kind).reserved
@@ -80,7 +88,7 @@ class IdReserver:
         """Try once to raise the counters. If that fails, read them for the next attempt. False without an answer."""
         if time.monotonic() - self._last_conflict > BLOCK_RESET_SECONDS:
             self._block_size = 1
-        sizes = {kind: max(count, self._block_size) for kind, count in missing.items()}
+        sizes = {kind: count if kind == "node" else max(count, self._block_size) for kind, count in missing.items()}
         counters = {kind: self._counter(kind) for kind in missing}
         key = {kind: self._keyspace.absolute(keys.id_counter(kind)) for kind in missing}
         compares = tuple(Compare.mod_revision(key[kind], counter.mod_revision) for kind, counter in counters.items())
@@ -93,7 +101,7 @@ class IdReserver:
             tuple(Read(key[kind]) for kind in counters),
         )
         try:
-            result = self._strategy.transact(txn, deadline=min(deadline, time.monotonic() + 2.0))
+            result = self._strategy.transact(txn, deadline=deadline)
         except Ambiguous as lost:
             if lost.refusal is not None:
                 raise lost.refusal from lost
@@ -120,6 +128,16 @@ class IdReserver:
 
     def _counter(self, kind: str) -> _Counter:
         return self._counters.setdefault(kind, _Counter())
+
+
+def _pause_after_conflicts(attempts: int, deadline: float) -> None:
+    """Only one writer wins each round. Without pauses, the attempts would grow with the square of the writers.
+
+    The attempt after a pause hardly has a chance, but it reads the counters for the next one, which follows at once.
+    """
+    if attempts and attempts % 2 == 0:
+        pause = backoff_delay(attempts // 2, random.random(), first=0.004, maximum=1.0)
+        time.sleep(min(pause, max(0.0, deadline - time.monotonic())))
 
 
 def _out_of_time(needed: Mapping[str, int], *, had_conflict: bool) -> EtcdMetaError:

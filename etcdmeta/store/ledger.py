@@ -7,22 +7,18 @@ An entry proves that an operation was committed, is the answer if the operation 
 from __future__ import annotations
 
 import json
-from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 from etcdmeta.commands.base import PreparedTransaction
-from etcdmeta.consensus.base import Ambiguous, Strategy
-from etcdmeta.consensus.leased_key import Fence
-from etcdmeta.errors import ConflictPersists, InvalidInput, RecordUnreadable
+from etcdmeta.errors import InvalidInput, RecordUnreadable
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.codec import parse_message
-from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.pb import records_pb2 as pb
-from etcdmeta.records.transaction import Compare, Delete, DeleteRange, RawKeyValue, Transaction, Write
+from etcdmeta.records.transaction import DeleteRange, RawKeyValue, Write
 from etcdmeta.store.operations import Operation, Outcome
 
 MAX_ENTRY_BYTES = 8 * 1024
@@ -53,7 +49,7 @@ class HistoryEntry:
     touched_count: int
     """How many keys and ranges were written, with those that were cut from ``touched``."""
     lasting: bool = False
-    """Whether the entry is kept longer than others, see `find_prunable`."""
+    """Whether the entry is kept longer than others, see `etcdmeta.store.ledger_pruning`."""
     generation: int | None = None
     """None if it was not looked up, if etcd has compacted the revision, or if the operation is void."""
     owners: tuple[ShardOwner, ...] | None = None
@@ -325,25 +321,7 @@ def _touched_key(key: bytes) -> TouchedKey:
     return TouchedKey(key.decode("ascii").rstrip("/"))
 
 
-# --- Pruning: deleting old entries.
-#
-# First the ledger floor in the cluster record is raised (`RaiseLedgerFloor`), so that a missing entry is not taken for
-# a restore of etcd. Then the entries are deleted, oldest first.
-
-MIN_KEPT_ENTRIES = 50_000
-"""The newest entries, which are kept however old they are."""
-MAX_LASTING_ENTRIES = 10_000
-MAX_LISTED_KEYS = 10
-"""How many keys of undecodable entries are listed. The others are only counted."""
-_DELETES_PER_TRANSACTION = 100
-
-
-class PrunableEntry(NamedTuple):
-    """An entry that may be deleted."""
-
-    key: bytes
-    """Absolute."""
-    revision: int
+# --- The result of `etcdmeta.store.ledger_pruning`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -356,96 +334,5 @@ class PruneResult:
     """Keys of old entries that cannot be decoded and are therefore kept, oldest first; at most 10."""
     unreadable_count: int = 0
     """How many such entries there are."""
-
-
-class PruneCandidates(NamedTuple):
-    """The old entries of the ledger, oldest first."""
-
-    prunable: list[PrunableEntry]
-    unreadable: list[bytes]
-    """Keys of entries that cannot be decoded."""
-
-    def to_result(self, deleted: int) -> PruneResult:
-        return PruneResult(deleted, tuple(map(format_key, self.unreadable[:MAX_LISTED_KEYS])), len(self.unreadable))
-
-
-def find_prunable(strategy: Strategy, keyspace: Keyspace, before: int, deadline: float) -> PruneCandidates:
-    """Find the entries from before a time (nanoseconds since 1970) that may be deleted.
-
-    These are kept:
-
-    - the newest 50,000 entries;
-    - up to 10,000 older ones that are marked as lasting. Those are commands that were forced, removed the last owner of
-      a shard, dropped databases, policies or users, deleted points, deleted groups by hand, removed nodes, or changed
-      plans. If there are more, the most frequent commands lose entries first. So a program that creates and drops
-      databases all day does not displace the history of plans;
-    - entries that cannot be decoded, because their age and content are unknown.
-
-    Raises the errors of the strategy.
-    """
-    start, end = (keyspace.absolute(key) for key in keys.LEDGER_RANGE)
-    kvs = [kv for page in strategy.list(start, end, deadline=deadline) for kv in page.kvs]
-    kvs.sort(key=lambda kv: kv.mod_revision)
-    prunable: list[PrunableEntry] = []
-    lasting: defaultdict[str, list[PrunableEntry]] = defaultdict(list)
-    unreadable: list[bytes] = []
-    for kv in kvs[: max(0, len(kvs) - MIN_KEPT_ENTRIES)]:
-        try:
-            entry = decode_entry(kv)
-        except RecordUnreadable:
-            unreadable.append(kv.key)
-            continue
-        if entry.time < before:
-            (lasting[entry.command] if entry.lasting else prunable).append(PrunableEntry(kv.key, kv.mod_revision))
-    limit = _limit_per_command([len(entries) for entries in lasting.values()], MAX_LASTING_ENTRIES)
-    for entries in lasting.values():
-        prunable += entries[: max(0, len(entries) - limit)]
-    return PruneCandidates(sorted(prunable, key=lambda entry: entry.revision), unreadable)
-
-
-def delete_entries(
-    strategy: Strategy,
-    keyspace: Keyspace,
-    snapshot: Snapshot,
-    entries: Sequence[PrunableEntry],
-    deadline: float,
-    fence: Fence | None = None,
-) -> int:
-    """Delete entries and return how many were deleted.
-
-    Stops if the answer to a transaction is lost: the next call finds the entries that are left. Raises
-    `ConflictPersists` if the cluster record changes or the fence does not hold any more.
-    """
-    cluster = snapshot.cluster
-    compares = [Compare.mod_revision(keyspace.absolute(keys.CLUSTER), cluster.mod_revision if cluster else 0)]
-    if fence is not None:
-        compares.append(Compare.create_revision(keyspace.absolute(fence.key), fence.create_revision))
-    deleted = 0
-    for begin in range(0, len(entries), _DELETES_PER_TRANSACTION):
-        deletes = tuple(Delete(entry.key) for entry in entries[begin : begin + _DELETES_PER_TRANSACTION])
-        try:
-            result = strategy.transact(Transaction(tuple(compares), deletes), deadline=deadline)
-        except Ambiguous:
-            return deleted
-        if not result.succeeded:
-            raise ConflictPersists(
-                "pruning the ledger stopped: the cluster record changed, or the service lost its leader lock",
-                value=deleted,
-                remedy="prune again: it continues with the entries that are left",
-            )
-        deleted += len(deletes)
-    return deleted
-
-
-def _limit_per_command(counts: Collection[int], limit: int) -> int:
-    """The largest number of entries that each command may keep so that all together keep at most ``limit``.
-
-    ``counts``: the entries of each command. Commands with fewer entries leave room for the others.
-    """
-    remaining = limit
-    for position, count in enumerate(sorted(counts)):
-        share = remaining // (len(counts) - position)
-        if count > share:
-            return share
-        remaining -= count
-    return limit
+    kept: int = field(default=0, compare=False, repr=False)
+    """Number of entries that are left. 0 if that is unknown, as through an agent, or if pruning was interrupted."""

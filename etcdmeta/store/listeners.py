@@ -21,6 +21,7 @@ from etcdmeta.cache.changes import Change, Lagged
 from etcdmeta.cache.diff import changes_to_events, diff_snapshots
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.transaction import RawEvent
 
 MAX_QUEUED_CHANGES = 10_000
@@ -38,6 +39,11 @@ class Publication(NamedTuple):
     """Whether the changes may span several revisions, because the cache had to read all records again."""
     events: Sequence[RawEvent]
     """The changes as etcd's watch events, with absolute keys. Empty for the first snapshot."""
+
+    def find_liveness_changes(self) -> list[int]:
+        """The ids of the nodes whose liveness records were created, rewritten or removed."""
+        refs = (change.ref for change in self.changes)
+        return [int(ids[0]) for kind, ids in refs if kind is RecordKind.LIVENESS]
 
 
 class ChangeListeners:

@@ -31,7 +31,14 @@ from etcdmeta.cache.continuity import cluster_destroyed, find_probe_anomaly, gen
 from etcdmeta.cache.follower import Follower
 from etcdmeta.cache.restores import RestoreEvidence
 from etcdmeta.cache.state import FollowerState
-from etcdmeta.consensus.base import WAITS_FOR_CONNECTION, Compacted, FutureRevision, Strategy, WatchStream
+from etcdmeta.consensus.base import (
+    WAITS_FOR_CONNECTION,
+    Compacted,
+    DelegatingStrategy,
+    FutureRevision,
+    Strategy,
+    WatchStream,
+)
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.errors import (
     ClusterDestroyed,
@@ -237,7 +244,11 @@ class LocalCache:
         return partial(self._finish_consistent_read, before, self._generation_reads.begin(), deadline)
 
     def _finish_consistent_read(self, before: Snapshot, first_usable: int, deadline: float) -> Snapshot:
-        current = generation_record_of(self._share_generation_read(first_usable, deadline).kvs)
+        return self._wait_for_generation(before, self._share_generation_read(first_usable, deadline), deadline)
+
+    def _wait_for_generation(self, before: Snapshot, read: ReadResult, deadline: float) -> Snapshot:
+        """``before``: the snapshot from before the generation was read."""
+        current = generation_record_of(read.kvs)
         if current is None:
             if before.generation_record is not None:
                 raise cluster_destroyed()
@@ -283,11 +294,17 @@ class LocalCache:
         return problem if isinstance(problem, Unavailable) else None
 
     def read_with_liveness(self, deadline: float) -> Snapshot:
-        """Like `read_consistent`, and with every change of liveness before this call. Takes two reads from etcd.
+        """Like `read_consistent`, and with every change of liveness before this call.
 
-        A deleted key leaves no revision to wait for, so the cache is compared with a list of the keys.
+        A deleted key leaves no revision to wait for. So unless the cache has reached etcd's own revision, it is
+        compared with a list of the keys.
         """
-        snapshot = self.read_consistent(deadline)
+        before = self.wait_for_first_snapshot(deadline)
+        read = self._share_generation_read(self._generation_reads.begin(), deadline)
+        snapshot = self._wait_for_generation(before, read, deadline)
+        is_etcds_revision = not isinstance(self._strategy, DelegatingStrategy)  # an agent names that of its own cache
+        if is_etcds_revision and snapshot.revision >= read.header.revision:
+            return snapshot
         start, end = map(self._keyspace.absolute, keys.LIVENESS_RANGE)
         pages = list(self._strategy.list(start, end, deadline=deadline))
         kvs, revision = [kv for page in pages for kv in page.kvs], pages[0].header.revision

@@ -15,6 +15,7 @@ from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.user import SetPassword
 from etcdmeta.errors import EtcdMetaError, InvalidInput, LimitReached, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import User
+from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.records import keys
 from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.store.listeners import Publication
@@ -26,6 +27,7 @@ DEFAULT_GRACE_SECONDS = 3600.0
 _MAX_UNREAD_OPERATIONS = 1000
 _LEDGER_TIMEOUT_SECONDS = 60.0
 _NOT_RECORDS = (keys.RecordKind.GENERATION, keys.RecordKind.LIVENESS, keys.RecordKind.PROGRESS)
+_NODE_REPORTS = frozenset({keys.RecordKind.VERIFICATION, keys.RecordKind.SIZES, keys.RecordKind.LEFTOVERS})
 
 
 class _Login(NamedTuple):
@@ -48,7 +50,8 @@ class Logins:
     """Remembers who has logged in. Create one for a store, and share it between threads.
 
     A known password costs nothing until the next commit, and then two reads from etcd, but no bcrypt. So a changed
-    password or a dropped user takes effect as soon as the cache has that commit. Equal logins share one check.
+    password or a dropped user takes effect as soon as the cache has that commit. Equal logins share one check. The
+    nodes' own reports do not count as such commits, because a large cluster has several in each second.
 
     ``grace``: for how many seconds after the last contact to etcd known passwords stay valid.
     """
@@ -62,6 +65,8 @@ class Logins:
         self._running: dict[tuple[str, _Login], Future[User | None]] = {}
         self._unread: deque[_Unread] = deque(maxlen=_MAX_UNREAD_OPERATIONS)
         self._published_revision = self._published_generation = 0
+        self._same_passwords = range(1)
+        """The newest generations, between which there were only reports of nodes."""
         self._is_reading = False
         store.internal.tap(self._on_publication)
 
@@ -87,7 +92,9 @@ class Logins:
         if user is None or (known := self._known.get(user.id)) is None:
             return None
         if freshness.state is FollowerState.LIVE:
-            return user if known.generation == freshness.generation else None
+            same = self._same_passwords
+            is_unchanged = known.generation in same and freshness.generation in same
+            return user if is_unchanged or known.generation == freshness.generation else None
         return user if freshness.age <= self._grace else None
 
     def find_earlier(self, name: str, password: str) -> User | None:
@@ -122,21 +129,35 @@ class Logins:
 
     def _on_publication(self, publication: Publication) -> None:
         revision, generation = self._published_revision, publication.snapshot.generation
-        has_gap = publication.joined and generation > self._published_generation + 1
+        commits = generation - self._published_generation
+        has_gap = publication.joined and commits > 1
         self._published_revision, self._published_generation = publication.snapshot.revision, generation
+        operations = self._list_operations(publication)
+        kinds = {change.ref[0] for change in publication.changes}.difference(_NOT_RECORDS)
+        if commits == 1 and _is_node_report(operations, kinds):
+            self._same_passwords = range(self._same_passwords.start, generation + 1)
+        elif commits or operations:
+            self._same_passwords = range(generation, generation + 1)
         if not self._known:
             return
+        if has_gap and is_large_cluster(publication.snapshot.tables.liveness):
+            self._known.clear()  # After a long outage, all nodes would otherwise read the whole ledger at once.
+        elif has_gap:  # The events name only the operations of the last commit.
+            self._read_later([_Unread(None, revision, generation)])
+        elif len(operations) > bool(kinds):  # A new password changes no record.
+            self._read_later([_Unread(operation, revision, generation) for operation in operations])
+
+    def _list_operations(self, publication: Publication) -> list[str]:
         generation_key = self._store.keyspace.absolute(keys.GENERATION)
-        commits = (event.kv.value for event in publication.events if event.kv.key == generation_key)
-        operations = [found for value in commits for found in pb.Generation.FromString(value).operation_ids]
-        changes_records = any(change.ref[0] not in _NOT_RECORDS for change in publication.changes)
-        # A new password changes no record. After a gap, the events name only the operations of the last commit.
-        if has_gap or len(operations) > changes_records:
-            with self._lock:
-                self._unread.extend(_Unread(each, revision, generation) for each in ([None] if has_gap else operations))
-                if not self._is_reading:
-                    self._is_reading = True
-                    threading.Thread(target=self._forget_changed, name="etcdmeta-logins", daemon=True).start()
+        values = (event.kv.value for event in publication.events if event.kv.key == generation_key)
+        return [found for value in values for found in pb.Generation.FromString(value).operation_ids]
+
+    def _read_later(self, unread: list[_Unread]) -> None:
+        with self._lock:
+            self._unread.extend(unread)
+            if not self._is_reading:
+                self._is_reading = True
+                threading.Thread(target=self._forget_changed, name="etcdmeta-logins", daemon=True).start()
 
     def _forget_changed(self) -> None:
         while True:
@@ -155,6 +176,11 @@ class Logins:
             for user_id in (entry.result.get("user_id", 0) for entry in entries if entry.revision > revision):
                 if (known := self._known.get(user_id)) is not None and known.generation < generation:
                     self._known.pop(user_id, None)
+
+
+def _is_node_report(operations: list[str], kinds: set[keys.RecordKind]) -> bool:
+    """Whether a commit has one operation, which has changed only a node's own records. That sets no password."""
+    return len(operations) == 1 and bool(kinds) and kinds <= _NODE_REPORTS
 
 
 def check_grace(seconds: float) -> float:

@@ -551,8 +551,9 @@ class MetaStore(CommandMethods):
     def prune_ledger(
         self, *, timeout: float | None = None, fence: Fence | None = None, now: int | None = None
     ) -> PruneResult:
-        """Delete ledger entries that are older than 30 days, except for those that `find_prunable` keeps.
+        """Delete ledger entries that are older than 30 days, and in a large cluster also the nodes' routine reports.
 
+        The newest 50,000 entries stay, and so do some older ones: see `etcdmeta.store.ledger_pruning`.
         If the call is interrupted, the next one continues. ``now``: the time to compare with, in nanoseconds since
         1970; by default that of the store's clock, or of the agent's if an agent commits for this store.
         """

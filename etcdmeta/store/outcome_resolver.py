@@ -34,7 +34,15 @@ from etcdmeta.store.operations import Operation, Outcome
 
 RESOLUTION_GRACE_SECONDS = 2.0
 """How long resolving may continue after the caller's deadline: a certain answer is worth a short delay."""
-_ATTEMPT_TIMEOUT_SECONDS = 2.0
+_FIRST_TIMEOUT_SECONDS, _LONGEST_TIMEOUT_SECONDS = 2.0, 8.0
+
+
+def find_attempt_timeout(unanswered: int) -> float:
+    """The seconds to wait for a transaction after so many have had no answer.
+
+    The first attempt is short, to get past a frozen member. The later ones must suffice for a slow etcd.
+    """
+    return min(_FIRST_TIMEOUT_SECONDS * (1 + unanswered), _LONGEST_TIMEOUT_SECONDS)
 
 
 class OutcomeResolver:
@@ -64,9 +72,8 @@ class OutcomeResolver:
         failures = 0
         while not self._closing.is_set() and time.monotonic() < deadline:
             try:
-                result = self._strategy.transact(
-                    txn, deadline=min(deadline, time.monotonic() + _ATTEMPT_TIMEOUT_SECONDS)
-                )
+                attempt_deadline = min(deadline, time.monotonic() + find_attempt_timeout(failures))
+                result = self._strategy.transact(txn, deadline=attempt_deadline)
             except (Ambiguous, Unavailable) as error:
                 if isinstance(error, Unavailable):
                     # Waits while etcd is slow or elects a leader, and raises if there is no connection.

@@ -15,6 +15,7 @@ from etcdmeta.backup.file import read_backup_file
 from etcdmeta.backup.restore import restore_backup
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.errors import ReadOnly, Refused
+from tests.agent.test_liveness_reports import Heartbeats
 from tests.backup.disaster import Disaster, wait_until
 from tests.backup.sample_cluster import NOW
 
@@ -47,7 +48,7 @@ def start_agent(site, number, endpoints=None, times=TIMES, **options):
 def sites(etcd_cluster_factory, tmp_path, monkeypatch):
     """The old etcd with two agents, and an empty new one."""
     monkeypatch.chdir(tmp_path)
-    lease = PortLease("127.0.0.1", 2)
+    lease = PortLease("127.0.0.1", 3)
     with Disaster(etcd_cluster_factory(1), tmp_path) as old, Disaster(etcd_cluster_factory(1), tmp_path) as new:
         old.callback(lease.release)
         old.ports = new.ports = lease.ports
@@ -214,6 +215,25 @@ def test_agents_on_both_sides_name_each_other_until_all_have_moved(sites, caplog
     old.stop_agent(2)
     start_agent(new, 2)
     wait_until(lambda: not ask_problem(new, moved))
+
+
+def test_in_a_large_cluster_only_the_nodes_with_the_lowest_ids_look_for_another_etcd(sites):
+    old, new = sites
+    store = old.open_store()
+    for number in range(4):
+        store.add_node(f"other-{number}:8088")
+    seventh = start_agent(old, 3)
+    heartbeats = Heartbeats(store, 24, without={agent.node_id for agent in old.agents.values()})
+    old.cli("cluster", "read-only", "on", "--yes")
+    old.cli("backup", "move.backup")
+    new.cli("restore", "move.backup", "--yes")
+    old.stop_agent(1)
+    moved = start_agent(new, 1)
+
+    wait_until(lambda: moved.address in ask_problem(old, old.agents[2]))
+    assert not ask_problem(old, seventh)
+    heartbeats.stop(3)
+    wait_until(lambda: moved.address in ask_problem(old, seventh))
 
 
 def test_a_forgotten_node_does_not_lead_the_operator_to_open_the_old_etcd(sites):

@@ -1,6 +1,7 @@
 """When the cache file is written, and the changes file that continues a large one."""
 
 import hashlib
+import itertools
 import json
 import shutil
 
@@ -13,7 +14,7 @@ from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.errors import InvalidInput
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Put, Transaction
-from etcdmeta.store import cache_saver
+from etcdmeta.store import cache_file, cache_saver
 from etcdmeta.store.cache_file import changes_file_of, load_snapshot, parse_cache_file
 from etcdmeta.store.ledger import encode_generation
 from tests.store.worlds import HOUR, new_deadline, wait_until
@@ -37,6 +38,7 @@ def store(path, monkeypatch):
 def large(monkeypatch):
     """Every cache file counts as large."""
     monkeypatch.setattr(cache_saver, "SMALL_FILE_BYTES", 0)
+    monkeypatch.setattr(cache_saver, "MAX_CHANGES_RATIO", 1000)
 
 
 def create_group(store, path, hour):
@@ -91,12 +93,43 @@ def test_a_large_file_is_continued_by_its_changes(large, store, path):
     assert json.loads(line)["sha256"] == hashlib.sha256(body).hexdigest(), "older releases check this"
 
 
-def test_many_changes_are_saved_as_a_whole_file(large, store, path, monkeypatch):
+@pytest.mark.parametrize(("limit", "value"), [("MAX_CHANGED_RECORDS", 1), ("MAX_CHANGES_RATIO", 0)])
+def test_many_changes_are_saved_as_a_whole_file(large, store, path, monkeypatch, limit, value):
     create_group(store, path, 0)
-    base = path.read_bytes()
-    monkeypatch.setattr(cache_saver, "MAX_CHANGED_RECORDS", 1)
     create_group(store, path, 1)
+    base = path.read_bytes()
+    monkeypatch.setattr(cache_saver, limit, value)
+    create_group(store, path, 2)
     assert path.read_bytes() != base
+
+
+def test_the_regular_save_appends_only_what_is_new(large, store, path, monkeypatch):
+    monkeypatch.setattr(cache_saver, "SAVE_INTERVAL_SECONDS", 0.01)
+    create_group(store, path, 0)
+    base, changes = path.read_bytes(), changes_file_of(path)
+    inode, bodies = changes.stat().st_ino, []
+    for number in range(5):
+        key = store.keyspace.absolute(b"state/live/unknown-%d" % number)
+        put = store.strategy.transact(Transaction((), (Put(key, bytes(1000)),)), deadline=new_deadline())
+        wait_until(lambda put=put: load_snapshot(path, "prod").snapshot.revision == put.header.revision, "it is saved")
+        bodies.append(changes.read_bytes().partition(b"\n")[2])
+    assert (path.read_bytes(), changes.stat().st_ino) == (base, inode)
+    for before, after in itertools.pairwise(bodies):
+        assert after.startswith(before)
+        assert len(after) - len(before) < 1100
+    header = json.loads(changes.read_bytes().partition(b"\n")[0])
+    assert header["sha256"] == hashlib.sha256(bodies[-1]).hexdigest(), "older releases check this"
+
+
+def test_a_crash_while_changes_are_appended_keeps_the_earlier_ones(large, store, path):
+    create_group(store, path, 0)
+    create_group(store, path, 1)
+    changes = changes_file_of(path)
+    assert changes.read_bytes().index(b"\n") < 512 - 63, "the header fits into a sector, also with a long name"
+    with changes.open("ab") as file:
+        file.write(b"half a record")
+    assert list_records(load_snapshot(path, "prod").snapshot) == list_records(store.snapshot())
+    create_group(store, path, 2)
 
 
 @pytest.mark.parametrize("damage", [lambda path: path.unlink(), lambda path: path.write_bytes(b"")])
@@ -104,6 +137,37 @@ def test_a_file_that_is_damaged_under_a_running_store_is_written_again(large, st
     create_group(store, path, 0)
     damage(path)
     create_group(store, path, 1)
+
+
+def test_damage_to_the_cache_file_is_noticed_while_its_changes_file_is_written(store, tmp_path, monkeypatch):
+    path, replace_file = tmp_path / "other.cache", cache_file.replace_file
+    store.init_cluster()
+
+    def replace_and_damage(target, content):
+        replace_file(target, content)
+        if target == changes_file_of(path):
+            path.write_bytes(b"")
+
+    monkeypatch.setattr(cache_file, "replace_file", replace_and_damage)
+    assert not cache_file.save_snapshot(path, "prod", store.snapshot(), age=0, changes_above=0).is_untouched()
+
+
+def test_foreign_bytes_are_noticed_while_changes_are_synced(store, tmp_path, monkeypatch):
+    """Later records would follow them, and then no reader could use the changes."""
+    path, read_stamp = tmp_path / "other.cache", cache_file._read_stamp
+    store.init_cluster()
+    written = cache_file.save_snapshot(path, "prod", store.snapshot(), age=0, changes_above=0)
+    assert written.is_untouched()
+
+    def damage_and_read_stamp(target):
+        with target.open("ab") as file:
+            file.write(b"foreign")
+        return read_stamp(target)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(cache_file, "_read_stamp", damage_and_read_stamp)
+        written.changes.append(cache_file.CachedSnapshot(store.snapshot(), 0), {})
+    assert not written.is_untouched()
 
 
 def test_a_recovery_names_the_file_that_it_cannot_use(large, store, path, tmp_path):

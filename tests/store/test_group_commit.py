@@ -83,7 +83,9 @@ class BlockedStore:
 
 
 @pytest.fixture
-def blocked(etcd_prefix: str) -> Iterator[BlockedStore]:
+def blocked(etcd_prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[BlockedStore]:
+    # The first transaction is held while the others are sent, however long that takes on a busy machine.
+    monkeypatch.setattr(commit_thread, "MAX_SEND_SECONDS", TIMEOUT)
     shared = LocalCluster()
     world = World("local", etcd_prefix, lambda: LocalStrategy(shared), shared.compact)
     blocked = BlockedStore(world, Gate(shared))

@@ -14,7 +14,7 @@ from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.model.times import format_time
 from etcdmeta.placement import plan_decommission
 from etcdmeta.records.transaction import Put, Transaction
-from etcdmeta.store import ledger, touched_keys
+from etcdmeta.store import ledger_pruning, touched_keys
 from etcdmeta.store.ledger import PruneResult
 
 DAY = 86_400_000_000_000
@@ -38,7 +38,7 @@ def clock() -> ManualClock:
 
 @pytest.fixture
 def store(clock: ManualClock, monkeypatch: pytest.MonkeyPatch) -> Iterator[MetaStore]:
-    monkeypatch.setattr(ledger, "MIN_KEPT_ENTRIES", 5)
+    monkeypatch.setattr(ledger_pruning, "MIN_KEPT_ENTRIES", 5)
     with MetaStore(LocalStrategy(LocalCluster()), cluster="prod", clock=clock) as opened:
         opened.wait_live(10)
         opened.init_cluster()
@@ -120,7 +120,7 @@ def test_recent_operation_can_still_be_repeated(store: MetaStore, clock: ManualC
 
 
 def test_newest_lasting_entries_are_kept(store: MetaStore, clock: ManualClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ledger, "MAX_LASTING_ENTRIES", 2)
+    monkeypatch.setattr(ledger_pruning, "MAX_LASTING_ENTRIES", 2)
     for read_only in (True, False, True, False):
         store.set_read_only(read_only)
     lasting = [entry.operation_id for entry in store.history(commands=("set read-only",))]
@@ -168,14 +168,14 @@ def test_history_of_drops_is_kept(store: MetaStore, clock: ManualClock) -> None:
     ],
 )
 def test_limit_for_lasting_entries_of_each_command(counts: list[int], most: int, share: int) -> None:
-    assert ledger._limit_per_command(counts, most) == share
+    assert ledger_pruning._limit_per_command(counts, most) == share
     assert sum(min(count, share) for count in counts) <= most
 
 
 def test_frequent_command_does_not_displace_others(
     store: MetaStore, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ledger, "MAX_LASTING_ENTRIES", 6)
+    monkeypatch.setattr(ledger_pruning, "MAX_LASTING_ENTRIES", 6)
     store.set_read_only(True)
     store.set_read_only(False)
     for number in range(20):
@@ -200,7 +200,7 @@ def test_history_of_last_owners_and_plans_survives_pruning_and_compaction(
     clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who removed the last owner of a shard, in any way, and how plans ended."""
-    monkeypatch.setattr(ledger, "MIN_KEPT_ENTRIES", 5)
+    monkeypatch.setattr(ledger_pruning, "MIN_KEPT_ENTRIES", 5)
     cluster = LocalCluster()
     with MetaStore(LocalStrategy(cluster), cluster="prod", clock=clock) as store:
         store.wait_live(10)

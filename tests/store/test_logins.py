@@ -9,10 +9,12 @@ import bcrypt
 import pytest
 
 from etcdmeta import MetaStore, errors
+from etcdmeta.commands.damage import RaiseStartCount
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.commands.user import SetPassword
 from etcdmeta.store.logins import Logins
 from etcdmeta.store.passwords import hash_password
+from tests.agent.test_liveness_reports import Heartbeats
 from tests.store.conftest import runs_on
 from tests.store.worlds import wait_until
 
@@ -43,6 +45,23 @@ def test_only_a_new_password_costs_bcrypt(world, checks):
     assert logins.check("ann", "two") is None
 
 
+def test_the_reports_of_nodes_cause_no_check(local, monkeypatch):
+    store = local.open()
+    node_id = store.add_node("db-1:8088").id
+    store.create_user("ann", "one")
+    logins = Logins(store)
+    assert logins.check("ann", "one")
+    for count in (1, 2):
+        store.execute(RaiseStartCount(node_id=node_id, count=count))
+        wait_until(lambda: logins.find("ann", "one"), "the login is still valid")
+
+    monkeypatch.setattr(logins, "_read_later", lambda unread: None)  # the login must end before the ledger is read
+    new_password = SetPassword(name="ann", password_hash=hash_password("two"))
+    store.execute_all([RaiseStartCount(node_id=node_id, count=3), new_password])
+    store.execute(RaiseStartCount(node_id=node_id, count=4))
+    assert logins.find("ann", "one") is None
+
+
 def test_outage(etcd_cluster, etcd_prefix, proxy_factory):
     proxy, names = proxy_factory(etcd_cluster.endpoints[0]), ["kept", "changed", "batch", "replaced"]
     with ExitStack() as stack:
@@ -67,7 +86,11 @@ def test_outage(etcd_cluster, etcd_prefix, proxy_factory):
                 checker.check(name, password)
 
 
-def test_a_password_that_was_changed_during_one_outage_is_invalid_in_the_next(etcd_cluster_factory, proxy_factory):
+@pytest.mark.parametrize("is_large", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_a_password_that_was_changed_during_one_outage_is_invalid_in_the_next(
+    etcd_cluster_factory, proxy_factory, is_large
+):
+    """The nodes of a large cluster forget all logins, instead of reading the ledger."""
     etcd = etcd_cluster_factory(members=1)
     proxy = proxy_factory(etcd.endpoints[0])
     with (
@@ -75,6 +98,7 @@ def test_a_password_that_was_changed_during_one_outage_is_invalid_in_the_next(et
         MetaStore.open(proxy.address, sync=False, timeout=60) as store,
     ):
         store.init_cluster()
+        Heartbeats(admin, 21 if is_large else 0)
         logins = Logins(store)
         for name in ("kept", "changed"):
             store.create_user(name, "first")
@@ -87,4 +111,4 @@ def test_a_password_that_was_changed_during_one_outage_is_invalid_in_the_next(et
         etcd.compact(etcd.revision())
         proxy.heal()
         wait_until(lambda: not logins.find_earlier("changed", "pw"), "the change is noticed")
-        assert logins.find_earlier("kept", "pw")
+        assert (logins.find_earlier("kept", "pw") is None) is is_large
