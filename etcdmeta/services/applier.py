@@ -33,10 +33,12 @@ from etcdmeta.errors import (
     Refused,
     StoreClosed,
 )
-from etcdmeta.model.copy_space import find_rooms, find_waiting_copies
+from etcdmeta.model.copy_space import find_waiting_copies
+from etcdmeta.model.disks import room_for_copies
 from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, MovePlan, PlanState
 from etcdmeta.model.retargeting import find_lost_nodes, may_still_succeed
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.tables import Tables
 from etcdmeta.placement import choose_new_targets
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.services.base import require_leader
@@ -96,11 +98,12 @@ class PlanApplier:
         self._next_finish_try: dict[int, tuple[float, int]] = {}
         """For each plan whose end could not be committed: the time of the next try, and the number of tries."""
         self._notes: dict[int, str] = {}
-        self._down: frozenset[int] = frozenset()
-        self._unusable: frozenset[int] = frozenset()
+        self._followed = Tables()
+        self._nodes: dict[int, _NodeFacts] = {}
+        self._down: set[int] = set()
         self._lost: frozenset[int] = frozenset()
-        self._space: tuple[object, ...] = ()
-        """All that decides whether a copy fits. It is only compared."""
+        self._waiting: set[tuple[int, int]] = set()
+        """The copies that wait for space."""
         self._target_checks = Throttle(clock=self._monotonic)  # each one reads the whole plan
         self._next_target_check = 0.0
         self._in_flight = 0
@@ -173,18 +176,33 @@ class PlanApplier:
         if changes.everything or changes.plans:
             self._update_schedulers(snapshot, now, recreate=changes.everything)
         if self._schedulers:
-            down = frozenset(node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is False)
-            lost = find_lost_nodes(snapshot, self._clock.now()) if down else down
-            unusable = frozenset(node.id for node in snapshot.nodes() if snapshot.is_storage_unusable(node.id))
-            changes.nodes |= (down, lost, unusable) != (self._down, self._lost, self._unusable)
-            self._down, self._lost, self._unusable = down, lost, unusable
-            space = find_rooms(snapshot), find_waiting_copies(snapshot), snapshot.tables.sizes
-            changes.nodes |= space != self._space
-            self._space = space
+            changes.nodes |= self._follow_nodes(snapshot)
         for scheduler in self._schedulers.values():
             scheduler.groups_changed(snapshot, changes.groups, now)
             if changes.nodes:
                 scheduler.nodes_changed(snapshot, now)
+
+    def _follow_nodes(self, snapshot: Snapshot) -> bool:
+        """Returns whether a node has changed in a way that can block or free a move.
+
+        A round follows each step of a plan, so it looks only at the nodes whose records have changed.
+        """
+        old, new = self._followed, snapshot.tables
+        self._followed = new
+        has_changed = new.sizes is not old.sizes
+        for node_id in {*new.nodes.keys_that_differ(old.nodes), *new.liveness.keys_that_differ(old.liveness)}:
+            facts = _describe_node(snapshot, node_id)
+            has_changed |= facts != self._nodes.get(node_id)
+            self._nodes[node_id] = facts
+            if facts.is_down:
+                self._down.add(node_id)
+            else:
+                self._down.discard(node_id)
+        lost = find_lost_nodes(snapshot, self._clock.now(), among=self._down)
+        waiting = find_waiting_copies(snapshot)
+        has_changed |= (lost, waiting) != (self._lost, self._waiting)
+        self._lost, self._waiting = lost, waiting
+        return has_changed
 
     def _process_result(self, snapshot: Snapshot, sent: _SentCommand, error: BaseException | None, now: float) -> None:
         plan_id, step, command = sent
@@ -387,6 +405,23 @@ class _Changes:
                 kind is RecordKind.LIVENESS and change.action != "changed"
             ):
                 self.nodes = True
+
+
+class _NodeFacts(NamedTuple):
+    """What moves depend on. ``room``: the bytes that copies may take, None if that is unknown."""
+
+    is_down: bool
+    is_unusable: bool
+    room: int | None
+
+
+def _describe_node(snapshot: Snapshot, node_id: int) -> _NodeFacts:
+    disk = snapshot.disk_usage(node_id)
+    return _NodeFacts(
+        is_down=snapshot.is_live(node_id) is False,
+        is_unusable=snapshot.is_storage_unusable(node_id),
+        room=None if disk is None else room_for_copies(disk),
+    )
 
 
 def _describe_cannot_end(snapshot: Snapshot, plan: MovePlan, error: Refused) -> str:

@@ -2,8 +2,8 @@
 
 The time is the smaller of this process's time and the median of the times of the other live nodes plus one minute. So
 a single clock that is a year ahead has no effect. One that is behind delays deletions only where no majority corrects
-it (`etcdmeta.agent.cluster_clock`). Nodes report their clocks every five minutes, or in a large cluster at their next
-turn after that. So the median is a little too early: data may be kept some minutes longer, but never shorter.
+it (`etcdmeta.agent.cluster_clock`). Nodes report their clocks every five minutes; in a large cluster only the witnesses
+do. So the median is a little too early: data may be kept some minutes longer, but never shorter.
 
 If there are no other live nodes, this process's clock is used. It must be within 30 days of the newest commit.
 """
@@ -13,6 +13,7 @@ from __future__ import annotations
 from etcdmeta.errors import TooStale
 from etcdmeta.model.clocks import limit_by_peer_clocks, peer_clocks
 from etcdmeta.model.durations import DAY
+from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.times import format_time
 from etcdmeta.store import MetaStore
 
@@ -25,9 +26,17 @@ def agreed_time(store: MetaStore, own: int, node_id: int) -> int:
     ``own`` is the time according to this process's clock, and ``node_id`` its node, 0 for none. Raises `TooStale` if
     the clock may be wrong, and `Unavailable`.
     """
-    peers = peer_clocks(store.latest(), node_id)
+    snapshot = store.latest()
+    peers = peer_clocks(snapshot, node_id)
     if peers:
         return limit_by_peer_clocks(own, peers)
+    if is_large_cluster(snapshot.tables.live_node_ids):
+        raise TooStale(
+            "no other node confirms the clock of this machine: the nodes that report the time have just gone down",
+            value=own,
+            rule="in a large cluster, deleting data needs the time of another node",
+            remedy="try again in a few seconds, when other nodes have taken their places",
+        )
     newest = store.history(limit=1, since=1)  # `since` leaves out entries without a time: void or unreadable ones
     return check_clock_by_ledger(own, newest[-1].time if newest else None)
 

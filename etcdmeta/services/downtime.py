@@ -12,6 +12,9 @@ from etcdmeta.commands.node import RecordDowntime, is_downtime_outdated
 from etcdmeta.model.entities import Node
 from etcdmeta.services.base import ClusterService, PassContext
 
+_NODES_PER_COMMIT = 25
+"""A whole rack can fail at once, and every commit reaches every cache."""
+
 
 class DowntimeService(ClusterService):
     """``interval`` is in seconds. The recorded times are late by up to that much.
@@ -34,9 +37,11 @@ class DowntimeService(ClusterService):
         lock_revision = context.require_fence().create_revision
         if lock_revision != self._lock_revision:  # what happened under another leader is not news
             self._known, self._lock_revision = {node.id: node for node in snapshot.nodes()}, lock_revision
-        for node in snapshot.nodes():
-            if is_downtime_outdated(snapshot, node, context.clock.now()):
-                context.store.execute(RecordDowntime(node_id=node.id), fence=context.require_fence())
+        now = context.clock.now()
+        outdated = [node for node in snapshot.nodes() if is_downtime_outdated(snapshot, node, now)]
+        for start in range(0, len(outdated), _NODES_PER_COMMIT):
+            commands = [RecordDowntime(node_id=node.id) for node in outdated[start : start + _NODES_PER_COMMIT]]
+            context.store.execute_all(commands, fence=context.require_fence())
         before = {node.id: node for node in snapshot.nodes()} | self._known
         self._known = {node.id: node for node in context.store.latest().nodes()}
         changes = (_describe_change(before.get(node.id, node), node) for node in self._known.values())

@@ -49,6 +49,13 @@ def has_leader(store: MetaStore, service: str, timeout: float) -> bool:
     return bool(store.strategy.read(key, deadline=time.monotonic() + timeout).kvs)
 
 
+def read_leaders(store: MetaStore, timeout: float) -> dict[str, LeaderRecord | None]:
+    """The leaders of all services that have one, from one read. None stands for a record that cannot be decoded."""
+    prefix = store.keyspace.absolute(keys.leader(""))
+    found = store.strategy.read(prefix, range_end=keys.prefix_end(prefix), deadline=time.monotonic() + timeout)
+    return {kv.key.removeprefix(prefix).decode(errors="replace"): decode_leader(kv.value) for kv in found.kvs}
+
+
 class LeaderLock:
     """The leader lock of one service. It can be acquired and released repeatedly, from any thread.
 
@@ -62,7 +69,7 @@ class LeaderLock:
     def __init__(self, store: MetaStore, name: str, *, holder: str = "", ttl: float = 10.0) -> None:
         self.name = name
         self.last_seen_leader: LeaderRecord | None = None
-        """The leader at the last call of `try_acquire`, possibly this process. None if its record is unreadable."""
+        """The leader that was last seen, possibly this process. None if its record is unreadable."""
         self.lost_at = 0
         """When this process stopped being the leader (nanoseconds). 0 if it has seen a leader since, or never led."""
         self._strategy = store.strategy
@@ -77,6 +84,10 @@ class LeaderLock:
     def fence(self) -> Fence | None:
         """What every commit of the leader must compare. None while it is not certain that the lock is held."""
         return self._key.fence()
+
+    def note_leader(self, leader: LeaderRecord | None) -> None:
+        """Take note that the lock has a holder. None if its record is unreadable."""
+        self.last_seen_leader, self.lost_at = leader, 0
 
     def try_acquire(self, timeout: float) -> bool:
         """Acquire the lock, and wait for it for at most ``timeout`` seconds. True also if it was already held.
@@ -100,13 +111,13 @@ class LeaderLock:
             while (
                 found := self._key.acquire(pb.Leader(who=leader.name, since=leader.since).SerializeToString())
             ) is not None:
-                self.last_seen_leader, self.lost_at = decode_leader(found.kvs[0].value), 0
+                self.note_leader(decode_leader(found.kvs[0].value))
                 left = deadline - time.monotonic()
                 if left <= 0:
                     return False
                 # Polling is sufficient: the usual wait is for a lease to expire, which takes seconds anyway.
                 time.sleep(min(left, _POLL_INTERVAL_SECONDS))
-            self.last_seen_leader, self.lost_at = leader, 0
+            self.note_leader(leader)
             self._released.clear()
             self._renewal_thread = threading.Thread(
                 target=self._renew_until_lost, name=f"etcdmeta-leader-{self.name}", daemon=True

@@ -1,26 +1,30 @@
 """`ServiceRunner`: runs cluster services in an agent.
 
-Each service has a thread. It tries to acquire the service's leader lock and, while it holds it, makes one pass after
-the other. So each service runs on one agent at a time, and another one takes over if that agent dies.
+One thread reads the leaders of all services regularly. If a service has none and it is this process's turn
+(`etcdmeta.services.vacancies`), the service gets a thread. That tries to acquire the service's leader lock and, while
+it holds it, makes one pass after the other. So each service runs on one agent at a time, and another one takes over if
+that agent dies.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import random
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import EtcdMetaError, Fenced, NoSpace, StoreClosed
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.returning import RETURN_TIME, find_returning_nodes
+from etcdmeta.model.returning import find_longest_return, find_returning_nodes
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
-from etcdmeta.services.election import LeaderLock
+from etcdmeta.services.election import LeaderLock, LeaderRecord, read_leaders
 from etcdmeta.services.failures import is_etcd_well, points_to_etcd, refuses_all_changes
+from etcdmeta.services.vacancies import Vacancy, find_wave
 from etcdmeta.store import MetaStore
 from etcdmeta.store.operations import Clock
 
@@ -29,6 +33,7 @@ log = logging.getLogger(__name__)
 MAX_RETRY_DELAY_SECONDS = 10.0
 STOP_TIMEOUT_SECONDS = 3.0
 _RETURN_CHECK_SECONDS = 0.2
+_READ_TIMEOUT_SECONDS = 5.0
 
 
 @dataclass
@@ -80,6 +85,16 @@ class _Worker:
     timed_out_passes: int = 0
     """Passes in a row that began with an answer of etcd, and ended without one."""
     thread: threading.Thread | None = None
+    """Runs while this process competes for the service or leads it. Only this thread changes the status meanwhile."""
+    vacancy: Vacancy | None = None
+    has_defect: bool = False
+
+    @property
+    def is_standing_by(self) -> bool:
+        return not self.has_defect and not (self.thread is not None and self.thread.is_alive())
+
+    def show_leader(self, leader: LeaderRecord | None) -> None:
+        self.status.leader, self.status.since = ("", 0) if leader is None else (leader.name, leader.since)
 
     def forget_failures(self) -> None:
         self.failed_tries = self.timed_out_passes = 0
@@ -109,6 +124,8 @@ class ServiceRunner:
         self._clock = clock or store.internal.clock
         self._ttl = ttl
         self._stopping = threading.Event()
+        self._starting = threading.Lock()  # no thread of a service starts after `stop` has begun
+        self._elections = threading.Thread(target=self._follow_elections, name="etcdmeta-elections", daemon=True)
         self._workers = []
         for service in services:
             status = ServiceStatus(service.name, service.interval)
@@ -117,15 +134,12 @@ class ServiceRunner:
 
     def start(self) -> None:
         """Start to compete for the leadership of each service. Returns immediately."""
-        for worker in self._workers:
-            worker.thread = threading.Thread(
-                target=self._run_service, args=(worker,), name=f"etcdmeta-service-{worker.service.name}", daemon=True
-            )
-            worker.thread.start()
+        self._elections.start()
 
     def stop(self, timeout: float = STOP_TIMEOUT_SECONDS) -> None:
         """End the current passes and release all leader locks. Waits for at most ``timeout`` seconds."""
-        self._stopping.set()
+        with self._starting:
+            self._stopping.set()
         for worker in self._workers:
             worker.service.interrupt()
         deadline = time.monotonic() + timeout
@@ -134,38 +148,109 @@ class ServiceRunner:
                 worker.thread.join(max(0.0, deadline - time.monotonic()))
                 if worker.thread.is_alive():
                     log.warning("the service %s did not end within %g s", worker.service.name, timeout)
+        if self._elections.is_alive():
+            self._elections.join(max(0.0, deadline - time.monotonic()))
 
     def status(self) -> tuple[ServiceStatus, ...]:
         """The current status of each service. Any thread may call this."""
         return tuple(map(_current_status, self._workers))
 
-    def _run_service(self, worker: _Worker) -> None:
-        """The thread of one service."""
+    # --- The thread that follows the elections.
+
+    def _follow_elections(self) -> None:
         try:
             while not self._stopping.is_set():
-                self._wait(worker, self._try_pass(worker))
+                # At least twice per time to live, at random times, so that the agents do not all ask at once.
+                interval = self._ttl * random.uniform(0.3, 0.5)
+                next_turn = self._check_leaders([worker for worker in self._workers if worker.is_standing_by])
+                waits_for_etcd = any(worker.status.waits_for_etcd for worker in self._workers)
+                self._wait(min(interval, next_turn - time.monotonic()), waits_for_etcd=waits_for_etcd)
+        except StoreClosed:
+            log.info("this process stops competing for services, because the store was closed")
+        except Exception as error:
+            log.exception("the elections of the services ended with an unexpected error")
+            for worker in self._workers:
+                if worker.is_standing_by:
+                    self._record_defect(worker, error)
+
+    def _check_leaders(self, workers: Sequence[_Worker]) -> float:
+        """Read the leaders, and compete where there is none. Returns when the next turn comes; infinite for never."""
+        if not workers:
+            return math.inf
+        asked_at = time.monotonic()
+        try:
+            leaders = read_leaders(self._store, _READ_TIMEOUT_SECONDS)
+            is_complete = all(worker.service.name in leaders for worker in workers)
+            wave = 0 if is_complete else find_wave(self._store.latest(), self._node_id)
+        except StoreClosed:
+            raise
+        except EtcdMetaError as error:
+            for worker in workers:
+                worker.vacancy = None
+                self._record_failure(worker, error, has_begun=False)
+            return math.inf
+        now, next_turn = time.monotonic(), math.inf
+        for worker in workers:
+            name = worker.service.name
+            worker.show_leader(leaders.get(name))
+            if name in leaders:
+                worker.vacancy = None
+                worker.lock.note_leader(leaders[name])
+                worker.forget_failures()
+                continue
+            vacancy = worker.vacancy = worker.vacancy or Vacancy(found_at=now)
+            vacancy.slowest_read = max(vacancy.slowest_read, now - asked_at)
+            if now >= vacancy.turn_at(wave):
+                self._compete(worker)
+            else:
+                next_turn = min(next_turn, vacancy.turn_at(wave))
+        return next_turn
+
+    def _compete(self, worker: _Worker) -> None:
+        worker.vacancy = None
+        with self._starting:
+            if not self._stopping.is_set():
+                name = f"etcdmeta-service-{worker.service.name}"
+                worker.thread = threading.Thread(target=self._run_service, args=(worker,), name=name, daemon=True)
+                worker.thread.start()
+
+    # --- The thread of one service.
+
+    def _run_service(self, worker: _Worker) -> None:
+        """Ends when an attempt to get the leader lock fails."""
+        status = worker.status
+
+        def is_status_wrong() -> bool:
+            return (status.leads and worker.lock.fence() is None) or _current_notes(status) != status.notes
+
+        try:
+            while not self._stopping.is_set():
+                seconds = self._try_pass(worker)
+                if not status.leads and worker.lock.fence() is None:
+                    return
+                self._wait(seconds, waits_for_etcd=status.waits_for_etcd, is_over=is_status_wrong)
         except StoreClosed:
             log.info("the service %s ends, because the store was closed", worker.service.name)
         except Exception as error:
             log.exception("the service %s ended with an unexpected error", worker.service.name)
-            status = worker.status
-            status.problem = f"it ended with an unexpected {type(error).__name__}; see the log, and restart the agent"
-            status.last_error, status.problem_at, status.waits_for_etcd = error, self._clock.now(), False
+            self._record_defect(worker, error)
         finally:
-            worker.status.leads = False
+            status.leads = False
             worker.lock.release()
 
-    def _wait(self, worker: _Worker, seconds: float) -> None:
-        """Wait for the next pass. End early if etcd is back or the status has become wrong."""
-        status, end = worker.status, time.monotonic() + seconds
-        awaits_connection = status.waits_for_etcd and not self._is_connected()
+    def _record_defect(self, worker: _Worker, error: Exception) -> None:
+        worker.has_defect, status = True, worker.status
+        status.problem = f"it ended with an unexpected {type(error).__name__}; see the log, and restart the agent"
+        status.last_error, status.problem_at, status.waits_for_etcd = error, self._clock.now(), False
+
+    def _wait(self, seconds: float, *, waits_for_etcd: bool, is_over: Callable[[], bool] = lambda: False) -> None:
+        """End early if etcd is back. While it is not away, ``is_over`` is asked twice per time to live."""
+        end = time.monotonic() + seconds
+        awaits_connection = waits_for_etcd and not self._is_connected()
         step = _RETURN_CHECK_SECONDS if awaits_connection else self._ttl / 2
+        is_due = self._is_connected if awaits_connection else is_over
         while (left := end - time.monotonic()) > 0 and not self._stopping.wait(min(left, step)):
-            if status.leads and worker.lock.fence() is None:
-                return
-            if awaits_connection and self._is_connected():
-                return
-            if not awaits_connection and _current_notes(status) != status.notes:
+            if is_due():
                 return
 
     def _is_connected(self) -> bool:
@@ -177,8 +262,7 @@ class ServiceRunner:
         try:
             if not self._try_to_lead(worker):
                 worker.forget_failures()
-                # At least twice per time to live, at random times, so that the agents do not all ask at once.
-                return self._ttl * random.uniform(0.3, 0.5)
+                return 0.0
             self._store.read_consistent()
             self._wait_for_returning_nodes()
             context = PassContext(
@@ -212,8 +296,7 @@ class ServiceRunner:
             # Another leader may have dealt with all that this one had found.
             status.leads, status.notes, status.failures_in_a_row = False, (), 0
         leads = worker.lock.try_acquire(0.0)
-        leader = worker.lock.last_seen_leader
-        status.leader, status.since = ("", 0) if leader is None else (leader.name, leader.since)
+        worker.show_leader(worker.lock.last_seen_leader)
         if leads and not status.leads:
             log.info("this process runs the service %s now", status.name)
         status.leads = leads
@@ -221,7 +304,7 @@ class ServiceRunner:
 
     def _wait_for_returning_nodes(self) -> None:
         """After an outage, a pass would take the nodes that get their leases back a moment later for dead."""
-        end = time.monotonic() + RETURN_TIME / SECOND
+        end = time.monotonic() + find_longest_return(self._store.latest()) / SECOND
         while self._are_nodes_returning() and time.monotonic() < end:
             if self._stopping.wait(_RETURN_CHECK_SECONDS):
                 return

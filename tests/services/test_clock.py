@@ -7,12 +7,13 @@ import pytest
 from etcdmeta.errors import TooStale
 from etcdmeta.model.clocks import MAX_AHEAD_OF_PEERS, limit_by_peer_clocks
 from etcdmeta.model.durations import DAY
-from etcdmeta.services.clock import check_clock_by_ledger
+from etcdmeta.model.liveness_reports import MAX_NODES_OF_SMALL_CLUSTER
+from etcdmeta.services.clock import agreed_time, check_clock_by_ledger
 from etcdmeta.services.ledger import LedgerService
 from etcdmeta.services.precreation import PrecreationService
 from etcdmeta.services.repair import RepairService
 from etcdmeta.services.retention import RetentionService
-from etcdmeta.store import ledger
+from etcdmeta.store import ledger_pruning
 from tests.services.support import (
     NOW,
     TIMEOUT,
@@ -68,11 +69,26 @@ def test_wrong_clock_deletes_no_groups(world: World, new_context: PassContexts) 
     assert PrecreationService(period=1).run(context) == ""
 
 
+def test_no_clock_is_trusted_alone_while_a_large_cluster_has_lost_its_witnesses(local: World) -> None:
+    """The nodes that take their places may be dead, too, and only keep their leases a little longer."""
+    store = local.open(clock=WrongClock())
+    create_groups(store, 1, keep="1w")
+    node_ids = [store.add_node(f"other-{number}:1").id for number in range(MAX_NODES_OF_SMALL_CLUSTER + 1)]
+    for node_id in node_ids:
+        report_clock(local, node_id, 0)
+    store.internal.read_with_liveness()
+    with pytest.raises(TooStale):
+        agreed_time(store, NOW + 20 * DAY, 0)
+    report_clock(local, node_ids[0], NOW)
+    store.internal.read_with_liveness()
+    assert agreed_time(store, NOW + 20 * DAY, 0) == NOW + MAX_AHEAD_OF_PEERS
+
+
 def test_wrong_clock_deletes_no_ledger_entries_and_repairs_nothing(
     local: World, new_context: PassContexts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The clock of its store is wrong, too."""
-    monkeypatch.setattr(ledger, "MIN_KEPT_ENTRIES", 2)
+    monkeypatch.setattr(ledger_pruning, "MIN_KEPT_ENTRIES", 2)
     other = local.open(clock=WrongClock())
     create_four_nodes(other, replicas=2)
     store = local.open(clock=WrongClock(YEAR))

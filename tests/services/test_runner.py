@@ -10,10 +10,12 @@ import pytest
 from etcdmeta.agent.config import DEFAULT_SERVICES, SERVICE_CLASSES, check_services, parse_services
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.errors import ConfigurationInvalid, Fenced, Unavailable
+from etcdmeta.services import runner as runner_module
+from etcdmeta.services import vacancies
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
 from etcdmeta.services.runner import ServiceRunner, ServiceStatus
 from etcdmeta.store import MetaStore
-from tests.services.support import TIMEOUT, local_and_etcd, read_leader
+from tests.services.support import TIMEOUT, local_and_etcd, read_leader, report_clock
 from tests.store.worlds import World, wait_until
 
 
@@ -43,9 +45,9 @@ class NotingService(CountingService):
         return super().run(context)
 
 
-def make_runner(store: MetaStore, services: list[ClusterService], holder: str = "") -> ServiceRunner:
+def make_runner(store: MetaStore, services: list[ClusterService], holder: str = "", node_id: int = 0) -> ServiceRunner:
     """A runner that reacts as with a short time to live, but whose leases do not expire on a busy machine."""
-    runner = ServiceRunner(store, services, ttl=TIMEOUT / 2, holder=holder)
+    runner = ServiceRunner(store, services, ttl=TIMEOUT / 2, holder=holder, node_id=node_id)
     runner._ttl = 0.2
     return runner
 
@@ -168,6 +170,69 @@ def test_without_a_leader_the_time_is_that_of_the_loss(local: World, monkeypatch
         assert runner.status()[0].since > elected
     finally:
         runner.stop(TIMEOUT)
+
+
+def idle_services():
+    services = [CountingService("a", threading.Semaphore(0), 3600) for _ in range(6)]
+    for number, service in enumerate(services):
+        service.name, service.run = f"idle-{number}", lambda context: ""
+    return services
+
+
+def count_calls(monkeypatch, target, method):
+    calls, original = [], getattr(target, method)
+    monkeypatch.setattr(target, method, lambda *a, **k: (calls.append(a), original(*a, **k))[1])
+    return calls
+
+
+def test_one_read_finds_all_leaders(local, monkeypatch):
+    store, other = local.open(), local.open()
+    store.init_cluster()
+    leader, follower = make_runner(store, idle_services(), "a"), make_runner(other, idle_services(), "b")
+    reads, polls = (
+        count_calls(monkeypatch, other.strategy, "read"),
+        count_calls(monkeypatch, follower, "_check_leaders"),
+    )
+    try:
+        leader.start()
+        wait_until(lambda: all(status.leads for status in leader.status()), "one process leads")
+        follower.start()
+        wait_until(lambda: len(polls) > 2, "the other one has asked several times")
+    finally:
+        follower.stop(TIMEOUT)
+        leader.stop(TIMEOUT)
+    assert {status.leader for status in follower.status()} == {"a"}
+    assert len([key for (key,) in reads if b"lead/" in key]) == len(polls)
+
+
+def test_only_the_first_wave_competes_until_its_time_is_over(local, monkeypatch):
+    store = local.open()
+    store.init_cluster()
+    node_ids = [7, 3, 9, 1, 2]
+    for node_id in node_ids:
+        report_clock(local, node_id, 0)
+    snapshot = store.wait_for(lambda snapshot: len(snapshot.tables.liveness) == 5 and snapshot, TIMEOUT)
+    assert [vacancies.find_wave(snapshot, node_id) for node_id in node_ids] == [0, 1, 1, 1, 2]
+    monkeypatch.setattr(vacancies, "_MIN_WAVE_SECONDS", 3600)
+    grants, polls = (
+        count_calls(monkeypatch, store.strategy, "grant_lease"),
+        count_calls(monkeypatch, runner_module, "read_leaders"),
+    )
+    first, *later = runners = [make_runner(store, idle_services(), node_id=node_id) for node_id in node_ids]
+    try:
+        for runner in later:
+            runner.start()
+        wait_until(lambda: len(polls) > 2 * len(later), "the later waves have found the vacancies")
+        assert not grants
+        first.start()
+        wait_until(lambda: all(status.leads for status in first.status()), "the first wave leads")
+        assert len(grants) == 6
+        monkeypatch.setattr(vacancies, "_MIN_WAVE_SECONDS", 0.01)
+        first.stop(TIMEOUT)
+        wait_until(lambda: sum(s.leads for runner in later for s in runner.status()) == 6, "later waves take over")
+    finally:
+        for runner in runners:
+            runner.stop(TIMEOUT)
 
 
 def known_statuses(runners: list[ServiceRunner]) -> list[ServiceStatus]:

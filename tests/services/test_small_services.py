@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from etcdmeta.commands.node import RecordDowntime
@@ -16,7 +18,7 @@ from etcdmeta.services.ledger import LedgerService
 from etcdmeta.services.precreation import PrecreationService
 from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.services.stuck import StuckCopyService, find_stuck_copies
-from etcdmeta.store import ledger
+from etcdmeta.store import ledger_pruning
 from tests.services.support import NOW, TIMEOUT, PassContexts, WrongClock, create_groups, delete_liveness, report_live
 from tests.store.worlds import HOUR, World, wait_until
 
@@ -34,6 +36,18 @@ def test_downtime(local: World, new_context: PassContexts) -> None:
     assert (service.run(context), store.snapshot().node(1).down_since) == ("", NOW)
     report_live(local, store, 1)
     assert (service.run(context), store.snapshot().node(1).down_since) == ("node 1 (n1:1) came back", 0)
+
+
+def test_the_downtimes_of_many_nodes_share_commits(local: World, new_context: PassContexts) -> None:
+    store = local.open(clock=WrongClock())
+    for node_id in range(1, 31):
+        store.add_node(f"n{node_id}:1")
+        report_live(local, store, node_id)
+        delete_liveness(local, store, node_id)
+    before = store.snapshot().generation
+    DowntimeService().run(new_context(store, "downtime"))
+    assert {node.down_since for node in store.snapshot().nodes()} == {NOW}
+    assert store.snapshot().generation == before + 2
 
 
 @pytest.mark.parametrize("has_led_meanwhile", [True, False])
@@ -69,11 +83,33 @@ def test_ledger_without_old_entries(local: World, new_context: PassContexts) -> 
     assert LedgerService().run(new_context(store, "ledger")) == ""
 
 
+def test_the_ledger_is_read_again_when_it_has_grown_by_a_fifth_or_after_half_a_day(
+    local: World, new_context: PassContexts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, service, passes = local.open(clock=WrongClock()), LedgerService(), []
+    store.init_cluster()
+    context = new_context(store, "ledger")
+    prune = type(store).prune_ledger
+    monkeypatch.setattr(type(store), "prune_ledger", lambda *given, **options: note(prune(*given, **options)))
+
+    def note(result):
+        passes.append(result.kept)
+        return result
+
+    for number in range(36):
+        store.create_database(f"d{number}")
+        if number >= 23:
+            service.run(context)
+    assert passes == [25, 30, 36]
+    service.run(replace(context, clock=WrongClock(13 * HOUR)))
+    assert passes == [25, 30, 36, 37]
+
+
 def test_ledger_with_unreadable_entries(
     local: World, new_context: PassContexts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The other entries are processed. The time of the newest commit is that of the newest readable entry."""
-    monkeypatch.setattr(ledger, "MIN_KEPT_ENTRIES", 2)
+    monkeypatch.setattr(ledger_pruning, "MIN_KEPT_ENTRIES", 2)
     old = local.open(clock=WrongClock(-31 * DAY))
     old.init_cluster()
     old.create_database("metrics")
@@ -106,7 +142,7 @@ def test_ledger_with_unreadable_entries(
 def test_note_ends_when_the_ledger_entry_is_deleted(
     local: World, new_context: PassContexts, monkeypatch: pytest.MonkeyPatch, key: bytes
 ) -> None:
-    monkeypatch.setattr(ledger, "MIN_KEPT_ENTRIES", 1)
+    monkeypatch.setattr(ledger_pruning, "MIN_KEPT_ENTRIES", 1)
     store = local.open(clock=WrongClock())
     store.init_cluster()
     local.commit(Put(key, b"\xff"))
