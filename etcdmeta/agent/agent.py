@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any, Self
 
@@ -81,6 +82,7 @@ DRAIN_TIMEOUT_SECONDS = 2.0
 steps run at the same time."""
 REVOKE_TIMEOUT_SECONDS = 1.5
 CLOSE_TIMEOUT_SECONDS = 1.2
+_LONGEST_JOIN_IN_ATTEMPTS = 12
 
 
 class Agent:
@@ -520,7 +522,9 @@ class Agent:
             # Once the new endpoints are saved, no later start checks them.
             await self._other_etcd.finish_move_check()
         if membership is not None and not membership.is_up_to_date(store.snapshot()):
-            await self._retry(partial(membership.join, store, self._times.attempt), "the node has not joined yet")
+            # A join takes several answers of etcd. If those are slow, only a longer attempt can succeed.
+            timeouts = (self._times.attempt * min(number, _LONGEST_JOIN_IN_ATTEMPTS) for number in count(1, 2))
+            await self._retry(lambda: membership.join(store, next(timeouts)), "the node has not joined yet")
         await self._start_server()
         if membership is not None and self._directory is not None:
             node_id = self._info.node_id = membership.identity.node_id

@@ -77,7 +77,7 @@ class CatchUpProbe:
         is_stalled = now - max(self._advanced_at, self._live_since) > self._times.catch_up_stall
         if backlog.awaited and not is_stalled:
             return f"n{node_id} is catching up at {pluralize(len(backlog.awaited), 'shard')}"
-        if now < self._live_since + self._times.late_marks and snapshot.owner_counts().get(node_id):
+        if now < self._live_since + self._times.late_marks and any(snapshot.shards_of(node_id)):
             return f"n{node_id} has just returned, and other nodes may still report writes that it has missed"
         return ""
 

@@ -12,47 +12,34 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
 from itertools import islice
 from operator import attrgetter
 from statistics import median_low
 from typing import NamedTuple
 
+from etcdmeta.agent.clock_questions import Asker, ClockQuestions
 from etcdmeta.model.clock_vote import Reading, choose_origin, find_majority
 from etcdmeta.model.durations import MINUTE, SECOND
 from etcdmeta.model.entities import ClockReport, Liveness
-from etcdmeta.model.liveness_reports import agents_take_turns, time_until_turn
+from etcdmeta.model.liveness_reports import WITNESSES, is_large_cluster
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.records.keys import RecordKind
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.operations import Clock, SystemClock
 
 log = logging.getLogger("etcdmeta.agent")
 
-WITNESSES = 5
-"""Only the live nodes with the lowest ids answer, so that a question costs the same in any cluster."""
-MAX_ROUND_TRIP = SECOND
 MAX_DRIFT = SECOND // 2
 """A reading is in doubt while the witness's newest record is further from it than this."""
 MIN_JUMP = SECOND // 10
 _MAX_SAMPLE_TIME = MIN_JUMP // 10
-_FIRST_PAUSE, _LONGEST_PAUSE = SECOND, MINUTE
-"""Between two questions that bring too few readings."""
+_PATIENCE_WITH_LATE_RECORDS = 4 * MINUTE
+"""In a large cluster. It is a little less than the time between two reports of an idle witness."""
 
 
 def _monotonic_ns() -> int:
     """On Linux it also counts while the machine is suspended, which would otherwise look like a jump of its clock."""
     return time.clock_gettime_ns(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-
-
-@dataclass(slots=True)
-class _Question:
-    """``asked_at`` is by the monotonic clock. ``revision`` is 0 until the cache shows the question."""
-
-    number: int
-    asked_at: int
-    revision: int = 0
 
 
 class _QuestionId(NamedTuple):
@@ -89,20 +76,23 @@ class ClusterClock:
         """Of the time that other nodes have confirmed last, or of the time at the start."""
         self._offset = 0
         self._is_confirmed = False
+        """Whether the present readings have a majority."""
+        self._was_own_confirmed = False
+        """Whether the last majority was for the machine's clock, and that has not jumped or been contradicted since."""
 
-        self._live_node_ids: list[int] | None = None
-        """None before the first snapshot."""
-        self._is_live = self._is_witness = False
+        self._live_node_ids: Sequence[int] = ()
+        self._has_snapshot = self._is_live = self._is_witness = False
         self._witnesses: list[int] = []
         """Without this node."""
         self._readings: dict[int, Reading] = {}
         self._in_doubt: set[int] = set()
+        self._matching: set[int] = set()
+        """The witnesses of which a record has shown the machine's time, since that has last jumped."""
+        self._behind_since: dict[int, int] = {}
+        """Since when, by the monotonic clock, all records of a witness have been behind its reading."""
         self._unheard_since_jump: set[int] = set()
         """Their readings still count. But the jump may have been right, if the monotonic clock had stood still."""
-        self._question = _Question(0, 0)
-        self._pause = 0
-        self._ask_at: int | None = None
-        """When the next question is due, by the monotonic clock. None if none is needed."""
+        self._questions = ClockQuestions()
         self._seen_questions: dict[int, _QuestionId] = {}
         self._answered_revision = 0
 
@@ -126,7 +116,8 @@ class ClusterClock:
         """Waits for the witnesses, if there are enough of them to outvote this node. Returns False on a timeout."""
 
         def is_checked() -> bool:
-            return len(self._witnesses) < 2 or self._is_confirmed or not self._lacks_readings()
+            has_majority = self._is_confirmed or self._was_own_confirmed
+            return len(self._witnesses) < 2 or has_majority or not self._lacks_readings()
 
         with self._lock:
             return self._lock.wait_for(is_checked, timeout)
@@ -143,7 +134,8 @@ class ClusterClock:
         if abs(sample.origin - self._own) > MIN_JUMP:
             self._own = sample.origin
             self._unheard_since_jump = set(self._witnesses)
-            self._forget_pause()
+            self._was_own_confirmed, self._matching = False, set()
+            self._questions.note_jump()
             if not self._witnesses:
                 self._origin = self._own
             self._decide(sample.monotonic)
@@ -157,16 +149,27 @@ class ClusterClock:
         with self._lock:
             self._node_id, self._instance, self._wake = node_id, instance, wake
 
+    @property
+    def is_witness(self) -> bool:
+        return self._is_witness
+
+    def ask_with_first_record(self) -> None:
+        """Call this before each attempt to create the liveness key. A question in that record costs no write."""
+        with self._lock:
+            now = self._look().monotonic
+            if not self._was_own_confirmed:
+                self._questions.cancel()
+                self._questions.ask(now)
+
     def make_report(self) -> ClockReport:
         """For the next liveness record, whose clock must be read after this call."""
         with self._lock:
             now = self._look().monotonic
-            if self._ask_at is not None and now >= self._ask_at:
-                self._question = _Question(self._question.number + 1, now)
-                self._pause = min(max(2 * self._pause, _FIRST_PAUSE), _LONGEST_PAUSE)
-                self._ask_at = self._choose_time_to_ask(now)
+            if self._questions.due_at is not None and now >= self._questions.due_at:
+                self._questions.ask(now)
+                self._schedule_question(now)
             return ClockReport(
-                question=self._question.number,
+                question=self._questions.number,
                 answered_revision=self._answered_revision,
                 offset=self._offset,
                 is_corrected=self._origin != self._own,
@@ -175,37 +178,38 @@ class ClusterClock:
     def seconds_until_question(self) -> float:
         """When `make_report` must be called again."""
         with self._lock:
-            return math.inf if self._ask_at is None else (self._ask_at - self._monotonic()) / SECOND
+            due_at = self._questions.due_at
+            return math.inf if due_at is None else (due_at - self._monotonic()) / SECOND
 
     def observe(self, publication: Publication) -> None:
         """Takes the questions and answers from a new snapshot. Runs in the store's thread."""
         snapshot = publication.snapshot
-        node_ids = [int(change.ref[1][0]) for change in publication.changes if change.ref[0] is RecordKind.LIVENESS]
-        if self._live_node_ids is None:
-            node_ids = list(snapshot.tables.liveness)
+        node_ids = publication.find_liveness_changes() if self._has_snapshot else snapshot.tables.live_node_ids
+        self._has_snapshot = True
         if not node_ids:
             return
         records = [record for node_id in node_ids if (record := snapshot.liveness(node_id)) is not None]
         with self._lock:
             now = self._look().monotonic
-            before = self._answered_revision, self._offset, self._ask_at
+            before = self._summarise_for_heartbeat()
             self._note_live_nodes(snapshot)
             for record in sorted(records, key=attrgetter("mod_revision")):
                 self._note_question(record)
-                if record.node_id in self._witnesses:
+                if record.node_id in self._witnesses and record.clock:
                     self._note_clock(record, now)
             self._decide(now)
-            if before != (self._answered_revision, self._offset, self._ask_at):
+            if before != self._summarise_for_heartbeat():
                 self._wake()
 
+    def _summarise_for_heartbeat(self) -> object:
+        return self._answered_revision, self._offset, self._questions.due_at, self._is_witness
+
     def _note_live_nodes(self, snapshot: Snapshot) -> None:
-        self._live_node_ids = sorted(snapshot.tables.liveness)
+        self._live_node_ids = snapshot.tables.live_node_ids
         records = map(snapshot.liveness, self._live_node_ids)
         able = (record.node_id for record in records if record is not None and record.clock_report is not None)
         chosen = list(islice(able, WITNESSES))
         others = [node_id for node_id in chosen if node_id != self._node_id]
-        if others != self._witnesses:
-            self._forget_pause()
         own_record = snapshot.liveness(self._node_id)
         self._is_live = own_record is not None and own_record.instance == self._instance
         self._is_witness, self._witnesses = self._node_id in chosen, others
@@ -217,24 +221,48 @@ class ClusterClock:
         if not question.number or self._seen_questions.get(record.node_id) == question:
             return
         self._seen_questions[record.node_id] = question
-        if question == (self._instance, self._question.number):
-            self._question.revision = record.mod_revision
+        if question == (self._instance, self._questions.number):
+            self._questions.note_delivery(record.mod_revision, self._witnesses)
         elif self._is_witness and record.node_id != self._node_id:
             self._answered_revision = record.mod_revision
 
     def _note_clock(self, record: Liveness, now: int) -> None:
-        assert record.clock_report is not None
-        question, known = self._question, self._readings.get(record.node_id)
-        self._unheard_since_jump.discard(record.node_id)
-        earliest = record.clock - now
-        is_answer = 0 < question.revision <= record.clock_report.answered_revision < record.mod_revision
-        if known is not None and known.low - MAX_DRIFT <= earliest <= known.high + MAX_DRIFT:
-            self._in_doubt.discard(record.node_id)
-        elif is_answer and now - question.asked_at <= MAX_ROUND_TRIP:
-            self._readings[record.node_id] = Reading(earliest, record.clock - question.asked_at)
-            self._in_doubt.discard(record.node_id)
+        witness, earliest = record.node_id, record.clock - now
+        self._unheard_since_jump.discard(witness)
+        behind_since = self._behind_since.pop(witness, now)
+        answer = self._questions.take_answer(record, now)
+        if answer is not None and witness not in self._readings:
+            self._readings[witness] = answer
+        if abs(earliest - self._own) <= MAX_DRIFT:
+            self._matching.add(witness)
+        expected = self._find_expected(witness)
+        if expected is not None and expected.low - MAX_DRIFT <= earliest <= expected.high + MAX_DRIFT:
+            self._in_doubt.discard(witness)
+        elif answer is not None:
+            self._readings[witness] = answer
+            self._in_doubt.discard(witness)
+        elif expected is not None and earliest < expected.low and self._is_patient():
+            # The record may only be late, and then it is late for all nodes. A drift would last.
+            self._behind_since[witness] = behind_since
+            if now - behind_since >= _PATIENCE_WITH_LATE_RECORDS:
+                self._in_doubt.add(witness)
         else:
-            self._in_doubt.add(record.node_id)
+            self._in_doubt.add(witness)
+
+    def _is_patient(self) -> bool:
+        """A cache that lacks the node's own key may be catching up after an outage, and then shows few live nodes."""
+        return is_large_cluster(self._live_node_ids) or not self._is_live
+
+    def _find_expected(self, witness: int) -> Reading | None:
+        """What a witness's records should show. While they do, nobody asks it.
+
+        A node whose clock was found right expects a new witness to agree. In a large cluster, a record that has agreed
+        is reason enough, because after a slow start all nodes would otherwise ask again.
+        """
+        if witness in self._readings:
+            return self._readings[witness]
+        has_agreed = witness in self._matching and is_large_cluster(self._live_node_ids)
+        return Reading(self._own, self._own) if self._was_own_confirmed or has_agreed else None
 
     # --- The decision
 
@@ -253,8 +281,11 @@ class ClusterClock:
         self._is_confirmed = find_majority(self._own, readings) is not None
         if self._is_confirmed:
             self._trusted_origin = self._origin
+            self._was_own_confirmed = self._origin == self._own
         self._set_offset(self._find_offset(readings))
-        self._schedule_question(readings, now)
+        if self._offset:  # Only new readings end a contradiction, so a new witness must be asked.
+            self._was_own_confirmed = False
+        self._schedule_question(now)
         self._lock.notify_all()
 
     def _find_offset(self, readings: list[Reading]) -> int:
@@ -275,22 +306,22 @@ class ClusterClock:
 
     # --- When to ask
 
-    def _schedule_question(self, readings: list[Reading], now: int) -> None:
-        confirming = sum(reading.confirms(self._own) for reading in readings)
+    def _schedule_question(self, now: int) -> None:
+        if not (self._is_live and self._needs_readings()):
+            self._questions.cancel()
+            return
+        asker = Asker(
+            node_id=self._node_id,
+            live_node_ids=self._live_node_ids,
+            witnesses=self._witnesses,
+            own=self._own,
+            origin=self._origin,
+            was_confirmed=self._was_own_confirmed,
+        )
+        self._questions.schedule(asker, now)
+
+    def _needs_readings(self) -> bool:
         is_unsure = self._lacks_readings() or not self._unheard_since_jump.isdisjoint(self._witnesses)
-        needs_readings = is_unsure and 2 * confirming < len(self._witnesses)
-        if not (needs_readings and self._is_live):
-            self._forget_pause()
-        elif self._ask_at is None:
-            self._ask_at = self._choose_time_to_ask(now)
-
-    def _choose_time_to_ask(self, now: int) -> int:
-        """A slow etcd puts the readings of all nodes in doubt at once. Their questions must not slow it further."""
-        earliest, live = now + self._pause, self._live_node_ids or []
-        is_urgent = not self._readings or self._origin != self._own
-        if is_urgent or not agents_take_turns(live):
-            return earliest
-        return earliest + time_until_turn(live, self._node_id, earliest + self._origin)
-
-    def _forget_pause(self) -> None:
-        self._pause, self._ask_at = 0, None
+        expected = (self._find_expected(witness) for witness in self._witnesses if witness not in self._in_doubt)
+        agreeing = sum(reading.confirms(self._own) for reading in expected if reading is not None)
+        return is_unsure and 2 * agreeing < len(self._witnesses)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from itertools import islice
 
 from prometheus_client.core import Metric
 
@@ -15,6 +16,7 @@ from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.model.files_after_restore_rules import kept_files
 from etcdmeta.model.health import Health
+from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.obstacles import Obstacle, ObstacleKind, find_blocked_plans
@@ -32,10 +34,37 @@ _OBSTACLES_WITH_AN_ALERT = {
     ObstacleKind.SOURCE_FAILS,
     ObstacleKind.OWNER_FAILED,
 }
+EXPORTING_AGENTS = 5
+"""How many agents of a large cluster export the samples of other nodes."""
 
 
-def trouble_metrics(view: StatusView) -> Iterator[Metric]:
-    """Only for current data. An agent that is cut off would keep an alert firing, or keep it silent."""
+def exports_other_nodes(snapshot: Snapshot, node_id: int) -> bool:
+    """Whether the agent of this node exports samples about other nodes. ``node_id`` is 0 for an agent without a node.
+
+    If all agents of a large cluster did, the number of series would grow with the square of the nodes. So only the
+    first few do, of those that have an HTTP port and a current cache.
+    """
+    if not node_id or not is_large_cluster(snapshot.tables.liveness):
+        return True
+    reports = map(snapshot.liveness, sorted(other for other in snapshot.tables.liveness if other < node_id))
+    able = (report for report in reports if report and report.metrics_address and not report.cache_age)
+    return len(list(islice(able, EXPORTING_AGENTS))) < EXPORTING_AGENTS
+
+
+def trouble_metrics(view: StatusView, node_id: int = 0) -> Iterator[Metric]:
+    """Only for current data. An agent that is cut off would keep an alert firing, or keep it silent.
+
+    ``node_id``: that of the agent's own node; see `exports_other_nodes`.
+    """
+    exports_all = exports_other_nodes(view.snapshot, node_id)
+    own = str(node_id)
+    for metric in _trouble_metrics_of_all_nodes(view):
+        if not exports_all:
+            metric.samples = [sample for sample in metric.samples if sample.labels.get("node", own) == own]
+        yield metric
+
+
+def _trouble_metrics_of_all_nodes(view: StatusView) -> Iterator[Metric]:
     snapshot, now = view.snapshot, view.now
     text = "Shards with each trouble, except what a node's own trouble or its maintenance period explains."
     yield gauge("troubled_shards", text, count_shard_troubles(snapshot, view.statuses, now), "trouble")

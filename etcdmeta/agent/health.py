@@ -81,7 +81,7 @@ class HealthMonitor:
 
     def details(self) -> dict[str, Any]:
         """The agent's state as JSON values. Ids are decimal strings."""
-        status = self._info.status()
+        status = self._info.own_status()
         freshness, is_open = status.freshness, status.state != FollowerState.CLOSED
         liveness_problem = self._info.liveness_problem()
         return {

@@ -11,7 +11,7 @@ Rules ("Leases and clocks" in schemas/README.md):
 - While the check of the database fails, the process keeps the key and says so in its value. The key must stay: it keeps
   a second process out, and it is the fence of a database that commits while it starts.
 - A problem of the node's storage is in the value, too, but the node stays live: a full disk can still be read.
-- How soon a new value is written depends on the change and the cluster's size: `etcdmeta.model.liveness_reports`.
+- How soon a new value is written depends on the change and the cluster's size: `ReportSchedule`.
 - After a process has died, its node is down after one TTL at the earliest and two TTLs at the latest. The lease lasts
   one renewal interval longer than the TTL, because a process can die just before it renews. It takes longer only if
   etcd elects a new leader meanwhile, because a new leader restarts all leases.
@@ -31,6 +31,7 @@ from pathlib import Path
 from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.agent.database_check import DatabaseState
 from etcdmeta.agent.datadir import InterruptionHistory
+from etcdmeta.agent.report_schedule import ReportSchedule
 from etcdmeta.commands.node import RecordDowntime
 from etcdmeta.consensus.leased_key import LeasedKey
 from etcdmeta.errors import (
@@ -45,7 +46,7 @@ from etcdmeta.errors import (
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, DiskUsage, Liveness, NodeLoad, OtherEtcdReport, StorageProblem
-from etcdmeta.model.liveness_reports import Urgency, agents_take_turns, time_until_turn, urgency_of_change
+from etcdmeta.model.liveness_reports import is_large_cluster, speaks_for_cluster
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.model.times import format_time
@@ -64,11 +65,9 @@ MIN_TTL_SECONDS = 1.0
 MAX_TTL_SECONDS = 3600.0
 LEASE_EXPIRY_GRACE_SECONDS = 3.0
 """Time that etcd may need to delete the keys of an expired lease. It checks twice a second; the rest is a margin."""
-MAX_UPDATE_INTERVAL_SECONDS = 300.0
-"""After this time a routine report is due even without changes, because the record contains the node's clock."""
-CLOCK_REPORT_PAUSE_SECONDS = 0.25
-"""In a large cluster, one answer about the clock serves all nodes that have asked within this time."""
 STOP_TIMEOUT_SECONDS = 3.0
+_FAILURES_OF_AN_OUTAGE = 2
+"""In a row. Single failures must not keep a node with a bad connection from reporting that its cache is old."""
 
 
 def lease_seconds(ttl: float) -> int:
@@ -160,13 +159,15 @@ class Heartbeat:
         self._load = load
 
         self._live_since = 0  # nanoseconds since 1970; 0 while this process does not hold the key
-        self._stored_record: Liveness | None = None  # value of the key; None: not known
-        self._stored_at = 0.0
-        self._turn_at: float | None = None  # for the routine report that is waiting
+        self._schedule = ReportSchedule(ttl)
+        self._reported_age = 0
+        self._disturbed_at = -math.inf  # the last outage or lost key
+        self._speaks_for_cluster = True  # in the last snapshot
         # Start of the wait for another holder, and etcd's raft term at that time.
         self._waiting_since: tuple[float, int] | None = None
-        self._key_was_present = False  # in the last snapshot, under whichever process
-        self._key_disappeared = False  # from a snapshot, since the key was last written
+        # Both are create revisions of the node's key, under whichever process, or 0.
+        self._seen_key = 0  # in the last snapshot
+        self._vanished_key = 0  # which has disappeared from a snapshot since the key was last written
         self._failures_in_a_row = 0
         self._last_error: EtcdMetaError | None = None
 
@@ -228,14 +229,21 @@ class Heartbeat:
     def _on_publication(self, publication: Publication) -> None:
         """Wakes the thread when the node's key disappears: its own key is lost, or another holder is gone.
 
-        Runs in the store's thread.
+        It also does so when the node takes the place of a witness. Runs in the store's thread.
         """
         if self._cluster_clock is not None:
             self._cluster_clock.observe(publication)
-        was_present = self._key_was_present
-        self._key_was_present = self._node_id in publication.snapshot.tables.liveness
-        if was_present and not self._key_was_present:
-            self._key_disappeared = True
+        if self._node_id in publication.find_liveness_changes():
+            self._schedule.note_seen(self._monotonic())
+        record, earlier_key = publication.snapshot.liveness(self._node_id), self._seen_key
+        self._seen_key = 0 if record is None else record.create_revision
+        if earlier_key and not self._seen_key:
+            self._vanished_key = earlier_key
+            self.wake()
+        spoke_for_cluster = self._speaks_for_cluster
+        live_node_ids = publication.snapshot.tables.live_node_ids
+        self._speaks_for_cluster = record is not None and speaks_for_cluster(live_node_ids, self._node_id)
+        if self._speaks_for_cluster and not spoke_for_cluster:
             self.wake()
 
     # --- the heartbeat's thread
@@ -292,6 +300,8 @@ class Heartbeat:
         self._last_error = error
         self.failures += 1
         self._failures_in_a_row += 1
+        if self._failures_in_a_row >= _FAILURES_OF_AN_OUTAGE:
+            self._disturbed_at = self._monotonic()
         self._waiting_since = None  # no lease expires while etcd is unavailable, so the wait starts again
         return backoff_delay(self._failures_in_a_row, random.random(), first=self._ttl / 20, maximum=self._ttl / 3)
 
@@ -300,8 +310,10 @@ class Heartbeat:
     def _acquire(self) -> float:
         asked_at = self._monotonic()
         since = (self._cluster_clock or self._clock).now()
+        if self._cluster_clock is not None:
+            self._cluster_clock.ask_with_first_record()
         record = self._build_record(since, self._interruptions.interruptions(becoming_live_at=since))
-        self._key_disappeared = False
+        self._vanished_key = 0
         found = self.key.acquire(encode_record(record))
         if found is not None:
             return self._wait_for_holder(found, asked_at)
@@ -342,11 +354,12 @@ class Heartbeat:
         if not self.key.renew():
             return self._mark_lost("its lease has expired")
         record = self._build_record(self._live_since, self._interruptions.interruptions())
-        update_due = self._schedule_update(record)
-        # In an etcd that was emptied, revisions start again: no snapshot is newer than the key that is lost.
-        is_in_doubt = self._key_disappeared or self._snapshot_shows_other_holder()
+        live_node_ids = self._store.latest().tables.live_node_ids
+        update_due = self._schedule.find_due_time(record, live_node_ids, self._monotonic(), self._clock.now())
+        is_in_doubt = self._has_key_vanished() or self._snapshot_shows_other_holder()
         if self._monotonic() >= update_due or is_in_doubt:
-            self._stored_record, self._key_disappeared = None, False
+            self._vanished_key = 0
+            self._schedule.note_sending(self._monotonic())
             if not self.key.write(encode_record(record)):
                 return self._mark_lost("its key was deleted from etcd, or another process holds it")
             self._note_stored(record, self._monotonic())
@@ -355,45 +368,22 @@ class Heartbeat:
         return delay if self._cluster_clock is None else min(delay, self._cluster_clock.seconds_until_question())
 
     def _note_stored(self, record: Liveness, stored_at: float) -> None:
-        self._stored_record, self._stored_at, self._turn_at = record, stored_at, None
-
-    def _schedule_update(self, record: Liveness) -> float:
-        """Returns when ``record`` must be written, by ``monotonic``. Infinite if the stored one will do."""
-        stored = self._stored_record
-        if stored is None:
-            return self._stored_at
-        is_unchanged = record.model_copy(update={"clock": stored.clock}) == stored
-        if is_unchanged and self._monotonic() < self._stored_at + MAX_UPDATE_INTERVAL_SECONDS:
-            return math.inf
-        urgency = urgency_of_change(stored, record)
-        live_node_ids = self._store.latest().tables.liveness
-        if urgency is Urgency.AT_ONCE:
-            may_pause = record.clock_report != stored.clock_report and agents_take_turns(live_node_ids)
-            return self._stored_at + (CLOCK_REPORT_PAUSE_SECONDS if may_pause else 0.0)
-        earliest = self._stored_at + self._ttl / 2
-        if urgency is Urgency.SOON or not agents_take_turns(live_node_ids):
-            return earliest
-        # The turn is chosen once. Otherwise a late step would miss it, and nodes that come and go would move it.
-        if self._turn_at is None:
-            now = self._monotonic()
-            pause = max(0.0, earliest - now)
-            wait = time_until_turn(live_node_ids, self._node_id, self._clock.now() + round(pause * SECOND))
-            self._turn_at = now + pause + wait / SECOND
-        return self._turn_at
+        self._schedule.note_stored(record, stored_at)
+        self._reported_age = record.cache_age
 
     def _end_downtime(self) -> bool:
         """Resets `Node.down_since` if the node is back. Returns whether etcd was asked.
 
         The service ``downtime`` can miss a short return, and the next outage would then count from the earlier one.
         """
-        snapshot, record = self._store.latest(), self._stored_record
+        snapshot, record = self._store.latest(), self._schedule.stored
         node = snapshot.find_node(self._node_id)
         is_live = self._live_since and record is not None and not record.database_problem
         if not (is_live and node and node.down_since and snapshot.cluster and not snapshot.cluster.read_only):
             return False
         timeout = self._ttl / 6  # both calls end before the lease needs renewing
         try:
-            self._store.internal.read_with_liveness(timeout)
+            self._store.wait_for(lambda newer: newer.is_live(self._node_id), timeout)
             self._store.execute(RecordDowntime(node_id=self._node_id), timeout=timeout)
         except EtcdMetaError as error:
             log.debug("node %d: cannot record yet that it is back: %s", self._node_id, error.message)
@@ -401,9 +391,17 @@ class Heartbeat:
 
     def _mark_lost(self, reason: str) -> float:
         self.losses += 1
-        self._live_since = 0
+        self._live_since, self._disturbed_at = 0, self._monotonic()
         log.warning("node %d is not live any more: %s; trying again", self._node_id, reason)
         return 0.0
+
+    def _has_key_vanished(self) -> bool:
+        """In an etcd that was emptied, revisions start again, so no snapshot is newer than the key that is lost.
+
+        An earlier key does not count. After an outage, the caches learn of its end when the nodes have returned.
+        """
+        fence = self.key.fence()
+        return bool(self._vanished_key) and (fence is None or self._vanished_key >= fence.create_revision)
 
     def _snapshot_shows_other_holder(self) -> bool:
         """Whether the store's snapshot is newer than the key and shows another holder, or none.
@@ -419,10 +417,6 @@ class Heartbeat:
     def _build_record(self, since: int, interruptions: tuple[int, ...]) -> Liveness:
         """``since``: when the node became live, in nanoseconds since 1970."""
         freshness = self._store.freshness()
-        cache_age = NEVER_CURRENT
-        if math.isfinite(freshness.age):
-            # Ages below the TTL are reported as 0: they are normal, and each change of the record costs a write.
-            cache_age = 0 if freshness.age < self._ttl else int(freshness.age) * SECOND
         database = self._database()
         # The report comes before the clock, because an answer must have a time from after its question.
         clock_report = None if self._cluster_clock is None else self._cluster_clock.make_report()
@@ -434,11 +428,11 @@ class Heartbeat:
             host=self._host,
             generation=freshness.generation,
             epoch=freshness.epoch,
-            cache_age=cache_age,
+            cache_age=self._round_cache_age(freshness.age),
             agent_address=self._agent_address,
             interruptions=interruptions,
             lease_seconds=lease_seconds(self._ttl),
-            clock=self._clock.now(),
+            clock=self._clock.now() if self._reports_time() else 0,
             schema_version=SCHEMA_VERSION,
             database_problem=database.problem,
             database_down_since=database.down_since,
@@ -450,6 +444,28 @@ class Heartbeat:
             other_etcd=self._other_etcd(),
             load=self._load(),
         )
+
+    def _reports_time(self) -> bool:
+        """The other nodes leave their clocks out instead of letting them age, because every release skips those."""
+        snapshot, fence = self._store.latest(), self.key.fence()
+        if fence is None or snapshot.revision < fence.create_revision:
+            # When all nodes start or return together, their caches show for a moment that hardly any is live.
+            return speaks_for_cluster([node.id for node in snapshot.nodes()], self._node_id)
+        if self._cluster_clock is not None and self._cluster_clock.is_witness:
+            return True
+        return speaks_for_cluster(snapshot.tables.live_node_ids, self._node_id)
+
+    def _round_cache_age(self, seconds: float) -> int:
+        """Returns nanoseconds. An age that is normal counts as 0, because each change of the record costs a write."""
+        if not math.isfinite(seconds):
+            return NEVER_CURRENT
+        if seconds < self._ttl:
+            return 0
+        # After an outage all caches are old for a moment. In a large cluster, saying so would only prolong it.
+        has_just_returned = self._monotonic() < self._disturbed_at + self._ttl
+        if has_just_returned and is_large_cluster(self._store.latest().nodes()):
+            return self._reported_age
+        return int(seconds) * SECOND
 
 
 def check_not_removed(snapshot: Snapshot, node_id: int) -> None:

@@ -190,7 +190,7 @@ class AgentMetrics(Collector):
             text = "The generation with its epoch. Those of different epochs cannot be compared."
             yield gauge("epoch_generation", text, {str(snapshot.cluster.epoch): snapshot.generation}, "epoch")
         if snapshot.cluster is not None and age <= MAX_CACHE_AGE_SECONDS:
-            yield from trouble_metrics(view)
+            yield from trouble_metrics(view, self._info.node_id)
 
 
 def _own_node_metrics(info: AgentInfo) -> Iterator[Metric]:

@@ -26,14 +26,16 @@ from etcdmeta.backup.other_etcd import (
 from etcdmeta.backup.sources import read_source
 from etcdmeta.consensus.base import Strategy
 from etcdmeta.errors import EtcdMetaError, InvalidInput
-from etcdmeta.model.entities import OtherEtcdReport
+from etcdmeta.model.entities import Liveness, OtherEtcdReport
 from etcdmeta.model.epochs import ClusterState, supersedes
+from etcdmeta.model.liveness_reports import speaks_for_cluster
 from etcdmeta.model.other_etcd import MOVE_STEPS
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
-from etcdmeta.records.keys import Keyspace
+from etcdmeta.records.keys import Keyspace, RecordKind
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.store import MetaStore
+from etcdmeta.store.listeners import Publication
 from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.agent")
@@ -65,7 +67,9 @@ class OtherEtcdCheck:
         self._node_ids: dict[str, int] = {}
         """By address, what the agents on another etcd have last answered. One may stop just after it was found."""
         self._agents = set(self._before.agents)
-        """The addresses at which other nodes have been live. A node that is down has no address in etcd."""
+        """The addresses at which other nodes were live before the start. A node that is down has no address in etcd."""
+        self._departed: dict[int, str] = {}
+        """The same by node id, for those that have gone down since. The store's thread changes it."""
         self._seen: ClusterState | None = None
         """The last state that the node has seen before its endpoints changed."""
 
@@ -140,11 +144,12 @@ class OtherEtcdCheck:
 
     async def watch(self, store: MetaStore, info: AgentInfo) -> None:
         """Keeps ``info`` and the liveness record up to date until it is cancelled. Raises what `check_move` raises."""
+        store.internal.tap(self._note_departures)
         await self.finish_move_check()
         elsewhere: dict[str, ClusterState] = {}
         while True:
             with suppress(EtcdMetaError):  # Without its own etcd, the agent keeps what it has found last.
-                elsewhere = await self._find_agents_elsewhere(store, info.address, sorted(elsewhere))
+                elsewhere = await self._find_agents_elsewhere(store, info, sorted(elsewhere))
                 await self._publish(elsewhere, store.latest(), info)
             problem = _describe(sorted(elsewhere))
             if problem and problem != info.other_etcd:
@@ -152,16 +157,24 @@ class OtherEtcdCheck:
             info.other_etcd = problem
             await asyncio.sleep(self._times.other_etcd_pause)
 
+    def _note_departures(self, publication: Publication) -> None:
+        for change in publication.changes:
+            has_departed = change.kind == RecordKind.LIVENESS.value and change.action == "removed"
+            if has_departed and isinstance(record := change.before, Liveness):
+                self._departed[record.node_id] = record.agent_address
+
     async def _find_agents_elsewhere(
-        self, store: MetaStore, own_address: str, last: list[str]
+        self, store: MetaStore, info: AgentInfo, last: list[str]
     ) -> dict[str, ClusterState]:
         """Asks only the agents of nodes that are down here. ``last``: those that the previous call found."""
         snapshot = store.latest()
-        live = set(live_agent_addresses(snapshot))
+        if not speaks_for_cluster(snapshot.tables.live_node_ids, info.node_id):
+            return {}  # Otherwise all agents would call the same nodes, and all would report them.
         if not _has_absent_agent(snapshot):
-            self._agents = live
-        self._agents |= live
-        absent = self._agents - live - {own_address}
+            self._agents.clear()
+            return {}
+        departed = {address for node_id, address in self._departed.copy().items() if _is_absent(snapshot, node_id)}
+        absent = (self._agents | departed) - {*live_agent_addresses(snapshot), info.address, ""}
         if not absent or snapshot.cluster is None:
             return {}
         # Those that were found are asked again, so that the report does not change with the sample.
@@ -201,8 +214,13 @@ class OtherEtcdCheck:
 
 
 def _has_absent_agent(snapshot: Snapshot) -> bool:
-    members = (node for node in snapshot.nodes() if node.reports_liveness and node.state != NodeState.REMOVED)
-    return any(snapshot.liveness(node.id) is None for node in members)
+    return any(node.reports_liveness and _is_absent(snapshot, node.id) for node in snapshot.nodes())
+
+
+def _is_absent(snapshot: Snapshot, node_id: int) -> bool:
+    node = snapshot.find_node(node_id)
+    is_removed = node is not None and node.state == NodeState.REMOVED
+    return not is_removed and node_id not in snapshot.tables.liveness
 
 
 def _describe(addresses: list[str]) -> str:

@@ -95,6 +95,12 @@ class AgentInfo:
         return tuple(address for address in self.live_agents() if address != self.address)
 
     def status(self) -> pb.StatusResponse:
+        """The `own_status`, and the addresses of all live agents."""
+        status = self.own_status()
+        status.agents.extend(self.live_agents())
+        return status
+
+    def own_status(self) -> pb.StatusResponse:
         """The state of the agent and of its data. Works without a snapshot, too; ``problem`` then has the reason.
 
         While there is no open store, the state is ``closed``.
@@ -106,7 +112,6 @@ class AgentInfo:
             host=self.host,
             address=self.address,
             state=str(FollowerState.CLOSED),
-            agents=self.live_agents(),
             streams=self.streams,
             requests=len(self.requests),
             started=self.started,

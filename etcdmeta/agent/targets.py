@@ -17,7 +17,6 @@ from pathlib import Path
 
 from etcdmeta.durable_files import replace_file
 from etcdmeta.errors import InvalidAddress, Unavailable
-from etcdmeta.model.entities import Liveness
 from etcdmeta.model.names import check_node_address
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.reading import read_json
@@ -40,17 +39,16 @@ class ScrapeTargets:
     def observe(self, publication: Publication) -> None:
         """Takes note of the liveness records in a new snapshot. Runs in the store's thread."""
         snapshot = publication.snapshot
-        seen = {} if self._snapshot is None else self._snapshot.tables.liveness
-        if snapshot.tables.liveness is not seen:
-            changed = (node_id for node_id, row in snapshot.tables.liveness.items() if row != seen.get(node_id))
-            for node_id in changed:
-                self._note(snapshot.liveness(node_id))
+        node_ids = snapshot.tables.live_node_ids if self._snapshot is None else publication.find_liveness_changes()
+        changed = {
+            record.node_id: record.metrics_address
+            for record in filter(None, map(snapshot.liveness, node_ids))
+            # An agent of an older release does not say whether it has an HTTP port. After a rollback it still has.
+            if record.metrics_address is not None and record.metrics_address != self._addresses.get(record.node_id)
+        }
+        if changed:
+            self._addresses = {**self._addresses, **changed}
         self._snapshot = snapshot
-
-    def _note(self, record: Liveness | None) -> None:
-        # An agent of an older release does not say whether it has an HTTP port. After a rollback it still has.
-        if record is not None and record.metrics_address is not None:
-            self._addresses = {**self._addresses, record.node_id: record.metrics_address}
 
     def addresses(self, own_node_id: int, own_address: str) -> list[str]:
         """The sorted addresses of all agents. The age of the metadata does not matter.
@@ -69,7 +67,7 @@ class ScrapeTargets:
 
     @property
     def has_unsaved_changes(self) -> bool:
-        return self._file is not None and self._addresses != self._saved
+        return self._file is not None and self._addresses is not self._saved
 
     def save(self) -> None:
         """Writes the file if an address has changed. Logs a failure: the agent can work without the file."""

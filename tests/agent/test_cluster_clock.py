@@ -1,12 +1,17 @@
 """Agents compare their clocks through their liveness records. The tests take the heartbeats' steps, and move time."""
 
+import time
+from collections import deque
+
 import pytest
 
-from etcdmeta.agent.cluster_clock import WITNESSES, ClusterClock
-from etcdmeta.agent.heartbeat import MAX_UPDATE_INTERVAL_SECONDS, Heartbeat
+from etcdmeta.agent.cluster_clock import ClusterClock
+from etcdmeta.agent.heartbeat import Heartbeat
+from etcdmeta.agent.report_schedule import MAX_UPDATE_INTERVAL_SECONDS
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.model.clocks import find_clock_offsets
 from etcdmeta.model.durations import DAY, MINUTE, SECOND
+from etcdmeta.model.liveness_reports import MAX_NODES_OF_SMALL_CLUSTER, WITNESSES
 from etcdmeta.node.asking.versions import Versions
 from etcdmeta.services.clock import agreed_time
 from etcdmeta.testing.stores import local_store
@@ -28,7 +33,18 @@ class Machine:
             cluster.store, self.id, host="h:1", version="1", clock=self, monotonic=lambda: cluster.time / SECOND,
             cluster_clock=None if is_older else self.clock,
         )  # fmt: skip
-        self.stop_watching = cluster.store.internal.tap(self.heartbeat._on_publication)
+        self._on_their_way = deque()
+        self.stop_watching = cluster.store.internal.tap(self._send)
+
+    def _send(self, publication):
+        self._on_their_way.append((self._cluster.time + self._cluster.delay, publication))
+        if not self._cluster.delay:
+            self.receive()
+
+    def receive(self):
+        while self._on_their_way and self._on_their_way[0][0] <= self._cluster.time:
+            _, publication = self._on_their_way.popleft()
+            self.heartbeat._on_publication(publication)
 
     def now(self):
         return NOW + self._cluster.time + self.error
@@ -42,6 +58,8 @@ class Cluster:
     def __init__(self, store):
         self.store, self.time = store, 0
         self.machines = []
+        self.delay = 0
+        """How long a change takes from etcd to a machine."""
 
     def start(self, *errors, **options):
         started = [Machine(self, error, **options) for error in errors]
@@ -61,10 +79,18 @@ class Cluster:
         before = self.store.internal.read_with_liveness().revision
         for _ in range(4):
             for machine in self.machines:
+                machine.receive()
                 machine.heartbeat._step()
                 self.store.internal.read_with_liveness()
             self.time += step
         return self.store.latest().revision - before
+
+    def run(self, seconds):
+        return sum(self.settle(step=SECOND // 4) for _ in range(seconds))
+
+    def questions(self):
+        snapshot = self.store.latest()
+        return [snapshot.liveness(machine.id).clock_report.question for machine in self.machines]
 
     def errors_in_use(self):
         return [machine.error_in_use() for machine in self.machines]
@@ -122,6 +148,16 @@ def test_two_nodes_that_never_agreed_keep_their_clocks(cluster):
     assert (cluster.errors_in_use(), cluster.named()) == ([0, 86_400], [(ahead.id, 86_400, False)])
     cluster.start(0)
     assert (cluster.errors_in_use(), cluster.named()) == ([0, 0, 0], [(ahead.id, 86_400, True)])
+
+
+def test_a_third_node_clears_a_right_clock_that_was_contradicted_after_it_had_been_confirmed(cluster):
+    _, replaced = cluster.start(0, 0)
+    cluster.stop(replaced)
+    (wrong,) = cluster.start(-DAY)
+    cluster.settle(MINUTE)
+    cluster.start(0)
+    cluster.stop(wrong)
+    assert cluster.named() == []
 
 
 def test_a_single_node_follows_a_jump_ahead_and_its_correction_but_never_goes_behind_its_start(cluster):
@@ -194,6 +230,146 @@ def test_only_the_witnesses_answer(cluster):
     cluster.start(*[0] * 9)
     records = map(cluster.store.latest().liveness, sorted(cluster.store.latest().tables.liveness))
     assert [bool(record.clock_report.answered_revision) for record in records] == [True] * WITNESSES + [False] * 4
+
+
+def test_the_first_record_is_the_question(cluster):
+    cluster.start(*[0] * 7)
+    late = Machine(cluster, 0)
+    cluster.machines.append(late)
+    assert cluster.settle() == 1 + WITNESSES
+    assert late.clock.wait_until_checked(0)
+
+
+def test_late_answers_confirm_nothing_and_postpone_the_next_question(cluster):
+    cluster.start(0, 0, 0)
+    cluster.delay = 3 * SECOND // 2
+    (late,) = cluster.start(0)
+    cluster.run(28)
+    assert not late.clock.wait_until_checked(0)
+    assert cluster.questions()[-1] == 1
+    cluster.delay = 0
+    cluster.run(3)
+    assert late.clock.wait_until_checked(0)
+
+
+def test_a_clock_that_late_answers_contradict_is_corrected_as_soon_as_etcd_is_quick_again(cluster):
+    cluster.start(0, 0, 0)
+    cluster.delay = 3 * SECOND // 2
+    (wrong,) = cluster.start(DAY)
+    cluster.run(2)
+    assert wrong.error_in_use() == 86_400
+    cluster.delay = 0
+    cluster.run(3)
+    assert wrong.error_in_use() == 0
+
+
+@pytest.mark.parametrize("error", [DAY, SECOND // 5])
+def test_a_jump_asks_at_once_although_answers_were_late(cluster, error):
+    """The late answers contradict the large jump, which alone would end the pause. They agree with the small one."""
+    cluster.start(0, 0, 0)
+    cluster.delay = 3 * SECOND // 2
+    (jumping,) = cluster.start(0)
+    cluster.run(5)
+    cluster.delay = 0
+    cluster.run(2)
+    assert not jumping.clock.wait_until_checked(0)
+    jumping.error = error
+    cluster.settle()
+    assert cluster.named() == ([(jumping.id, 86_400, True)] if error == DAY else [])
+    assert jumping.clock.wait_until_checked(0)
+
+
+def test_new_witnesses_are_not_asked_by_nodes_whose_clocks_were_found_right(cluster):
+    machines = cluster.start(*[0] * 10)
+    cluster.run(2)  # or answers to other nodes would still be prompt answers to the first questions
+    before = cluster.questions()[WITNESSES:]
+    for machine in machines[:WITNESSES]:
+        cluster.stop(machine)
+    cluster.settle(round(MAX_UPDATE_INTERVAL_SECONDS) * SECOND)
+    assert cluster.questions() == before
+
+
+def start_large_cluster(cluster, *last_errors):
+    machines = cluster.start(*[0] * 21, *last_errors)
+    cluster.run(2)
+    return machines
+
+
+@pytest.mark.parametrize("error", [DAY, -DAY])
+def test_a_large_cluster_outvotes_a_wrong_clock_and_takes_the_time_for_retention_from_its_witnesses(cluster, error):
+    *_, jumping, wrong = start_large_cluster(cluster, error)
+    jumping.error = error
+    cluster.run(1)
+    assert cluster.errors_in_use() == [0] * 22
+    assert cluster.named() == [(jumping.id, error // SECOND, True), (wrong.id, error // SECOND, True)]
+    cluster.settle(DAY)
+    now = NOW + cluster.time
+    assert round((agreed_time(cluster.store, now + 20 * DAY, wrong.id) - now) / SECOND) == 60
+
+
+@pytest.mark.parametrize(("delay", "expected"), [(0, range(15, 18)), (2 * SECOND, range(1, 5))])
+def test_a_witness_of_a_large_cluster_joins_its_answers_the_more_the_slower_etcd_is(cluster, delay, expected):
+    witness, *_ = start_large_cluster(cluster)
+    cluster.delay, revisions = delay, set()
+    for _ in range(32):
+        newcomer = Machine(cluster, 0)
+        newcomer.heartbeat._step()
+        newcomer.stop_watching()
+        cluster.store.internal.read_with_liveness()
+        cluster.time += SECOND // 4
+        witness.receive()
+        witness.heartbeat._step()
+        revisions.add(cluster.store.internal.read_with_liveness().liveness(witness.id).mod_revision)
+    assert len(revisions) in expected
+
+
+def test_the_nodes_of_a_large_cluster_return_from_an_outage_with_one_write_each(cluster):
+    """Their caches lag, so each sees all keys vanish, and a small cluster, when it is live again."""
+    machines = start_large_cluster(cluster, *[0] * 9)
+    cluster.delay = 5 * SECOND
+    for machine in machines:
+        cluster.store.strategy.revoke_lease(machine.heartbeat.key.lease_id, deadline=time.monotonic() + 60)
+    cluster.store.internal.read_with_liveness()
+    cluster.time += 4 * SECOND
+    cluster.run(8)
+    records = [cluster.store.latest().liveness(machine.id) for machine in machines[MAX_NODES_OF_SMALL_CLUSTER:]]
+    assert [record.mod_revision for record in records] == [record.create_revision for record in records]
+    assert all(machine.heartbeat.is_live for machine in machines)
+
+
+@pytest.mark.parametrize(("error", "questions"), [(0, 1), (-2 * SECOND, 2)])
+def test_after_a_late_answer_a_node_of_a_large_cluster_asks_again_only_if_later_records_differ(
+    cluster, error, questions
+):
+    start_large_cluster(cluster)
+    cluster.delay = 2 * SECOND
+    (late,) = cluster.start(error)
+    cluster.run(6)
+    cluster.delay = 0
+    cluster.store.create_database("reported-by-the-witnesses")
+    cluster.run(6)
+    cluster.settle(MINUTE)
+    cluster.run(7)
+    assert (cluster.questions()[-1], late.error_in_use()) == (questions, 0)
+
+
+def test_late_records_make_no_node_of_a_large_cluster_ask(cluster):
+    start_large_cluster(cluster)
+    before = cluster.questions()
+    cluster.time += round(MAX_UPDATE_INTERVAL_SECONDS) * SECOND
+    cluster.delay = 2 * SECOND
+    cluster.run(9)
+    assert cluster.questions() == before
+
+
+def test_a_large_cluster_outvotes_a_fast_clock_at_the_second_report_of_its_witnesses(cluster):
+    *others, fast = start_large_cluster(cluster)
+    fast.error = 3 * SECOND
+    fast.clock._monotonic = lambda: cluster.time + 3 * SECOND
+    for _ in range(2):
+        cluster.settle(round(MAX_UPDATE_INTERVAL_SECONDS) * SECOND)
+    cluster.run(7)
+    assert (cluster.errors_in_use(), cluster.named()) == ([0] * (len(others) + 1), [(fast.id, 3, True)])
 
 
 def test_a_clock_that_is_behind_does_not_hold_up_retention(cluster):

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
-from etcdmeta.agent.heartbeat import MAX_UPDATE_INTERVAL_SECONDS, Heartbeat
+from etcdmeta.agent.heartbeat import Heartbeat
+from etcdmeta.agent.report_schedule import MAX_UPDATE_INTERVAL_SECONDS
 from etcdmeta.cli.commands.node import format_node_details
+from etcdmeta.errors import Unavailable
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, DiskUsage, Liveness, NodeLoad, StorageProblem
 from etcdmeta.model.epochs import generations_behind
@@ -30,16 +33,18 @@ def disk(percent: int, revision: int = 1) -> DiskUsage:
 @pytest.mark.parametrize(
     ("stored", "new", "urgency"),
     [
-        ({}, {"clock": 5}, Urgency.ROUTINE),
-        ({}, {"generation": 9}, Urgency.ROUTINE),
+        ({"clock": 4}, {"clock": 5}, Urgency.NONE),
+        ({"clock": 4}, {}, Urgency.NONE),
+        ({}, {"clock": 5}, Urgency.AT_ONCE),
+        ({}, {"generation": 9}, Urgency.NONE),
         ({"generation": 9}, {"generation": 8}, Urgency.SOON),
         ({"epoch": 1}, {"epoch": 2, "generation": 9}, Urgency.SOON),
         ({}, {"cache_age": 10}, Urgency.SOON),
         ({"cache_age": 10}, {"cache_age": 19}, Urgency.ROUTINE),
-        ({"cache_age": 10}, {"cache_age": 20}, Urgency.SOON),
-        ({"cache_age": 10}, {}, Urgency.SOON),
-        ({"cache_age": NEVER_CURRENT}, {"cache_age": 10}, Urgency.SOON),
-        ({"interruptions": (1,)}, {}, Urgency.SOON),
+        ({"cache_age": 10}, {"cache_age": 20}, Urgency.ROUTINE),
+        ({"cache_age": 10}, {}, Urgency.ROUTINE),
+        ({"cache_age": NEVER_CURRENT}, {"cache_age": 10}, Urgency.ROUTINE),
+        ({"interruptions": (1,)}, {}, Urgency.NONE),
         ({"load": NodeLoad()}, {"load": NodeLoad(points_written_per_second=9)}, Urgency.ROUTINE),
         ({"load": NodeLoad()}, {"load": NodeLoad(refused_fraction=0.001)}, Urgency.ROUTINE),
         ({"load": NodeLoad()}, {"load": NodeLoad(refused_fraction=0.5)}, Urgency.SOON),
@@ -54,7 +59,7 @@ def disk(percent: int, revision: int = 1) -> DiskUsage:
         ({"disk": disk(86)}, {"disk": disk(86, revision=2)}, Urgency.SOON),
         ({"disk": disk(91)}, {"disk": disk(91, revision=2)}, Urgency.AT_ONCE),
         ({"disk": disk(91)}, {"disk": disk(92)}, Urgency.SOON),
-        ({"disk": disk(91)}, {"disk": disk(91), "generation": 9}, Urgency.ROUTINE),
+        ({"disk": disk(91)}, {"disk": disk(91), "generation": 9}, Urgency.NONE),
     ],
 )
 def test_the_urgency_of_a_change(stored, new, urgency):
@@ -72,20 +77,22 @@ def test_four_agents_have_their_turn_in_each_second(agents):
 class Heartbeats:
     """Heartbeats on a real etcd that share a store and a simulated clock. Each takes its steps when it asks to."""
 
-    def __init__(self, store: MetaStore, count: int) -> None:
+    def __init__(self, store: MetaStore, count: int, without=()) -> None:
         self.store = store
         self.clock = FakeClock()
         self.disk: DiskUsage | None = None
+        self.load: NodeLoad | None = None
         self._heartbeats = {}
-        for node_id in range(1, count + 1):
+        for node_id in sorted(set(range(1, count + 1)).difference(without)):
             # The lease is real, so it is long enough for a busy machine.
             heartbeat = Heartbeat(
                 store, node_id, host="h:1", version="1", ttl=TTL, clock=self.clock, monotonic=self.clock,
-                disk=self._find_disk if node_id == 1 else lambda: None,
+                disk=self._find_disk if node_id == 1 else lambda: None, load=lambda: self.load,
             )  # fmt: skip
             heartbeat.key._lease_seconds = 600
             heartbeat._step()
             self._heartbeats[node_id] = heartbeat
+            store.internal.read_with_liveness()
         self._next_steps = dict.fromkeys(self._heartbeats, 0.0)
         self._revisions = self._read_revisions()
 
@@ -113,6 +120,22 @@ class Heartbeats:
     def commit(self) -> None:
         self.store.create_database(f"d{self.store.snapshot().generation}")
 
+    def clocks(self) -> dict[int, int]:
+        """What every release takes the time for retention from."""
+        snapshot = self.store.snapshot()
+        return {node_id: clock for node_id in self._heartbeats if (clock := snapshot.liveness(node_id).clock)}
+
+    def stop(self, *node_ids: int) -> None:
+        for node_id in node_ids:
+            self._heartbeats.pop(node_id).key.release()
+        self._revisions = self._read_revisions()
+
+    def fail_for_a_while(self, monkeypatch) -> None:
+        """As in an outage of etcd that the leases survive."""
+        with monkeypatch.context() as patch:
+            patch.setattr(self.store.strategy, "keep_alive", Mock(side_effect=Unavailable("no leader")))
+            self.run(5)
+
     def lags(self) -> set[int | None]:
         snapshot = self.store.snapshot()
         return {generations_behind(snapshot, snapshot.liveness(node_id)) for node_id in self._heartbeats}
@@ -138,21 +161,36 @@ def test_a_small_cluster_reports_a_commit_within_half_a_ttl(store):
     assert heartbeats.lags() == {0}
 
 
+def count_writes(seconds):
+    return Counter(node_id for second in seconds for node_id in second)
+
+
+def test_in_a_large_cluster_only_the_witnesses_report_a_commit(store):
+    heartbeats = Heartbeats(store, 24)
+    heartbeats.commit()
+    assert heartbeats.lags() == {None}
+    assert count_writes(heartbeats.run(12)) == dict.fromkeys(range(1, 6), 1)
+    assert heartbeats.lags() == {0, None}
+
+
 @pytest.mark.long
 def test_a_large_cluster_writes_four_routine_reports_a_second(store):
     heartbeats = Heartbeats(store, 40)
     heartbeats.run(6)
 
-    heartbeats.commit()
-    assert heartbeats.lags() == {None}, "no node is behind only because it waits for its turn"
-    after_one_commit = heartbeats.run(15)
-    assert max(map(len, after_one_commit)) == 4
-    assert Counter(node_id for second in after_one_commit for node_id in second) == dict.fromkeys(range(1, 41), 1)
-    assert heartbeats.lags() == {0}
+    def change_load():
+        heartbeats.load = NodeLoad(points_written_per_second=heartbeats.clock.seconds)
 
-    during_commits = heartbeats.run(15, heartbeats.commit)
-    assert max(map(len, during_commits)) == 4
-    assert len({node_id for second in during_commits for node_id in second}) == 40
+    seconds = [[node_id for node_id in second if node_id > 5] for second in heartbeats.run(15, change_load)]
+    assert max(map(len, seconds)) == 4
+    assert count_writes(seconds).keys() == set(range(6, 41))
+
+
+@pytest.mark.parametrize("agents", [21, 1000])
+def test_news_that_all_agents_have_at_once_is_spread(agents):
+    node_ids = range(1, agents + 1)
+    waits = sorted(time_until_turn(node_ids, node_id, NOW, Urgency.SOON) for node_id in node_ids)
+    assert waits == [number * SECOND // 40 for number in range(agents)]
 
 
 def test_the_list_of_nodes_tells_a_pending_report_from_a_lag(store, monkeypatch):
@@ -167,7 +205,7 @@ def test_the_list_of_nodes_tells_a_pending_report_from_a_lag(store, monkeypatch)
     assert read_lag() == ("current", None)
     snapshot = store.snapshot()
     [item] = make_node_listing(snapshot, snapshot.nodes()).items
-    assert "waits for its turn" in "\n".join(format_node_details(snapshot, item))
+    assert "not reported while its cache is up to date" in "\n".join(format_node_details(snapshot, item))
     assert read_lag(is_current=False) == ("?", None)
 
     set_cache_age(store, monkeypatch, 30.0)
@@ -176,14 +214,52 @@ def test_the_list_of_nodes_tells_a_pending_report_from_a_lag(store, monkeypatch)
     assert read_lag() == ("1", 1)
 
 
-def test_the_reports_of_the_clocks_take_turns_too(store):
-    heartbeats = Heartbeats(store, 24)
+def test_a_node_of_a_large_cluster_that_is_behind_shows_no_number(store, monkeypatch):
+    for number in range(21):
+        store.add_node(f"db-{number}:1")
+    heartbeats = Heartbeats(store, 21)
+    set_cache_age(store, monkeypatch, 30.0)
+    heartbeats.run(5)
+    heartbeats.commit()
+    snapshot = store.snapshot()
+    listing = make_node_listing(snapshot, snapshot.nodes())
+    [column] = [column for column in listing.columns if column.title == "LAG"]
+    assert (column.text(listing.items[-1]), listing.items[-1].lag) == ("behind", None)
+
+
+def test_a_large_cluster_has_five_fresh_clocks_and_no_old_ones(store):
+    heartbeats = Heartbeats(store, 26)
     heartbeats.clock.seconds += MAX_UPDATE_INTERVAL_SECONDS
-    assert [len(second) for second in heartbeats.run(8)] == [4, 4, 4, 4, 4, 4, 0, 0]
+    heartbeats.run(8)
+    assert list(heartbeats.clocks()) == [1, 2, 3, 4, 5]
+
+    heartbeats.clock.seconds += MAX_UPDATE_INTERVAL_SECONDS
+    refreshed_at = heartbeats.clock.now()
+    assert count_writes(heartbeats.run(8)) == dict.fromkeys(range(1, 6), 1)
+    assert min(heartbeats.clocks().values()) >= refreshed_at
+
+    heartbeats.stop(1, 2, 3)
+    heartbeats.run(4)
+    assert list(heartbeats.clocks()) == [4, 5, 6, 7, 8]
+
+    heartbeats.stop(4, 5, 6)
+    heartbeats.run(4)
+    assert list(heartbeats.clocks()) == list(range(7, 27)), "the cluster is small again"
+
+
+def test_a_large_cluster_does_not_report_that_its_caches_are_old_right_after_an_outage(store, monkeypatch):
+    for number in range(21):
+        store.add_node(f"db-{number}:1")
+    heartbeats = Heartbeats(store, 21)
+    heartbeats.run(6)
+    heartbeats.fail_for_a_while(monkeypatch)
+    set_cache_age(store, monkeypatch, 30.0)
+    assert count_writes(heartbeats.run(5)) == {}
+    assert len(count_writes(heartbeats.run(10))) == 21, "they have stayed old"
 
 
 @pytest.mark.long
-def test_an_old_cache_and_a_disk_do_not_wait_for_a_turn(store, monkeypatch):
+def test_an_old_cache_and_a_disk_do_not_wait_for_a_routine_turn(store, monkeypatch):
     heartbeats = Heartbeats(store, 40)
     heartbeats.disk = disk(50)
     assert heartbeats.run(1) == [[1]]
@@ -194,5 +270,5 @@ def test_an_old_cache_and_a_disk_do_not_wait_for_a_turn(store, monkeypatch):
 
     set_cache_age(store, monkeypatch, 30.0)
     heartbeats.run(5)
-    heartbeats.commit()
-    assert heartbeats.lags() == {1}
+    snapshot = store.snapshot()
+    assert {snapshot.liveness(node_id).cache_age for node_id in range(1, 41)} == {30 * SECOND}

@@ -69,8 +69,7 @@ def outage(etcd_cluster, etcd_prefix, tmp_path, proxy_factory):
 @pytest.fixture
 def patient(monkeypatch):
     """A busy machine must not end the time in which nodes are expected back."""
-    for module in ("model.returning", "services.runner"):
-        monkeypatch.setattr(f"etcdmeta.{module}.RETURN_TIME", int(2 * TIMEOUT) * SECOND)
+    monkeypatch.setattr("etcdmeta.model.returning.RETURN_TIME", int(2 * TIMEOUT) * SECOND)
 
 
 @pytest.mark.long

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
@@ -38,6 +39,7 @@ _PERMANENT_FAILURES = (SchemaTooNew, ClusterDestroyed, StoreClosed)
 """Problems of the store after which its snapshot does not change any more."""
 _FRESHNESS_SECONDS = 0.01
 """Streams that are woken at the same time share one `WatchCache.freshness`."""
+_MAX_SUGGESTED_AGENTS = 5
 
 
 class LatestSnapshot(NamedTuple):
@@ -116,7 +118,7 @@ class WatchCache:
     def check_open(self) -> None:
         """Raises `Unavailable` while the agent shuts down, so that clients continue at another agent."""
         if self.is_closing:
-            others = ", ".join(self._info.other_agents())
+            others = _suggest_agents(self._info)
             raise Unavailable(
                 "the agent is shutting down",
                 value=self._info.address or None,
@@ -185,6 +187,12 @@ class WatchCache:
         self._heartbeat_timer = loop.call_later(self._limits.heartbeat / 2, self._on_heartbeat)
         _wake(self._changed)
         _wake(self._batch_due)
+
+
+def _suggest_agents(info: AgentInfo) -> str:
+    """Other agents, for an error. Of many it names a few at random, so that the clients do not all turn to the same."""
+    others = info.other_agents()
+    return ", ".join(random.sample(others, _MAX_SUGGESTED_AGENTS) if len(others) > _MAX_SUGGESTED_AGENTS else others)
 
 
 def _wake(event: asyncio.Event) -> None:
@@ -446,7 +454,7 @@ class FreshnessCheck:
                 )
             self._store.internal.report_late_watch()
             if not await self._watch_cache.wait_for_change(deadline):
-                others = ", ".join(self._info.other_agents())
+                others = _suggest_agents(self._info)
                 raise AgentBehind(
                     f"this agent's data is at revision {latest.snapshot.revision}, but the caller has already seen "
                     f"{position.revision}"

@@ -120,9 +120,9 @@ class SlowDatabase:
     async def holding(self, collectors, body=b"m v=1"):
         """During the block, a write of each collector has arrived whole. All of them are acknowledged afterwards."""
         writes = []
-        async with asyncio.timeout(SECONDS):
-            for collector in collectors:
-                writes.append(asyncio.create_task(collector.write(body=body)))
+        for collector in collectors:
+            writes.append(asyncio.create_task(collector.write(body=body)))
+            async with asyncio.timeout(SECONDS):
                 assert await self.sizes.get() == len(body)
         yield
         self.release.set()
@@ -151,8 +151,9 @@ def test_connections_outlast_a_pause_of_minutes(start_port, has_tls, count, tmp_
     async def scenario(stack):
         port, collectors = await start_port(stack, accept, certificates), []
         while len(collectors) < count:
-            collectors += await connect(stack, port, 100, tls)
-            assert await write_all(collectors[-100:]) == {204}
+            # A new connection has little time for its first request, so it must not wait for many handshakes.
+            collectors += await connect(stack, port, 10, tls)
+            assert await write_all(collectors[-10:]) == {204}
         asyncio.get_running_loop().skipped_seconds += 120
         assert await write_all(await connect(stack, port, 1, tls)) == {204}  # The timers have run by now.
         assert await write_all(collectors) == {204}
@@ -221,6 +222,8 @@ def test_a_burst_after_the_start_reaches_the_database_together(http_agent, monke
 
 @pytest.mark.long
 def test_large_writes_that_wait_take_neither_the_way_nor_the_memory(http_agent, monkeypatch):
+    # The last connection is silent until all the others have sent their writes.
+    monkeypatch.setattr("etcdmeta.agent.http.server.IDLE_TIMEOUT_SECONDS", 20 * SECONDS)
     monkeypatch.setattr(query, "_MAX_WRITES_IN_MEMORY", 5)
     count, body = 150, bytes(2**19)
 
