@@ -18,6 +18,8 @@ from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.plan import FinishPlan
 from etcdmeta.commands.policy import DropPolicy
 from etcdmeta.commands.shard import CancelCopy, RemoveOwner
+from etcdmeta.copies.report_turns import stretch_period
+from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.errors import Refused, WaitTimedOut
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.leftover_files_rules import (
@@ -27,6 +29,7 @@ from etcdmeta.model.leftover_files_rules import (
     find_listed_leftovers,
     find_released,
 )
+from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.hold_notices import describe_kept_files
@@ -115,7 +118,7 @@ def _choose(snapshot: Snapshot, node_ids: Sequence[int], shards: Collection[int]
 def _wait_for_lists(operator: Operator, node_ids: Sequence[int]) -> list[int]:
     """Returns the nodes that have not reacted to a recent change which may have left files on them."""
     store, names = operator.store, [command.NAME for command in (*_CAUSES, FinishPlan)]
-    since = time.time_ns() - _RECENT_SECONDS * SECOND
+    since = time.time_ns() - int((_RECENT_SECONDS + _find_turn_seconds(store.latest())) * SECOND)
     causes = store.history(limit=1, commands=names, since=since, timeout=operator.seconds_left())
     if not causes:
         return []
@@ -131,6 +134,12 @@ def _wait_for_lists(operator: Operator, node_ids: Sequence[int]) -> list[int]:
         with suppress(WaitTimedOut):
             store.wait_for(lambda snapshot: not find_late(snapshot), timeout=patience)
     return find_late(store.latest())
+
+
+def _find_turn_seconds(snapshot: Snapshot) -> float:
+    """How long a node may wait for its turn to list dropped shards."""
+    live = snapshot.tables.liveness
+    return stretch_period(DEFAULT_TIMES.progress, len(live)) if is_large_cluster(live) else 0.0
 
 
 def _is_late(snapshot: Snapshot, node_id: int, cause: HistoryEntry) -> bool:
@@ -163,7 +172,12 @@ def _describe_unreached(snapshot: Snapshot, node_ids: Sequence[int], late: Colle
         yield f"down: {name_nodes(down)}; files that are not listed yet need this command again after the return"
     if old := [node_id for node_id in node_ids if _runs_older_release(snapshot, node_id)]:
         yield f"an older release runs on {name_nodes(old)}: it lists no files, and deletes them after its grace period"
-    if late:
+    if late and (turn := _find_turn_seconds(snapshot)):
+        yield (
+            f"no new files are listed by {name_nodes(late)} since the last change: there may be none, but after a "
+            f"drop the nodes take turns for up to {turn:.0f} s; you can repeat this command"
+        )
+    elif late:
         yield (
             f"no new files are listed by {name_nodes(late)} since the last change: there are none, or the database "
             "is busy, does not run, or uses an older release; you can repeat this command"

@@ -11,6 +11,8 @@ from etcdmeta.admin.operator import Operator
 from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.commands.verification import RequestVerification
 from etcdmeta.copies.shard_copies import ShardCopies, find_obstacle, read_shards
+from etcdmeta.copies.times import DEFAULT_TIMES
+from etcdmeta.copies.verification_progress import find_progress_period
 from etcdmeta.errors import InvalidInput, Refused, WaitTimedOut
 from etcdmeta.model.damaged_copies import find_damaged_copies
 from etcdmeta.model.files_after_restore_rules import never_merged_files
@@ -41,7 +43,8 @@ def verify_shards(
     """Give each serving owner of these shards, or of all, the rows that any other node has. Writes may continue.
 
     Returns when no node can do any more; check ``is_complete``. ``report`` gets the progress. A node that makes no
-    progress for ``patience`` seconds counts as one that does not answer.
+    progress for ``patience`` seconds counts as one that does not answer. If more than 30 nodes verify at once, they
+    report less often, and that delay is added.
 
     Raises `InvalidInput`, `ShardNotFound`, `ReadOnly`, `Refused` if the cluster is restored meanwhile, and
     `WaitTimedOut` after ``timeout`` seconds. The nodes then finish what they were asked for.
@@ -178,6 +181,8 @@ class _Run:
         self._operator = operator
         self._start = start
         self._patience = patience
+        self._report_delay = 0.0
+        """How much later than usual a node may report. It never shrinks, because the nodes look only now and then."""
         self._report = report
         self._inquiries: list[_Inquiry] = []
         self._unshared_leftovers: defaultdict[tuple[int, str], set[int]] = defaultdict(set)
@@ -186,7 +191,7 @@ class _Run:
         """Returns why some of the shards are not verified."""
         obstacles = {i: obstacle for i, shard in shards.items() if (obstacle := find_obstacle(snapshot, shard))}
         holders = _find_holders(snapshot, {i: shard for i, shard in shards.items() if i not in obstacles})
-        inquiries = [_Inquiry(self._operator, node_id, ids, self._patience) for node_id, ids in sorted(holders.items())]
+        inquiries = [_Inquiry(self._operator, node_id, ids) for node_id, ids in sorted(holders.items())]
         self._inquiries += inquiries
         self._wait_for_answers()
         reasons: defaultdict[int, list[str]] = defaultdict(list)
@@ -202,8 +207,10 @@ class _Run:
         shown = None
         for snapshot in self._operator.watch_snapshots():
             self.require_same_epoch(snapshot)
+            period = find_progress_period(snapshot, DEFAULT_TIMES.progress)
+            self._report_delay = max(self._report_delay, math.ceil(period - DEFAULT_TIMES.progress))
             for inquiry in self._inquiries:
-                inquiry.advance(snapshot)
+                inquiry.advance(snapshot, self._patience + self._report_delay)
             if (progress := self._sum_progress()) != shown:
                 self._report(progress)
                 shown = progress
@@ -287,12 +294,11 @@ def _list_recorded_differences(snapshot: Snapshot) -> Iterator[tuple[int, Findin
 class _Inquiry:
     """The requests to one node, one after the other, and its answers."""
 
-    def __init__(self, operator: Operator, node_id: int, shard_ids: Collection[int], patience: float) -> None:
+    def __init__(self, operator: Operator, node_id: int, shard_ids: Collection[int]) -> None:
         self.node_id = node_id
         self.problems: dict[int, str] = {}
         """Why the node has not shared a shard."""
         self._operator = operator
-        self._patience = patience
         self._total = len(shard_ids)
         self._unasked = sorted(shard_ids)
         self._awaited: set[int] = set()
@@ -318,7 +324,7 @@ class _Inquiry:
         """Also those for which the answers had no room among their findings."""
         return sum(answer.sent_rows for answer in self._answers.values())
 
-    def advance(self, snapshot: Snapshot) -> None:
+    def advance(self, snapshot: Snapshot, patience: float) -> None:
         """Takes what the node has answered, and then asks for more, keeps waiting, or gives up."""
         record = snapshot.verification(self.node_id)
         if record is not None and self._awaited:
@@ -334,8 +340,8 @@ class _Inquiry:
             self._give_up(f"node {self.node_id} cannot compare rows: its database is too old, or has not opted in")
         elif not self._awaited:
             self._ask()
-        elif time.monotonic() - self._heard_at >= self._patience:
-            self._give_up(f"node {self.node_id} has not answered for {self._patience:g} s")
+        elif time.monotonic() - self._heard_at >= patience:
+            self._give_up(f"node {self.node_id} has not answered for {patience:g} s")
 
     def _ask(self) -> None:
         self._order, self._unasked = tuple(self._unasked[:MAX_REQUESTED_SHARDS]), self._unasked[MAX_REQUESTED_SHARDS:]

@@ -76,8 +76,10 @@ class CatchingUp(NodeJob):
         """Why all shards had to wait when the node last looked at each of them."""
 
     def notice(self, publication: Publication) -> Urgency:
-        self.failed.on_publication(publication)
-        return Urgency.USUAL
+        may_concern_copy = self.failed.on_publication(publication)
+        node = publication.snapshot.find_node(self._context.node_id)
+        must_announce = node is not None and not node.uses_gate
+        return Urgency.USUAL if may_concern_copy or must_announce else Urgency.NONE
 
     async def step(self) -> Sleep:
         """Begins the next copy, if one is due.

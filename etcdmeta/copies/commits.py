@@ -22,6 +22,7 @@ from etcdmeta.errors import (
     StoreClosed,
     UnreadableRequest,
 )
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Outcome
 from etcdmeta.threads import Threads
@@ -76,9 +77,25 @@ class Commits:
             except EtcdMetaError as error:
                 problem = error.message
             log.warning("%s will be tried again: %s", _list_names(commands), problem)
-            await asyncio.sleep(choose_pause(failures, self._times.first_retry, self._times.longest_commit_pause))
+            await self._pause(failures)
             if after_pause is not None:
                 await after_pause()
+
+    async def read_current(self) -> Snapshot:
+        """A snapshot with all earlier commits. The read is repeated like a commit, until etcd answers."""
+        failures = 0
+        while True:
+            try:
+                return await self._threads.run(self._store.read_consistent)
+            except StoreClosed:
+                raise
+            except EtcdMetaError as error:
+                log.info("reading the metadata will be tried again: %s", error.message)
+            failures += 1
+            await self._pause(failures)
+
+    async def _pause(self, failures: int) -> None:
+        await asyncio.sleep(choose_pause(failures, self._times.first_retry, self._times.longest_commit_pause))
 
     def try_once(self, command: Command) -> Outcome | EtcdMetaError:
         """For a report that a later one makes up for, or that the job can do without. Blocks. Logs each new problem."""

@@ -53,8 +53,10 @@ class Copier(NodeJob):
         self._source_checks: dict[CopyKey, asyncio.Task[None]] = {}
         self._last_reports: dict[CopyKey, float] = {}
         """When the progress of each copy was last reported. A restarted task of the same copy continues from there."""
-        self._reporting_result: set[CopyKey] = set()
-        """Copies whose result is being committed. They are not cancelled when the metadata shows that result."""
+        self._waiting_for_etcd: set[CopyKey] = set()
+        """Copies that wait for etcd to confirm their request, or to commit a change. No step cancels them."""
+        self._turn_to_ask = asyncio.Lock()
+        """The copies get etcd's answers in the order of their starts, because the oldest must get its room first."""
         self._retries: Retries[CopyKey] = Retries(context.times.first_retry, context.times.longest_retry)
         """Copies that are still requested after their task has ended: it found no room, or its result was refused.
 
@@ -64,8 +66,7 @@ class Copier(NodeJob):
         context.reservations.on_release(self.wake)
 
     def notice(self, publication: Publication) -> Urgency:
-        self._requested.on_publication(publication)
-        return Urgency.USUAL
+        return Urgency.USUAL if self._requested.on_publication(publication) else Urgency.NONE
 
     async def step(self) -> Sleep:
         """Cancels the copies that are no longer requested, and starts others."""
@@ -79,7 +80,7 @@ class Copier(NodeJob):
         for key, task in self._running.items():
             if key in requested:
                 self._check_running(snapshot, requested[key], task)
-            elif key not in self._reporting_result:
+            elif key not in self._waiting_for_etcd:
                 cancel_once(task)
         self._start_copies(snapshot, requested.values(), now)
         if self._running:
@@ -124,7 +125,7 @@ class Copier(NodeJob):
 
     def _on_copy_ended(self, copy: RequestedCopy, disk: DiskUsage | None, task: asyncio.Task[None]) -> None:
         del self._running[copy.key]
-        self._reporting_result.discard(copy.key)
+        self._waiting_for_etcd.discard(copy.key)
         self._context.reservations.release(copy.shard.id)
         if task.cancelled():
             return
@@ -141,12 +142,12 @@ class Copier(NodeJob):
 
         async def check_source() -> None:
             try:
-                if await self._find_other_source(snapshot, copy) and copy.key not in self._reporting_result:
+                if await self._find_other_source(snapshot, copy) and copy.key not in self._waiting_for_etcd:
                     cancel_once(running)
             finally:
                 del self._source_checks[copy.key]
 
-        if copy.key in self._reporting_result or copy.key in self._source_checks:
+        if copy.key in self._waiting_for_etcd or copy.key in self._source_checks:
             return
         if is_useless(snapshot, copy, self._context.node_id):
             cancel_once(running)
@@ -190,15 +191,36 @@ class Copier(NodeJob):
 
     # --- One attempt
 
-    async def _run_copy(self, copy: RequestedCopy) -> None:
-        context, shard_id = self._context, copy.shard.id
+    def _must_ask_etcd(self, snapshot: Snapshot, copy: RequestedCopy) -> bool:
+        """Whether the next step would do harm if the cache is old, as it can be after a start."""
+        node_id = self._context.node_id
+        may_replace_files = self._context.gate is None
+        may_end_attempt = is_useless(snapshot, copy, node_id) or replacement_source(snapshot, copy, node_id) != 0
+        return may_replace_files or may_end_attempt
+
+    async def _ask_etcd(self, copy: RequestedCopy) -> Snapshot:
+        """Waits for a current snapshot, also through an outage."""
+        self._waiting_for_etcd.add(copy.key)  # Otherwise each step could start the task again before the answer.
+        try:
+            async with self._turn_to_ask:
+                return await self._context.commits.read_current()
+        finally:
+            self._waiting_for_etcd.discard(copy.key)
+
+    async def _run_copy(self, listed: RequestedCopy) -> None:
+        context, shard_id = self._context, listed.shard.id
         snapshot = context.store.latest()
+        if self._must_ask_etcd(snapshot, listed):
+            snapshot = await self._ask_etcd(listed)
+        copy = self._find_current(snapshot, listed)
+        if copy is None:
+            return
         if is_useless(snapshot, copy, context.node_id):
-            self._reporting_result.add(copy.key)
+            self._waiting_for_etcd.add(copy.key)
             log.info("node %d is being emptied, so it cancels the copy of shard %d", context.node_id, shard_id)
             await context.commits.commit(CancelCopy(shard_id=shard_id, node_id=context.node_id, attempt=copy.attempt))
         elif other_source := await self._find_other_source(snapshot, copy):
-            self._reporting_result.add(copy.key)
+            self._waiting_for_etcd.add(copy.key)
             await self._change_source(copy, other_source)
         else:
             await self._copy_and_commit(snapshot, copy)

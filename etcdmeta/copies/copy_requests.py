@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass
+from itertools import chain
 
+from etcdmeta.cache.changes import Change
 from etcdmeta.model.catch_up import is_left_to_plan, is_unwanted_copy
 from etcdmeta.model.entities import Shard, ShardGroup, ShardOwner
 from etcdmeta.model.moves import uses_gate
@@ -68,14 +70,28 @@ class RequestedCopies:
         self._lock = threading.Lock()
         self._must_scan_all = True
         self._changed_groups: set[int] = set()
-        self._groups_with_copies: set[int] = set()
+        self._shard_ids: dict[int, list[int]] = {}
+        """Of the copies that the last search has found, by the id of their group."""
 
-    def on_publication(self, publication: Publication) -> None:
-        """Called by the store for each new snapshot (`StoreInternals.tap`)."""
-        changed = {int(change.ref[1][3]) for change in publication.changes if change.ref[0] is RecordKind.GROUP}
+    def on_publication(self, publication: Publication) -> bool:
+        """Called by the store for each new snapshot (`StoreInternals.tap`). Returns whether it may concern a copy.
+
+        While the node has such copies, any change may. Otherwise only one that brings the first does.
+        """
+        must_scan_all = publication.joined or not publication.changes
+        changes = () if must_scan_all else publication.changes
+        changed = {int(change.ref[1][3]) for change in changes if self._is_about_copy(change)}
         with self._lock:
-            self._must_scan_all |= publication.joined or not publication.changes
+            self._must_scan_all |= must_scan_all
             self._changed_groups |= changed
+            is_search_due = self._must_scan_all or bool(self._changed_groups)
+        # In this order, because a search takes the changes first, and stores what it has found last.
+        return is_search_due or self._search_lock.locked() or bool(self._shard_ids)
+
+    def _is_about_copy(self, change: Change) -> bool:
+        kind, _ = change.ref
+        rows = filter(None, change.rows) if kind is RecordKind.GROUP else ()
+        return any(change.snapshot.find_owned_shards(row, self._node_id, self._status) for row in rows)
 
     def find_all(self) -> list[RequestedCopy]:
         """Returns the requested copies, oldest first. This can take long, so call it in a thread."""
@@ -92,14 +108,17 @@ class RequestedCopies:
 
     def _find(self, must_scan_all: bool, changed_groups: set[int]) -> list[RequestedCopy]:
         snapshot = self._store.latest()  # after taking the changes, so that it contains all of them
-        if must_scan_all:
-            shards = [shard for _, shard, _ in snapshot.shards_of(self._node_id, self._status)]
-        else:
-            groups = map(snapshot.find_group, self._groups_with_copies | changed_groups)
-            shards = [shard for group in groups if group is not None for shard in group.shards]
-        found = (find_requested_copy(snapshot, self._node_id, shard.id, self._status) for shard in shards)
+        groups = snapshot.tables.groups
+        shard_ids = {} if must_scan_all else dict(self._shard_ids)
+        for group_id in groups if must_scan_all else changed_groups:
+            row = groups.get(group_id)
+            shard_ids.pop(group_id, None)
+            if row is not None and (owned := snapshot.find_owned_shards(row, self._node_id, self._status)):
+                shard_ids[group_id] = owned
+        candidates = chain.from_iterable(shard_ids.values())
+        found = (find_requested_copy(snapshot, self._node_id, shard_id, self._status) for shard_id in candidates)
         copies = [copy for copy in found if copy is not None]
-        self._groups_with_copies = {copy.group.id for copy in copies}
+        self._shard_ids = {copy.group.id: shard_ids[copy.group.id] for copy in copies if copy.group.id in shard_ids}
         return sorted(copies, key=lambda copy: (copy.since, copy.shard.id))
 
 

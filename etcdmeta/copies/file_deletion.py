@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Collection, Hashable, Mapping
 from typing import NamedTuple
 
+from etcdmeta import clock
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.file_inventory import FileInventory, Findings, find_unowned
 from etcdmeta.copies.hand_over import HandOver
@@ -109,10 +110,12 @@ class FileDeletion(NodeJob):
         next_retry = await self._start_tasks()
         rest = self._throttle.end_work()
         await self._context.threads.run(self._list.discard, self._decision.epoch, self._decision.to_discard)
+        next_turn = math.inf
         if self._decision.epoch == seen.position.epoch:
             await self._context.threads.run(self._store_list, record)
+            next_turn = self._list.store_again_at - clock.monotonic()
         interval = self._find_interval(is_reported=findings.is_reported)
-        return Sleep(min(next_retry, interval), rest=min(rest, interval))
+        return Sleep(min(next_retry, next_turn, interval), rest=min(rest, interval))
 
     def on_failure(self) -> None:
         self._postpone()
@@ -163,7 +166,7 @@ class FileDeletion(NodeJob):
 
     def _store_list(self, record: Leftovers | None) -> None:
         fates = {shard_id: self._find_fate(shard_id) for shard_id in self._decision.origins}
-        self._list.store(self._decision.epoch, record, fates)
+        self._list.store(self._decision.epoch, record, fates, self._decision.origins)
 
     def _find_fate(self, shard_id: int) -> Fate:
         delete_at = self._unowned.delete_at(shard_id)

@@ -13,11 +13,13 @@ from etcdmeta.commands.hold import ReportFiles
 from etcdmeta.commands.replication import SetGateUse
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.dropped_files import DroppedFiles
-from etcdmeta.errors import EtcdMetaError, Refused, StoreClosed
+from etcdmeta.copies.report_turns import ReportTurn
+from etcdmeta.errors import EtcdMetaError, Refused, StoreClosed, Unavailable
 from etcdmeta.model.epochs import MAX_ID_MARGIN
 from etcdmeta.model.files_after_restore_record import FileReport
 from etcdmeta.model.files_after_restore_rules import next_report, was_restored
 from etcdmeta.model.leftover_files_rules import Origin, find_leftovers, find_places
+from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.store.ids import read_next_ids
@@ -25,6 +27,7 @@ from etcdmeta.store.ids import read_next_ids
 log = logging.getLogger(__name__)
 
 _LEDGER_TIMEOUT_SECONDS = 60.0
+_SECONDS_PER_LEDGER_READ = 1.0
 
 
 class Findings(NamedTuple):
@@ -56,6 +59,7 @@ class FileInventory:
         self._cluster_id: int | None = None
         self._unstored: FileReport | None = None
         self._restores_in_ledger: dict[int, bool] = {}
+        self._ledger_turn = ReportTurn(context.node_id)
         self._dropped_files = DroppedFiles(context.node_id, context.gate_path)
 
     async def take(self) -> Findings:
@@ -125,9 +129,17 @@ class FileInventory:
         if cluster is None or cluster.mod_revision == cluster.create_revision:
             return False
         if cluster.epoch not in self._restores_in_ledger:
+            self._require_ledger_turn(snapshot)
             found = self._context.store.history(limit=1, commands=[AcceptRestore.NAME], timeout=_LEDGER_TIMEOUT_SECONDS)
             self._restores_in_ledger[cluster.epoch] = bool(found)
         return self._restores_in_ledger[cluster.epoch]
+
+    def _require_ledger_turn(self, snapshot: Snapshot) -> None:
+        """A group expires on all nodes at once. If each read the whole ledger then, they would overload etcd."""
+        live = snapshot.tables.liveness
+        period = len(live) * _SECONDS_PER_LEDGER_READ
+        if is_large_cluster(live) and not self._ledger_turn.is_due(self._context.monotonic(), period):
+            raise Unavailable("the node waits for its turn to read the ledger")
 
     def _skip_ids(self, shard_id: int) -> None:
         """The restore has skipped too few ids. A new shard must not get the id and the files of a lost one."""

@@ -17,8 +17,11 @@ from etcdmeta.model.damage import may_salvage, must_step_back
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.files_after_restore_rules import find_owner
 from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.tables import PolicyChildRow
 from etcdmeta.records.codec import parse_group
+from etcdmeta.records.group_parts import keep_shards_of
 from etcdmeta.replication.marks import commit_marks, format_reason, shorten_reason
 from etcdmeta.store.listeners import Publication
 from etcdmeta.throttle import Throttle
@@ -65,8 +68,8 @@ class Healing(NodeJob):
         )
         self._work = _Work()
         self._is_idle = False
-        self._scanned_in: int | None = None
-        """The epoch in which all shards were searched for recorded damage."""
+        self._searched_groups: PersistentMap[int, PolicyChildRow] = EMPTY_MAP
+        """The shard groups as they were at the last search for recorded damage."""
         self._unhealed: set[int] = set()
         """Shards whose record may still say that this node's copy is damaged, whether or not the gate does."""
         self._salvaging: set[int] = set()
@@ -83,8 +86,8 @@ class Healing(NodeJob):
         The report comes last: with an older agent it fails each time, and the salvage must begin all the same.
         """
         check = self._context.times.check
-        is_scanned = self._scanned_in == self._context.store.latest().position.epoch
-        self._is_idle = is_scanned and not self._unhealed and not self._gate.damaged_shards()
+        await self._search_changed_groups()
+        self._is_idle = not self._unhealed and not self._gate.damaged_shards()
         if self._is_idle:
             self._work = _Work()
             await self._tasks.want({})
@@ -127,39 +130,55 @@ class Healing(NodeJob):
 
     # --- Choose the shards
 
+    async def _search_changed_groups(self) -> None:
+        """Notes the recorded damage. One search is not enough, because a node can start with an old cache."""
+        context, searched = self._context, self._searched_groups
+        groups = context.store.latest().tables.groups
+        if groups is not searched:
+            self._unhealed |= await context.threads.run(_find_shards_with_damage, groups, searched, context.node_id)
+            self._searched_groups = groups
+
     async def _find_work(self) -> _Work:
         snapshot = self._context.store.latest()
         if snapshot.has_unaccepted_restore or snapshot.unreadable:
             return _Work()
-        await self._adopt_recorded_damage(snapshot)
+        await self._adopt_recorded_damage()
         damaged = self._gate.damaged_shards()
         self._leftovers.intersection_update(damaged)
         return await self._context.threads.run(self._sort_damaged_shards, snapshot, damaged)
 
-    async def _adopt_recorded_damage(self, snapshot: Snapshot) -> None:
+    async def _adopt_recorded_damage(self) -> None:
         """Tells the gate of damage that only the metadata has, because only what the gate calls damaged is healed.
 
         The gate may have lost its list. It also forgets a shard after its salvage, and an operator may then force the
         owner to active before it has caught up.
         """
-        if self._scanned_in != snapshot.position.epoch:
-            self._unhealed |= await self._context.threads.run(_find_shards_with_damage, snapshot)
-            self._scanned_in = snapshot.position.epoch
         # A running task may be about to commit the end of the damage. So the shards are chosen in the loop, and the
         # snapshot is read after that.
         forgotten = self._unhealed.difference(self._gate.damaged_shards(), self._tasks.list_running())
         await self._context.threads.run(self._adopt_or_forget, forgotten)
 
     def _adopt_or_forget(self, shard_ids: Iterable[int]) -> None:
-        snapshot = self._context.store.latest()
-        if snapshot.has_unaccepted_restore or snapshot.unreadable:
+        to_adopt = self._forget_or_find_served(self._context.store.latest(), shard_ids)
+        if not to_adopt:
             return
+        # An old cache can show damage that has ended. Adopting that would make an intact copy refuse reads.
+        current = self._context.read_as_member()
+        for shard_id, reason in self._forget_or_find_served(current, to_adopt).items():
+            self._gate.report_damage(shard_id, reason)
+
+    def _forget_or_find_served(self, snapshot: Snapshot, shard_ids: Iterable[int]) -> dict[int, str]:
+        """Forgets the shards whose damage has ended. Returns the damage of those that the node serves, by shard id."""
+        if snapshot.has_unaccepted_restore or snapshot.unreadable:
+            return {}
+        served = {}
         for shard_id in shard_ids:
             owner = find_owner(snapshot, self._context.node_id, shard_id)
             if owner is None or not owner.damage or find_live_shard(snapshot, shard_id) is None:
                 self._unhealed.discard(shard_id)
             elif owner.serves:
-                self._gate.report_damage(shard_id, owner.damage)
+                served[shard_id] = owner.damage
+        return served
 
     def _sort_damaged_shards(self, snapshot: Snapshot, damaged: Iterable[int]) -> _Work:
         salvageable, unowned = [], []
@@ -246,8 +265,17 @@ class Healing(NodeJob):
             with context.reservations.hold_free(unowned[start : start + _SHARDS_PER_LISTING]) as reserved:
                 with_files = await context.threads.run(reserved.intersection, list(await context.transfer.shards()))
                 self._leftovers |= with_files
-                for shard_id in reserved - with_files:
+                for shard_id in await context.threads.run(self._confirm_unowned, reserved - with_files):
                     await context.drop(shard_id)
+
+    def _confirm_unowned(self, shard_ids: Collection[int]) -> list[int]:
+        """Asks etcd, because an old cache lacks a shard that has just arrived. Dropping that would hide its loss."""
+        if not shard_ids:
+            return []
+        current, node_id = self._context.read_as_member(), self._context.node_id
+        if current.unreadable:
+            return []
+        return [shard_id for shard_id in shard_ids if _find_own_copy(current, node_id, shard_id) is None]
 
 
 def mark_own_copies(context: JobContext, snapshot: Snapshot, shard_ids: Iterable[int], reason: str) -> None:
@@ -279,7 +307,11 @@ def _find_own_copy(snapshot: Snapshot, node_id: int, shard_id: int) -> tuple[Sha
     return None if owner is None else (shard, owner)
 
 
-def _find_shards_with_damage(snapshot: Snapshot) -> set[int]:
-    """Reads the groups as messages, because models of all of them would need too much memory."""
-    shards = (shard for value, *_ in snapshot.tables.groups.values() for shard in parse_group(value).shards)
-    return {shard.id for shard in shards if any(owner.damage for owner in shard.owners)}
+def _find_shards_with_damage(
+    groups: PersistentMap[int, PolicyChildRow], searched: PersistentMap[int, PolicyChildRow], node_id: int
+) -> set[int]:
+    """Reads only the groups that have changed, and as messages, because models of all would need too much memory."""
+    changed_rows = filter(None, map(groups.get, groups.keys_that_differ(searched)))
+    changed = (parse_group(keep_shards_of(value, node_id)) for value, *_ in changed_rows)
+    shards = (shard for group in changed for shard in group.shards)
+    return {shard.id for shard in shards if any(owner.damage for owner in shard.owners if owner.node_id == node_id)}

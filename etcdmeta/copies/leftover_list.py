@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from etcdmeta import clock
 from etcdmeta.commands.leftovers import DiscardShardFiles, ReportLeftovers
 from etcdmeta.copies.context import JobContext
-from etcdmeta.errors import InvalidInput
-from etcdmeta.model.leftover_files_record import Leftovers
-from etcdmeta.model.leftover_files_rules import Fate, make_batches
+from etcdmeta.copies.report_turns import ReportTurn, stretch_period
+from etcdmeta.errors import EtcdMetaError, InvalidInput
+from etcdmeta.model.disks import DiskLevel, level_of
+from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
+from etcdmeta.model.leftover_files_rules import Fate, Origin, make_batches
+from etcdmeta.model.liveness_reports import is_large_cluster
 
 REPORTS_IN_A_ROW = 8
 """After these, there is one report in each interval, so that a long drain does not flood the ledger."""
@@ -36,6 +39,10 @@ class LeftoverList:
         self._interval = interval
         self._reports_left = float(REPORTS_IN_A_ROW)
         self._counted_at = clock.monotonic()
+        self._turn = ReportTurn(context.node_id)
+        self._drop_turn = ReportTurn(context.node_id)
+        self.store_again_at = math.inf
+        """When the turn comes for dropped shards that the last `store` has held back, by the monotonic clock."""
         self._requested: set[int] = set()
         self._outdated: set[int] = set()
         """Shards whose requests were meant for earlier files. They are not listed until the record has lost those."""
@@ -62,18 +69,49 @@ class LeftoverList:
         for shard_id in sorted(shard_ids):
             context.commits.try_once(DiscardShardFiles(shard_id=shard_id, node_id=context.node_id, epoch=epoch))
 
-    def store(self, epoch: int, record: Leftovers | None, fates: Mapping[int, Fate]) -> None:
+    def store(
+        self, epoch: int, record: Leftovers | None, fates: Mapping[int, Fate], origins: Mapping[int, Origin]
+    ) -> None:
         """Replace ``record`` if the list has changed. Raises only `StoreClosed`: the next look tries again."""
         context = self._context
+        self.store_again_at = math.inf
         batches = make_batches({i: fate for i, fate in fates.items() if i not in self._outdated}, self._requested)
         is_current = not batches if record is None else (record.batches, record.grace) == (batches, self._grace)
-        if is_current or not self._may_report():
-            return
         record = record or Leftovers(node_id=context.node_id, epoch=epoch)
+        if is_current or self._waits_for_turn(record, batches, origins) or not self._may_report():
+            return
         command = ReportLeftovers.of(record.model_copy(update={"batches": batches, "grace": self._grace}))
         outcome = context.commits.try_once(command)
         if command.gave_intact_rows and isinstance(outcome, InvalidInput):  # An older agent does not know that field.
-            context.commits.try_once(command.model_copy(update={"gave_intact_rows": ()}))
+            outcome = context.commits.try_once(command.model_copy(update={"gave_intact_rows": ()}))
+        if not isinstance(outcome, EtcdMetaError):
+            self._turn.note_report(clock.monotonic())
+            self._drop_turn.note_report(clock.monotonic())
+
+    def _waits_for_turn(
+        self, record: Leftovers, batches: Sequence[LeftoverBatch], origins: Mapping[int, Origin]
+    ) -> bool:
+        """A group expires on all its owners at once, and so do their grace periods begin and end. Nobody acts on that.
+
+        An operator may wait for moved shards, for the answer to a request, and for the list of a full disk. One may
+        also wait for dropped shards, but a drop concerns all nodes at once. So these have a turn that comes sooner.
+        """
+        context = self._context
+        snapshot = context.store.latest()
+        live = snapshot.tables.liveness
+        if not is_large_cluster(live) or self._requested:
+            return False
+        if level_of(snapshot.disk_usage(context.node_id)) not in (None, DiskLevel.BELOW_LOW):
+            return False
+        moved = {shard_id for shard_id, origin in origins.items() if origin is Origin.MOVED}
+        if _find_fates(batches, moved) != _find_fates(record.batches, moved):
+            return False
+        dropped = {shard_id for shard_id, origin in origins.items() if origin is Origin.DROPPED}
+        if _find_fates(batches, dropped.difference(record.shard_ids)):  # those of a pruned group are listed already
+            if self._drop_turn.is_due(clock.monotonic(), stretch_period(context.times.progress, len(live))):
+                return False
+            self.store_again_at = self._drop_turn.due_at
+        return not self._turn.is_due(clock.monotonic(), stretch_period(context.times.size_period, len(live)))
 
     def _may_report(self) -> bool:
         now = clock.monotonic()
@@ -83,3 +121,13 @@ class LeftoverList:
             return False
         self._reports_left -= 1
         return True
+
+
+def _find_fates(batches: Sequence[LeftoverBatch], shard_ids: Collection[int]) -> dict[int, Fate]:
+    """What the batches say about those of the shards that they list."""
+    return {
+        shard_id: Fate(batch.delete_at, batch.problem, batch.gave_intact_rows)
+        for batch in batches
+        for shard_id in batch.shards
+        if shard_id in shard_ids
+    }

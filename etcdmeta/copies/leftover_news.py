@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from etcdmeta.cache.changes import Change
@@ -13,6 +13,7 @@ from etcdmeta.copies.job import Urgency
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.plans import MovePlan
 from etcdmeta.records.keys import RecordKind
+from etcdmeta.records.pb.views_pb2 import ShardIdsView
 from etcdmeta.store.listeners import Publication
 
 
@@ -92,20 +93,26 @@ class LeftoverNews:
         return False
 
     def _note_owners(self, change: Change, news: News) -> Urgency:
-        (old_value, *_), (new_value, *_) = change.rows
-        decode = change.snapshot.decoder.group_placements
-        before, after = dict(decode(old_value)), dict(decode(new_value))
-        owned_before = {shard_id for shard_id, owners in before.items() if self._node_id in owners}
-        owned_after = {shard_id for shard_id, owners in after.items() if self._node_id in owners}
+        old_row, new_row = change.rows
+        (old_value, *_), (new_value, *_) = old_row, new_row
+        owned_before = set(change.snapshot.find_owned_shards(old_row, self._node_id))
+        owned_after = set(change.snapshot.find_owned_shards(new_row, self._node_id))
         news.gained |= owned_after - owned_before
-        is_deleted = bool(before) and not after
+        before = _list_live_shards(old_value)
+        is_deleted = bool(before) and not _list_live_shards(new_value)
         news.is_by_operator |= is_deleted
         if read_drops(new_value):
             return Urgency.SOON  # the node may have dropped points that nobody knows of, or has to note its ownership
         has_lost_shard = bool(owned_before - owned_after)
-        if not has_lost_shard and not any(shard_id in self.watched for shard_id in before):
+        is_watched = bool(self.watched) and any(shard_id in self.watched for shard_id in before)
+        if not has_lost_shard and not is_watched:
             return Urgency.NONE
         return Urgency.SOON if is_deleted else Urgency.USUAL
+
+
+def _list_live_shards(group_value: bytes) -> Sequence[int]:
+    group = ShardIdsView.FromString(group_value)
+    return () if group.HasField("deleted_at") else group.shards.ids
 
 
 def _has_new_requests(change: Change) -> bool:

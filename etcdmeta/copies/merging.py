@@ -132,8 +132,10 @@ class ShardMerger(NodeJob):
         report = await self._context.threads.run(snapshot.file_report, self._context.node_id)
         if report is None or not report.merge:
             return Sleep()
-        # Finding the steps reads all shards, so it is not repeated for each heartbeat of the cluster.
-        state = (snapshot.generation, set(snapshot.tables.liveness))
+        # Finding the steps reads all shards, so it is not repeated for the routine reports of other nodes.
+        tables = snapshot.tables
+        live = set(filter(snapshot.is_live, tables.liveness))
+        state = (tables.cluster, tables.databases, tables.groups, tables.nodes, tables.file_reports, live)
         if report.merge == MergeState.REQUESTED:
             if (await self._inventory.take()).is_reported:
                 await self._report(report.epoch, {})

@@ -6,6 +6,7 @@ from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES
 from etcdmeta.model.tables import PolicyChildRow
+from etcdmeta.records.group_parts import keep_shards_of
 
 
 class OwnShards:
@@ -22,7 +23,7 @@ class OwnShards:
         changed = [] if new is old else new.keys_that_differ(old)
         # All removals come first, because after a restore a shard's id can be in another group.
         for row in filter(None, map(old.get, changed)):
-            for shard_id, _ in snapshot.decoder.group_placements(row[0]):
+            for shard_id in snapshot.find_owned_shards(row, self._node_id):
                 self.all.discard(shard_id)
                 self.incomplete.discard(shard_id)
         for row in filter(None, map(new.get, changed)):
@@ -30,7 +31,7 @@ class OwnShards:
         self._groups = new
 
     def _add_group(self, snapshot: Snapshot, row: PolicyChildRow) -> None:
-        for shard_id, statuses in snapshot.decoder.group_placements(row[0]):
+        for shard_id, statuses in snapshot.decoder.group_placements(keep_shards_of(row[0], self._node_id)):
             if self._node_id not in statuses:
                 continue
             self.all.add(shard_id)

@@ -10,6 +10,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.tables import PolicyChildRow
 from etcdmeta.records.codec import parse_group
+from etcdmeta.records.group_parts import keep_shards_of
 
 
 class Copy(NamedTuple):
@@ -53,12 +54,12 @@ class ShardCopies(NamedTuple):
         return {(copy.node_id, copy.attempt) for copy in self.copies if copy.serves and not copy.damage}
 
 
-def read_shards(row: PolicyChildRow | None) -> list[ShardCopies]:
-    """The shards of a stored group. There are none if it is deleted."""
+def read_shards(row: PolicyChildRow | None, node_id: int | None = None) -> list[ShardCopies]:
+    """The shards of a stored group, or at least those of one node. There are none if it is deleted."""
     if row is None:
         return []
     value, _, create_revision, database_id, policy_id = row
-    group = parse_group(value)
+    group = parse_group(keep_shards_of(value, node_id))
     if group.HasField("deleted_at"):
         return []
     end = min(group.end, group.truncated_at) if group.HasField("truncated_at") else group.end

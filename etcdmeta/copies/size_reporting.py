@@ -12,8 +12,10 @@ from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.own_shards import OwnShards
+from etcdmeta.copies.report_turns import ReportTurn, stretch_period
 from etcdmeta.copies.size_schedule import SizeChange, SizeSchedule, compare_sizes
 from etcdmeta.errors import InvalidInput, ReadOnly
+from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.size_record import page_of, to_size
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.store.listeners import Publication
@@ -37,6 +39,7 @@ class SizeReporting(NodeJob):
         super().__init__(context)
         times = context.times
         self._schedule = SizeSchedule(times)
+        self._turn = ReportTurn(context.node_id)
         self._shards = OwnShards(context.node_id)
         self._busy = Throttle(times.rest_per_work, shortest=times.measure, longest=times.longest_retry)
         self._idle = Throttle(_IDLE_REST_PER_WORK, shortest=times.idle_measure, longest=times.size_period)
@@ -59,11 +62,9 @@ class SizeReporting(NodeJob):
     def _is_news(self, kind: RecordKind, ids: tuple[int | str, ...]) -> bool:
         if kind is RecordKind.CLUSTER:
             return True
-        if not self._context.can_measure:
-            return False
         if kind in (RecordKind.SIZES, RecordKind.LEFTOVERS):
             return ids[0] == self._context.node_id
-        return kind is RecordKind.GROUP
+        return kind is RecordKind.GROUP and self._context.can_measure
 
     def on_failure(self) -> None:
         self._has_news = True
@@ -87,17 +88,20 @@ class SizeReporting(NodeJob):
             return Sleep(context.times.longest_retry, rest=context.times.longest_retry)
 
     async def _follow_disk(self, epoch: int) -> Sleep:
-        context = self._context
         if self._is_look_due():
             await self._look()
         schedule = copy(self._schedule)  # A report that fails must not use up the allowance.
-        nodes = len(context.store.latest().tables.liveness)
-        if self._change.shard_ids and schedule.take_turn(
-            clock.monotonic(), nodes, is_large=self._change.is_large, is_at_rest=self._is_at_rest
-        ):
+        if self._change.shard_ids and self._may_report(schedule):
             await self._context.threads.run(self._commit, epoch, self._change.shard_ids)
             self._schedule, self._change = schedule, SizeChange()
+            self._turn.note_report(clock.monotonic())
         return Sleep(self._busy.rest_seconds, rest=self._busy.rest_seconds)
+
+    def _may_report(self, schedule: SizeSchedule) -> bool:
+        now, live = clock.monotonic(), self._context.store.latest().tables.liveness
+        if is_large_cluster(live):
+            return self._turn.is_due(now, stretch_period(self._context.times.size_period, len(live)))
+        return schedule.take_turn(now, is_large=self._change.is_large, is_at_rest=self._is_at_rest)
 
     def _is_look_due(self) -> bool:
         has_stored_rows = self._context.count_changes() != self._counted_changes

@@ -1,8 +1,8 @@
-"""When a node commits the sizes of its copies. Nothing here reads a clock.
+"""When a node of a small cluster commits the sizes of its copies. Nothing here reads a clock.
 
 Each commit reaches every cache, and stays in the ledger. So a node that is written to reports once in a period. It
 also has an allowance of early reports, which grows by one in each period. Whatever its writes are, it therefore makes
-at most two reports a period in the long run.
+at most two reports a period in the long run. In a large cluster it waits for its `ReportTurn` instead.
 """
 
 from __future__ import annotations
@@ -17,8 +17,6 @@ MAX_ALLOWANCE = 100
 _LARGE_FRACTION = 0.05
 _KEPT_FOR_LARGE_CHANGES = 70
 _KEPT_FOR_THEIR_ENDS = 10
-_NODES_WITH_SHORTEST_PERIOD = 30
-"""With more nodes the period grows, so that the commits of the whole cluster do not."""
 
 
 class SizeChange(NamedTuple):
@@ -38,7 +36,7 @@ def compare_sizes(reported: Mapping[int, int], actual: Mapping[int, int]) -> Siz
 
 
 class SizeSchedule:
-    """``now`` is in seconds. ``nodes`` is the number of nodes in the cluster."""
+    """``now`` is in seconds."""
 
     def __init__(self, times: CopyTimes) -> None:
         self._times = times
@@ -46,11 +44,11 @@ class SizeSchedule:
         self._allowance = float(MAX_ALLOWANCE)
         """As of the last report."""
 
-    def take_turn(self, now: float, nodes: int, *, is_large: bool, is_at_rest: bool) -> bool:
+    def take_turn(self, now: float, *, is_large: bool, is_at_rest: bool) -> bool:
         """Whether to report a change now. ``is_at_rest``: the sizes have stopped changing."""
         if self._reported_at is not None:
             waited = now - self._reported_at
-            period = self._times.size_period * max(1, nodes / _NODES_WITH_SHORTEST_PERIOD)
+            period = self._times.size_period
             allowance = min(MAX_ALLOWANCE, self._allowance + waited / period)
             if waited < period:
                 allowance -= 1

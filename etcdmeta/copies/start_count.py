@@ -9,7 +9,9 @@ from etcdmeta.commands.damage import CountStart, RaiseStartCount
 from etcdmeta.copies.context import DamageGate, JobContext
 from etcdmeta.copies.healing import mark_own_copies
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
+from etcdmeta.copies.report_turns import find_phase
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.gate import OLD_DISK
 from etcdmeta.store.listeners import Publication
@@ -38,11 +40,15 @@ class StartCount(NodeJob):
         return Urgency.NONE
 
     async def step(self) -> Sleep:
-        if not self._is_start_counted or self._is_raise_due():
+        context, is_start = self._context, not self._is_start_counted
+        if is_start or self._is_raise_due():
             await self._raise_count()
-        if self._context.count_ended_writes is None:
+        if context.count_ended_writes is None:
             return Sleep()
-        return Sleep(self._context.times.raise_start_count)
+        if is_start and is_large_cluster(context.store.latest().tables.liveness):
+            # Nodes that have started together would otherwise always commit together.
+            return Sleep(context.times.raise_start_count * find_phase(context.node_id))
+        return Sleep(context.times.raise_start_count)
 
     def _is_raise_due(self) -> bool:
         return self._uncommitted is not None or self._context.count_changes() != self._counted_changes

@@ -12,17 +12,13 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tables import PolicyChildRow
 from etcdmeta.model.verification_results import find_current_record
 from etcdmeta.records.keys import RecordKind
+from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.operations import Clock
 from etcdmeta.threads import Threads
 
 _KINDS_WITH_OBSTACLES = frozenset({RecordKind.CLUSTER, RecordKind.DATABASE, RecordKind.POLICY})
-_RELEVANT_KINDS = _KINDS_WITH_OBSTACLES | {
-    RecordKind.GROUP,
-    RecordKind.NODE,
-    RecordKind.LIVENESS,
-    RecordKind.VERIFICATION,
-}
+_RELEVANT_KINDS = _KINDS_WITH_OBSTACLES | {RecordKind.GROUP, RecordKind.NODE}
 
 
 class VerificationNews:
@@ -42,13 +38,27 @@ class VerificationNews:
         self._period = period
         self._clock = clock
         self._publications: deque[Publication] = deque()
+        self._last_seen: Snapshot | None = None
+        """Of the last publication, whether or not it was kept."""
 
     def note(self, publication: Publication) -> Urgency:
-        """Keeps the publication for `apply`, if it can concern the schedule. Any thread may call this."""
+        """Keeps the publication for `apply`, if it can concern the schedule. Call this with each one, in turn."""
+        previous, self._last_seen = self._last_seen, publication.snapshot
+        if previous is not None and not self._is_relevant(previous, publication):
+            return Urgency.NONE
+        self._publications.append(publication)
+        return Urgency.USUAL
+
+    def _is_relevant(self, previous: Snapshot, publication: Publication) -> bool:
+        """The routine reports of other nodes are not, and they are nearly all that happens in a large cluster."""
         if _may_skip_changes(publication) or _find_kinds(publication) & _RELEVANT_KINDS:
-            self._publications.append(publication)
-            return Urgency.USUAL
-        return Urgency.NONE
+            return True
+        if self._node_id in _list_changed_nodes(publication, RecordKind.VERIFICATION):
+            return True
+        reporters = _list_changed_nodes(publication, RecordKind.LIVENESS)
+        if any(_describe_state(previous, node) != _describe_state(publication.snapshot, node) for node in reporters):
+            return True
+        return bool(_find_started_nodes(previous, publication))
 
     async def load(self, snapshot: Snapshot) -> None:
         """Begins with a new schedule, as after a start of the node."""
@@ -126,8 +136,14 @@ def _find_started_nodes(old: Snapshot, publication: Publication) -> set[int]:
 
 
 def _count_starts(snapshot: Snapshot, node_id: int) -> int:
-    record = snapshot.verification(node_id)
-    return 0 if record is None else record.starts
+    """Builds no model, because the record lists the times of the node's shards."""
+    row = snapshot.tables.verifications.get(node_id)
+    return 0 if row is None else pb.Verification.FromString(row[0]).starts
+
+
+def _describe_state(snapshot: Snapshot, node_id: int) -> tuple[bool | None, str]:
+    """All that an obstacle depends on."""
+    return snapshot.is_live(node_id), snapshot.database_problem(node_id)
 
 
 def _find_returned_nodes(old: Snapshot, publication: Publication) -> set[int]:

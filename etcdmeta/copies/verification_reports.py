@@ -8,16 +8,26 @@ from collections.abc import Sequence
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified
 from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.report_turns import ReportTurn, stretch_period
 from etcdmeta.copies.verification_news import VerificationNews
 from etcdmeta.copies.verification_schedule import Cause, VerificationSchedule
 from etcdmeta.errors import EtcdMetaError, InvalidInput
-from etcdmeta.model.durations import HOUR, MINUTE
-from etcdmeta.model.verification_record import MAX_RECORDED_FINDINGS, Finding, VerifiedSpan, format_rows_and_tombstones
+from etcdmeta.model.durations import HOUR, MINUTE, SECOND
+from etcdmeta.model.liveness_reports import is_large_cluster
+from etcdmeta.model.verification_record import (
+    MAX_RECORDED_FINDINGS,
+    MAX_SPANS,
+    Finding,
+    VerifiedSpan,
+    format_rows_and_tombstones,
+)
 from etcdmeta.model.verification_results import find_current_record, summarise_times
 
 log = logging.getLogger(__name__)
 
 _REPORTS_PER_PERIOD = 24
+_SPANS_IN_LARGE_CLUSTER = 32
+"""Each `RaiseStartCount` writes the whole record again: to every cache, and into etcd's history."""
 
 
 class VerificationReports:
@@ -27,7 +37,9 @@ class VerificationReports:
         self._context = context
         self._news = news
         self._clock = context.clock
-        self._interval = max(MINUTE, min(HOUR, (period or 0) // _REPORTS_PER_PERIOD))
+        self._longest_interval = max(MINUTE, (period or 0) // _REPORTS_PER_PERIOD)
+        self._interval = min(HOUR, self._longest_interval)
+        self._turn = ReportTurn(context.node_id)
         self._unreported_since: int | None = None
         """When the first shard was verified whose time is not reported yet."""
         self._awaits_batch = False
@@ -89,9 +101,13 @@ class VerificationReports:
         if any(finding.shard_id == shard_id for finding in self._find_recorded_problems()):
             self._solved.add(shard_id)
 
-    def report_after_batch(self) -> None:
-        """Somebody may be waiting for these times, so they are reported when no shard is due for such a cause."""
-        self._awaits_batch = self._unreported_since is not None
+    def report_after_batch(self, cause: Cause) -> None:
+        """Somebody may be waiting for these times, so they are reported when no shard is due for such a cause.
+
+        In a large cluster a start is routine, because all nodes may start at once.
+        """
+        if cause is Cause.FORCED_CHANGE or not self._is_cluster_large():
+            self._awaits_batch = self._unreported_since is not None
 
     def is_due(self, next_cause: Cause | None) -> bool:
         """``next_cause``: that of the shard which is due now. None if the node is idle."""
@@ -103,10 +119,21 @@ class VerificationReports:
             return True
         if self._unreported_since is None:
             return False
+        if self._is_cluster_large():
+            return self._turn.is_due(self._context.monotonic(), self._find_turn_period())
         if next_cause is not None:
             return now - self._unreported_since >= self._interval
         record = find_current_record(self._context.store.latest(), self._context.node_id)
         return record is None or now - record.reported_at >= self._interval
+
+    def _is_cluster_large(self) -> bool:
+        return is_large_cluster(self._context.store.latest().tables.liveness)
+
+    def _find_turn_period(self) -> float:
+        """In seconds."""
+        context = self._context
+        stretched = stretch_period(context.times.size_period, len(context.store.latest().tables.liveness))
+        return min(max(self._interval / SECOND, stretched), self._longest_interval / SECOND)
 
     async def report_times(self) -> None:
         """Commits when each shard was verified, and which problems are solved, if any of that is new."""
@@ -115,7 +142,8 @@ class VerificationReports:
         snapshot, solved = self._news.snapshot, self._find_solved()
         if self._unreported_since is None and not solved:
             return
-        spans = await self._context.threads.run(_summarise_schedule, self._news.schedule)
+        limit = _SPANS_IN_LARGE_CLUSTER if self._is_cluster_large() else MAX_SPANS
+        spans = await self._context.threads.run(_summarise_schedule, self._news.schedule, limit)
         command = ReportVerified(
             node_id=self._context.node_id,
             epoch=snapshot.position.epoch,
@@ -127,6 +155,7 @@ class VerificationReports:
         if await self._try_or_wait(command):
             self._unreported_since, self._awaits_batch = None, False
             self._solved.clear()
+            self._turn.note_report(self._context.monotonic())
 
     # --- Committing
 
@@ -154,5 +183,5 @@ class VerificationReports:
         return True
 
 
-def _summarise_schedule(schedule: VerificationSchedule) -> Sequence[VerifiedSpan]:
-    return summarise_times(sorted((shard_id, own.verified_at) for shard_id, own in schedule.shards.items()))
+def _summarise_schedule(schedule: VerificationSchedule, limit: int) -> Sequence[VerifiedSpan]:
+    return summarise_times(sorted((shard_id, own.verified_at) for shard_id, own in schedule.shards.items()), limit)

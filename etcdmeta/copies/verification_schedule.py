@@ -70,7 +70,7 @@ class VerificationSchedule:
 
     def load_group(self, row: PolicyChildRow, record: Verification | None, now: int) -> None:
         """Adds a group at the start. ``record`` has the times of earlier runs."""
-        for shard in read_shards(row):
+        for shard in read_shards(row, self._node_id):
             copy = shard.copy_of(self._node_id)
             if copy is None:
                 continue
@@ -87,8 +87,9 @@ class VerificationSchedule:
 
     def update_group(self, before: PolicyChildRow | None, after: PolicyChildRow | None, now: int) -> None:
         """Follows one change of a group. None means that it does not exist."""
-        former = {shard.id: self.shards.pop(shard.id) for shard in read_shards(before) if shard.id in self.shards}
-        for shard in read_shards(after):
+        old_shards = read_shards(before, self._node_id)
+        former = {shard.id: self.shards.pop(shard.id) for shard in old_shards if shard.id in self.shards}
+        for shard in read_shards(after, self._node_id):
             copy = shard.copy_of(self._node_id)
             if copy is None:
                 continue

@@ -21,6 +21,7 @@ from etcdmeta.copies.retries import choose_pause
 from etcdmeta.copies.shard_copies import find_obstacle
 from etcdmeta.copies.sharing import OnProgress, ShareOutcome, ShareResult, Sharing
 from etcdmeta.copies.verification_news import VerificationNews
+from etcdmeta.copies.verification_progress import find_progress_period
 from etcdmeta.copies.verification_reports import VerificationReports
 from etcdmeta.copies.verification_schedule import Cause, OwnShard
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed
@@ -146,7 +147,7 @@ class Verifying(NodeJob):
             pause = max(pause, choose_pause(self._failures, first=0.01, longest=self._times.longest_commit_pause))
         self._paused_until = self._monotonic() + min(pause, self._longest_rest)
         if shared.is_noted and not shared.problem and cause in (Cause.FORCED_CHANGE, Cause.START):
-            self._reports.report_after_batch()
+            self._reports.report_after_batch(cause)
 
     def _choose_rest_per_work(self, own: OwnShard, cause: Cause) -> float:
         if cause is Cause.FORCED_CHANGE:
@@ -168,6 +169,7 @@ class Verifying(NodeJob):
         """Returns early if the request is replaced."""
         answer = _Answer.resume(record, self._news.snapshot.position.epoch)
         sent, sent_at = answer.to_command(), self._monotonic()
+        period = self._times.progress
 
         def is_replaced() -> bool:
             current = self._find_request()
@@ -175,9 +177,12 @@ class Verifying(NodeJob):
             return current is None or current.request != record.request or not is_same_epoch
 
         async def show_progress(rows: int = 0) -> None:
-            nonlocal sent, sent_at
+            nonlocal sent, sent_at, period
             answer.compared_rows += rows
-            if self._monotonic() - sent_at >= self._times.progress and (command := answer.to_command()) != sent:
+            if self._monotonic() - sent_at < period:
+                return
+            period = find_progress_period(self._context.store.latest(), self._times.progress)
+            if self._monotonic() - sent_at >= period and (command := answer.to_command()) != sent:
                 sent, sent_at = command, self._monotonic()
                 await self._reports.try_to_commit(command)
 

@@ -115,7 +115,7 @@ def test_jobs_neither_block_the_loop_nor_pass_over_all_shards_on_it(etcd_cluster
         put_shards(rig, database, other)
         wait_until(lambda: len(storage.rows) < SHARDS)
 
-        node.stop()  # A node looks for damage that only the metadata has when it starts.
+        node.stop()  # The next start has a cache file without the damage.
         put_shards(rig, database, marked | {"damage": "bad checksum", "status": "active"}, other)
         rig.make_successor(node).start()
         rig.wait_for(lambda now: any(not owner.damage for _, _, owner in now.shards_of(node_id)))

@@ -40,8 +40,9 @@ class Target(ShardTransfer):
         used = 700 + sum(self.stored.values())
         disk = DiskUsage(used_bytes=used, free_bytes=self.total - used)
         liveness = Liveness(node_id=2, instance=1, since=1, disk=disk)
-        self.place.world.commit(Put(keys.liveness(2), encode_record(liveness)))
-        self.place.nodes[2].store.wait_for(lambda now: now.disk_usage(2) == disk, TIMEOUT)
+        written = self.place.world.commit(Put(keys.liveness(2), encode_record(liveness)))
+        # A copy that this report lets continue may replace it before a waiter in another thread has seen it.
+        self.place.nodes[2].store.wait_for(lambda now: now.revision >= written.header.revision, TIMEOUT)
 
     def enlarge(self):
         self.total = 2000

@@ -25,34 +25,33 @@ def test_which_change_is_large(actual, differing, is_large):
 
 
 @pytest.mark.parametrize(
-    ("earlier_reports", "nodes", "is_large", "is_at_rest", "wait"),
+    ("earlier_reports", "is_large", "is_at_rest", "wait"),
     [
-        (1, 3, True, False, 5),
-        (1, 3, False, True, 5),
-        (1, 3, False, False, 300),
-        (1, 90, False, False, 900),
-        (50, 3, False, True, 300),
-        (50, 3, True, False, 5),
-        (95, 3, True, False, 300),
-        (95, 3, True, True, 5),
+        (1, True, False, 5),
+        (1, False, True, 5),
+        (1, False, False, 300),
+        (50, False, True, 300),
+        (50, True, False, 5),
+        (95, True, False, 300),
+        (95, True, True, 5),
     ],
 )
-def test_how_long_a_change_waits(earlier_reports, nodes, is_large, is_at_rest, wait):
+def test_how_long_a_change_waits(earlier_reports, is_large, is_at_rest, wait):
     schedule = SizeSchedule(DEFAULT_TIMES)
     for number in reversed(range(earlier_reports)):
-        assert schedule.take_turn(-5 * number, nodes, is_large=True, is_at_rest=True)
-    turns = (now for now in range(HOUR) if schedule.take_turn(now, nodes, is_large=is_large, is_at_rest=is_at_rest))
+        assert schedule.take_turn(-5 * number, is_large=True, is_at_rest=True)
+    turns = (now for now in range(HOUR) if schedule.take_turn(now, is_large=is_large, is_at_rest=is_at_rest))
     assert next(turns) == wait
 
 
-def simulate(size_at, seconds, nodes=3):
+def simulate(size_at, seconds):
     """The reported size of one shard, by the second of each report."""
     schedule, reported, reports = SizeSchedule(DEFAULT_TIMES), {}, {}
     for now in range(seconds):
         size = size_at(now)
         change = compare_sizes(reported, {1: size})
         is_at_rest = size == size_at(now - 2)
-        if change.shard_ids and schedule.take_turn(now, nodes, is_large=change.is_large, is_at_rest=is_at_rest):
+        if change.shard_ids and schedule.take_turn(now, is_large=change.is_large, is_at_rest=is_at_rest):
             reported[1] = reports[now] = size
     return reports
 
@@ -61,10 +60,9 @@ def test_faster_writes_cause_no_more_reports():
     assert simulate(lambda now: now << 10, HOUR).keys() == simulate(lambda now: now << 30, HOUR).keys()
 
 
-@pytest.mark.parametrize(("nodes", "period"), [(3, 300), (100, 1000)])
-def test_sizes_that_never_stop_jumping_cause_at_most_two_reports_a_period(nodes, period):
-    reports = simulate(lambda now: 1000 + now // 7 % 2 * now, 4 * HOUR, nodes)
-    assert len(reports) <= MAX_ALLOWANCE + 2 * 4 * HOUR / period
+def test_sizes_that_never_stop_jumping_cause_at_most_two_reports_a_period():
+    reports = simulate(lambda now: 1000 + now // 7 % 2 * now, 4 * HOUR)
+    assert len(reports) <= MAX_ALLOWANCE + 2 * 4 * HOUR / 300
 
 
 @pytest.mark.parametrize("seconds", [3, 60, 600, HOUR, 4 * HOUR])

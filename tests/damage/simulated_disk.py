@@ -31,7 +31,7 @@ class SimulatedDisk:
         return used
 
     def _statvfs(self, path):
-        if Path(path) != self._folder:
+        if not Path(path).is_relative_to(self._folder):
             return self._real(path)
         used = self._count_used()
         self.fullest = max(self.fullest, used / self.size)

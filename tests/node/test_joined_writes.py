@@ -8,6 +8,7 @@ import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from http.client import HTTPConnection
 
 import polars as pl
@@ -232,7 +233,10 @@ def test_a_burst_into_a_new_group_takes_few_merges(site, node, now, form):
 
 
 @pytest.mark.long
-def test_a_thousand_connections_get_no_refusal(site, node, now):
+def test_a_thousand_connections_get_no_refusal(site, node, now, monkeypatch):
+    # The first write is held until the last one is sent, however long that takes on a busy machine.
+    for method in ("write_async", "write_columns_async"):
+        monkeypatch.setattr(node, method, partial(getattr(node, method), timeout=TIMEOUT))
     database = create_database(site, now)
     connections = [HTTPConnection(node.config.host, timeout=TIMEOUT) for _ in range(1001)]
     with hold(site, database, now):
@@ -251,16 +255,17 @@ def test_bad_requests_leave_the_others_joined(site, node, now):
     bad = [point(now - 40 * DAY), point(now, "gone", version=1), point(2**63)]
     writes = [[bad[number % 3] if number % 5 == 0 else point(now, number)] for number in range(300)]
     writes[77] = [point(now, "x", REFUSED)]
-    answers = run_at_once(node.write_async(database, points) for points in writes)
+    answers = run_at_once(node.write_async(database, points, timeout=TIMEOUT) for points in writes)
     assert [number for number, answer in enumerate(answers) if answer] == sorted([*range(0, 300, 5), 77])
-    assert count_merges(site) < 60
+    assert count_merges(site) < 30
 
 
 @pytest.mark.usefixtures("_patience")
 def test_many_refused_writes_cost_fewer_calls_than_no_joining(site, node, now):
     database, values = create_database(site, now), [REFUSED if host % 16 == 5 else "1" for host in range(128)]
     node.storage.calls = 0
-    answers = run_at_once(node.write_async(database, [point(now, *each)]) for each in enumerate(values))
+    writes = [[point(now, host, value)] for host, value in enumerate(values)]
+    answers = run_at_once(node.write_async(database, points, timeout=TIMEOUT) for points in writes)
     assert [answer and answer.is_retryable for answer in answers] == [None if v == "1" else False for v in values]
     assert node.storage.calls < 100
 

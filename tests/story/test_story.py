@@ -183,9 +183,12 @@ def check_history(history: str) -> None:
     assert actors["plan 2"] == actors["plan 4"] == getpass.getuser() + "@" + socket.gethostname()
     copied_by = {entry["actor"] for entry in entries if entry["summary"].startswith("node 6 is now an active owner of")}
     assert copied_by == {"db-6:8088"}
-    generations = [entry["generation"] for entry in entries]
-    assert generations == sorted(generations)
-    assert set(generations) == set(range(1, generations[-1] + 1)), "each generation has an entry"
+    revisions = [entry["revision"] for entry in entries]
+    assert revisions == sorted(revisions)
+    # Only the newest 200 entries name their generation, and a slow run has more. Their numbers count all commits.
+    generation_at = {revision: number for number, revision in enumerate(sorted(set(revisions)), 1)}
+    for entry in entries[-200:]:
+        assert entry["generation"] == generation_at[entry["revision"]], "each generation has an entry"
 
 
 def expected_files(snapshot: Snapshot) -> set[tuple[int, int]]:

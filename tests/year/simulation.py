@@ -14,7 +14,7 @@ from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.model.retention import is_expired
 from etcdmeta.placement import plan_rebalance, plan_replacement
-from etcdmeta.store import committer, ledger
+from etcdmeta.store import committer, ledger_pruning
 from tests.year.cluster import DAY, HOUR, MINUTE, START, Machine, SimulatedCluster
 from tests.year.watermarks import follow_advice
 
@@ -182,7 +182,7 @@ def simulate(days, databases, seed, report=print):
     with (
         patch("etcdmeta.copies.catching_up.random", random.Random(seed)),
         patch("etcdmeta.copies.retries.random", random.Random(seed)),
-        patch.object(ledger, "MIN_KEPT_ENTRIES", 10),  # otherwise this minimum would hide the limit of the age
+        patch.object(ledger_pruning, "MIN_KEPT_ENTRIES", 10),  # otherwise this minimum would hide the limit of the age
         patch.object(committer, "LEDGER_RETENTION_NS", month * DAY * SECOND),
         closing(make_cluster(days, databases)) as cluster,
     ):

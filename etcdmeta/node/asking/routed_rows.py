@@ -54,10 +54,10 @@ class RoutedRows:
     def split_by_shard(self, policy: PolicyView) -> Iterator[RoutedRows]:
         """The rows must be those of one group. They stay together while that is missing."""
         group = policy.group_at(self.time)
-        if group is None or len(group.shards) == self._shard_count:
+        if group is None or group.shard_count == self._shard_count:
             yield self
             return
-        count = len(group.shards)
+        count = group.shard_count
         divisor = pa.scalar(count, pa.uint64())
         multiples = pc.multiply(pc.divide(self.hashes, divisor), divisor)  # Older versions of pyarrow lack `modulo`.
         remainders = pc.subtract(self.hashes, multiples).take(self.rows["series"].indices)

@@ -99,7 +99,25 @@ def join_writes(writes: Sequence[SmallWrite], policy: PolicyView | None, budget:
             by_form[write.load()].append(write)
         except Exception:  # noqa: BLE001 - only this write may meet it, when it is alone
             joined.alone.append(write)
-    unconverted: list[Sequence[SmallWrite]] = list(by_form.values())
+    for alike in by_form.values():
+        converted = _convert_alike(alike, policy, budget)
+        joined.together.extend(converted.together)
+        joined.alone.extend(converted.alone)
+    return joined
+
+
+def _convert_alike(writes: Sequence[SmallWrite], policy: PolicyView, budget: PageBudget) -> Joined:
+    """Converts writes of one form. The search for invalid ones splits the others, so it converts those again."""
+    searched = _convert_by_halving(writes, policy, budget)
+    if not searched.alone or len(searched.together) < 2:
+        return searched
+    left_alone = set(searched.alone)
+    others = _convert_by_halving([write for write in writes if write not in left_alone], policy, budget)
+    return Joined(others.together, [*searched.alone, *others.alone])
+
+
+def _convert_by_halving(writes: Sequence[SmallWrite], policy: PolicyView, budget: PageBudget) -> Joined:
+    joined, unconverted = Joined([], []), [writes]
     while unconverted:
         some = unconverted.pop()
         if (rows := _try_to_convert(some, policy, budget)) is not None:

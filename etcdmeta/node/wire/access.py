@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import ipaddress
 import ssl
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
 from aiohttp import web
 
-from etcdmeta.agent.authorization import Right, Rules, matches
+from etcdmeta.agent.authorization import Right, Rules
 from etcdmeta.agent.config import parse_host_port
 from etcdmeta.agent.tls import MutualTls, ServerCertificates
 from etcdmeta.errors import ConfigurationInvalid, PermissionDenied, Unavailable
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import NodeState
 from etcdmeta.store import MetaStore
 
 _HANDSHAKE_ROUNDS = 3
@@ -26,6 +29,7 @@ class PortAccess:
         self._certificates = certificates
         self._rules = rules
         self._store = store
+        self._member_names = MemberNames()
 
     def check(self, request: web.Request, *, is_for_nodes: bool) -> None:
         """Raises `PermissionDenied`, and `Unavailable` if the node has no metadata yet."""
@@ -55,17 +59,40 @@ class PortAccess:
         """The rules for joining say which certificates belong to nodes. Without them, the hosts of the members do."""
         if self._rules.join:
             return self._rules.allows(Right.JOIN, names)
-        hosts = {node.host.rpartition(":")[0].strip("[]") for node in self._store().latest().nodes()}
-        return any(_names_host(name, host) for name in names for host in hosts)
+        return self._member_names.has_any(names, self._store().latest())
 
 
-def _names_host(name: str, host: str) -> bool:
-    """Whether a name in a certificate stands for a host. As in TLS, a wildcard is the whole first label of a name."""
+class MemberNames:
+    """The names in certificates that stand for the hosts of the members. Follows only the nodes that have changed."""
+
+    def __init__(self) -> None:
+        self._snapshot: Snapshot | None = None
+        self._names_of_node: dict[int, tuple[str, ...]] = {}
+        self._node_counts: Counter[str] = Counter()
+
+    def has_any(self, names: Sequence[str], snapshot: Snapshot) -> bool:
+        self._follow(snapshot)
+        return any(self._node_counts[name.lower()] > 0 for name in names)
+
+    def _follow(self, snapshot: Snapshot) -> None:
+        nodes = snapshot.tables.nodes
+        changed = list(nodes) if self._snapshot is None else nodes.keys_that_differ(self._snapshot.tables.nodes)
+        for node_id in changed:
+            self._node_counts.subtract(self._names_of_node.pop(node_id, ()))
+            node = snapshot.find_node(node_id)
+            if node is not None and node.state != NodeState.REMOVED:
+                self._names_of_node[node_id] = _names_for_host(node.host.rpartition(":")[0].strip("[]"))
+                self._node_counts.update(self._names_of_node[node_id])
+        self._snapshot = snapshot
+
+
+def _names_for_host(host: str) -> tuple[str, ...]:
+    """The names that stand for a host, in lower case. As in TLS, a wildcard is the whole first label of a name."""
     with suppress(ValueError):
-        return name == str(ipaddress.ip_address(host))
-    domain = name.removeprefix("*.")
-    is_wildcard = domain != name and "." in domain and "*" not in domain
-    return matches(name, host) if is_wildcard else name.lower() == host.lower()
+        return (str(ipaddress.ip_address(host)),)
+    name = host.lower()
+    label, _, domain = name.partition(".")
+    return (name, f"*.{domain}") if label and "." in domain else (name,)
 
 
 def _find_names(connection: ssl.SSLObject) -> list[str]:

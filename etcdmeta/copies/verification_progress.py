@@ -1,0 +1,21 @@
+"""How often a node reports its progress with a request to verify. The node and the operator follow the same rule."""
+
+from __future__ import annotations
+
+from etcdmeta.copies.report_turns import stretch_period
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.records.pb import records_pb2 as pb
+
+
+def find_progress_period(snapshot: Snapshot, shortest: float) -> float:
+    """In seconds. It grows with the nodes that work on a request, so that their commits together do not."""
+    tables = snapshot.tables
+    records = (value for node_id, (value, *_) in tables.verifications.items() if node_id in tables.liveness)
+    return stretch_period(shortest, sum(map(_has_open_request, records)))
+
+
+def _has_open_request(value: bytes) -> bool:
+    """Builds no model, because a request can list thousands of shards."""
+    record = pb.Verification.FromString(value)
+    is_answered = record.answer.request == record.request and record.answer.is_finished
+    return bool(record.request) and not is_answered

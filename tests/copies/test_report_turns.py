@@ -1,0 +1,198 @@
+"""In a large cluster, what all nodes have to report at once is spread over a period."""
+
+import asyncio
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import pytest
+
+from etcdmeta.admin import leftovers, verification
+from etcdmeta.commands.cluster import RaiseLedgerFloor
+from etcdmeta.commands.sizes import ReportSizes
+from etcdmeta.copies import verification_reports, verifying
+from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.report_turns import ReportTurn, stretch_period
+from etcdmeta.copies.start_count import StartCount
+from etcdmeta.copies.times import DEFAULT_TIMES
+from etcdmeta.copies.verification_progress import find_progress_period
+from etcdmeta.model.entities import Liveness
+from etcdmeta.model.verification_record import Verification, VerificationAnswer
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
+from etcdmeta.records.transaction import Put
+from tests.copies.test_size_reporting import Disk
+from tests.copies.test_verifying import hold, verified_at, verify
+from tests.model.snapshots import SnapshotBuilder
+from tests.rigs.parts import sharing_rig
+from tests.rigs.waiting import wait_until
+from tests.store.worlds import etcd_world
+
+
+def list_reports(node_id, nodes, seconds, has_news):
+    turn, period, reports = ReportTurn(node_id), stretch_period(DEFAULT_TIMES.size_period, nodes), []
+    for now in range(0, seconds, 10):
+        if has_news(reports) and turn.is_due(now, period):
+            turn.note_report(now)
+            reports.append(now)
+    return reports
+
+
+@pytest.mark.parametrize("nodes", [21, 100, 300])
+def test_a_common_event_causes_few_reports_in_each_minute_and_all_within_a_period(nodes):
+    period = max(300, 10 * nodes)
+    reports = [now for i in range(1, nodes + 1) for now in list_reports(i, nodes, period + 10, lambda done: not done)]
+    assert len(reports) == nodes
+    assert max(Counter(now // 60 for now in reports).values()) <= 8
+
+
+def test_a_busy_node_reports_once_in_a_period():
+    assert list_reports(1, 1000, 30_000, lambda _: True) == [6190, 16_190, 26_190]
+
+
+def test_a_failure_of_other_nodes_brings_no_turn_forward():
+    turn = ReportTurn(1)
+    assert not turn.is_due(0, 10_000)
+    assert not turn.is_due(6000, 5000)
+
+
+@pytest.fixture
+def cluster(etcd_cluster, etcd_prefix, tmp_path):
+    """Two real nodes among 21 live ones."""
+    with sharing_rig(etcd_world(etcd_cluster, etcd_prefix), tmp_path) as rig:
+        records = [Liveness(node_id=i, instance=1, since=1, host=f"n{i}:1") for i in range(101, 122)]
+        rig.world.commit(*(Put(keys.liveness(each.node_id), encode_record(each)) for each in records))
+        rig.store.wait_for(lambda now: len(now.tables.liveness) == 21)
+        yield rig
+
+
+class Turns:
+    """Holds back all turns until ``are_due``, and counts how often the nodes have asked."""
+
+    def __init__(self, monkeypatch):
+        self.are_due, self.refused = False, 0
+        monkeypatch.setattr(ReportTurn, "is_due", self._is_due)
+
+    def _is_due(self, _now, _period):
+        self.refused += not self.are_due
+        return self.are_due
+
+    def wait_for_refusals(self):
+        enough = self.refused + 3
+        wait_until(lambda: self.refused >= enough)
+
+
+@pytest.fixture
+def turns(monkeypatch):
+    return Turns(monkeypatch)
+
+
+def test_sizes_wait_for_the_turn_which_also_corrects_a_repeated_report(cluster, turns, monkeypatch):
+    shard, node = cluster.create_shard(), cluster.nodes[1]
+    monkeypatch.setattr(type(node), "can_measure_shards", True)
+    disk = Disk(node, {shard: 100})
+    turns.wait_for_refusals()
+    assert cluster.store.latest().copy_sizes(1) == {}
+    turns.are_due = True
+    disk.wait_for_report({shard: 100})
+    epoch = cluster.store.latest().position.epoch
+    cluster.store.execute(ReportSizes(node_id=1, epoch=epoch, pages=(0,), shards=(shard, 99), sizes=(1, 1)))
+    disk.wait_for_report({shard: 100})
+
+
+def test_the_verification_after_a_start_is_reported_at_the_turn(cluster, turns, monkeypatch):
+    monkeypatch.setattr(verification_reports, "_SPANS_IN_LARGE_CLUSTER", 1)
+    shard, other = cluster.create_shard(), cluster.create_shard(1)
+    one, _ = cluster.start()
+    wait_until(lambda: {shard, other} <= set(one.shared))
+    turns.wait_for_refusals()
+    assert cluster.store.history(commands=["report verified"]) == []
+    turns.are_due = True
+    cluster.store.wait_for(lambda now: verified_at(now, shard) and verified_at(now, other))
+    assert len(one.record().verified) == 1
+
+
+def test_nodes_that_start_together_raise_their_counts_apart(cluster):
+    async def start(node):
+        context = JobContext(cluster.store, node.id, node, gate=node.gate)
+        return round((await StartCount(context, node.gate).step()).seconds)
+
+    assert [asyncio.run(start(node)) for node in cluster.nodes.values()] == [185, 71]
+
+
+def test_leftovers_of_a_deleted_group_wait_for_the_turn_but_moved_ones_do_not(cluster, turns):
+    store, node = cluster.store, cluster.nodes[1]
+    expired, moved = cluster.create_shard(2), cluster.create_shard(1)
+    node.points = {expired: {1}, moved: {1}}
+    node.start(can_share=False, look_every=0.02)
+    store.delete_shard_group(store.latest().group_of_shard(expired).id)
+    turns.wait_for_refusals()
+    assert store.latest().leftovers(1) is None
+    store.remove_owner(moved, 1, force=True, reason="test")
+    store.wait_for(lambda now: (record := now.leftovers(1)) and record.shard_ids == {expired, moved})
+    store.drop_database("d")  # both are listed, so only their times change
+    turns.wait_for_refusals()
+
+
+def test_a_node_reads_the_whole_ledger_only_at_its_turn(cluster, turns, monkeypatch):
+    store, node, shard = cluster.store, cluster.nodes[1], cluster.create_shard()
+    node.points = {shard: {1}}
+    store.remove_owner(shard, 1, force=True, reason="test")
+    store.execute(RaiseLedgerFloor(floor=1))
+    reads = []
+    monkeypatch.setattr(type(store), "history", lambda *_, **options: reads.append(options) or [])
+    node.start(can_share=False, look_every=0.02)
+    turns.wait_for_refusals()
+    assert reads == []
+    turns.are_due = True
+    store.wait_for(lambda now: now.leftovers(1))
+    assert len(reads) == 1
+
+
+def test_dropped_shards_are_listed_at_a_turn_for_which_the_node_wakes(cluster, monkeypatch):
+    store, node, shard = cluster.store, cluster.nodes[1], cluster.create_shard()
+    node.points = {shard: {1}}
+    store.drop_database("d")
+    answers, is_due = [], ReportTurn.is_due
+
+    def note_answer(turn, now, period):
+        answers.append(is_due(turn, now, period))
+        return answers[-1]
+
+    monkeypatch.setattr(ReportTurn, "is_due", note_answer)
+    node.start(can_share=False, look_every=3600)
+    store.wait_for(lambda now: now.leftovers(1))
+    assert (answers[0], answers[-1]) == (False, True)
+    monkeypatch.setattr(leftovers, "PATIENCE_SECONDS", 0)
+    assert "take turns for up to 5 s" in leftovers.prepare_file_deletion(store).warnings[-1]
+
+
+@pytest.mark.parametrize(("working", "period"), [(0, 5), (30, 5), (60, 10), (300, 50)])
+def test_the_period_of_progress_grows_only_with_the_live_nodes_that_work_on_a_request(working, period):
+    finished = VerificationAnswer(request=1, is_finished=True)
+    builder = SnapshotBuilder()
+    for node_id in range(1, 401):
+        is_down = node_id > 350
+        request = 2 if node_id <= working or is_down else 1
+        builder.put(keys.verification(node_id), Verification(node_id=node_id, request=request, answer=finished))
+        if not is_down:
+            builder.put(keys.liveness(node_id), Liveness(node_id=node_id, instance=1, since=1))
+    assert find_progress_period(builder.build(), 5.0) == period
+
+
+def test_a_node_holds_its_progress_back_and_the_operator_waits_for_it(cluster, monkeypatch):
+    shard, node = cluster.create_shard(), cluster.nodes[1]
+    node_asks, operator_asks = mock.Mock(return_value=3600.0), mock.Mock(return_value=3600.0)
+    monkeypatch.setattr(verifying, "find_progress_period", node_asks)
+    monkeypatch.setattr(verification, "find_progress_period", operator_asks)
+    released = hold(node, shard)
+    cluster.start(verify_every=None)
+    with ThreadPoolExecutor() as pool:
+        result = pool.submit(verify, cluster, [shard], patience=1e-9)
+        try:
+            wait_until(lambda: result.done() or (node_asks.called and operator_asks.call_count > 1))
+        finally:
+            released.set()
+        assert result.result().is_complete
+    answers = cluster.store.history(commands=["answer verification"])
+    assert sorted(entry.result["node_id"] for entry in answers) == [1, 2]
