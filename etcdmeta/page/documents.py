@@ -10,15 +10,17 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from etcdmeta.agent.sources import PEERS_ENDPOINT
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.health import DAMAGED, Health, HealthSummary
+from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.outages import NO_MAJORITY
+from etcdmeta.model.shard_index import nodes_of
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth, count_nodes
@@ -31,7 +33,7 @@ from etcdmeta.report.health_listing import EtcdMemberItem, make_member_item
 from etcdmeta.report.history import make_history_listing
 from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import Listing, SnapshotInfo, make_envelope
-from etcdmeta.report.nodes import make_node_listing
+from etcdmeta.report.nodes import has_slow_reports, make_node_listing
 from etcdmeta.report.plan_view import describe_plan, make_plan_listing
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.shard_explain import explain_from_store, make_explanation_listing
@@ -56,6 +58,7 @@ from etcdmeta.report.text import list_some
 from etcdmeta.report.troubles import find_health_troubles
 from etcdmeta.report.verdicts import Trouble, TroubleKind, judge, list_reasons, list_steps, list_warnings
 from etcdmeta.store import MetaStore
+from etcdmeta.store.history import HistoryFilter, read_last_commits
 from etcdmeta.store.metastore import read_member_statuses
 
 MAX_LISTED = 10
@@ -121,8 +124,9 @@ def read_sizes(store: MetaStore) -> dict[str, Document]:
     by_size = view.statuses.largest_first()
     sizes = by_size.sizes()
     largest = make_status_listing(view, by_size[: min(MAX_LISTED, len(sizes))] if sizes else [])
+    nodes = make_node_listing(snapshot, snapshot.nodes())
     listings: dict[str, Listing[Any]] = {
-        "nodes": make_node_listing(snapshot, snapshot.nodes()),
+        "nodes": replace(nodes, summary={"slowReports": True}) if has_slow_reports(snapshot) else nodes,
         "databases": make_database_listing(snapshot.databases()),
         "largest": replace(largest, summary=size_json(by_size.total_size())),
     }
@@ -177,8 +181,13 @@ def read_members(store: MetaStore, *, are_agents: bool) -> tuple[dict[str, Docum
 
 def read_history(store: MetaStore) -> dict[str, Document]:
     """Return the document ``history``: the last operations, newest first. Raises `Unavailable`."""
-    info = SnapshotInfo.of(store.snapshot(), store.freshness().age)
-    operations = store.history(limit=MAX_LISTED, with_sizes=False)
+    snapshot = store.snapshot()
+    info = SnapshotInfo.of(snapshot, store.freshness().age)
+    if is_large_cluster(snapshot.tables.liveness):  # Its ledger is long, and grows every second.
+        deadline, wanted = store.internal.deadline(None), HistoryFilter(with_sizes=False)
+        operations = read_last_commits(store.strategy, store.keyspace, snapshot, MAX_LISTED, deadline, wanted)
+    else:
+        operations = store.history(limit=MAX_LISTED, with_sizes=False)
     return {"history": Document.of(make_history_listing(operations[::-1]), info)}
 
 
@@ -214,7 +223,7 @@ def _summarise(view: StatusView, of_health: Sequence[Trouble], cluster: str, fla
     if view.summary.verdict is Health.UNKNOWN:
         known = evaluate_shards(view.snapshot, view.snapshot_info, ShardFilter(), now=view.now)
     verdict, advice = view.summary.verdict, view.advise()
-    causes = [*view.describe_causes(), _describe_cause(view.summary, problems)]
+    of_verdict, causes = _describe_cause(view.summary, problems), view.describe_causes()
     if not view.problem:  # Otherwise the verdict is unknown, and the document `members` has the reason.
         of_shards = find_status_troubles(view)
         verdict = judge([*of_shards, *of_health])
@@ -225,6 +234,9 @@ def _summarise(view: StatusView, of_health: Sequence[Trouble], cluster: str, fla
         if other_causes or (is_node_down and view.summary.verdict is Health.OK):
             advice.insert(0, Advice("etcdmeta health", "shows what to do"))
         advice += _name_damaged_nodes(problems)
+    # Many nodes have many troubles at once, which must not hide the shards that are unavailable.
+    is_urgent = view.summary.verdict is Health.UNAVAILABLE
+    causes = [of_verdict, *causes] if is_urgent else [*causes, of_verdict]
     summary = {
         **listing.summary,
         "verdict": verdict,
@@ -284,22 +296,30 @@ def _describe_cause(summary: HealthSummary, problems: list[ShardProblem]) -> str
     return " · ".join(parts)
 
 
+class _MapFacts(NamedTuple):
+    """What the map shows of a shard. ``node_ids`` and ``conditions`` are those of its owners."""
+
+    health: Health
+    node_ids: Sequence[int]
+    conditions: Sequence[str]
+
+
 def _map_policies(view: StatusView) -> Iterator[PolicyMapItem]:
-    cohorts = view.statuses.cohorts
-    conditions = [[(str(owner.node_id), owner.condition) for owner in cohort.first.owners] for cohort in cohorts]
     for database, policy in sorted(view.statuses.count_by_policy()):
-        shards = sorted(
-            (-age, shard_id, number)
-            for number, cohort in enumerate(cohorts)
-            for age, _, shard_id in cohort.members.get((database, policy), ())
-        )
+        shards = []
+        for first, patterns in view.statuses.patterns_by_kind((database, policy)):
+            conditions = [owner.condition for owner in first.owners]
+            for pattern, refs in patterns.items():
+                facts = _MapFacts(first.health, nodes_of(pattern), conditions)
+                shards += [(-age, shard_id, facts) for age, _, shard_id in refs]
+        shards.sort()
         ids = [shard_id for _, shard_id, _ in shards]
         health: dict[str, list[int]] = defaultdict(list)
-        owners: dict[str, dict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
-        for position, (_, _, number) in enumerate(shards):
-            health[cohorts[number].first.health].append(position)
-            for node, condition in conditions[number]:
-                owners[node][condition].append(position)
+        owners: dict[int, dict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
+        for position, (_, _, facts) in enumerate(shards):
+            health[facts.health].append(position)
+            for node_id, condition in zip(facts.node_ids, facts.conditions, strict=True):
+                owners[node_id][condition].append(position)
         health.pop(Health.OK, None)
         sizes = Counter(start for start, _, _ in shards)
         yield PolicyMapItem(
@@ -307,7 +327,7 @@ def _map_policies(view: StatusView) -> Iterator[PolicyMapItem]:
             policy=policy,
             shard_ids=ids,
             health=health,
-            owners=owners,
+            owners={str(node_id): positions for node_id, positions in owners.items()},
             starts=list(sizes),
             sizes=list(sizes.values()),
         )

@@ -6,6 +6,7 @@
 export const HEALTH_MARKS = { ok: "✓", surplus: "+", orphan: "⊘", degraded: "!", unknown: "?", unavailable: "✖" };
 const HEALTHS = Object.keys(HEALTH_MARKS);
 const MIN_TROUBLE_PIXELS = 2;
+const MAX_COMPARED_NODES = 60; // with more, a node's share of a cell is too thin to see, so its own shards fill the cell
 
 const sum = (numbers) => numbers.reduce((a, b) => a + b, 0);
 export const isCalm = (state) => state === "ok" || state === "active";
@@ -68,8 +69,10 @@ export function countShards(everything, nodeIds, legend, only, maxColumns) {
   const all = healthRow(placed);
   const marks = legend.map(({ condition, mark }) => [condition, mark]);
   const withRemoved = new Set([...nodeIds, ...placed.flatMap(({ owners }) => Object.keys(owners))]);
-  const nodes = [...withRemoved].map((node) =>
-    ({ node, ...row(placed, marks, ({ owners }) => owners[node]), wholes: all.wholes }));
+  const nodes = [...withRemoved].map((node) => {
+    const own = row(placed, marks, ({ owners }) => owners[node]);
+    return { node, ...own, wholes: nodeIds.length > MAX_COMPARED_NODES ? own.wholes : all.wholes };
+  });
   return {
     columns,
     all,

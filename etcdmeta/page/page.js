@@ -5,8 +5,10 @@ import { HEALTH_MARKS, colourOf, countShards, isCalm, readPolicies, rowPainter, 
 const SILENCE_MS = 10_000; // the agent sends a ping every 2 s
 const RECONNECT_MS = 2_000;
 const MANY_NODES = 12;
+const MAX_CARDS = 60; // with more nodes, only the worst get a card
 const MAX_COPIES_PER_NODE = 3;
 const MAX_POLICIES = 6;
+const MAX_ZONES = 6;
 const MAX_NEIGHBOURS = 60;
 const EVENTS = ["summary", "nodes", "databases", "largest", "copies", "map", "plans", "history", "members", "disks"];
 const WATERMARKS = { "above-low": "above the low watermark", "above-high": "above the high watermark" };
@@ -122,16 +124,54 @@ function showNodes() {
   const owners = documents.copies.items.flatMap(({ shardId, owners }) => owners.map((owner) => ({ shardId, ...owner })));
   const copies = groupBy(owners.filter(({ status }) => status === "copying"), ({ nodeId }) => nodeId);
   const conditions = [...groupBy(nodes, (node) => node.condition)].map(([name, group]) => [name, group.length]);
-  $("nodes").classList.toggle("many", nodes.length > MANY_NODES);
   show("node-counts", joined(counted(conditions)) || "none yet");
   $("sort-nodes").hidden = !hasSizes();
-  const groups = hasSizes() && isPressed("sort-nodes")
-    ? [["All zones", largestFirst(nodes)]]
-    : zones().map(([zone, members]) => [zone ? `Zone ${zone}` : "No zone", members]);
+  const isSorted = hasSizes() && isPressed("sort-nodes");
+  const isLong = nodes.length > MAX_CARDS;
+  const byZone = zones().map(([zone, members]) => [zone ? `Zone ${zone}` : "No zone", members]);
+  let groups = isSorted ? [["All zones", largestFirst(nodes)]] : byZone;
+  if (isLong && !isPressed("all-nodes")) {
+    const ordered = isSorted ? largestFirst(nodes) : worstNodesFirst(nodes, copies);
+    groups = [[`The ${isSorted ? "largest" : "worst"} ${MANY_NODES}`, ordered.slice(0, MANY_NODES)]];
+  }
+  $("nodes").classList.toggle("many", groups.flatMap(([, members]) => members).length > MANY_NODES);
+  $("all-nodes").hidden = !isLong;
+  $("all-nodes").textContent = `List all ${number(nodes.length)}`;
+  show("node-overview",
+    isLong && byZone.slice(0, MAX_ZONES).map(([title, members]) => countNodes(byZone.length > 1 && title, members, copies)),
+    isLong && byZone.length > MAX_ZONES &&
+      countNodes(count(byZone.length - MAX_ZONES, "more zone"), byZone.slice(MAX_ZONES).flatMap(([, members]) => members), copies),
+    documents.nodes.summary.slowReports && note("Rates, sizes and the figures of disks can be minutes old, or older."),
+  );
   show("nodes", groups.map(([title, members]) => element("div", {},
     element("h3", {}, title),
     element("ul", {}, members.map((node) => nodeCard(node, copies.get(node.id) ?? []))),
   )));
+}
+
+/** What can be unusual about a node, the worst first: [words, state for the colour, test]. */
+const NODE_TROUBLES = [
+  ["down", "down", (node) => node.condition === "down" && !node.maintenanceUntil],
+  ["with a storage problem", "failed", (node) => node.storageProblems?.length],
+  ["with damage", "damaged", (node) => node.damagedShards],
+  [WATERMARKS["above-high"], "above-high", (node) => node.diskLevel === "above-high"],
+  ["flapping", "flapping", (node) => node.flapping],
+  ["busy", "busy", (node) => node.busy],
+  ["in maintenance", "unknown", (node) => node.maintenanceUntil],
+  ...["draining", "removing", "joining", "unknown"].map((name) => [name, name, (node) => node.condition === name]),
+  ["copying", "copying", (node, copies) => copies.has(node.id)],
+  ["without trouble", "live", () => true],
+];
+const rankOf = (node, copies) => NODE_TROUBLES.findIndex(([, , test]) => test(node, copies));
+const groupByRank = (nodes, copies) => [...groupBy(nodes, (node) => rankOf(node, copies))].sort(([a], [b]) => a - b);
+const worstNodesFirst = (nodes, copies) => groupByRank(nodes, copies).flatMap(([, members]) => members);
+
+/** A line that counts each node once, by its worst trouble. */
+function countNodes(title, nodes, copies) {
+  return element("p", { className: "links" }, title && bold(title), groupByRank(nodes, copies).map(([rank, members]) => {
+    const [words, state] = NODE_TROUBLES[rank];
+    return coloured(state, `${number(members.length)} ${words}`);
+  }));
 }
 
 /** The worst fact about a node, which gives it its colour. */
@@ -277,7 +317,7 @@ function showMap() {
   const rows = present([listed.length > 1 && map.all, listed, worstNodes]);
   const hidden = present([
     listed.length < worstFirst.length && `${worstFirst.length} policies`,
-    worstNodes.length < map.nodes.length && `${map.nodes.length} nodes`,
+    worstNodes.length < map.nodes.length && count(map.nodes.length, "node"),
   ]);
   const paint = rowPainter(width, Math.round(Math.min(2.6 * rem, Math.max(1.7 * rem, (0.36 * innerHeight) / rows.length))));
   const focused = document.activeElement.closest("#map button")?.value;

@@ -149,7 +149,7 @@ class _Api:
         )
         self._map = _SharedReading(lambda: read_map(agent.store), self._state_version, _make_throttle(4))
         self._sizes = _SharedReading(lambda: read_sizes(agent.store), self._state_version, _make_throttle(4))
-        # The history and each explanation read the whole ledger from etcd.
+        # The history and each explanation can read the whole ledger from etcd.
         self._history = _SharedReading(lambda: read_history(agent.store), self._history_version, _make_throttle(19))
         self._members = _SharedReading(
             self._read_members, lambda: time.monotonic() // MEMBERS_SECONDS, _make_throttle(1)

@@ -9,7 +9,7 @@ later ones. They point to `health` only while the data is not current, and it po
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from etcdmeta.model.snapshot import Snapshot
@@ -32,6 +32,17 @@ AFTER_RESTORE = (
     Advice("etcdmeta cluster recover --dry-run", "shows what the agents still have"),
     Advice("etcdmeta cluster accept-restore", "gives up the lost changes"),
 )
+LIST_NODES = Advice("etcdmeta node list", "shows them all")
+MAX_NODES_IN_COMMAND = 10
+"""With more ids, a command may not fit on one line."""
+
+
+def show_nodes(node_ids: Sequence[int], remark: str = "") -> list[Advice]:
+    """The step that shows these nodes. Of many it shows the first, and a second step lists them all."""
+    if len(node_ids) <= MAX_NODES_IN_COMMAND:
+        return [Advice(f"etcdmeta node show {' '.join(map(str, node_ids))}", remark)]
+    others = f"likewise for {len(node_ids) - 1:,} more"
+    return [Advice(f"etcdmeta node show {node_ids[0]}", f"{remark}; {others}" if remark else others), LIST_NODES]
 
 
 def without_repeats(advice: Iterable[Advice]) -> list[Advice]:

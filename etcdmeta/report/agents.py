@@ -12,7 +12,7 @@ from pydantic import BeforeValidator, Field, PlainSerializer
 from etcdmeta.model.times import format_time
 from etcdmeta.report.items import NULL_IF_EMPTY, Item, OptionalId, OptionalText, OptionalTime
 from etcdmeta.report.listing import RED, Column, Listing, problem_column
-from etcdmeta.report.text import format_age, format_time_to_second, list_some
+from etcdmeta.report.text import MAX_NAMED, format_age, format_time_to_second, list_some
 
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Snapshot
@@ -128,6 +128,15 @@ def find_dead_agents(snapshot: Snapshot) -> list[AgentItem]:
     return items
 
 
+def warn_of_down_databases(snapshot: Snapshot) -> list[str]:
+    """A warning for each agent whose database is down. Many share one."""
+    reports = snapshot.down_databases()
+    if len(reports) <= MAX_NAMED:
+        return [f"the database of n{report.node_id} is down: {report.database_problem}" for report in reports]
+    names = list_some([f"n{report.node_id}" for report in reports])
+    return [f"the databases of {names} are down; `etcdmeta node list` shows them all"]
+
+
 def make_agent_listing(
     items: list[AgentItem], cluster_id: int | None = None, *, hide_outage: bool = False
 ) -> Listing[AgentItem]:
@@ -146,7 +155,7 @@ def make_agent_listing(
             Column("NODE", lambda item: item.node_id and f"n{item.node_id}", right=True),
             Column("ADDRESS", lambda item: item.address or "?"),
             *cluster,
-            Column("STATE", _format_state, style=lambda item: "" if item.state == "live" else RED),
+            Column("STATE", format_agent_state, style=lambda item: "" if item.state == "live" else RED),
             Column("GENERATION", lambda item: item.generation, right=True, drop_priority=1),
             Column("AGE", lambda item: None if item.age_seconds is None else format_age(item.age_seconds), right=True),
             Column("SOURCE", _format_source, drop_priority=2, instead=Column("SOURCE", lambda item: item.source)),
@@ -176,7 +185,7 @@ def _lacks_only_etcd(item: AgentItem) -> bool:
     return item.state == "stale" and not has_other_trouble
 
 
-def _format_state(item: AgentItem) -> str:
+def format_agent_state(item: AgentItem) -> str:
     return item.state or ("-" if item.answers else "unreachable")
 
 

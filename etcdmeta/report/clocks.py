@@ -8,7 +8,7 @@ from etcdmeta.model.clocks import ClockOffset
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.health import format_seconds
 from etcdmeta.report.items import Id, Item
-from etcdmeta.report.text import list_some
+from etcdmeta.report.text import MAX_NAMED, list_some
 
 
 class ClockOffsetItem(Item):
@@ -30,6 +30,18 @@ def make_clock_items(offsets: Sequence[ClockOffset]) -> list[ClockOffsetItem]:
         )
         for each in offsets
     ]
+
+
+def describe_clocks(clocks: Sequence[ClockOffset]) -> list[str]:
+    """A warning for each clock. Many share one, which names the worst first."""
+    if len(clocks) <= MAX_NAMED:
+        return list(map(describe_clock, clocks))
+    worst_first = sorted(clocks, key=lambda clock: -abs(clock.offset))
+    names = list_some([f"n{clock.node_id}" for clock in worst_first])
+    fact = f"the clocks of {names} differ by up to {format_seconds(abs(worst_first[0].offset) / SECOND)}"
+    if not all(clock.is_corrected for clock in clocks):
+        fact += ", so overwrites can be ignored"
+    return [f"{fact}: synchronise them; `etcdmeta health -o json` lists them all"]
 
 
 def describe_clock(clock: ClockOffset) -> str:

@@ -62,7 +62,7 @@ class NodeCounts:
 
     def describe(self) -> list[str]:
         """``2 of 3 nodes live``, ``n2 in maintenance``."""
-        facts = [f"{self.live} of {self.reporting} nodes live"] if self.reporting else []
+        facts = [f"{self.live:,} of {self.reporting:,} nodes live"] if self.reporting else []
         return [*facts, f"{name_node_ids(self.in_maintenance)} in maintenance"] if self.in_maintenance else facts
 
     @property

@@ -15,7 +15,7 @@ from etcdmeta.model.other_etcd import MOVE_STEPS, find_etcd_split
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
-from etcdmeta.report.advice import Advice, find_target_nodes
+from etcdmeta.report.advice import MAX_NODES_IN_COMMAND, Advice, find_target_nodes, show_nodes
 from etcdmeta.report.data_loss_advice import force_best_copy
 
 
@@ -26,10 +26,11 @@ def advise_on_down_nodes(snapshot: Snapshot, node_ids: Sequence[int], now: int, 
     """
     advice = [_start_node(snapshot, snapshot.node(node_id), now) for node_id in node_ids[:max_nodes]]
     if not _find_nodes_elsewhere(snapshot).issuperset(node_ids):
-        remark = f"if {'one' if node_ids[1:] else 'it'} was rebuilt, or is gone for good"
-        if more := len(node_ids) - len(advice):
+        shows_several = 1 < len(node_ids) <= MAX_NODES_IN_COMMAND
+        remark = f"if {'one' if shows_several else 'it'} was rebuilt, or is gone for good"
+        if shows_several and (more := len(node_ids) - len(advice)):
             remark = f"{more} more down; or {remark}"
-        advice.append(Advice(f"etcdmeta node show {' '.join(map(str, node_ids))}", remark))
+        advice += show_nodes(node_ids, remark)
     return advice
 
 
@@ -116,7 +117,7 @@ def advise_on_flapping(snapshot: Snapshot, node_ids: Sequence[int]) -> list[Advi
             f"{format_seconds(FLAPPING_WINDOW / SECOND)}: its agent's log says why. Without another interruption, "
             f"this clears at {format_time(-(-end // SECOND) * SECOND)}."
         ),
-        Advice(f"etcdmeta node show {' '.join(str(report.node_id) for report in reports)}"),
+        *show_nodes([report.node_id for report in reports]),
     ]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
 from itertools import starmap
 from typing import TYPE_CHECKING
@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING
 from etcdmeta.model.damaged_copies import count_damaged_copies
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, Node
-from etcdmeta.model.epochs import generations_behind, is_report_pending
+from etcdmeta.model.epochs import generations_behind, is_generation_unreported
 from etcdmeta.model.health import NodeCondition, condition_of
 from etcdmeta.model.labels import show_label
+from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.load import is_busy
 from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import Snapshot
@@ -40,8 +41,8 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``downSince``: when an agent first saw the node down; null if it is live, or if no agent has seen it.
     - ``owners``: number of shards in live groups that the node owns.
     - ``generation``: what the node last reported; ``lag``: how many generations that is behind this output, or null
-      if a restore lies between the two. With more than 20 agents, it is also null while a node whose cache is up to
-      date waits for its turn to report.
+      if a restore lies between the two. With more than 20 agents, a node whose cache is up to date does not report
+      each new generation. Then ``generation`` is only a lower bound, and ``lag`` is null.
     - ``cacheAgeSeconds``: age of the data in the node's cache; null if it was never up to date.
     - ``schemaVersion``: the newest version of the stored format that the node's agent supports.
     - ``interruptions``: how often the node lost its lease or was restarted in the last 10 minutes; from 3 on, it is
@@ -62,7 +63,8 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
       if the node does not report it.
 
     What only the node itself can report is null while its agent does not run. Without etcd, ``lag`` and
-    ``cacheAgeSeconds`` are null.
+    ``cacheAgeSeconds`` are null. With more than 20 agents, the rates and the figures of the disk can be minutes old;
+    ``busy`` and ``diskLevel`` are current.
     """
 
     id: Id
@@ -114,12 +116,56 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
     now, owners = time.time_ns(), snapshot.owner_counts()
     damaged = count_damaged_copies(snapshot)
     items = [make_node_item(snapshot, node, now, owners.get(node.id, 0), damaged[node.id]) for node in nodes]
+    listed = {item.id for item in items}
+    busy = [node for node in list_busy_nodes(snapshot) if node.node_id in listed]
+    return Listing(
+        NodeItem,
+        items if is_current else [NodeItem.of(item, lag=None, cache_age_seconds=None) for item in items],
+        columns=_make_columns(snapshot, items, now, is_current=is_current),
+        name=lambda item: str(item.id),
+        csv_cells={"storageProblems": lambda item: ",".join(found.kind for found in item.storage_problems or ())},
+        warnings=warn_of_busy_nodes(busy) if is_current else (),
+    )
+
+
+def _make_columns(
+    snapshot: Snapshot, items: Sequence[NodeItem], now: int, *, is_current: bool
+) -> tuple[Column[NodeItem], ...]:
+    def format_lag(item: NodeItem) -> str:
+        return _format_lag(snapshot, item) if is_current else or_unknown(item.lag)
+
     # On a narrow terminal, a column that says the same about all nodes can be left out.
     labels_priority = 0 if any(item.labels for item in items) else 1
+    weight_priority = 0 if any(item.weight != 1 for item in items) else 5
+    disk_priority = 0 if any(item.disk_level for item in items) else 4
+    lacks_sizes = not snapshot.tables.sizes
+    lacks_rates = all(item.points_written_per_second is None for item in items)
+    # A lag comes and goes with each commit, and must not displace the rate. Among equals, the left column goes first.
+    lag_priority = 0 if lacks_rates and any(item.lag for item in items) else 1
+    return (
+        Column("NODE", lambda item: f"n{item.id}", right=True),
+        _make_state_column(snapshot, now),
+        Column("SINCE", format_since, drop_priority=1),
+        Column("HOST", lambda item: item.host),
+        Column("LABELS", _format_labels, drop_priority=labels_priority),
+        Column("SHARDS", lambda item: item.owners, right=True),
+        Column("GENERATION", lambda item: format_generation(snapshot, item), right=True, drop_priority=2),
+        Column("LAG", format_lag, right=True, drop_priority=lag_priority),
+        Column("VERSION", lambda item: item.version or "?", drop_priority=3),
+        Column("WEIGHT", lambda item: f"{item.weight:g}", right=True, drop_priority=weight_priority),
+        Column("DISK", _format_disk, style=_disk_colour, drop_priority=disk_priority),
+        Column("ADDRESS", lambda item: item.agent_address or "?", wide=True),
+        Column("INSTANCE", lambda item: "?" if item.instance is None else f"{item.instance:016x}", wide=True),
+        Column("FLAPPING", _format_interruptions, wide=True),
+        Column("RECORD", lambda item: item.state, wide=True),
+        Column("FREE", lambda item: format_size(item.disk_free_bytes) or "?", right=True, wide=True),
+        Column("SIZE", _format_node_size, right=True, wide=lacks_sizes),
+        Column("WRITTEN/S", _format_written, right=True, wide=lacks_rates, drop_priority=1),
+        Column("READ/S", _format_read, right=True, wide=lacks_rates, drop_priority=2),
+    )
 
-    def format_lag(item: NodeItem) -> str:
-        return "current" if is_current and is_waiting_to_report(snapshot, item) else or_unknown(item.lag)
 
+def _make_state_column(snapshot: Snapshot, now: int) -> Column[NodeItem]:
     find_silent = cache(lambda: find_all_silent_nodes(snapshot, now))  # Only tables need them.
 
     def format_state(item: NodeItem) -> str:
@@ -128,42 +174,13 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
     def colour_state(item: NodeItem) -> str:
         return RED if item.id in find_silent() else _state_colour(item)
 
-    weight_priority = 0 if any(item.weight != 1 for item in items) else 5
-    disk_priority = 0 if any(item.disk_level for item in items) else 4
-    lacks_sizes = not snapshot.tables.sizes
-    lacks_rates = all(item.points_written_per_second is None for item in items)
-    # A lag comes and goes with each commit, and must not displace the rate. Among equals, the left column goes first.
-    lag_priority = 0 if lacks_rates and any(item.lag for item in items) else 1
-    listed = {item.id for item in items}
-    busy = [node for node in list_busy_nodes(snapshot) if node.node_id in listed]
-    return Listing(
-        NodeItem,
-        items if is_current else [NodeItem.of(item, lag=None, cache_age_seconds=None) for item in items],
-        columns=(
-            Column("NODE", lambda item: f"n{item.id}", right=True),
-            Column("STATE", format_state, style=colour_state),
-            Column("SINCE", format_since, drop_priority=1),
-            Column("HOST", lambda item: item.host),
-            Column("LABELS", _format_labels, drop_priority=labels_priority),
-            Column("SHARDS", lambda item: item.owners, right=True),
-            Column("GENERATION", lambda item: or_unknown(item.generation), right=True, drop_priority=2),
-            Column("LAG", format_lag, right=True, drop_priority=lag_priority),
-            Column("VERSION", lambda item: item.version or "?", drop_priority=3),
-            Column("WEIGHT", lambda item: f"{item.weight:g}", right=True, drop_priority=weight_priority),
-            Column("DISK", _format_disk, style=_disk_colour, drop_priority=disk_priority),
-            Column("ADDRESS", lambda item: item.agent_address or "?", wide=True),
-            Column("INSTANCE", lambda item: "?" if item.instance is None else f"{item.instance:016x}", wide=True),
-            Column("FLAPPING", _format_interruptions, wide=True),
-            Column("RECORD", lambda item: item.state, wide=True),
-            Column("FREE", lambda item: format_size(item.disk_free_bytes) or "?", right=True, wide=True),
-            Column("SIZE", _format_node_size, right=True, wide=lacks_sizes),
-            Column("WRITTEN/S", _format_written, right=True, wide=lacks_rates, drop_priority=1),
-            Column("READ/S", _format_read, right=True, wide=lacks_rates, drop_priority=2),
-        ),
-        name=lambda item: str(item.id),
-        csv_cells={"storageProblems": lambda item: ",".join(found.kind for found in item.storage_problems or ())},
-        warnings=warn_of_busy_nodes(busy) if is_current else (),
-    )
+    return Column("STATE", format_state, style=colour_state)
+
+
+def _format_lag(snapshot: Snapshot, item: NodeItem) -> str:
+    if not has_outdated_generation(snapshot, item):
+        return or_unknown(item.lag)
+    return "current" if item.cache_age_seconds == 0 else "behind"
 
 
 def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damaged: int = 0) -> NodeItem:
@@ -309,10 +326,37 @@ def _format_interruptions(item: NodeItem) -> str:
     return "?" if item.interruptions is None else f"{'yes' if item.flapping else 'no'} ({item.interruptions} in 10m)"
 
 
-def is_waiting_to_report(snapshot: Snapshot, item: NodeItem) -> bool:
-    """Whether the node's cache is up to date, although it has not reported the newest generation yet."""
+def has_outdated_generation(snapshot: Snapshot, item: NodeItem) -> bool:
+    """Whether the node may have come further than the generation that it has reported."""
     liveness = snapshot.liveness(item.id)
-    return liveness is not None and is_report_pending(snapshot, liveness)
+    return liveness is not None and is_generation_unreported(snapshot, liveness)
+
+
+def format_generation(snapshot: Snapshot, item: NodeItem) -> str:
+    """``1284``, or ``≥1284`` if the node has probably come further since its report."""
+    return f"≥{item.generation}" if has_outdated_generation(snapshot, item) else or_unknown(item.generation)
+
+
+def has_slow_reports(snapshot: Snapshot) -> bool:
+    """Whether the rates of the nodes and the figures of their disks can be minutes old."""
+    return is_large_cluster(snapshot.tables.liveness)
+
+
+def rank_by_trouble(item: NodeItem, *, is_silent: bool, is_current: bool) -> int | None:
+    """The place of the node's worst trouble, from 0 for the worst. None if nothing is unusual about the node.
+
+    ``is_current``: see `make_node_listing`.
+    """
+    is_behind = is_current and item.instance is not None and item.cache_age_seconds != 0
+    troubles = (
+        item.condition == NodeCondition.DOWN and not item.maintenance_until,
+        is_silent or item.storage_problems or item.database_problem,
+        item.damaged_shards,
+        item.disk_level == ABOVE_HIGH,
+        item.flapping or item.busy or is_behind,
+        item.condition not in (NodeCondition.LIVE, NodeCondition.UNKNOWN) or item.maintenance_until,
+    )
+    return next((place for place, has_it in enumerate(troubles) if has_it), None)
 
 
 def or_unknown(number: int | None) -> str:

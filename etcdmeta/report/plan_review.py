@@ -19,13 +19,14 @@ from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import LeftOutShard, PlanDraft
 from etcdmeta.placement.obstacles import find_obstacles
+from etcdmeta.report.advice import MAX_NODES_IN_COMMAND
 from etcdmeta.report.disks import find_disks_above, name_disks
 from etcdmeta.report.hold_notices import describe_removed_files
 from etcdmeta.report.node_advice import part_to_start
 from etcdmeta.report.plan_balance import count_hot_changes
 from etcdmeta.report.plan_disks import find_space_warnings
 from etcdmeta.report.plan_troubles import describe_giving_up
-from etcdmeta.report.text import format_period, format_size, list_some
+from etcdmeta.report.text import MAX_NAMED, format_period, format_size, list_some
 
 SHORT_DOWNTIME = HOUR
 """Nanoseconds. A node that has been down for less time is probably restarting, and will be back with its data."""
@@ -53,7 +54,7 @@ def removal_question(snapshot: Snapshot, plan: PlanDraft | MovePlan) -> str:
         return ""
     moves = plan.moves if isinstance(plan.moves, int) else len(plan.moves)
     nodes = [snapshot.find_node(node_id) for node_id in plan.subjects]
-    named = ", ".join(f"node {node.id} ({node.host})" for node in nodes if node is not None)
+    named = list_some([f"node {node.id} ({node.host})" for node in nodes if node is not None], MAX_NODES_IN_COMMAND)
     return f"this removes {named} for good, after {pluralize(moves, 'move')} to other nodes"
 
 
@@ -109,18 +110,26 @@ def _describe_loss(snapshot: Snapshot, move: Move) -> str:
 
 
 def describe_short_downtimes(snapshot: Snapshot, node_ids: Collection[int], now: int) -> list[str]:
-    """Return a warning for each of these nodes that is down, unless it has been for long. ``now``: nanoseconds."""
-    warnings = []
+    """Return a warning for each of these nodes that is down, unless it has been for long. Many share one warning.
+
+    ``now``: nanoseconds.
+    """
+    warnings = {}
     for node in snapshot.nodes():
         down_since = snapshot.down_since(node.id)
         downtime = now - down_since if down_since else 0
         if node.id in node_ids and snapshot.is_live(node.id) is False and downtime < SHORT_DOWNTIME:
             length = f"only {format_seconds(downtime / SECOND)}" if down_since else "an unknown time"
-            warnings.append(
+            warnings[node.id] = (
                 f"node {node.id} ({node.host}) has been down for {length}; if it still has its disk, start its "
                 f"{part_to_start(snapshot, node.id)}, and its shards are back without any copy"
             )
-    return warnings
+    if len(warnings) <= MAX_NAMED:
+        return list(warnings.values())
+    return [
+        f"{_list_nodes(warnings)} may have been down for less than {format_seconds(SHORT_DOWNTIME / SECOND)}; if they "
+        "still have their disks, start them, and their shards are back without any copy; see `etcdmeta node list`"
+    ]
 
 
 def describe_shard_data(snapshot: Snapshot, shard_ids: Collection[int]) -> str:
@@ -162,7 +171,7 @@ def describe_missing_agents(snapshot: Snapshot, targets: Collection[int]) -> lis
 
 
 def find_plan_obstacles(snapshot: Snapshot, plan: MovePlan) -> list[str]:
-    """Return what a running plan waits for until an operator acts, each with the way out."""
+    """Return what a running plan waits for until an operator acts, each with the way out. Of many, only the first."""
     if plan.is_active and snapshot.is_held:
         return [f"plan {plan.id} waits, because the cluster is held after a restore; see `etcdmeta cluster files`"]
     if plan.state != PlanState.RUNNING:
@@ -171,7 +180,10 @@ def find_plan_obstacles(snapshot: Snapshot, plan: MovePlan) -> list[str]:
     silent = find_silent_targets(snapshot, snapshot.plan_moves(plan.id)) - {obstacle.node_id for obstacle in obstacles}
     texts = [*map(str, obstacles), *describe_missing_agents(snapshot, silent)]
     giving_up = describe_giving_up(snapshot, plan) if texts else ""
-    return [f"{text}; {giving_up}" for text in texts]
+    warnings = [f"{text}; {giving_up}" for text in texts[:MAX_NAMED]]
+    if more := texts[MAX_NAMED:]:
+        warnings.append(f"{pluralize(len(more), 'more obstacle')}; see `etcdmeta plan show {plan.id} -o json`")
+    return warnings
 
 
 def describe_stalled_copy(snapshot: Snapshot, moves: Iterable[Move], now: int) -> list[str]:
@@ -197,7 +209,7 @@ def abort_question(snapshot: Snapshot, plan: MovePlan) -> str:
     """
     kind = name_kind(plan.kind)
     if plan.subjects:
-        kind += f" of {'node' if len(plan.subjects) == 1 else 'nodes'} {', '.join(map(str, plan.subjects))}"
+        kind += f" of {'node' if len(plan.subjects) == 1 else 'nodes'} {list_some(plan.subjects, MAX_NODES_IN_COMMAND)}"
     if not plan.is_active:
         return f"this aborts plan {plan.id} ({kind}, {pluralize(plan.moves, 'move')}), which has not started"
     states = [move_state(snapshot, move) for move in snapshot.plan_moves(plan.id)]

@@ -168,7 +168,8 @@ def is_repairable(status: ShardStatus, targets: set[int]) -> bool:
     lost = {o.node_id for o in staying if o.availability in UNREACHABLE or o.has_failed}
     if lost & targets or (lost and status.ready >= status.wanted):
         return True
-    return bool((lost or len(staying) < status.wanted) and targets - {owner.node_id for owner in status.owners})
+    has_new_target = not targets <= {owner.node_id for owner in status.owners}
+    return bool(lost or len(staying) < status.wanted) and has_new_target
 
 
 def list_down_owners(status: ShardStatus) -> list[int]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from etcdmeta.model.entities import StorageProblemKind
@@ -163,14 +163,14 @@ def count_unhealthy_by_database(statuses: ShardStatuses) -> Counter[str]:
     return counts
 
 
-def problem_lines(statuses: ShardStatuses, *, brief: bool) -> list[str]:
+def problem_lines(statuses: ShardStatuses, *, brief: bool, width: int | None = None) -> list[str]:
     """Return the lines ``wrong:`` and ``where:``; none if all shards are ok.
 
-    With ``brief`` there are at most `_MAX_BRIEF_LINES` lines.
+    With ``brief`` there are at most `_MAX_BRIEF_LINES` lines. ``width``: that of the terminal.
     """
     problems = find_problems(statuses)
     shown = problems[:2] if brief and len(problems) > _MAX_BRIEF_LINES else problems
-    lines = [describe_problem(problem) for problem in shown]
+    lines = [_fit_problem(problem, width) for problem in shown]
     if hidden := problems[len(shown) :]:
         lines.append(f"{len(hidden)} more kinds of problems")
     lines = add_label("wrong:", lines)
@@ -180,12 +180,22 @@ def problem_lines(statuses: ShardStatuses, *, brief: bool) -> list[str]:
     return lines
 
 
-def describe_problem(problem: ShardProblem) -> str:
+def _fit_problem(problem: ShardProblem, width: int | None) -> str:
+    """Names fewer nodes, if the end of the line would otherwise cut off the number of the others."""
+    most = _MAX_NAMES
+    if width is not None and len(problem.nodes) > most:
+        without_reason = replace(problem, reasons=Counter())
+        while most > 1 and LABEL_WIDTH + len(describe_problem(without_reason, most)) > width:
+            most -= 1
+    return describe_problem(problem, most)
+
+
+def describe_problem(problem: ShardProblem, max_nodes: int = _MAX_NAMES) -> str:
     """``769 shards, node down: n7 (390), n31 (389)``."""
     text = f"{pluralize(problem.shards, 'shard')}, {PROBLEM_NAMES[problem.kind]}"
     if problem.nodes:
         nodes = Counter({f"n{node_id}": owners for node_id, owners in problem.nodes.items()})
-        text += f": {_list_most_frequent(nodes, 'node')}"
+        text += f": {_list_most_frequent(nodes, 'node', max_nodes)}"
     if problem.reasons:
         ((reason, _),) = problem.reasons.most_common(1)
         others = len(problem.reasons) - 1
@@ -193,9 +203,9 @@ def describe_problem(problem: ShardProblem) -> str:
     return text
 
 
-def _list_most_frequent(counts: Counter[str], noun: str) -> str:
+def _list_most_frequent(counts: Counter[str], noun: str, most: int = _MAX_NAMES) -> str:
     """``n7 (390), n31 (389), 2 more nodes``."""
-    named = [f"{name} ({number:,})" for name, number in counts.most_common(_MAX_NAMES)]
+    named = [f"{name} ({number:,})" for name, number in counts.most_common(most)]
     more = len(counts) - len(named)
     return ", ".join(named) + (f", {pluralize(more, f'more {noun}')}" if more > 0 else "")
 

@@ -101,8 +101,10 @@ def check_stop(
 
     ``check_files`` gets the other nodes on which the shards rely. It is called only if the metadata allows a yes.
     """
-    statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, now))
-    owned = statuses.where(lambda status: len(_others(status, node_ids)) < len(status.owners))
+    builder = ShardStatusBuilder.of(snapshot, now)
+    owned = evaluate_statuses(snapshot, builder, node_ids=node_ids).where(
+        lambda status: len(_others(status, node_ids)) < len(status.owners)
+    )
 
     def find_short(lost_ids: Collection[int]) -> ShardStatuses:
         return owned.where(lambda status: _count_lasting_copies(_others(status, lost_ids)) < min_copies)
@@ -118,7 +120,8 @@ def check_stop(
         unproven = find_short({*node_ids, *files.doubtful, *files.unasked})
         unchecked = _find_partners(unproven, node_ids).intersection(files.unasked)
         warnings += _describe_unchecked_files(files, unchecked)
-    if elsewhere := statuses.where(lambda s: not s.ready and len(_others(s, node_ids)) == len(s.owners)):
+    unavailable = evaluate_statuses(snapshot, builder).of_kind(lambda status: not status.ready)
+    if elsewhere := unavailable.where(lambda s: len(_others(s, node_ids)) == len(s.owners)):
         warnings.append(f"already unavailable: {pluralize(len(elsewhere), 'other shard')}; see `etcdmeta shard status`")
     return StopCheck(
         ok=not (reasons or at_risk),

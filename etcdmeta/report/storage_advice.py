@@ -13,7 +13,7 @@ from etcdmeta.model.health import (
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.report.advice import Advice, find_target_nodes
+from etcdmeta.report.advice import Advice, find_target_nodes, show_nodes
 
 
 def advise_on_storage_problems(
@@ -25,7 +25,7 @@ def advise_on_storage_problems(
     """
     advice = [mend_storage(snapshot, snapshot.node(node_id), now) for node_id in node_ids[:max_nodes]]
     if node_ids:
-        advice.append(Advice(f"etcdmeta node show {' '.join(map(str, node_ids))}", "shows the other ways out"))
+        advice += show_nodes(node_ids, "shows the other ways out")
     return advice
 
 

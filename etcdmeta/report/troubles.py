@@ -18,9 +18,9 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import find_underused_nodes
-from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice
+from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice, show_nodes
 from etcdmeta.report.busy_nodes import RELIEVE_BUSY_NODES, list_busy_nodes, name_busy_nodes, warn_of_busy_nodes
-from etcdmeta.report.clocks import describe_clock
+from etcdmeta.report.clocks import describe_clocks
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth, name_node_ids
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
 from etcdmeta.report.disks import find_filling_disks, name_filling_disks
@@ -186,10 +186,10 @@ def _disks(facts: Facts) -> Iterator[Trouble]:
         yield Trouble(TroubleKind.STORAGE, Health.DEGRADED, words, relieve)
         yield Trouble(TroubleKind.STORAGE, Health.OK, words, screens=Screen.SHARD_STATUS)
     for words in name_filling_disks(filling):
-        show = Advice(f"etcdmeta node show {' '.join(map(str, sorted(filling)))}", "says how to relieve the disk")
+        show = show_nodes(sorted(filling), "says how to relieve the disk")
         yield Trouble(TroubleKind.DISK, Health.DEGRADED, words, relieve)
         yield Trouble(
-            TroubleKind.DISK, Health.OK, words, _just() if facts.filtered else _just(show), Screen.SHARD_STATUS
+            TroubleKind.DISK, Health.OK, words, _just() if facts.filtered else _just(*show), Screen.SHARD_STATUS
         )
 
 
@@ -211,8 +211,8 @@ def _busy_nodes(facts: Facts) -> Iterator[Trouble]:
 
 def _clocks(facts: Facts) -> Iterator[Trouble]:
     """Only a warning: the nodes keep working, and scripts rely on the exit code of such a cluster."""
-    for clock in facts.health.nodes.clock_offsets if facts.health else ():
-        yield Trouble(TroubleKind.CLOCK, Health.OK, describe_clock(clock))
+    for words in describe_clocks(facts.health.nodes.clock_offsets) if facts.health else ():
+        yield Trouble(TroubleKind.CLOCK, Health.OK, words)
 
 
 def _other_etcd(facts: Facts) -> Iterator[Trouble]:

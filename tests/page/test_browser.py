@@ -269,6 +269,19 @@ def test_one_bad_shard_among_10_000_is_seen(
     assert size < 50_000
 
 
+def test_of_many_nodes_only_the_worst_get_a_card(page, serve, etcd_store):
+    nodes = [etcd_store.add_node(f"db-{number}:8088", {"zone": "ab"[number % 2]}) for number in range(70)]
+    etcd_store.drain_node(nodes[-1].id)
+    page.open(serve())
+    page.wait_for("#node-overview", "1 draining")
+    assert page.find("#nodes .node").get_attribute("id") == f"n{nodes[-1].id}"
+    count_cards = "return document.querySelectorAll('#nodes .node').length"
+    assert page.script(count_cards) == 12
+    page.check_layout("many-nodes")
+    page.find("#all-nodes").click()
+    assert page.script(count_cards) == len(etcd_store.snapshot().nodes())
+
+
 def test_names_are_text(page: Page, serve: Serve, etcd_store: MetaStore) -> None:
     markup = "<img src=x onerror=alert(1)>" + "W" * 100
     for host in ("db-1:8088", "db-2:8088"):

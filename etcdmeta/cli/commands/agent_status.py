@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import math
 import time
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from textwrap import shorten
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from etcdmeta.cli.commands.agent import app, split_addresses
+from etcdmeta.cli.display.node_rows import count_states, hidden_lines, must_shorten
 from etcdmeta.cli.display.output import Output
 from etcdmeta.cli.runtime.app import subcommand
 from etcdmeta.cli.runtime.exit_codes import DEGRADED, UNAVAILABLE
@@ -25,10 +28,13 @@ from etcdmeta.report.agents import (
     ServiceItem,
     ServiceRow,
     find_dead_agents,
+    format_agent_state,
     make_agent_listing,
     make_service_rows,
+    warn_of_down_databases,
 )
-from etcdmeta.report.listing import MIN_REASON_WIDTH, RED, Column, problem_column
+from etcdmeta.report.cluster_health import name_node_ids
+from etcdmeta.report.listing import MIN_REASON_WIDTH, RED, Column, Listing, problem_column
 from etcdmeta.report.nodes import find_agent_nodes
 from etcdmeta.report.storage_problems import name_storage_problems
 from etcdmeta.report.text import format_time_to_second
@@ -41,6 +47,8 @@ if TYPE_CHECKING:
 
 _SOURCES = {1: "etcd", 2: "agent", 3: "cache"}
 """By the number of ``Freshness.Source`` in the agent's answer."""
+_ROWS_PER_STATE = 3
+"""In a shortened table. The table of the services needs the rest of the screen."""
 
 
 @subcommand(app, "status", epilog="Exit code: 0 all agents answer, 10 some do not, 11 none does.")
@@ -54,31 +62,19 @@ def status(
     """Show the state of each agent, and which one runs each service.
 
     SOURCE is where an agent gets its data. DID is the last change that a service has made on its present leader. If the
-    agents belong to several clusters, the services are listed for each of them.
+    agents belong to several clusters, the services are listed for each of them. If a terminal cannot show all
+    agents of a large cluster, they are counted by state; -o wide lists all.
     """
-    from etcdmeta.admin.operator import uses_agents
-
-    info: SnapshotInfo | None = None
-    nodes: dict[str, int] = {}
-    dead: list[AgentItem] = []
-    warnings: list[str] = []
-    has_warned_of_outage = False
     given = split_addresses(",".join(addresses or ()))
-    if not given:
-        store = session.store(or_agents=True)
-        has_warned_of_outage = uses_agents(store) and not session.settings.uses_agents
-        snapshot, info = session.read_snapshot()
-        nodes, dead = find_agent_nodes(snapshot), find_dead_agents(snapshot)
-        warnings = [f"the database of n{r.node_id} is down: {r.database_problem}" for r in snapshot.down_databases()]
-        warnings += name_storage_problems(snapshot.all_storage_problems())
-    targets = list(dict.fromkeys(given or [*nodes, *_configured_agents(session)]))
-    answers = _ask_agents(session, targets, given)
-    items = [make_agent_item(address, answer, nodes.get(address)) for address, answer in answers.items()]
-    items += [agent for agent in dead if all(item.node_id != agent.node_id for item in items)]
-    # If another agent is live, etcd is not away, and each stale agent has a trouble of its own.
-    hide_outage = has_warned_of_outage and session.output.format != "wide" and not any(item.live for item in items)
-    listing = make_agent_listing(items, None if info is None else info.cluster_id, hide_outage=hide_outage)
-    session.output.print_listing(replace(listing, warnings=[*listing.warnings, *warnings]), info)
+    cluster = _ClusterAgents() if given else _read_cluster_agents(session)
+    targets = list(dict.fromkeys(given or [*cluster.nodes, *_configured_agents(session)]))
+    listing = _list_agents(session, cluster, _ask_agents(session, targets, given))
+    items = listing.items
+    node_ids = [item.node_id for item in items if item.node_id]
+    if session.output.is_table and not given and must_shorten(node_ids, session.output.render_options()):
+        print_shortened_agent_table(session.output, listing)
+    else:
+        session.output.print_listing(listing, cluster.info)
     if session.output.is_table:
         print_service_table(session.output, items)
     answering = sum(item.answers for item in items)
@@ -87,16 +83,86 @@ def status(
     return 0
 
 
+@dataclass(frozen=True, kw_only=True)
+class _ClusterAgents:
+    """What the metadata says about the agents. It is not read if the user has named them."""
+
+    info: SnapshotInfo | None = None
+    nodes: Mapping[str, int] = field(default_factory=dict)
+    """The id of a node, by the address of its agent."""
+    dead: Sequence[AgentItem] = ()
+    warnings: Sequence[str] = ()
+    has_warned_of_outage: bool = False
+
+
+def _read_cluster_agents(session: CliSession) -> _ClusterAgents:
+    from etcdmeta.admin.operator import uses_agents
+
+    store = session.store(or_agents=True)
+    has_warned_of_outage = uses_agents(store) and not session.settings.uses_agents
+    snapshot, info = session.read_snapshot()
+    return _ClusterAgents(
+        info=info,
+        nodes=find_agent_nodes(snapshot),
+        dead=find_dead_agents(snapshot),
+        warnings=[*warn_of_down_databases(snapshot), *name_storage_problems(snapshot.all_storage_problems())],
+        has_warned_of_outage=has_warned_of_outage,
+    )
+
+
+def _list_agents(
+    session: CliSession, cluster: _ClusterAgents, answers: Mapping[str, pb.StatusResponse | EtcdMetaError]
+) -> Listing[AgentItem]:
+    items = [make_agent_item(address, answer, cluster.nodes.get(address)) for address, answer in answers.items()]
+    asked_nodes = {item.node_id for item in items}
+    items += [agent for agent in cluster.dead if agent.node_id not in asked_nodes]
+    # If another agent is live, etcd is not away, and each stale agent has a trouble of its own.
+    is_etcd_away = cluster.has_warned_of_outage and not any(item.live for item in items)
+    hide_outage = is_etcd_away and session.output.format != "wide"
+    cluster_id = None if cluster.info is None else cluster.info.cluster_id
+    listing = make_agent_listing(items, cluster_id, hide_outage=hide_outage)
+    return replace(listing, warnings=[*listing.warnings, *cluster.warnings])
+
+
+def print_shortened_agent_table(output: Output, listing: Listing[AgentItem]) -> None:
+    """Print the counts, and a few agents of each state. All nodes that are down share one line."""
+    options = output.render_options()
+    by_state = defaultdict[str, list[AgentItem]](list)
+    for item in sorted(listing.items, key=lambda item: (item.state == "live", not item.problem)):
+        by_state[format_agent_state(item)].append(item)
+    down = [item.node_id for item in by_state.pop("down", []) if item.node_id]
+    shown = [item for items in by_state.values() for item in items[:_ROWS_PER_STATE]]
+    hidden = [format_agent_state(item) for items in by_state.values() for item in items[_ROWS_PER_STATE:]]
+    lines = [count_states(map(format_agent_state, listing.items), "agent")]
+    if down:
+        remedy = "start its agent" if len(down) == 1 else "start their agents; `etcdmeta node list` shows them all"
+        lines.append(f"down: {name_node_ids(down)}: {remedy}")
+    if unreachable := [item.node_id for item in by_state.get("unreachable", ()) if item.node_id]:
+        lines.append(f"unreachable: {name_node_ids(unreachable)}")
+    if with_problem := sum(bool(item.answers and item.problem) for item in listing.items):
+        lines.append(f"{pluralize(with_problem, 'agent reports', 'agents report')} a problem")
+    output.print_lines([*output.fit(lines), ""])
+    for warning in listing.warnings:
+        output.note(warning, "warning")
+    if shown:
+        output.print_table(listing.columns, shown)
+    output.print_lines(hidden_lines(hidden, "agent", options))
+
+
 def _ask_agents(
     session: CliSession, targets: list[str], given: Collection[str]
 ) -> Mapping[str, pb.StatusResponse | EtcdMetaError]:
     """``given``: the targets that the user has typed. Raises `ConfigurationInvalid`, `InvalidInput`."""
-    from etcdmeta.store.agent_status import read_agent_statuses
+    from etcdmeta.store.agent_status import MAX_CONCURRENT_CALLS, read_agent_statuses
 
+    remaining = max(1.0, session.remaining_seconds(CONNECT_SECONDS))  # waiting for etcd may have used it up
+    # Agents that hang are waited for in several rounds, which share a long --timeout.
+    rounds = max(1, math.ceil(len(targets) / MAX_CONCURRENT_CALLS))
+    timeout = max(remaining / rounds, min(remaining, CONNECT_SECONDS))
     with session.show_progress(f"asking {pluralize(len(targets), 'agent')}"):
         answers = read_agent_statuses(
             targets,
-            timeout=max(1.0, session.remaining_seconds(CONNECT_SECONDS)),  # waiting for etcd may have used it up
+            timeout=timeout,
             ca=session.settings.get("cacert"),
             cert=session.settings.get("cert"),
             key=session.settings.get("key"),

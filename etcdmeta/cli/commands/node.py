@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import starmap
 from typing import Annotated, Literal, NamedTuple
 
@@ -39,9 +39,11 @@ from etcdmeta.report.nodes import (
     NodeItem,
     describe_disk,
     describe_rates,
+    format_generation,
     format_node_state,
     format_since,
-    is_waiting_to_report,
+    has_outdated_generation,
+    has_slow_reports,
     list_nodes,
     make_node_listing,
     or_unknown,
@@ -67,13 +69,16 @@ def list_(
 
     STATE is live, down, draining, joining (for 10 seconds), unknown (the node never reported), removing or removed. A
     node that lost its lease or was restarted three times in ten minutes is flapping. GENERATION is the one that the
-    node last reported; LAG is how far that is behind, or "current" if the node is up to date and waits for its turn to
-    report. "(database)" means that the agent runs, but its check of the database fails. "(disk missing)", "(storage
-    hangs)" and "(disk full)" are what a live node reports about its storage; node show has the ways out. DISK is how
-    full the disk with its shards is, or ? if that is unknown. Above the low watermark (85 %, "> low"), a node gets new
-    shards only if no other can take them. Above the high one (90 %, "> high"), plan rebalance moves shards away from
-    it. SIZE is the sum of its copies. WRITTEN/S and READ/S are the points per second of its clients. "(busy)" means
-    that it refuses writes because of too much load.
+    node last reported; LAG is how far that is behind. In a large cluster, most nodes report only "current" or
+    "behind". "(database)" means that the agent runs, but its check of the database fails. "(disk missing)",
+    "(storage hangs)" and "(disk full)" are what a live node reports about its storage; node show has the ways out. DISK
+    is how full the disk with its shards is, or ? if that is unknown. Above the low watermark (85 %, "> low"), a node
+    gets new shards only if no other can take them. Above the high one (90 %, "> high"), plan rebalance moves shards
+    away from it. SIZE is the sum of its copies. WRITTEN/S and READ/S are the points per second of its clients. "(busy)"
+    means that it refuses writes because of too much load.
+
+    If a terminal cannot show all nodes of a large cluster, it shows every node in trouble, the worst first, and counts
+    the others; -o wide lists all.
 
     Exit code with --exit-code: 10 if a node is down, 11 if all nodes are down, 12 if the data is not current.
     """
@@ -98,6 +103,7 @@ def show(
     now = time.time_ns()
     shows_advice = session.output.is_table and session.at_generation is None
     reliefs = find_reliefs_of(snapshot, [item.id for item in listing.items], now) if shows_advice else []
+    silent = find_all_silent_nodes(snapshot, now) if session.output.is_table else []
 
     def draw(item: NodeItem) -> list[str]:
         below = []
@@ -108,7 +114,7 @@ def show(
         elif shows_advice and (advice := advise_on_disks(snapshot, [item.id], reliefs, now)):
             below = ["", *next_lines(advice, options)]
         height = None if options.wide or options.height is None else options.height - options.count_rows(below)
-        return [*format_node_details(snapshot, item, height, is_current=is_current), *below]
+        return [*format_node_details(snapshot, item, height, is_current=is_current, silent=silent), *below]
 
     if session.output.is_table:
         for warning in listing.warnings:
@@ -199,14 +205,21 @@ def set_weight(
 
 
 def format_node_details(
-    snapshot: Snapshot, item: NodeItem, height: int | None = None, *, is_current: bool = True
+    snapshot: Snapshot,
+    item: NodeItem,
+    height: int | None = None,
+    *,
+    is_current: bool = True,
+    silent: Collection[int] | None = None,
 ) -> list[str]:
     """Format all facts about a node, one per line, and its shards.
 
     ``height``: number of lines of the terminal; None: no limit. ``is_current``: see `make_node_listing`.
+    ``silent``: the result of `find_all_silent_nodes`, if the caller has it.
     """
     remark = "" if is_current else " (last known)"
-    is_silent = item.id in find_all_silent_nodes(snapshot, time.time_ns())
+    age_remark = remark or (" (can be minutes old)" if has_slow_reports(snapshot) else "")
+    is_silent = item.id in (find_all_silent_nodes(snapshot, time.time_ns()) if silent is None else silent)
     usage, *meaning = describe_disk(item)
     fields: list[tuple[str, str | int]] = [
         ("Node", f"n{item.id}"),
@@ -218,17 +231,17 @@ def format_node_details(
         ("Labels", ", ".join(starmap(show_label, item.labels.items())) or "none"),
         ("Gate", "used" if item.uses_gate else "not used"),
         ("Weight", format_weight(item.weight)),
-        ("Disk", usage + remark if item.disk_level and not is_current else usage),
+        ("Disk", usage + age_remark if item.disk_level else usage),
         *(("", line) for line in meaning),
     ]
     if item.points_written_per_second is not None:
-        fields.append(("Rate", describe_rates(item) + remark))
+        fields.append(("Rate", describe_rates(item) + age_remark))
     fields += _format_unusual_facts(snapshot, item)
     if item.instance is not None:
         fields += [
             ("Version", item.version or "?"),
             ("Agent", item.agent_address or "none"),
-            ("Generation", or_unknown(item.generation) + (remark or f" ({_format_lag(snapshot, item)})")),
+            ("Generation", format_generation(snapshot, item) + (remark or f" ({_format_lag(snapshot, item)})")),
             ("Cache", _format_cache_age(item) if is_current else "unknown without etcd"),
             ("Restarts", f"{item.interruptions or 0} in the last 10 minutes, including lost leases"),
         ]
@@ -257,8 +270,8 @@ def _format_unusual_facts(snapshot: Snapshot, item: NodeItem) -> list[tuple[str,
 
 
 def _format_lag(snapshot: Snapshot, item: NodeItem) -> str:
-    if is_waiting_to_report(snapshot, item):
-        return "last reported; it waits for its turn to report again"
+    if has_outdated_generation(snapshot, item):
+        return "not reported while its cache is up to date" if item.cache_age_seconds == 0 else "was behind then"
     return f"{or_unknown(item.lag)} behind"
 
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from operator import itemgetter
 from typing import NamedTuple
 
 from etcdmeta.cli.display.next_steps import next_lines
-from etcdmeta.cli.display.table import render_table
+from etcdmeta.cli.display.node_rows import count_states, hidden_lines, must_shorten
+from etcdmeta.cli.display.table import RenderOptions, render_table
+from etcdmeta.cli.display.text import to_ascii, wrap_text
 from etcdmeta.cli.runtime.exit_codes import DEGRADED, UNAVAILABLE, UNKNOWN
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import format_warning, print_via_pager
@@ -21,7 +24,8 @@ from etcdmeta.report.advice import CHECK_ETCD
 from etcdmeta.report.idle_nodes import warn_of_idle_nodes
 from etcdmeta.report.items import Item
 from etcdmeta.report.listing import Listing, SnapshotInfo
-from etcdmeta.report.nodes import NodeItem, make_node_listing
+from etcdmeta.report.nodes import NodeItem, has_slow_reports, make_node_listing, rank_by_trouble
+from etcdmeta.report.silent_nodes import find_all_silent_nodes
 from etcdmeta.report.size_text import rank_by_size
 
 
@@ -48,6 +52,7 @@ class NodesView(NamedTuple):
     info: SnapshotInfo
     old_data: str
     is_restored: bool
+    snapshot: Snapshot
 
     @property
     def exit_code(self) -> int:
@@ -87,7 +92,8 @@ class NodeListScreen(WatchedScreen[NodesView, _NodeRow]):
         session.store(or_agents=True)
         snapshot, info = session.read_snapshot()
         view = self.evaluate(snapshot)
-        if session.output.is_table and (warning := session.source_warning.take()):
+        warning = session.source_warning.take() if session.output.is_table else ""
+        if warning or (session.output.is_table and self._must_shorten(view)):
             print_via_pager(session, self._draw(view, warning))
         else:
             session.output.print_listing(view.listing, info)
@@ -104,19 +110,25 @@ class NodeListScreen(WatchedScreen[NodesView, _NodeRow]):
         listing = make_node_listing(snapshot, nodes, is_current=not old_data)
         if not old_data:
             listing = replace(listing, warnings=[*listing.warnings, *warn_of_idle_nodes(snapshot, time.time_ns())])
-        return NodesView(listing, SnapshotInfo.of(snapshot, freshness.age), old_data, snapshot.has_unaccepted_restore)
+        info = SnapshotInfo.of(snapshot, freshness.age)
+        return NodesView(listing, info, old_data, snapshot.has_unaccepted_restore, snapshot)
 
     def draw(self, view: NodesView) -> list[str]:
         return self._draw(view, view.old_data or (RESTORED_DATA if view.is_restored else ""))
 
     def _draw(self, view: NodesView, warning: str) -> list[str]:
         options = self.session.output.render_options()
-        title, *rows = render_table(view.listing.columns, view.listing.items, options)
         warnings = [line for text in (warning, *view.listing.warnings) for line in format_warning(self.session, text)]
-        lines = [*warnings, options.paint(title, "1"), *rows]
+        if self._must_shorten(view):
+            lines = [*warnings, *shortened_node_table(view, options, len(warnings), keep_order=self._by_size)]
+        else:
+            lines = [*warnings, *_table(view, view.listing.items, options)]
         if view.old_data and not options.quiet:
             lines += ["", *next_lines([CHECK_ETCD], options)]
         return lines
+
+    def _must_shorten(self, view: NodesView) -> bool:
+        return must_shorten([item.id for item in view.listing.items], self.session.output.render_options())
 
     def summarise(self, view: NodesView) -> object:
         # States such as joining, flapping and maintenance end with time alone.
@@ -133,3 +145,45 @@ class NodeListScreen(WatchedScreen[NodesView, _NodeRow]):
 
     def make_change_item(self, view: NodesView, action: str, row: _NodeRow) -> NodeChangeItem:
         return NodeChangeItem.of(view.info, action=action, current=not view.old_data, node=row.node)
+
+
+_LINES_AROUND_ROWS = 7
+"""The counts and the note with an empty line each, the titles, the line about the others, and the shell's prompt."""
+
+
+def shortened_node_table(view: NodesView, options: RenderOptions, other_lines: int, *, keep_order: bool) -> list[str]:
+    """The counts, and a table of every node in trouble and of as many others as fit.
+
+    ``other_lines``: how many the caller adds. ``keep_order``: the user has sorted the nodes, so show the first ones.
+    """
+    assert options.height is not None  # `must_shorten` has checked this
+    items = view.listing.items
+    troubled = [] if keep_order else _find_troubled(view)
+    troubled_ids = {item.id for item in troubled}
+    ordered = [*troubled, *(item for item in items if item.id not in troubled_ids)]
+    rows = max(1, len(troubled), options.height - other_lines - _LINES_AROUND_ROWS)
+    facts = count_states((item.condition for item in items), "node")
+    if troubled:
+        facts += f" · {len(troubled):,} with something unusual, listed first"
+    lines = wrap_text(facts, options.width)
+    if has_slow_reports(view.snapshot):
+        lines.append("Rates, sizes and the figures of disks can be minutes old, or older.")
+    lines += ["", *_table(view, ordered[:rows], options)]
+    lines += hidden_lines([item.condition for item in ordered[rows:]], "node", options)
+    return [to_ascii(line) for line in lines] if options.ascii else lines
+
+
+def _find_troubled(view: NodesView) -> list[NodeItem]:
+    """The nodes about which something is unusual, the worst first."""
+    silent = set(find_all_silent_nodes(view.snapshot, time.time_ns()))
+    ranked = []
+    for item in view.listing.items:
+        rank = rank_by_trouble(item, is_silent=item.id in silent, is_current=not view.old_data)
+        if rank is not None:
+            ranked.append((rank, item))
+    return [item for _, item in sorted(ranked, key=itemgetter(0))]
+
+
+def _table(view: NodesView, items: Sequence[NodeItem], options: RenderOptions) -> list[str]:
+    title, *rows = render_table(view.listing.columns, items, options)
+    return [options.paint(title, "1"), *rows]

@@ -8,7 +8,8 @@ them and shows the worst state, so that a single failed owner among thousands is
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING
 
@@ -101,6 +102,7 @@ def map_lines(statuses: Sequence[ShardStatus], nodes: Sequence[ShardMapItem], op
         max_columns = max(_MIN_COLUMNS, options.width - heading_width - len(_GAP))
     per_column = max(1, -(-len(ordered) // max_columns))
     columns = [ordered[first : first + per_column] for first in range(0, len(ordered), per_column)]
+    column_of = {status.shard_id: place // per_column for place, status in enumerate(ordered)}
     indent = " " * heading_width + _GAP
     lines = [indent + line for line in _column_headings(columns, per_column)]
     healths = [_health_cell(column) for column in columns]
@@ -113,8 +115,12 @@ def map_lines(statuses: Sequence[ShardStatus], nodes: Sequence[ShardMapItem], op
             zone = node.zone
             title = f"{ZONE_LABEL} {escape_unprintable(zone)}" if zone else f"no {ZONE_LABEL}"
             lines.append(options.paint(title, "1"))
-        marks = {owned.shard_id: owned.mark for owned in node.shards}
-        owners = [_owner_cell(marks, column, options) for column in columns]
+        conditions = defaultdict[int, set[str]](set)
+        for owned in node.shards:
+            conditions[column_of[owned.shard_id]].add(owned.mark)
+        owners = [_owner_cell((), options)] * len(columns)
+        for column, found in conditions.items():
+            owners[column] = _owner_cell(found, options)
         drawn.update(symbol for symbol, _ in owners)
         lines.append(_pad(heading, heading_width) + _GAP + _join_cells(owners, options))
     about = f"{pluralize(len(ordered), 'shard')}, oldest on the left"
@@ -157,8 +163,7 @@ def _health_cell(column: Sequence[ShardStatus]) -> _Cell:
     return _HEALTH_LETTERS[worst], "" if worst is Health.OK else HEALTH_COLOURS[worst]
 
 
-def _owner_cell(marks: Mapping[int, str], column: Sequence[ShardStatus], options: RenderOptions) -> _Cell:
-    conditions = [marks[status.shard_id] for status in column if status.shard_id in marks]
+def _owner_cell(conditions: Collection[str], options: RenderOptions) -> _Cell:
     if not conditions:
         return _no_owner_symbol(options), ""
     worst = _worst_first(conditions)[0]

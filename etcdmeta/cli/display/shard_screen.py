@@ -33,6 +33,7 @@ from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import format_time
 from etcdmeta.report.advice import Advice
+from etcdmeta.report.cluster_health import name_node_ids
 from etcdmeta.report.listing import MIN_REASON_WIDTH, Column
 from etcdmeta.report.shard_overview import (
     CONDITION_NAMES,
@@ -73,12 +74,13 @@ def status_lines(view: StatusView, options: RenderOptions) -> Iterable[str]:
     # The shard of a copy that does not advance may well be ok.
     stalled = view.statuses.of_kind(lambda s: any(owner.stalled or is_copy_waiting(owner) for owner in s.owners))
     summary = _overview_lines(view, options) if stalled or _lists_all_shards(view, options) else _plan_lines(view)
-    above = [] if options.quiet else [*_header(view, options), *_fit_labelled_lines(summary, options)]
+    header = [] if options.quiet else _header(view, options)
+    above = [] if options.quiet else [*header, *_fit_labelled_lines(summary, options)]
     below = _footer((status for status, _ in view.statuses.kinds()), advice, options)
     table: Iterable[str]
     if _is_too_long(view, options, len(above) + 1 + options.count_rows(below)):
         if not options.quiet:
-            above = [*_header(view, options), *_fit_labelled_lines(_overview_lines(view, options), options)]
+            above = [*header, *_fit_labelled_lines(_overview_lines(view, options), options)]
         # The legend of all shards is at least as long as that of the shown ones, so the screen still fits.
         shown = _find_fitting_shards(view, options, len(above) + 1 + options.count_rows(below))
         table, below = _shortened_table(view, shown, options), _footer(shown, advice, options)
@@ -127,14 +129,14 @@ def _header(view: StatusView, options: RenderOptions) -> list[str]:
 def _describe_nodes(summary: HealthSummary) -> list[str]:
     text = pluralize(summary.nodes, "node")
     if summary.down:
-        text += f", {len(summary.down)} down"
+        text += f", {len(summary.down):,} down"
     if databases := len(summary.databases_down):
         text += f" ({pluralize(databases, 'database')})"
     if not summary.unreported:
         return [text]
     if len(summary.unreported) == summary.nodes:
         return [text, "liveness not reported"]
-    return [text, "liveness not reported by " + ", ".join(f"n{node}" for node in summary.unreported)]
+    return [text, f"liveness not reported by {name_node_ids(summary.unreported)}"]
 
 
 def _describe_counts(view: StatusView) -> list[str]:
@@ -160,7 +162,7 @@ def _overview_lines(view: StatusView, options: RenderOptions) -> list[str]:
     brief = _is_small_terminal(options) and not _lists_all_shards(view, options)
     plans = _plan_lines(view, max_plans=1 if brief else 2)
     copies = [] if brief and plans else running_copy_lines(view.statuses, after_plans=bool(plans))
-    return [*problem_lines(view.statuses, brief=brief), *plans, *copies]
+    return [*problem_lines(view.statuses, brief=brief, width=options.width), *plans, *copies]
 
 
 def _plan_lines(view: StatusView, *, max_plans: int = 2) -> list[str]:
