@@ -68,6 +68,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     with_etcd = {item.path for item in items if "etcd_binaries" in item.fixturenames}
 
     def find_turn(item: pytest.Item) -> int:
+        if item.get_closest_marker("last"):
+            return 4
         if "own_compose" in item.fixturenames:
             # Linux gives all containers together the CPU time of one session. Beside the many processes of the tests
             # on etcd, the nodes in containers would fail their health checks.

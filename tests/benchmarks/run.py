@@ -20,7 +20,6 @@ from tests.benchmarks import (
     importing,
     influxdb,
     large_rows,
-    many_agents,
     memory_gc,
     new_groups,
     overload,
@@ -34,6 +33,7 @@ from tests.benchmarks import (
 )
 from tests.benchmarks.ingest import deletions, queries, query_memory
 from tests.benchmarks.ingest import goals as ingest
+from tests.benchmarks.many_agents import goals as many_agents
 from tests.benchmarks.measure import FULL, QUICK, Result, Scale
 from tests.benchmarks.report import as_json, as_line, as_markdown
 from tests.benchmarks.small_writes import goals as small_writes

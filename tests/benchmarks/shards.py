@@ -227,19 +227,7 @@ class LargeCluster:
         self._put(map(make_entry, range(1000, 1000 + entries)))
 
     def run(self, arguments: str, terminal: bool = False) -> Cost:
-        reader, writer = pty.openpty() if terminal else os.pipe()
-        command = [sys.executable, "-c", _COMMAND, *self.flags, "--timeout", f"{_TIMEOUT}s", *arguments.split()]
-        environment = os.environ | {"COLUMNS": "120", "LINES": "40", "PAGER": ""}
-        with subprocess.Popen(command, stdout=writer, stderr=subprocess.PIPE, text=True, env=environment) as process:
-            os.close(writer)
-            with open(reader, "rb", buffering=0) as output, suppress(OSError):  # a terminal ends with EIO
-                while output.read(1 << 20):
-                    pass
-            errors = process.stderr.read()
-            _, status, usage = os.wait4(process.pid, 0)
-        if (code := os.waitstatus_to_exitcode(status)) not in (0, 10):
-            raise RuntimeError(f"{arguments}: exit code {code}: " + errors.partition("Name:")[0])
-        return Cost(usage.ru_utime + usage.ru_stime, _peak_megabytes(errors))
+        return run_command(self.flags, arguments, terminal)
 
     def ask_agent(self, commits: int, document: str = "summary") -> list[Cost]:
         """What the first document costs an agent, and the one after each change of an owner."""
@@ -264,6 +252,22 @@ class LargeCluster:
                     return costs
                 finally:
                     agent.kill()
+
+
+def run_command(flags: list[str], arguments: str, terminal: bool = False) -> Cost:
+    reader, writer = pty.openpty() if terminal else os.pipe()
+    command = [sys.executable, "-c", _COMMAND, *flags, "--timeout", f"{_TIMEOUT}s", *arguments.split()]
+    environment = os.environ | {"COLUMNS": "120", "LINES": "40", "PAGER": ""}
+    with subprocess.Popen(command, stdout=writer, stderr=subprocess.PIPE, text=True, env=environment) as process:
+        os.close(writer)
+        with open(reader, "rb", buffering=0) as output, suppress(OSError):  # a terminal ends with EIO
+            while output.read(1 << 20):
+                pass
+        errors = process.stderr.read()
+        _, status, usage = os.wait4(process.pid, 0)
+    if (code := os.waitstatus_to_exitcode(status)) not in (0, 10):
+        raise RuntimeError(f"{arguments}: exit code {code}: " + errors.partition("Name:")[0])
+    return Cost(usage.ru_utime + usage.ru_stime, _peak_megabytes(errors))
 
 
 def _measure_request(agent: subprocess.Popen, url: str, generation: int = 0) -> Cost:

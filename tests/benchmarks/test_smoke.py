@@ -5,16 +5,21 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
+from dataclasses import replace
 from itertools import pairwise
 
 import jsonschema
 import pytest
 
+from etcdmeta import __version__
 from tests.benchmarks import fleet
 from tests.benchmarks.ingest import goals
 from tests.benchmarks.ingest.baselines import VictoriaMetrics
 from tests.benchmarks.ingest.runs import Runs
 from tests.benchmarks.ingest.tsbs import INTERVAL, START, Load, make_bodies
+from tests.benchmarks.many_agents import goals as many_agents
+from tests.benchmarks.many_agents.costs import measure_delivery
+from tests.benchmarks.many_agents.mixed_cluster import start_mixed_cluster
 from tests.benchmarks.measure import Result, Scale
 from tests.benchmarks.report import as_json, as_markdown
 from tests.benchmarks.run import measure
@@ -28,6 +33,7 @@ ROWS[32] = 1  # the time of a catch-up, row 33, needs the history of the reposit
 ROWS |= {34: 8, 35: 4, 36: 1, 40: 5, 41: 15, 42: 4, 43: 12, 44: 19}
 ROWS[50] = 3
 ROWS[56] = 2
+ROWS[60] = 23
 ROWS[70] = 9
 ROWS[72] = 17
 ROWS[45] = 1  # `shards_between`, row 46, needs the history too
@@ -120,6 +126,19 @@ def test_a_node_is_measured_although_a_baseline_is_not_installed(monkeypatch: py
     lacking = [result for result in results if "no-such-program" in result.what]
     assert [result.goal_reached for result in lacking] == [None] * 3
     assert all(f"| not measured | {result.ours} |" in as_markdown(results, TINY) for result in lacking)
+    assert_reported(results)
+
+
+@pytest.mark.long
+def test_hollow_nodes_are_live_and_get_each_commit() -> None:
+    settings = replace(many_agents.TINY, ttl=2)
+    with start_mixed_cluster(settings.nodes, settings) as cluster:
+        results = list(measure_delivery(cluster))
+        # The leases are short, so a later snapshot may lack one again.
+        snapshot = cluster.store.wait_for(lambda seen: all(seen.is_live(node.id) for node in seen.nodes()) and seen)
+        assert [snapshot.liveness(node.id).version for node in snapshot.nodes()] == [__version__] * settings.nodes
+        assert all(snapshot.copy_sizes(node_id) for node_id in cluster.hollow_ids)
+    assert [result.goal for result in results] == [1.5]
     assert_reported(results)
 
 
