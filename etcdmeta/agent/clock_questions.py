@@ -7,7 +7,7 @@ unless even the late answers show that its clock is wrong.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -41,7 +41,6 @@ class _Question:
     awaited: set[int] = field(default_factory=set)
     """The witnesses of that revision that have not answered yet."""
     answers: dict[int, Reading] = field(default_factory=dict)
-    """Also the late ones."""
     has_late_answer: bool = False
 
 
@@ -73,6 +72,11 @@ class ClockQuestions:
     def number(self) -> int:
         """Of the last question. 0 before the first."""
         return self._last.number
+
+    @property
+    def answers(self) -> Mapping[int, Reading]:
+        """To the last question, by witness. A late one is too wide to confirm a time, but it can rule one out."""
+        return self._last.answers
 
     def ask(self, now: int) -> None:
         """The next liveness record will have a new question."""

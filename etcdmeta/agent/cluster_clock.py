@@ -251,6 +251,8 @@ class ClusterClock:
 
     def _is_patient(self) -> bool:
         """A cache that lacks the node's own key may be catching up after an outage, and then shows few live nodes."""
+        if self._offset:  # The witnesses may have gone back to this machine's time.
+            return False
         return is_large_cluster(self._live_node_ids) or not self._is_live
 
     def _find_expected(self, witness: int) -> Reading | None:
@@ -261,6 +263,8 @@ class ClusterClock:
         """
         if witness in self._readings:
             return self._readings[witness]
+        if self._offset:  # Only answers end a contradiction or a correction.
+            return None
         has_agreed = witness in self._matching and is_large_cluster(self._live_node_ids)
         return Reading(self._own, self._own) if self._was_own_confirmed or has_agreed else None
 
@@ -282,11 +286,20 @@ class ClusterClock:
         if self._is_confirmed:
             self._trusted_origin = self._origin
             self._was_own_confirmed = self._origin == self._own
+        elif self._was_jump_right():
+            self._origin = self._own
+            self._set_offset(0)
         self._set_offset(self._find_offset(readings))
-        if self._offset:  # Only new readings end a contradiction, so a new witness must be asked.
+        if self._offset:
             self._was_own_confirmed = False
         self._schedule_question(now)
         self._lock.notify_all()
+
+    def _was_jump_right(self) -> bool:
+        """Whether half of the witnesses have ruled out the time in use, but not the machine's. Late answers count."""
+        answers = (answer for node_id, answer in self._questions.answers.items() if node_id in self._witnesses)
+        for_jump = sum(answer.confirms(self._own) and not answer.confirms(self._origin) for answer in answers)
+        return for_jump > 0 and 2 * for_jump >= len(self._witnesses)
 
     def _find_offset(self, readings: list[Reading]) -> int:
         if self._origin != self._own:

@@ -353,6 +353,62 @@ def test_after_a_late_answer_a_node_of_a_large_cluster_asks_again_only_if_later_
     assert (cluster.questions()[-1], late.error_in_use()) == (questions, 0)
 
 
+@pytest.mark.parametrize("step", [MINUTE, -MINUTE])
+@pytest.mark.parametrize("delay_at_start", [0, 2 * SECOND])
+@pytest.mark.parametrize("nodes", [2, 3, 22])
+def test_late_answers_show_that_a_jump_was_right(cluster, nodes, delay_at_start, step):
+    """The time server has stepped all clocks. The nodes then ask at the same moment, which makes the answers late."""
+    cluster.delay = delay_at_start
+    machines = cluster.start(*[0] * nodes)
+    cluster.run(8)
+    before = cluster.questions()
+    cluster.delay = 2 * SECOND
+    for machine in machines:
+        machine.error = step
+    cluster.run(12)
+    assert (cluster.errors_in_use(), cluster.named()) == ([step // SECOND] * nodes, [])
+    assert cluster.questions() == [number + 1 for number in before]
+
+
+@pytest.mark.parametrize("error", [DAY, -DAY, 2 * SECOND, -2 * SECOND])
+def test_late_answers_do_not_end_a_correction_that_they_agree_with(cluster, error):
+    jumping, *_ = cluster.start(0, 0, 0)
+    cluster.run(2)
+    cluster.delay = 2 * SECOND
+    jumping.error = error
+    cluster.run(12)
+    assert cluster.errors_in_use() == [0, 0, 0]
+
+
+def test_a_node_of_a_large_cluster_asks_until_its_correction_is_settled(cluster):
+    """Its late answers agree with both times. The records that match its clock must not make it keep the other one."""
+    start_large_cluster(cluster)
+    cluster.delay = 4 * SECOND
+    (late,) = cluster.start(-2 * SECOND)
+    cluster.run(12)
+    late.error = 0
+    cluster.run(12)
+    assert late.error_in_use() == -2
+    cluster.delay = 0
+    cluster.store.create_database("reported-by-the-witnesses")
+    cluster.run(6)
+    cluster.settle(MINUTE)
+    cluster.run(7)
+    assert (late.error_in_use(), cluster.named()) == (0, [])
+
+
+@pytest.mark.parametrize("step", [MINUTE, -MINUTE])
+@pytest.mark.parametrize("at_once", [22, 11])
+def test_a_large_cluster_follows_a_step_of_all_clocks_within_seconds(cluster, at_once, step):
+    """After a step back, the records of the witnesses look as if they were only late. Their clocks are the last."""
+    machines = start_large_cluster(cluster, 0)[::-1]
+    for group in machines[:at_once], machines[at_once:]:
+        for machine in group:
+            machine.error = step
+        cluster.run(5)
+    assert (cluster.errors_in_use(), cluster.named()) == ([step // SECOND] * 22, [])
+
+
 def test_late_records_make_no_node_of_a_large_cluster_ask(cluster):
     start_large_cluster(cluster)
     before = cluster.questions()
