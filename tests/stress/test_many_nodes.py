@@ -10,12 +10,14 @@ from contextlib import contextmanager
 
 import pytest
 
+from etcdmeta.agent.cluster_clock import _monotonic_ns
 from etcdmeta.agent.config import DEFAULT_SERVICES
 from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE
 from etcdmeta.consensus.leased_key import RENEWALS_PER_LEASE
 from etcdmeta.records import keys
 from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.records.transaction import Put, Transaction
+from etcdmeta.store.operations import SystemClock
 from tests.rigs.nodes import NOW, NodeRig
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import TIMEOUT, wait_until
@@ -28,6 +30,13 @@ TTL = float(RENEWAL_SECONDS * RENEWALS_PER_LEASE)
 FEW = NODES // 2
 TIMES = patient_times(check=RENEWAL_SECONDS, look=RENEWAL_SECONDS)
 """All nodes share one interpreter. If they looked around as often as usual, a busy machine would cost them leases."""
+
+
+@pytest.fixture
+def steady_clock(monkeypatch):
+    """A virtual machine's clock is stepped after a pause, and each step rightly makes all nodes ask for the time."""
+    origin = time.time_ns() - _monotonic_ns()
+    monkeypatch.setattr(SystemClock, "now", lambda _: origin + _monotonic_ns())
 
 
 @contextmanager
@@ -68,6 +77,7 @@ def let_leases_be_renewed(nodes, times):
         wait_until(lambda before=before: all(lease.renewals > count for lease, count in before.items()))
 
 
+@pytest.mark.usefixtures("steady_clock")
 def test_the_writes_for_a_start_an_idle_minute_a_commit_and_a_new_group(
     etcd_cluster, etcd_prefix, tmp_path, monkeypatch
 ):
