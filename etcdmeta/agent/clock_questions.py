@@ -61,6 +61,7 @@ class ClockQuestions:
     def __init__(self) -> None:
         self.due_at: int | None = None
         """When to ask next. None if no question is needed."""
+        self.was_ever_answered = False
         self._last = _Question(0, 0)
         self._repetitions = 0
         self._has_jumped = False
@@ -88,8 +89,9 @@ class ClockQuestions:
         self.due_at = self._earliest = None
 
     def note_jump(self) -> None:
-        """The next question does not wait."""
+        """The next question does not wait. Earlier answers do not tell whether the jump was right."""
         self._has_jumped = True
+        self._last.answers.clear()
 
     def note_delivery(self, revision: int, witnesses: Collection[int]) -> None:
         """The cache shows the last question."""
@@ -102,6 +104,7 @@ class ClockQuestions:
         is_answer = 0 < question.revision <= record.clock_report.answered_revision < record.mod_revision
         if not is_answer:
             return None
+        self.was_ever_answered = True
         reading = Reading(record.clock - now, record.clock - question.asked_at)
         question.answers.setdefault(record.node_id, reading)
         is_prompt = now - question.asked_at <= MAX_ROUND_TRIP
@@ -138,6 +141,8 @@ class ClockQuestions:
         is_open = not question.revision or not question.awaited.isdisjoint(asker.witnesses)
         if not question.number or not (is_open or question.has_late_answer):
             return None
+        if asker.origin != asker.own and not is_open and not is_large_cluster(asker.live_node_ids):
+            return _WITH_WRONG_CLOCK  # The answers were too late to choose between the two times.
         agreeing = sum(answer.confirms(asker.own) for answer in question.answers.values())
         return _WITH_WRONG_CLOCK if 2 * agreeing < len(question.answers) else _ON_SLOW_ETCD
 

@@ -91,7 +91,8 @@ class ClusterClock:
         self._behind_since: dict[int, int] = {}
         """Since when, by the monotonic clock, all records of a witness have been behind its reading."""
         self._unheard_since_jump: set[int] = set()
-        """Their readings still count. But the jump may have been right, if the monotonic clock had stood still."""
+        """The witnesses that have not answered promptly since the last jump. Their readings still count. But the jump
+        may have been right, if the monotonic clock had stood still."""
         self._questions = ClockQuestions()
         self._seen_questions: dict[int, _QuestionId] = {}
         self._answered_revision = 0
@@ -135,12 +136,20 @@ class ClusterClock:
             self._own = sample.origin
             self._unheard_since_jump = set(self._witnesses)
             self._was_own_confirmed, self._matching = False, set()
+            # If the monotonic clock has stood still, no record of a former witness would show that.
+            self._in_doubt.update(self._readings.keys() - self._witnesses)
             self._questions.note_jump()
             if not self._witnesses:
                 self._origin = self._own
+            elif not self._questions.was_ever_answered:
+                self._trust_machine()
             self._decide(sample.monotonic)
             self._wake()
         return sample
+
+    def _trust_machine(self) -> None:
+        self._origin = self._trusted_origin = self._own
+        self._set_offset(0)
 
     # --- For the heartbeat
 
@@ -213,6 +222,8 @@ class ClusterClock:
         own_record = snapshot.liveness(self._node_id)
         self._is_live = own_record is not None and own_record.instance == self._instance
         self._is_witness, self._witnesses = self._node_id in chosen, others
+        if not self._is_patient():
+            self._in_doubt.update(self._behind_since)
 
     def _note_question(self, record: Liveness) -> None:
         if record.clock_report is None:
@@ -228,11 +239,11 @@ class ClusterClock:
 
     def _note_clock(self, record: Liveness, now: int) -> None:
         witness, earliest = record.node_id, record.clock - now
-        self._unheard_since_jump.discard(witness)
         behind_since = self._behind_since.pop(witness, now)
         answer = self._questions.take_answer(record, now)
-        if answer is not None and witness not in self._readings:
-            self._readings[witness] = answer
+        if answer is not None:
+            self._unheard_since_jump.discard(witness)
+            self._readings.setdefault(witness, answer)
         if abs(earliest - self._own) <= MAX_DRIFT:
             self._matching.add(witness)
         expected = self._find_expected(witness)
@@ -287,8 +298,7 @@ class ClusterClock:
             self._trusted_origin = self._origin
             self._was_own_confirmed = self._origin == self._own
         elif self._was_jump_right():
-            self._origin = self._own
-            self._set_offset(0)
+            self._trust_machine()
         self._set_offset(self._find_offset(readings))
         if self._offset:
             self._was_own_confirmed = False

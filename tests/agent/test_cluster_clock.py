@@ -73,6 +73,13 @@ class Cluster:
         machine.heartbeat.key.release()
         self.settle()
 
+    def cut_off(self, *machines):
+        """They lose their keys, and return when they are added to ``machines`` again."""
+        for machine in machines:
+            self.machines.remove(machine)
+            self.store.strategy.revoke_lease(machine.heartbeat.key.lease_id, deadline=time.monotonic() + 60)
+        self.store.internal.read_with_liveness()
+
     def settle(self, after=0, step=STEP):
         """Lets time pass, and gives each heartbeat a few steps. Returns the number of records that they write."""
         self.time += after
@@ -125,6 +132,36 @@ def test_a_jump_is_ignored_before_anybody_is_asked(cluster, nodes, error):
     assert wrong.clock.now() == NOW + cluster.time
     cluster.settle()
     assert (cluster.errors_in_use(), cluster.named()) == ([0] * nodes, [(wrong.id, error // SECOND, True)])
+
+
+def test_a_jump_is_ignored_although_a_witness_once_had_that_time(cluster):
+    jumping, _, formerly_wrong = cluster.start(0, 0, DAY)
+    cluster.run(2)
+    formerly_wrong.error = 0
+    cluster.run(2)
+    cluster.settle(round(MAX_UPDATE_INTERVAL_SECONDS) * SECOND)
+    jumping.error = DAY
+    assert jumping.error_in_use() == 0
+
+
+def test_a_node_follows_its_clock_until_its_first_answer(cluster):
+    """NTP often steps a clock shortly after the machine has started."""
+    cluster.start(0, 0)
+    unanswered = Machine(cluster, DAY)
+    unanswered.error = 0
+    assert unanswered.error_in_use() == 0
+
+
+def test_a_node_follows_the_others_if_they_have_stepped_back_while_it_was_away(cluster):
+    *others, away = cluster.start(0, 0, 0)
+    cluster.run(2)
+    cluster.cut_off(away)
+    for other in others:
+        other.error = -MINUTE
+    cluster.run(8)
+    cluster.machines.append(away)
+    cluster.run(8)
+    assert (cluster.errors_in_use(), cluster.named()) == ([-60] * 3, [(away.id, 60, True)])
 
 
 def test_the_correction_stays_while_the_others_are_away(cluster):
@@ -216,6 +253,22 @@ def test_a_clock_that_is_set_right_after_its_machine_stood_still_is_not_outvoted
     paused.clock._monotonic = lambda: cluster.time - 8 * SECOND
     cluster.settle()
     assert (cluster.errors_in_use(), cluster.named()) == ([0] * nodes, [])
+
+
+def test_the_readings_of_former_witnesses_do_not_outlast_a_standstill(cluster):
+    machines = cluster.start(*[0] * 9)
+    lowest, paused = machines[:3], machines[3]
+    cluster.cut_off(*lowest)
+    for error in DAY, 0:  # makes it ask the new witnesses
+        paused.error = error
+        cluster.run(2)
+    cluster.machines += lowest
+    cluster.run(8)
+    cluster.time += 8 * SECOND
+    paused.clock._monotonic = lambda: cluster.time - 8 * SECOND
+    cluster.run(3)
+    cluster.cut_off(*lowest)
+    assert paused.error_in_use() == 0
 
 
 @pytest.mark.parametrize("errors", [(0, 0, 0), (0, DAY, 0), (0, DAY)])
@@ -327,9 +380,8 @@ def test_the_nodes_of_a_large_cluster_return_from_an_outage_with_one_write_each(
     """Their caches lag, so each sees all keys vanish, and a small cluster, when it is live again."""
     machines = start_large_cluster(cluster, *[0] * 9)
     cluster.delay = 5 * SECOND
-    for machine in machines:
-        cluster.store.strategy.revoke_lease(machine.heartbeat.key.lease_id, deadline=time.monotonic() + 60)
-    cluster.store.internal.read_with_liveness()
+    cluster.cut_off(*machines)
+    cluster.machines += machines
     cluster.time += 4 * SECOND
     cluster.run(8)
     records = [cluster.store.latest().liveness(machine.id) for machine in machines[MAX_NODES_OF_SMALL_CLUSTER:]]
@@ -380,14 +432,39 @@ def test_late_answers_do_not_end_a_correction_that_they_agree_with(cluster, erro
     assert cluster.errors_in_use() == [0, 0, 0]
 
 
+@pytest.mark.parametrize("step", [3 * SECOND, -3 * SECOND])
+def test_a_step_that_late_answers_cannot_judge_is_followed_as_soon_as_etcd_is_quick_again(cluster, step):
+    machines = cluster.start(0, 0, 0)
+    cluster.run(2)
+    cluster.delay = 3 * SECOND
+    for machine in machines:
+        machine.error = step
+    cluster.run(8)
+    cluster.delay = 0
+    cluster.run(10)
+    assert (cluster.errors_in_use(), cluster.named()) == ([step // SECOND] * 3, [])
+
+
+def test_a_node_that_is_left_alone_does_not_return_to_a_time_that_late_answers_have_ruled_out(cluster):
+    others = start_large_cluster(cluster)
+    cluster.delay = 2 * SECOND
+    (corrected,) = cluster.start(DAY)
+    cluster.run(6)
+    corrected.error = 0
+    cluster.run(8)
+    cluster.cut_off(*others)
+    cluster.run(3)
+    assert corrected.error_in_use() == 0
+
+
 def test_a_node_of_a_large_cluster_asks_until_its_correction_is_settled(cluster):
     """Its late answers agree with both times. The records that match its clock must not make it keep the other one."""
     start_large_cluster(cluster)
     cluster.delay = 4 * SECOND
     (late,) = cluster.start(-2 * SECOND)
-    cluster.run(12)
+    cluster.run(15)
     late.error = 0
-    cluster.run(12)
+    cluster.run(15)
     assert late.error_in_use() == -2
     cluster.delay = 0
     cluster.store.create_database("reported-by-the-witnesses")
