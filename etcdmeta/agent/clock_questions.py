@@ -62,9 +62,10 @@ class ClockQuestions:
         self.due_at: int | None = None
         """When to ask next. None if no question is needed."""
         self.was_ever_answered = False
+        self.has_jumped = False
+        """Since the last question."""
         self._last = _Question(0, 0)
         self._repetitions = 0
-        self._has_jumped = False
         self._needed_since: int | None = None
         self._earliest: int | None = None
         """The time from which `due_at` is the node's next turn."""
@@ -81,16 +82,16 @@ class ClockQuestions:
 
     def ask(self, now: int) -> None:
         """The next liveness record will have a new question."""
-        is_repetition = self._needed_since is not None and not self._has_jumped
+        is_repetition = self._needed_since is not None and not self.has_jumped
         self._repetitions = self._repetitions + 1 if is_repetition else 0
         self._last = _Question(self._last.number + 1, now)
-        self._has_jumped = False
+        self.has_jumped = False
         self._needed_since = now
         self.due_at = self._earliest = None
 
     def note_jump(self) -> None:
         """The next question does not wait. Earlier answers do not tell whether the jump was right."""
-        self._has_jumped = True
+        self.has_jumped = True
         self._last.answers.clear()
 
     def note_delivery(self, revision: int, witnesses: Collection[int]) -> None:
@@ -115,14 +116,14 @@ class ClockQuestions:
 
     def cancel(self) -> None:
         """No question is needed, not even because of a jump."""
-        self._has_jumped = False
+        self.has_jumped = False
         self.due_at = self._earliest = self._needed_since = None
 
     def schedule(self, asker: Asker, now: int) -> None:
         """A question is needed. Sets `due_at`."""
         if self._needed_since is None:
             self._needed_since = now
-        if self._has_jumped:
+        if self.has_jumped:
             self.due_at = self._needed_since
             return
         pauses = self._choose_pauses(asker)

@@ -344,6 +344,8 @@ class ClusterClock:
         self._questions.schedule(asker, now)
 
     def _needs_readings(self) -> bool:
+        if self._is_witness and self._questions.has_jumped:
+            return True  # The record with the question shows the other nodes that their readings are outdated.
         is_unsure = self._lacks_readings() or not self._unheard_since_jump.isdisjoint(self._witnesses)
         expected = (self._find_expected(witness) for witness in self._witnesses if witness not in self._in_doubt)
         agreeing = sum(reading.confirms(self._own) for reading in expected if reading is not None)

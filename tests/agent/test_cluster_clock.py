@@ -180,6 +180,16 @@ def test_all_clocks_can_be_corrected_one_after_the_other(cluster):
     assert cluster.named() == []
 
 
+def test_two_wrong_clocks_can_be_corrected_at_once(cluster):
+    """Their readings of the third clock agree with their new time, so only the third node needs new readings."""
+    _, *wrong = cluster.start(0, DAY, DAY)
+    cluster.run(2)
+    for machine in wrong:
+        machine.error = 0
+    cluster.run(2)
+    assert (cluster.errors_in_use(), cluster.named()) == ([0, 0, 0], [])
+
+
 def test_two_nodes_that_never_agreed_keep_their_clocks(cluster):
     _, ahead = cluster.start(0, DAY)
     assert (cluster.errors_in_use(), cluster.named()) == ([0, 86_400], [(ahead.id, 86_400, False)])
