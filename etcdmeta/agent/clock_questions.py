@@ -61,7 +61,6 @@ class ClockQuestions:
     def __init__(self) -> None:
         self.due_at: int | None = None
         """When to ask next. None if no question is needed."""
-        self.was_ever_answered = False
         self.has_jumped = False
         """Since the last question."""
         self._last = _Question(0, 0)
@@ -105,7 +104,6 @@ class ClockQuestions:
         is_answer = 0 < question.revision <= record.clock_report.answered_revision < record.mod_revision
         if not is_answer:
             return None
-        self.was_ever_answered = True
         reading = Reading(record.clock - now, record.clock - question.asked_at)
         question.answers.setdefault(record.node_id, reading)
         is_prompt = now - question.asked_at <= MAX_ROUND_TRIP

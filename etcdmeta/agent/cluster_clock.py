@@ -19,7 +19,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from etcdmeta.agent.clock_questions import Asker, ClockQuestions
-from etcdmeta.model.clock_vote import Reading, choose_origin, find_majority
+from etcdmeta.model.clock_vote import TOLERANCE, Reading, choose_origin, find_majority
 from etcdmeta.model.durations import MINUTE, SECOND
 from etcdmeta.model.entities import ClockReport, Liveness
 from etcdmeta.model.liveness_reports import WITNESSES, is_large_cluster
@@ -79,6 +79,8 @@ class ClusterClock:
         """Whether the present readings have a majority."""
         self._was_own_confirmed = False
         """Whether the last majority was for the machine's clock, and that has not jumped or been contradicted since."""
+        self._was_compared = False
+        """Whether a witness has ever answered, or shown the machine's time. Until then, no time is better than that."""
 
         self._live_node_ids: Sequence[int] = ()
         self._has_snapshot = self._is_live = self._is_witness = False
@@ -91,8 +93,8 @@ class ClusterClock:
         self._behind_since: dict[int, int] = {}
         """Since when, by the monotonic clock, all records of a witness have been behind its reading."""
         self._unheard_since_jump: set[int] = set()
-        """The witnesses that have not answered promptly since the last jump. Their readings still count. But the jump
-        may have been right, if the monotonic clock had stood still."""
+        """The witnesses that have not judged the last jump. Their readings still count. But the jump may have been
+        right, if the monotonic clock had stood still."""
         self._questions = ClockQuestions()
         self._seen_questions: dict[int, _QuestionId] = {}
         self._answered_revision = 0
@@ -141,7 +143,7 @@ class ClusterClock:
             self._questions.note_jump()
             if not self._witnesses:
                 self._origin = self._own
-            elif not self._questions.was_ever_answered:
+            elif not self._was_compared:
                 self._trust_machine()
             self._decide(sample.monotonic)
             self._wake()
@@ -242,28 +244,40 @@ class ClusterClock:
         behind_since = self._behind_since.pop(witness, now)
         answer = self._questions.take_answer(record, now)
         if answer is not None:
-            self._unheard_since_jump.discard(witness)
             self._readings.setdefault(witness, answer)
+        if answer is not None or self._has_ruled_out_own(witness):
+            self._unheard_since_jump.discard(witness)
         if abs(earliest - self._own) <= MAX_DRIFT:
             self._matching.add(witness)
+        if witness in self._matching or witness in self._questions.answers:
+            self._was_compared = True
         expected = self._find_expected(witness)
         if expected is not None and expected.low - MAX_DRIFT <= earliest <= expected.high + MAX_DRIFT:
             self._in_doubt.discard(witness)
         elif answer is not None:
             self._readings[witness] = answer
             self._in_doubt.discard(witness)
-        elif expected is not None and earliest < expected.low and self._is_patient():
-            # The record may only be late, and then it is late for all nodes. A drift would last.
+        elif expected is not None and self._seems_late(earliest, expected) and self._is_patient():
+            # If the record is only late, it is late for all nodes. A drift would last.
             self._behind_since[witness] = behind_since
             if now - behind_since >= _PATIENCE_WITH_LATE_RECORDS:
                 self._in_doubt.add(witness)
         else:
             self._in_doubt.add(witness)
 
+    def _has_ruled_out_own(self, witness: int) -> bool:
+        answer = self._questions.answers.get(witness)
+        return answer is not None and not answer.confirms(self._own)
+
+    def _seems_late(self, earliest: int, expected: Reading) -> bool:
+        """Not if a witness that was ahead of this machine may have gone back to its time."""
+        was_ahead = expected.low > self._own + TOLERANCE
+        if was_ahead and earliest <= self._own + MAX_DRIFT:
+            return False
+        return earliest < expected.low
+
     def _is_patient(self) -> bool:
         """A cache that lacks the node's own key may be catching up after an outage, and then shows few live nodes."""
-        if self._offset:  # The witnesses may have gone back to this machine's time.
-            return False
         return is_large_cluster(self._live_node_ids) or not self._is_live
 
     def _find_expected(self, witness: int) -> Reading | None:
@@ -306,10 +320,10 @@ class ClusterClock:
         self._lock.notify_all()
 
     def _was_jump_right(self) -> bool:
-        """Whether half of the witnesses have ruled out the time in use, but not the machine's. Late answers count."""
+        """Whether most witnesses have ruled out the time in use, but not the machine's. Late answers count."""
         answers = (answer for node_id, answer in self._questions.answers.items() if node_id in self._witnesses)
         for_jump = sum(answer.confirms(self._own) and not answer.confirms(self._origin) for answer in answers)
-        return for_jump > 0 and 2 * for_jump >= len(self._witnesses)
+        return 2 * for_jump > len(self._witnesses)
 
     def _find_offset(self, readings: list[Reading]) -> int:
         if self._origin != self._own:

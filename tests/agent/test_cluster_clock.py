@@ -144,12 +144,23 @@ def test_a_jump_is_ignored_although_a_witness_once_had_that_time(cluster):
     assert jumping.error_in_use() == 0
 
 
-def test_a_node_follows_its_clock_until_its_first_answer(cluster):
+@pytest.mark.parametrize(("before", "after"), [(DAY, 0), (0, DAY)])
+def test_before_its_first_answer_a_node_follows_a_jump_unless_a_record_has_matched_its_clock(cluster, before, after):
     """NTP often steps a clock shortly after the machine has started."""
     cluster.start(0, 0)
-    unanswered = Machine(cluster, DAY)
-    unanswered.error = 0
+    unanswered = Machine(cluster, before)
+    unanswered.error = after
     assert unanswered.error_in_use() == 0
+
+
+def test_the_late_answer_of_one_witness_in_two_does_not_make_a_node_follow_a_jump(cluster):
+    _, *jumping = cluster.start(0, 0, 0)
+    cluster.run(2)
+    cluster.delay = 2 * SECOND
+    for machine in jumping:
+        machine.error = DAY
+    cluster.run(8)
+    assert cluster.errors_in_use() == [0, 0, 0]
 
 
 def test_a_node_follows_the_others_if_they_have_stepped_back_while_it_was_away(cluster):
@@ -496,13 +507,26 @@ def test_a_large_cluster_follows_a_step_of_all_clocks_within_seconds(cluster, at
     assert (cluster.errors_in_use(), cluster.named()) == ([step // SECOND] * 22, [])
 
 
-def test_late_records_make_no_node_of_a_large_cluster_ask(cluster):
-    start_large_cluster(cluster)
+@pytest.mark.parametrize(("error", "wrong"), [(0, []), (MINUTE, [20]), (-MINUTE, [20]), (MINUTE, [0, 1, 2])])
+def test_late_records_make_no_node_of_a_large_cluster_ask(cluster, error, wrong):
+    machines = start_large_cluster(cluster)
+    for index in wrong:
+        machines[index].error = error
+    cluster.run(8)
     before = cluster.questions()
     cluster.time += round(MAX_UPDATE_INTERVAL_SECONDS) * SECOND
     cluster.delay = 2 * SECOND
     cluster.run(9)
     assert cluster.questions() == before
+
+
+def test_a_node_asks_only_once_if_late_answers_rule_its_jump_out(cluster):
+    *_, jumping = start_large_cluster(cluster)
+    before = cluster.questions()[-1]
+    cluster.delay = 2 * SECOND
+    jumping.error = MINUTE
+    cluster.run(15)
+    assert (cluster.questions()[-1], jumping.error_in_use()) == (before + 1, 0)
 
 
 def test_a_large_cluster_outvotes_a_fast_clock_at_the_second_report_of_its_witnesses(cluster):
