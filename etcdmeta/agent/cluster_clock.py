@@ -2,8 +2,8 @@
 
 The rules are in "Wrong clocks" in schemas/README.md. A clock in a liveness record says little by itself, because the
 record may have been on its way for any time. So a node asks through its own record, a few *witnesses* answer through
-theirs, and only a prompt answer counts. Later records merely show whether that reading still holds. While it does,
-nobody asks, so an idle cluster writes nothing for this.
+theirs, and only a prompt answer gives a reading. Later records merely show whether that reading still holds. While it
+does, nobody asks, so an idle cluster writes nothing for this.
 """
 
 from __future__ import annotations

@@ -16,7 +16,6 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -24,13 +23,13 @@ from typing import NamedTuple
 
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.entities import Liveness
-from etcdmeta.model.size_record import page_of
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_id_counter, encode_record
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.store import MetaStore, new_operation_id
 from tests.benchmarks.dataset import FIRST, HOUR, put_all
+from tests.benchmarks.many_agents.layout import encode_random_sizes
 from tests.benchmarks.measure import Pair, Result, Scale, Spread, ratio
 
 _ROW, _ROW_OF_SCATTERED, _ROW_OF_SIZES = 31, 45, 56
@@ -173,7 +172,7 @@ class LargeCluster:
         groups = dict(map(self._make_group, range(shards // _SHARDS_PER_GROUP)))
         self._put(groups.items())
         if sizes:
-            self._report_sizes(map(pb.ShardGroup.FromString, groups.values()))
+            self._put(encode_random_sizes(map(pb.ShardGroup.FromString, groups.values())))
         self._put((keys.id_counter(kind), encode_id_counter(shards)) for kind in ("group", "shard"))
         self._put((keys.node(n.id), encode_record(n.model_copy(update={"reports_liveness": True}))) for n in nodes)
         reports = [Liveness(node_id=n.id, instance=1, since=FIRST, host=n.host) for n in nodes if not down or n.id != 7]
@@ -181,15 +180,6 @@ class LargeCluster:
 
     def _put(self, records) -> None:
         put_all(self.endpoint, Keyspace(self.name), records)
-
-    def _report_sizes(self, groups) -> None:
-        pages, sizes = defaultdict(pb.SizeReport), random.Random(1)
-        for shard in (shard for group in groups for shard in group.shards):
-            for owner in shard.owners:
-                page = pages[keys.sizes(owner.node_id, page_of(shard.id))]
-                page.shards.append(shard.id)
-                page.sizes.append(sizes.randrange(2**32))
-        self._put((key, page.SerializeToString()) for key, page in pages.items())
 
     def _make_group(self, number: int) -> tuple[bytes, bytes]:
         day, database = divmod(number, DATABASES)

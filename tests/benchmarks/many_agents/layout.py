@@ -69,7 +69,7 @@ def fill_cluster(
     records = [
         *((keys.node(node.id), encode_record(node)) for node in with_agents),
         *((key, group.SerializeToString()) for key, group in groups.by_key.items()),
-        *_report_sizes(groups.by_key.values()),
+        *encode_random_sizes(groups.by_key.values()),
         (keys.id_counter("group"), encode_id_counter(len(groups.by_key))),
         (keys.id_counter("shard"), encode_id_counter(groups.last_shard_id)),
     ]
@@ -111,7 +111,7 @@ def _place_at_random(nodes: int, shards: int) -> Iterator[list[list[int]]]:
         yield [chance.sample(range(1, nodes + 1), _REPLICAS) for _ in group]
 
 
-def _report_sizes(groups: Iterable[pb.ShardGroup]) -> Iterator[tuple[bytes, bytes]]:
+def encode_random_sizes(groups: Iterable[pb.ShardGroup]) -> Iterator[tuple[bytes, bytes]]:
     pages, sizes = defaultdict(pb.SizeReport), random.Random(1)
     for shard in (shard for group in groups for shard in group.shards):
         for owner in shard.owners:
