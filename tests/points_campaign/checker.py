@@ -1,38 +1,32 @@
 """Judges a cluster by the writers' logs, etcd, the shards' files, and the answers to reads and counts."""
 
-import json
 import threading
 import time
-from collections import Counter
 from contextlib import suppress
-from http import HTTPStatus
 
 from etcdmeta import errors
 from etcdmeta.demo.census import count_points, read_logs
 from etcdmeta.demo.shard_files import UNREADABLE, find_shard_paths, read_shard_file
 from etcdmeta.model.states import OwnerStatus
-from tests.points_campaign.availability import Availability
+from tests.points_campaign.answers import AnswerChecker
 from tests.points_campaign.clients import DATABASE, NodeClient, Outcome
-from tests.points_campaign.fates import Fates
-from tests.points_campaign.questions import Count, Selection, find_wrong_groups, parse_point
+from tests.points_campaign.questions import Count, Selection, parse_point
 from tests.points_campaign.remains import find_values, list_files
 from tests.points_campaign.writers import log_of_sent
 
-READ_TIMEOUT_SECONDS = 10.0
 
-
-class Checker:
-    """A finding stays, even if a later copy fills the hole."""
-
+class Checker(AnswerChecker):
     def __init__(self, store, logs, folders, availability=None):
+        super().__init__(availability)
         self.store, self.logs, self.folders = store, logs, folders
-        self.availability = availability or Availability()
-        self.findings = []
-        self.figures = Counter()
-        self.injuries = []
-        self.fates = Fates()
         self.files_lock = threading.Lock()
         """Hold it to add an `Injury` and damage the file: closing a file drops this process's SQLite locks on it."""
+
+    def list_acknowledged(self):
+        return read_logs(self.logs)
+
+    def list_sent(self):
+        return read_logs(map(log_of_sent, self.logs))
 
     def check_running(self):
         """During faults: what cannot be read now is left to a later check."""
@@ -54,20 +48,6 @@ class Checker:
             for kind, answer in answers.items():
                 if answer.outcome is not Outcome.OK:
                     self.findings.append(f"{client.name} refuses a {kind} at rest: {answer.text}")
-
-    def find_unanswered(self):
-        """Call it when the faults end. Nodes that refuse everything would break no other rule."""
-        return [
-            f"no {kind} were answered during the faults" for kind in ("selections", "counts") if not self.figures[kind]
-        ]
-
-    def find_idle_deletions(self):
-        """Like `find_unanswered`, for a round with the lane ``delete``."""
-        if not self.fates.list_deleted(before=time.monotonic()):
-            return ["no deletion of a point was acknowledged"]
-        if not self.figures["points on deleted keys"]:
-            return ["no write to a deleted key was acknowledged"]
-        return []
 
     def find_remains(self):
         """Names each file of an owner that still has a deleted value. Owners erase in the background."""
@@ -99,7 +79,7 @@ class Checker:
         self.figures["missing"] = max(self.figures["missing"], census.lost)
         if census.lost:
             self.findings.append(f"generation {census.generation}: {census}")
-        sent = self._read_sent()
+        sent = self.list_sent()
         for (shard_id, node_id), points in sorted(stored.items()):
             self._check_sent(points - sent, f"the file of shard {shard_id} on node {node_id}")
         return census
@@ -113,93 +93,6 @@ class Checker:
                     with suppress(*UNREADABLE):
                         stored[copy] = read_shard_file(path, lock_timeout)
         return stored
-
-    def check_read(self, client, dice=None, timeout=READ_TIMEOUT_SECONDS):
-        """Reads all points through a client, or with ``dice`` those of some time range. The read may be refused."""
-        began, expected, span = time.monotonic(), read_logs(self.logs), None
-        if dice is not None and expected:
-            span = start, end = sorted(dice.choices([_time_of(point) for point in expected], k=2))
-            expected = {point for point in expected if start <= _time_of(point) < end}
-        asked_at = time.time()
-        answer = client.read(span, timeout)
-        self.availability.record(client, answer, asked_at, is_write=False)
-        self.figures["reads" if answer.outcome is Outcome.OK else "refused reads"] += 1
-        if answer.outcome is Outcome.OK:
-            name = f"a read of {span or 'all times'} through {client.name}"
-            self.judge_read(name, answer.text.splitlines(), expected, began)
-        return answer
-
-    def check_selection(self, client, selection, timeout=READ_TIMEOUT_SECONDS):
-        began, expected = time.monotonic(), selection.filter(read_logs(self.logs))
-        name = f"a read of {selection.parameters} through {client.name}"
-        answer = client.get("/read", selection.parameters, timeout)
-        self.record_answer("selections", name, answer)
-        if answer.outcome is Outcome.OK:
-            lines = answer.text.splitlines()
-            self.judge_read(name, lines, expected, began)
-            valid = self._read_sent().intersection(lines)
-            if others := valid - selection.filter(valid):
-                self.findings.append(f"{name} has {len(others):,} points that are not selected, such as: {min(others)}")
-        return answer
-
-    def check_count(self, client, count, timeout=READ_TIMEOUT_SECONDS):
-        began, expected = time.monotonic(), read_logs(self.logs)
-        name = f"a count of {count.parameters} through {client.name}"
-        answer = client.get("/aggregate", count.parameters, timeout)
-        self.record_answer("counts", name, answer)
-        if answer.outcome is Outcome.OK:
-            required = expected - self.fates.list_released() - self._find_excused(expected, began)
-            bounds = count.find_bounds(required, self._read_sent() - self._find_forbidden(began))
-            self.figures["counted points"] += sum(each.min_count for each in bounds.values())
-            exact = [each for each in bounds.values() if each.min_count == each.max_count]
-            self.figures["exactly counted points"] += sum(each.min_count for each in exact)
-            if wrong := list(find_wrong_groups(json.loads(answer.text), bounds)):
-                self.findings.append(f"{name} has {len(wrong):,} wrong groups, such as: {min(wrong)}")
-        return answer
-
-    def record_answer(self, kind, name, answer):
-        self.figures[kind if answer.outcome is Outcome.OK else f"refused {kind}"] += 1
-        if answer.status not in (None, HTTPStatus.SERVICE_UNAVAILABLE):
-            self.findings.append(f"{name} is valid, but gets a refusal that no client would retry: {answer.text}")
-
-    def judge_read(self, name, lines, expected, began):
-        """``expected``: what was acknowledged at ``began``, when the read began."""
-        found, sent = set(lines), self._read_sent()
-        self._check_sent(found - sent, name)
-        keys = Counter(parse_point(line).key for line in lines if line in sent)
-        if repeated := [key for key, count in keys.items() if count > 1]:
-            self.findings.append(f"{name} has {len(repeated):,} keys more than once, such as: {min(repeated)}")
-        if returned := found & self._find_forbidden(began):
-            self.findings.append(f"{name} has {len(returned):,} deleted points, such as: {min(returned)}")
-        lacking = expected - found - self.fates.list_released()
-        excused = self._find_excused(lacking, began)
-        self.figures["excused reads"] += bool(excused)
-        if lacking := lacking - excused:
-            self.findings.append(f"{name} lacks {len(lacking):,} acknowledged points, such as: {min(lacking)}")
-
-    def _find_forbidden(self, began):
-        deleted = self.fates.list_deleted(before=began)
-        return deleted - self._find_excused(deleted, began)
-
-    def _find_excused(self, points, began):
-        return set().union(*(injury.find_excused(points) for injury in self.list_injuries_since(began)))
-
-    def list_injuries_since(self, moment):
-        return [injury for injury in self.injuries if injury.ended_at >= moment]
-
-    def _read_sent(self):
-        """Call it after reading the points, because the writers continue."""
-        return read_logs(map(log_of_sent, self.logs))
-
-    def _check_sent(self, invented, where):
-        """No point is sent twice, so a wrong value is a point that nobody has sent, too."""
-        if invented:
-            self.figures["wrong"] += len(invented)
-            self.findings.append(f"{where} has {len(invented):,} points that nobody sent, such as: {min(invented)!r}")
-
-
-def _time_of(point):
-    return int(point.rpartition(" ")[2])
 
 
 def find_unsettled(snapshot):

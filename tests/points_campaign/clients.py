@@ -72,13 +72,20 @@ class NodeClient:
         answer = self._ask(f"/read?db={DATABASE}{query}", timeout)
         return answer._replace(outcome=Outcome.ERROR) if answer.outcome is Outcome.BUSY else answer
 
-    def delete(self, statement):
+    def delete(self, deletion):
+        statement = deletion.statement
         answer = self._ask(f"/query?{urlencode({'db': DATABASE, 'q': statement})}", _DELETION_SECONDS, b"")
         if answer.outcome is Outcome.OK and any("error" in result for result in json.loads(answer.text)["results"]):
             return answer._replace(outcome=Outcome.ERROR)
         return answer
 
-    def get(self, path, parameters, timeout):
+    def select(self, selection, timeout):
+        return self._get("/read", selection.parameters, timeout)
+
+    def count(self, count, timeout):
+        return self._get("/aggregate", count.parameters, timeout)
+
+    def _get(self, path, parameters, timeout):
         return self._ask(f"{path}?db={DATABASE}&{urlencode(parameters, doseq=True)}", timeout)
 
     def begin_read(self, resources):

@@ -136,7 +136,7 @@ class Episode:
         name = f"{deletion.statement} through {client.name}"
         self._history.begin_deletion(deletion.selection)
         began = time.time_ns()
-        answer = client.delete(deletion.statement)
+        answer = client.delete(deletion)
         deleted = self._history.end_deletion(deletion.selection, answer.outcome, self._find_conditions())
         self._deleted_keys |= keys_of(deleted)
         self._checker.record_answer("deletions", name, answer)
@@ -180,6 +180,5 @@ class Episode:
     def _trace(self, name, began, answer, points):
         """A search for the value in a finding then shows its write and its deletion."""
         values = sorted(parse_point(point).number for point in points)
-        request = f"{time.strftime('%H:%M:%S')} episode {self._keys.hosts[0]}: {name}, begun at {began}"
-        with self._log.path.with_suffix(".log").open("a") as log:
-            log.write(f"{request}: {answer.outcome} {answer.text.strip()!r}; values {values}\n")
+        request = f"episode {self._keys.hosts[0]}: {name}, begun at {began}"
+        self._log.note(f"{request}: {answer.outcome} {answer.text.strip()!r}; values {values}")

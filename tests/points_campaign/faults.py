@@ -11,13 +11,11 @@ from functools import partial
 from etcdmeta import errors
 from etcdmeta.demo.census import read_logs
 from etcdmeta.demo.shard_files import find_shard_paths
-from etcdmeta.model.states import NodeState
-from etcdmeta.placement.planners import plan_decommission
-from etcdmeta.placement.rebalance import plan_rebalance
 from tests.points_campaign.deletions import Deletions
 from tests.points_campaign.disks import Disk, DiskFault
 from tests.points_campaign.jumping_clock import JumpingClock
 from tests.points_campaign.lost_disk import LostDisk
+from tests.points_campaign.moves import move_shards
 from tests.points_campaign.node_damage import NodeDamage
 from tests.points_campaign.questions import draw_count, draw_selection
 from tests.points_campaign.shard_damage import ShardDamage
@@ -72,9 +70,9 @@ class Faults:
         """Whoever kills or freezes members of etcd holds it."""
         damage_shards = partial(ShardDamage, stage, keepers=list(proxies))
         endings = (LostDisk.restart_and_replace, LostDisk.mount_again, LostDisk.restart_and_mount)
-        *node_clients, router = clients
+        *node_clients, _router = clients
         self._events = {
-            "move": self._move,
+            "move": partial(move_shards, stage),
             "kill": self._kill,
             "pause": self._pause,
             "lag": self._lag,
@@ -83,7 +81,7 @@ class Faults:
             "overload": self._burst,
             "slow-disk": _in_turns(self._slow_all_disks, self._slow_one_disk),
             "hanging-disk": _in_turns(self._hang_disk, self._hang_shard),
-            "truncate": Truncation(stage, router, logs.overwritten).cause,
+            "truncate": Truncation(stage, clients, logs.overwritten).cause,
             "delete": Deletions(stage, clients, logs.deletions).cause,
             "shard-file": damage_shards(decks["shard-file"]).cause,
             "tombstone-file": damage_shards(decks["tombstone-file"]).cause,
@@ -254,33 +252,6 @@ class Faults:
             for node in nodes:
                 impaired.enter_context(Disk(node.folder).suffering(fault))
             self._last(kind, f"nodes {[node.id for node in nodes]}, {fault}", dice.uniform(3, 16))
-
-    def _move(self, dice):
-        """Drain a node, take it back and rebalance, and so on. Some plans are aborted on their way."""
-        with self._as_operator():
-            snapshot = self.store.read_consistent()
-            if any(plan.is_active for plan in snapshot.plans()):
-                return
-            if drained := [node for node in snapshot.nodes() if node.state == NodeState.DRAINING]:
-                self.store.undrain_node(drained[0].id)
-                kind, draft = "rebalance", plan_rebalance(self.store.read_consistent())
-            else:
-                kind, draft = "drain", plan_decommission(snapshot, [dice.choice(self.nodes).id])
-            if draft.moves:
-                plan = self.store.start_plan(self.store.propose(draft).id)
-                self.stage.count(kind, f"plan {plan.id}, {plan.moves} moves")
-                if dice.random() < 0.2 and not self.stage.stopping.wait(dice.uniform(0, 4)):
-                    self.store.abort_plan(plan.id)
-                    self.stage.count("abort", f"plan {plan.id}")
-
-    @contextmanager
-    def _as_operator(self):
-        try:
-            yield
-        except errors.Defect:
-            raise
-        except errors.EtcdMetaError as error:
-            self.stage.note(f"the operator's command failed: {error.message}")
 
 
 def _in_turns(*events):

@@ -84,15 +84,18 @@ class JumpingClock:
             stage.count("jumping clock", f"node {node.id}, by {error // HOUR:+} h")
             stage.clocks_right_since = math.inf
             with stage.availability.fault("wrong clock"):
-                set_clock_error(node.folder, error)
+                self._set_error(node, error)
                 try:
                     self._overwrite_twice(overwrites, "during-the-jump", node, live)
                     self._wait_for_report(node, error)
                 finally:
-                    set_clock_error(node.folder, 0)
+                    self._set_error(node, 0)
             self._overwrite_twice(overwrites, "after-the-jump", node, live)
             self._wait_for_report(node, 0)
             stage.clocks_right_since = time.monotonic() + _CORRECTION_SECONDS
+
+    def _set_error(self, node, nanoseconds):
+        set_clock_error(node.folder, nanoseconds)
 
     def _overwrite_twice(self, overwrites, moment, node, live_before):
         stage = self._stage

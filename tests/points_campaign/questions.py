@@ -108,7 +108,7 @@ class Count(NamedTuple):
         ascending = sorted(map(parse_point, self.selection.filter(sent - required)), key=lambda point: point.number)
         greatest = {point.key: point for point in ascending} | certain
         for key, point in greatest.items():
-            of_group = bounds[self._find_group(point)]
+            of_group = bounds[self.find_group(point)]
             of_group.max_count += 1
             of_group.max_sum += point.number
             if key in certain:
@@ -116,7 +116,7 @@ class Count(NamedTuple):
                 of_group.min_sum += point.number
         return dict(bounds)
 
-    def _find_group(self, point):
+    def find_group(self, point):
         start = point.time - point.time % INTERVALS[self.every] if self.every else None
         return Group(start, point.host if self.by else None)
 

@@ -31,6 +31,8 @@ class Stage:
         """How often each `Cell` was caused."""
         self.stopping = threading.Event()
         self.is_interrupted = False
+        self.impatient_from = 0.0
+        """By the monotonic clock. Earlier waiting does not count towards the patience."""
         self.clocks_right_since = 0.0
         """By the monotonic clock. It lies in the future while a jump may affect new versions."""
         self.busy = {node: threading.Lock() for node in nodes}
@@ -66,12 +68,12 @@ class Stage:
 
     def wait_until(self, condition, failure, pause=_POLL_SECONDS):
         """Continues after the round's last fault. Raises `Finding` with the text ``failure``, and `Aborted`."""
-        deadline = time.monotonic() + self.patience
+        began = time.monotonic()
         while not (self.checker.findings or self.is_interrupted):
             with suppress(*ETCD_IS_AWAY):
                 if condition():
                     return
-            if time.monotonic() > deadline:
+            if time.monotonic() > max(began, self.impatient_from) + self.patience:
                 raise Finding(f"after {self.patience:g} s, {failure}")
             time.sleep(pause)
         raise Aborted

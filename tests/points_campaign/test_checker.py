@@ -208,8 +208,10 @@ class FixedClient:
     def __init__(self, text, outcome=Outcome.OK, status=None):
         self._answer = Answer(outcome, text, status)
 
-    def get(self, *_):
+    def select(self, *_):
         return self._answer
+
+    count = select
 
 
 def test_a_selection_has_each_selected_point_once_and_no_other(checker):

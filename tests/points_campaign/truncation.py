@@ -2,8 +2,8 @@
 
 import time
 
-from tests.points_campaign.checker import READ_TIMEOUT_SECONDS
-from tests.points_campaign.clients import NodeClient, Outcome
+from tests.points_campaign.answers import READ_TIMEOUT_SECONDS
+from tests.points_campaign.clients import Outcome
 from tests.points_campaign.jumping_clock import Key
 from tests.points_campaign.questions import Count, Selection
 
@@ -13,13 +13,14 @@ _RETRY_SECONDS = 0.5
 
 
 class Truncation:
-    """``router``: the `RouterClient`. No fault changes its clock, so its later write always wins.
+    """``clients``: those of the nodes, and then a router. No fault changes its clock, so its later write always wins.
 
     ``log``: a `PointLog`.
     """
 
-    def __init__(self, stage, router, log):
-        self._stage, self._router, self._log = stage, router, log
+    def __init__(self, stage, clients, log):
+        self._stage, self._log = stage, log
+        *self._nodes, self._router = clients
 
     def cause(self, dice):
         stage, at = self._stage, time.time_ns()
@@ -37,7 +38,7 @@ class Truncation:
         self._write(later)
         self._log.expect(later)
         stage.counts["keys in two groups"] += sum(key.time >= at for key in overwritten)
-        client, selection = NodeClient(dice.choice(stage.nodes)), Selection(_MEASUREMENT, field="n")
+        client, selection = dice.choice(self._nodes), Selection(_MEASUREMENT, field="n")
         stage.checker.check_selection(client, selection)
         stage.checker.check_count(client, Count(selection))
 

@@ -63,6 +63,10 @@ class PointLog:
         """From now on they must be in files and reads."""
         self._append(self.path, points)
 
+    def note(self, text):
+        """Adds a line to a log for people, which is beside that of the points."""
+        self._append(self.path.with_suffix(".log"), [f"{time.strftime('%H:%M:%S')} {text}"])
+
     def _append(self, path, points):
         with self._lock, path.open("a") as log:
             log.write(_join(points))
