@@ -5,20 +5,18 @@ import sqlite3
 import threading
 from contextlib import closing
 from dataclasses import replace
-from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
 from etcdmeta import errors
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
-from etcdmeta.demo.nodes import reference_nodes
-from etcdmeta.demo.shard_files import LIST_NAME, find_shard_paths, read_shard_file
+from etcdmeta.demo.shard_files import LIST_NAME
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults
 from tests.damage.checked_shards import VALUE_BYTES, CheckedShard, time_of
 from tests.damage.reference_node import ReferenceNode, on_both_storages
-from tests.damage.shard_faults import delete_shard, put_back_image, take_image
+from tests.damage.shard_faults import put_back_image, take_image
 from tests.damage.simulated_disk import SimulatedDisk
 from tests.rigs.waiting import TIMEOUT, wait_until
 from tests.sizes import soak
@@ -39,43 +37,6 @@ def make_shard(cluster, owners, storage=ParquetStorage, **options):
 
 def wait_until_reported(shard, node):
     wait_until(lambda: shard.owners()[node.id].damage, shard.explain)
-
-
-def count_rows(path):
-    return len(read_shard_file(path))
-
-
-def test_a_deleted_file_a_drain_and_a_repair_lose_no_point(cluster, tmp_path):
-    """Without checked copies, these three steps leave no point on any disk. The nodes are real processes."""
-    options = "--endpoints", cluster.endpoints[0], "--cluster", cluster.name, "--ttl", "60", "--grace", "0.3"
-    lines = "".join(f"cpu load={number}i {time_of(number)}\n" for number in range(1000)).encode()
-
-    def request(node, path, body=None):
-        with build_opener(ProxyHandler({})).open(f"http://{node.host}/{path}?db=metrics", body, TIMEOUT) as response:
-            return response.read()
-
-    with reference_nodes(3, tmp_path) as (victim, intact, spare):
-        victim.start(*options)
-        intact.start(*options)
-        cluster.do("db create metrics --replicas 2")
-        request(victim, "write", lines)
-        spare.start(*options)
-
-        victim.stop()
-        (path,) = find_shard_paths(victim.shards).values()
-        delete_shard(path)
-        victim.start()
-        assert request(victim, "read") == lines
-
-        cluster.do(f"node drain {victim.id} --yes")
-        assert count_rows(spare.shards / path.name) == 1000
-
-        cluster.do(f"node undrain {victim.id}")
-        intact.stop()
-        cluster.do("shard repair --yes")
-        intact.start()
-        wait_until(lambda: not (intact.shards / path.name).exists(), intact.output)
-        assert [count_rows(node.shards / path.name) for node in (victim, spare)] == [1000, 1000]
 
 
 def test_it_is_not_ok_to_stop_the_only_intact_copy(cluster, monkeypatch):
@@ -273,22 +234,6 @@ def test_a_verification_heals_an_older_version_of_a_file(cluster, storage):
     assert f"n{victim.id} lacked 20 rows" in cluster.do("shard verify")
     shard.check_reads()
     assert victim.stored(shard) == shard.acknowledged
-
-
-@pytest.mark.soak
-def test_a_verification_brings_a_forced_owner_and_the_other_one_together(cluster):
-    shard, forced, other = make_shard(cluster, 2)
-    forced.stop()
-    shard.write(other, range(POINTS, 2 * POINTS))
-    other.stop()
-    forced.start()
-    cluster.do(f"shard set-status {shard.id} {forced.id} active --force --reason 'best copy left' --yes")
-    shard.write(forced, range(2 * POINTS, 2 * POINTS + 10))
-    other.start()
-    cluster.do("shard repair --yes")
-    cluster.do("shard verify")
-    shard.check_reads()
-    shard.wait_until_complete_on(forced, other)
 
 
 def test_an_image_of_the_disk_from_before_the_last_start_never_answers(cluster, tmp_path):

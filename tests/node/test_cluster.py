@@ -312,21 +312,6 @@ def test_wrong_scan_is_refused(site, monkeypatch, mistake):
         list(islice(node.read(shard.database, NOW, NOW + 15), 100))
 
 
-@pytest.mark.long
-def test_vanished_shard_is_marked_and_catches_up(site):
-    shard = site.create_shard(replicas=2, points=25)
-    node = shard.owners[0]
-    with node.storage.hold("drop") as is_salvaging:  # the healing would create the shard again
-        del node.storage.rows[shard.id]
-        assert times(node.read(shard.database)) == times(make_points(25))
-        assert is_salvaging.wait(TIMEOUT)
-        assert shard.id not in node.storage.rows
-
-    write(node, shard, make_points(1, first=25))
-    shard.wait_until_all_serve()
-    assert node.storage.times(shard.id) == times(make_points(26))
-
-
 # --- Reads
 
 

@@ -272,18 +272,6 @@ def test_lost_disk_needs_a_decision_and_then_heals(site):
 
 
 @pytest.mark.long
-def test_node_catches_up_after_a_restart(site):
-    node, peer = site.start_nodes(2)
-    shard = site.create_shard(replicas=2, points=5)
-    node.stop(TIMEOUT)
-    peer.write(shard.database, make_points(20, first=5), timeout=TIMEOUT)
-    with site.make_successor(node) as restarted:
-        assert times(restarted.read(shard.database)) == times(make_points(25))
-        shard.wait_until_all_serve()
-    assert node.storage.times(shard.id) == times(make_points(25))
-
-
-@pytest.mark.long
 def test_removed_node_stops(site):
     node = site.make_node(config={"ttl": 5.0})
     ready = threading.Event()

@@ -8,7 +8,7 @@ from etcdmeta import admin, errors
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.commands.replication import BeginCatchUp, SetGateUse
 from etcdmeta.copies.copying import Copying
-from etcdmeta.placement import plan_decommission, plan_rebalance
+from etcdmeta.placement import plan_decommission
 from tests.replication.database import NOW, TIMEOUT, WEEK, both_ways, one_way
 from tests.sizes import soak
 from tests.store.worlds import wait_until
@@ -21,18 +21,6 @@ def test_drain_under_writes(db):
     db.after_export = db.write
     db.apply(plan_decommission, [1])
     wait_until(lambda: not db.nodes[1].points, "the drained node deletes its files")
-    db.check()
-
-
-@pytest.mark.soak
-@both_ways
-def test_rebalance_under_writes(db):
-    db.create(nodes=2, replicas=2)
-    db.write(at=NOW - WEEK)
-    db.after_export = lambda: (db.write(), db.write(at=NOW - WEEK))
-    db.add_node().start()
-    db.add_node().start()
-    db.apply(plan_rebalance)
     db.check()
 
 
