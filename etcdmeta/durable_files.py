@@ -47,6 +47,20 @@ def replace_file(path: Path, content: bytes) -> None:
         file.write(content)
 
 
+def create_folder(path: Path, mode: int = 0o777) -> None:
+    """Creates a folder and its parents if they are missing, so that they survive a power failure. Raises OSError."""
+    missing_parents = [parent for parent in path.parents if not parent.exists()]
+    if path.is_dir():
+        # Its creator may not have synced it. But it may also be a mount point in a file system that cannot sync.
+        with suppress(OSError):
+            sync_folder(path.parent)
+        return
+    path.mkdir(mode, parents=True, exist_ok=True)
+    for created in (path, *missing_parents):
+        with suppress(PermissionError):  # A user may be allowed to write to a folder, but not to open it.
+            sync_folder(created.parent)
+
+
 def sync_folder(path: Path) -> None:
     """Makes the names of new files in a folder survive a power failure. Raises OSError."""
     folder = os.open(path, os.O_RDONLY)

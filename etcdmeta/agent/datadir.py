@@ -28,7 +28,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Self
 
-from etcdmeta.durable_files import is_out_of_space, replace_file
+from etcdmeta.durable_files import create_folder, is_out_of_space, replace_file
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, NodeAlreadyRunning
 from etcdmeta.quoting import quote_path
 from etcdmeta.reading import MAX_SETTINGS_BYTES, read_file, read_json
@@ -76,7 +76,7 @@ class DataDirectory:
         self.targets_file = self.path / "targets.json"
         self._lock: int | None = None
         try:
-            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            create_folder(self.path, mode=0o700)
             status = self.path.stat()
             mode = status.st_mode
             if mode & stat.S_IWOTH and mode & stat.S_ISGID and is_own_group(status):

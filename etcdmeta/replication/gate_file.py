@@ -17,6 +17,7 @@ import hashlib
 import json
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
@@ -74,6 +75,17 @@ class GateFile:
 
     def close(self) -> None:
         self._lock.close()
+
+    def sync_folders(self) -> None:
+        """Makes durable what the node finds at its start: this file, and the markers in the folders beside it.
+
+        A process that was killed may have left a file that has its name, but that a power failure would still undo.
+        """
+        with suppress(OSError):  # A node must start on a full or damaged disk. The users of these files report that.
+            sync_folder(self.path.parent)
+            for path in self.path.parent.iterdir():
+                if path.name.startswith(f"{self.path.name}.") and path.is_dir():
+                    sync_folder(path)
 
     def read(self) -> Floor | None:
         """None if the file is missing or damaged. Raises `ConfigurationInvalid`."""

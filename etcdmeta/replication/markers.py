@@ -19,6 +19,8 @@ class MarkerFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._is_folder_durable = False
+        """That it exists does not show this, because another thread may have only just created it."""
 
     def list_ids(self) -> set[int]:
         try:
@@ -36,8 +38,11 @@ class MarkerFolder:
     def add(self, shard_id: int, text: str = "") -> None:
         """Returns when the marker survives a power failure."""
         if not self.path.is_dir():
+            self._is_folder_durable = False
             self.path.mkdir(exist_ok=True)
+        if not self._is_folder_durable:
             sync_folder(self.path.parent)
+            self._is_folder_durable = True
         with self.file(shard_id).open("wb") as file:
             if text:
                 file.write(text.encode())

@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 
 import pyarrow as pa
 
+from etcdmeta.durable_files import create_folder
 from etcdmeta.errors import QueriesUnsupported, ShardDamaged
 from etcdmeta.node.data.digests import RowDigest, digest_scans
 from etcdmeta.node.data.pages import PageReader
@@ -36,7 +37,7 @@ class BaseStorage(ABC):
 
     def __init__(self, folder: str | Path) -> None:
         self.folder = Path(folder)
-        self.folder.mkdir(parents=True, exist_ok=True)
+        create_folder(self.folder)
 
     @abstractmethod
     def create(self, shard_id: int) -> None:
