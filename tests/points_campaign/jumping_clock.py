@@ -81,7 +81,7 @@ class JumpingClock:
             live = self._list_live_processes()
             overwrites.send_wave("before-the-jump")
             time.sleep(_APART_SECONDS)
-            stage.count("jumping clock", f"node {node.id}, by {error // HOUR:+} h")
+            stage.count("jumping clock", f"node {node.id}, by {error // MINUTE:+} min")
             stage.clocks_right_since = math.inf
             with stage.availability.fault("wrong clock"):
                 self._set_error(node, error)
@@ -124,4 +124,4 @@ class JumpingClock:
             record = self._stage.store.read_consistent().liveness(node.id)
             return record is not None and abs(record.clock_report.offset - error) < MINUTE
 
-        self._stage.wait_until(is_reported, f"node {node.id} does not report a clock offset of {error // HOUR} h")
+        self._stage.wait_until(is_reported, f"node {node.id} does not report a clock offset of {error // MINUTE} min")

@@ -1,0 +1,212 @@
+"""`Campaign`: the run of one seed. A cluster starts, suffers faults, and must then become healthy by itself."""
+
+import gc
+import math
+import random
+import time
+from functools import partial
+from unittest.mock import patch
+
+from etcdmeta import MetaStore
+from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
+from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
+from etcdmeta.node.data import pages
+from etcdmeta.report.health_check import collect_health
+from etcdmeta.report.verdicts import TroubleKind
+from tests.points_campaign.checker import find_unsettled
+from tests.points_campaign.clients import DATABASE, Outcome
+from tests.points_campaign.deletions import Deletions
+from tests.points_campaign.moves import move_shards
+from tests.points_campaign.questions import Count
+from tests.points_campaign.stage import Finding, Stage
+from tests.points_campaign.truncation import Truncation
+from tests.simulation.checker import Checker
+from tests.simulation.clients import Client
+from tests.simulation.damage import Damage
+from tests.simulation.faults import Faults, WrongClock
+from tests.simulation.invariants import find_unfinished
+from tests.simulation.load import Load
+from tests.simulation.moments import OwnerChanges
+from tests.simulation.nodes import Node, connect
+from tests.simulation.trace import EVENT, Trace
+from tests.simulation.world.etcd import Etcd, EtcdClient
+from tests.simulation.world.network import Network
+from tests.simulation.world.scheduler import Machine, Process, scheduler
+from tests.simulation.world.storage import ColumnsOnDisk, RowsOnDisk
+from tests.simulation.world.threads import spawn
+
+LANES = {
+    "delay": 40,
+    "loss": 40,
+    "cut": 40,
+    "lag": 30,
+    "etcd": 100,
+    "pause": 50,
+    "crash": 30,
+    "slow-disk": 30,
+    "full-disk": 60,
+    "damage": 20,
+    "clock": 80,
+    "move": 40,
+    "truncate": 250,
+    "delete": 60,
+    "small-writers": 90,
+    "racing-writes": 3,
+    "read": 15,
+}
+"""The longest rest between two events, in seconds."""
+_SHARE_OF_LANES = 0.6
+"""Each seed has only some lanes, because one fault can keep the cluster from the state in which another does harm."""
+_PATIENCE_SECONDS = 300.0
+_CENSUS_SECONDS = 30.0
+_ETCD_QUOTA_BYTES = 2 << 30
+
+
+class Campaign:
+    """``lanes`` and ``node_count``: None lets the seed choose."""
+
+    def __init__(self, seed, seconds, lanes=None, node_count=None):
+        self._seed, self._seconds = seed, seconds
+        self._dice = dice = random.Random(f"{seed} cluster")
+        random.seed(f"{seed} nodes")
+        scheduler.dice.seed(f"{seed} scheduler")
+        scheduler.late_share = dice.choice((0, 0.01, 0.1))
+        chosen = [name for name in LANES if name == "read" or dice.random() < _SHARE_OF_LANES]
+        self._lanes = chosen if lanes is None else lanes
+        self._options = {
+            "grace": dice.choice((1, 20, DEFAULT_GRACE_SECONDS)),
+            "verify_every": dice.choice((120, DEFAULT_VERIFY_EVERY_SECONDS, DEFAULT_VERIFY_EVERY_SECONDS)),
+        }
+        node_ids = range(1, 1 + (node_count or dice.randint(3, 5)))
+        self._nodes = [Node(each, dice.choice((RowsOnDisk, ColumnsOnDisk)), **self._options) for each in node_ids]
+        self._clients = [Client(node) for node in self._nodes]
+        self._etcd = Etcd(Network())
+        self.trace = Trace()
+        self._etcd.observers.append(self.trace.note_changes)
+        self.checker = Checker(self._etcd, self._nodes, self.trace)
+        self.stage = Stage(None, self._nodes, self.checker, partial(self.trace.note, EVENT), _PATIENCE_SECONDS)
+        self._owner_changes = OwnerChanges(self._etcd)
+        self._load = Load(self.stage, self._clients, self._owner_changes)
+
+    def run(self):
+        """Returns at the end, or at the first finding."""
+        connect(self._nodes, self._etcd)
+        main = spawn("main", self._report_findings, self._play, process=Process(Machine("admin")))
+        scheduler.run_until_end_of(main.fiber)
+
+    def _play(self):
+        stage = self.stage
+        self._start_cluster()
+        spawn("writers", self._load.write_each_second, self._make_dice("writers"))
+        spawn("census", self._keep_checking_disks)
+        spawn("garbage", _keep_collecting_garbage)
+        # Faults can follow each other without a gap, so nothing is due while they last.
+        stage.impatient_from = math.inf
+        events = self._make_events()
+        lanes = [spawn(name, self._report_findings, self._run_lane, name, events[name]) for name in self._lanes]
+        time.sleep(self._seconds)
+        stage.note("no more faults")
+        stage.impatient_from = time.monotonic()
+        stage.stopping.set()
+        self._wait_until_healthy(lanes)
+        self.checker.check_disks()
+
+    def _start_cluster(self):
+        dice, stage = self._dice, self.stage
+        replicas = dice.choice((2, 2, 3))
+        # With small pages, the few rows of a run take several steps to read or copy, as a real shard's do.
+        page_rows = dice.choice((16, pages.PAGE_ROWS))
+        patch.object(pages, "PAGE_ROWS", page_rows).start()
+        stage.note(f"{len(self._nodes)} nodes, {replicas} replicas, pages of {page_rows} rows, {self._options}")
+        stage.note(f"lanes: {' '.join(self._lanes)}")
+        stage.store = MetaStore(EtcdClient(self._etcd), actor="operator")
+        stage.store.init_cluster()
+        for node in self._nodes:
+            node.disk.usual_seconds = node.disk.seconds = dice.choice((0.004, 0.004, 0.04))
+            node.start()
+            stage.wait_until(lambda node=node: node.is_ready, f"node {node.id} is not ready")
+            assert node.program.node_id == node.id
+        stage.store.create_database(DATABASE, replicas=replicas, group_duration="1d")
+        self._load.fill_shards(dice)
+
+    def _make_events(self):
+        stage, log = self.stage, self.checker
+        faults = Faults(stage, self._etcd, self._owner_changes)
+        clients = [*self._clients, self._clients[0].with_clock_error(0)]
+        return {
+            "delay": faults.delay,
+            "loss": faults.lose,
+            "cut": faults.cut,
+            "lag": faults.lag,
+            "etcd": faults.stop_etcd,
+            "pause": faults.pause,
+            "crash": faults.crash,
+            "slow-disk": faults.slow_disk,
+            "full-disk": faults.fill_disk,
+            "damage": Damage(stage, self._etcd).cause,
+            "clock": WrongClock(stage, self._clients, log).cause,
+            "move": partial(move_shards, stage),
+            "truncate": Truncation(stage, clients, log).cause,
+            "delete": Deletions(stage, clients, log).cause,
+            "small-writers": self._load.write_in_crowd,
+            "racing-writes": self._load.write_into_change,
+            "read": self._load.read,
+        }
+
+    def _run_lane(self, name, event):
+        dice = self._make_dice(name)
+        longest_rest = LANES[name] * dice.choice((0.3, 1, 1))
+        while not self.stage.stopping.wait(dice.uniform(0, longest_rest)):
+            event(dice)
+
+    def _make_dice(self, name):
+        return random.Random(f"{self._seed} {name}")
+
+    def _report_findings(self, work, *arguments):
+        try:
+            work(*arguments)
+        except Finding as finding:
+            self.checker.findings.append(str(finding))
+
+    def _keep_checking_disks(self):
+        while True:
+            time.sleep(_CENSUS_SECONDS)
+            self.checker.check_disks()
+
+    # --- After the faults
+
+    def _wait_until_healthy(self, lanes):
+        deadline = time.monotonic() + _PATIENCE_SECONDS
+        while reasons := self._find_unhealthy(lanes):
+            if time.monotonic() > deadline:
+                raise Finding(f"not healthy {_PATIENCE_SECONDS:g} s after the faults: {'; '.join(reasons)}")
+            time.sleep(self._dice.uniform(1, 3))  # At a fixed pace, each look could meet a write.
+        self.stage.note("the cluster is healthy")
+
+    def _find_unhealthy(self, lanes):
+        reasons = find_unsettled(self._etcd.snapshot)
+        reasons += [f"the lane {lane.name} still waits" for lane in lanes if lane.is_alive()]
+        reasons += [reason for node in self._nodes for reason in find_unfinished(node)]
+        return reasons or self.checker.find_remains() or self._ask_health() or self._find_refusing_clients()
+
+    def _ask_health(self):
+        _, troubles = collect_health(self.stage.store, are_agents=False, timeout=5, quota=_ETCD_QUOTA_BYTES)
+        # A node counts as flapping for a long time after its last restart.
+        lasting = [trouble for trouble in troubles if trouble.counts and trouble.kind is not TroubleKind.FLAPPING]
+        return [f"health says: {trouble.words}" for trouble in lasting]
+
+    def _find_refusing_clients(self):
+        reasons = []
+        for client in self._clients:
+            if not self._load.write_through(client, self._dice):
+                reasons.append(f"{client.name} refuses a write")
+            answers = self.checker.check_read(client), self.checker.check_count(client, Count())
+            reasons += [f"{client.name} cannot read: {each.text}" for each in answers if each.outcome is not Outcome.OK]
+        return reasons
+
+
+def _keep_collecting_garbage():
+    """Finalizers run code. So their time must not depend on how many objects Python happens to have allocated."""
+    while True:
+        time.sleep(10)
+        gc.collect(generation=1)

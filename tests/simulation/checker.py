@@ -1,0 +1,131 @@
+"""The campaign's checker for a simulated cluster. It sees etcd and all disks at the same moment."""
+
+import time
+from collections import defaultdict
+
+from etcdmeta.demo.census import assign_points
+from tests.points_campaign.answers import AnswerChecker
+from tests.points_campaign.clients import DATABASE, Outcome
+from tests.points_campaign.questions import parse_point
+from tests.simulation.clients import to_line
+from tests.simulation.trace import find_changed_shards
+from tests.simulation.world.scheduler import scheduler
+
+
+class Checker(AnswerChecker):
+    """It is also the `PointLog` of all lanes.
+
+    It looks for a point on the disks when that is acknowledged, and again whenever its shard's owners change.
+    """
+
+    def __init__(self, etcd, nodes, trace):
+        super().__init__()
+        self.findings = scheduler.findings
+        self._etcd, self._trace = etcd, trace
+        self._nodes = {node.id: node for node in nodes}
+        self._acknowledged, self._sent = set(), set()
+        self._points_of_shard = defaultdict(set)
+        etcd.observers.append(self._check_changed_shards)
+
+    def list_acknowledged(self):
+        return set(self._acknowledged)
+
+    def list_sent(self):
+        return self._sent
+
+    # --- See `PointLog`
+
+    def send(self, client, points):
+        return self.offer(client, points).outcome is Outcome.OK
+
+    def offer(self, client, points, **options):
+        self._sent.update(points)
+        began = scheduler.now
+        answer = client.write("\n".join(points), **options)
+        self.figures["writes" if answer.outcome is Outcome.OK else "failed writes"] += 1
+        values = " ".join(f"n={parse_point(point).number}i" for point in points)
+        self.note(f"write through {client.name} since {began:.3f}: {answer.text or answer.outcome}; {values}")
+        return answer
+
+    def expect(self, points):
+        self._acknowledged.update(points)
+        self._locate(points)
+
+    def note(self, text):
+        self._trace.note("client", text)
+
+    # --- The disks
+
+    def check_disks(self):
+        for shard_id in list(self._points_of_shard):
+            self._check_shard(shard_id)
+        damaged = {injury.copy for injury in self._list_open_injuries()}
+        for node in self._nodes.values():
+            for shard_id, rows in node.stored.rows.items():
+                if (shard_id, node.id) not in damaged:
+                    self._check_sent(set(map(to_line, rows.values())) - self._sent, f"shard {shard_id} on {node.name}")
+
+    def list_required(self, shard_id):
+        """Returns the points that each serving owner must have."""
+        self._points_of_shard[shard_id] -= self.fates.list_released()
+        return self._points_of_shard[shard_id]
+
+    def find_lacking(self, shard_id, node_id, points):
+        rows = self._nodes[node_id].stored.rows.get(shard_id, {})
+        return {point for point in points if (row := rows.get(parse_point(point).key)) is None or to_line(row) != point}
+
+    def find_remains(self):
+        """Names each owner that still has a deleted value. Owners erase in the background."""
+        deleted = self.fates.list_deleted(before=time.monotonic())
+        return [
+            f"shard {shard.id} on node {node.id} has {len(remains)} deleted points, such as: {min(remains)}"
+            for node in self._nodes.values()
+            for _, shard, _ in self._etcd.snapshot.shards_of(node.id)
+            if (remains := deleted.intersection(map(to_line, node.stored.rows.get(shard.id, {}).values())))
+        ]
+
+    def _check_changed_shards(self, changes):
+        for change in changes:
+            for shard in find_changed_shards(change):
+                self._check_shard(shard.id)
+
+    def _check_shard(self, shard_id):
+        if holes := self._find_holes(shard_id, self.list_required(shard_id)):
+            self._points_of_shard[shard_id] -= holes.keys()
+            self._locate(holes)
+
+    def _locate(self, points):
+        """After a truncation, a point may be in either group. All serving owners of one shard must have it."""
+        groups = list(self._etcd.snapshot.policy(DATABASE).groups())
+        for shard_ids, assigned in assign_points(points, groups).items():
+            holes = {shard_id: self._find_holes(shard_id, assigned) for shard_id in shard_ids}
+            for point in assigned:
+                homes = [shard_id for shard_id in shard_ids if point not in holes[shard_id]]
+                if not homes:
+                    where = " and ".join(holes[shard_id][point] for shard_id in shard_ids)
+                    self.findings.append(f"an acknowledged point is missing {where}: {point}")
+                    return
+                # A shard whose copies are all excused has no holes, although it may never have got the point.
+                home = max(homes, key=lambda shard_id, point=point: self._count_copies(shard_id, point))
+                self._points_of_shard[home].add(point)
+
+    def _count_copies(self, shard_id, point):
+        return sum(not self.find_lacking(shard_id, node_id, [point]) for node_id in self._nodes)
+
+    def _find_holes(self, shard_id, points):
+        """Returns where each point is missing."""
+        owners = self._etcd.snapshot.shard(shard_id).serving_owners()
+        if not owners:
+            return dict.fromkeys(points, f"in shard {shard_id}, which nobody serves")
+        return {
+            point: f"in shard {shard_id} on node {owner.node_id}"
+            for owner in owners
+            if not self._is_excused(shard_id, owner.node_id)
+            for point in self.find_lacking(shard_id, owner.node_id, points)
+        }
+
+    def _is_excused(self, *copy):
+        return any(injury.copy == copy or injury.excuses_copy(*copy) for injury in self._list_open_injuries())
+
+    def _list_open_injuries(self):
+        return self.list_injuries_since(time.monotonic())

@@ -1,0 +1,127 @@
+"""Runs the campaign with points in simulated time, one seed after the other, until the first finding."""
+
+import argparse
+import itertools
+import math
+import secrets
+import shlex
+import sys
+import tempfile
+import textwrap
+from collections import Counter
+from pathlib import Path
+
+from tests.simulation.campaign import LANES
+from tests.simulation.mistakes import MISTAKES
+from tests.simulation.seeds import run_seed
+from tests.simulation.trace import select_story
+from tests.simulation.world.stdlib import real_monotonic
+
+_COMMAND = "scripts/simulate"
+_DEFAULT_SECONDS = 180
+_COLUMNS = 80
+
+
+def main():
+    options = _parse_options()
+    if options.plant:
+        MISTAKES[options.plant]()
+    end = real_monotonic() + 60 * options.minutes
+    totals = Counter()
+    for seed in itertools.count(options.seed):
+        result = run_seed(seed, options)
+        totals.update(result.figures, seeds=1, simulated=result.simulated_seconds, cpu=result.cpu_seconds)
+        verdict = "FAILED" if result.finding else "ok"
+        print(f"seed {seed}: {verdict} after {result.simulated_seconds:.0f} s, fingerprint {result.fingerprint}")
+        if options.trace:
+            _save_trace(options.trace, result)
+        if result.finding:
+            _print_failure(seed, options, result)
+            return 1
+        if real_monotonic() >= end:
+            break
+    _print_totals(totals)
+    return 0
+
+
+def _parse_options():
+    parser = argparse.ArgumentParser(prog=_COMMAND, description=__doc__)
+    add = parser.add_argument
+    add("--seed", type=int, default=secrets.randbelow(10**9), help="the first seed (default: a new one)")
+    add("--minutes", type=_at_least(0.0), default=0, help="real time in which further seeds begin (default: 0)")
+    add(
+        "--seconds",
+        type=_at_least(1),
+        default=_DEFAULT_SECONDS,
+        help="simulated time with faults, for each seed (default: %(default)s)",
+    )
+    add("--nodes", type=_at_least(3), help="the size of the cluster (default: 3 to 5, by the seed)")
+    add("--only", nargs="*", choices=LANES, metavar="EVENT", help="only these beside the writes: %(choices)s")
+    add("--plant", choices=MISTAKES, metavar="MISTAKE", help="break the nodes on purpose: %(choices)s")
+    add("--trace", type=_writable_file, metavar="FILE", help="save the trace of the last seed there")
+    return parser.parse_args()
+
+
+def _at_least(least):
+    def number(text):
+        value = type(least)(text)
+        if not least <= value < math.inf:
+            raise argparse.ArgumentTypeError(f"it needs a finite number of at least {least:g}, not {text}")
+        return value
+
+    return number
+
+
+def _writable_file(text):
+    try:
+        Path(text).open("a").close()
+    except OSError as error:
+        raise argparse.ArgumentTypeError(f"cannot write {text}: {error.strerror}") from None
+    return Path(text)
+
+
+def _save_trace(path, result):
+    path.write_text("\n".join([*result.trace, result.finding]))
+
+
+def _print_failure(seed, options, result):
+    path = options.trace or Path(tempfile.mkdtemp(prefix="simulation-"), f"{seed}.log")
+    _save_trace(path, result)
+    print("\nThe last events, and the lines about the finding's shard or point:", file=sys.stderr)
+    for line in select_story(result.trace, result.finding):
+        print(textwrap.fill(line, _COLUMNS, subsequent_indent=16 * " ", max_lines=3), file=sys.stderr)
+    headline, *details = result.finding.splitlines()
+    print("", textwrap.fill(f"Finding: {headline}", _COLUMNS), *details, sep="\n")
+    print(f"\nThe whole trace: {path}")
+    print(f"Repeat it with:\n  {_format_command(seed, options)}")
+
+
+def _format_command(seed, options):
+    words = [_COMMAND, "--seed", seed]
+    if options.seconds != _DEFAULT_SECONDS:
+        words += ["--seconds", options.seconds]
+    if options.nodes:
+        words += ["--nodes", options.nodes]
+    if options.plant:
+        words += ["--plant", options.plant]
+    if options.only is not None:
+        words += ["--only", *options.only]
+    return shlex.join(map(str, words))
+
+
+def _print_totals(totals):
+    reads = ("reads", "selections", "counts")
+    rows = {
+        "seeds": totals["seeds"],
+        "simulated seconds": totals["simulated"],
+        "faults and other events": totals["events"],
+        "writes acknowledged": totals["writes"],
+        "writes failed": totals["failed writes"],
+        "reads and counts answered": sum(totals[kind] for kind in reads),
+        "reads and counts failed": sum(totals[f"refused {kind}"] for kind in reads),
+        "deletions acknowledged": totals["deletions"],
+        "steps of threads": totals["steps"],
+    }
+    print(f"\n{'No finding.':<26}{'in all':>14}{'per minute of CPU':>20}")
+    for name, value in rows.items():
+        print(f"{name:<26}{value:>14,.0f}{value * 60 / totals['cpu']:>20,.0f}")

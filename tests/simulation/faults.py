@@ -1,0 +1,173 @@
+"""The faults of networks, processes, disks, etcd and clocks. Each method causes one, and returns when it has ended."""
+
+import itertools
+import threading
+import time
+
+from etcdmeta.agent.datadir import CACHE_FILE
+from etcdmeta.model.durations import DAY, HOUR, MINUTE
+from tests.points_campaign.jumping_clock import JumpingClock
+from tests.simulation.world.network import CUT, LinkFault
+
+_DURATIONS = (0.5, 3, 8, 15, 30)
+"""The longest seconds of a fault. They lie around the timeouts of a send, a request to etcd, a lease and a page."""
+_CLOCK_ERRORS = (2 * MINUTE, 3 * HOUR, DAY)
+
+
+class Faults:
+    def __init__(self, stage, etcd, owner_changes):
+        self._owner_changes = owner_changes
+        self._stage, self._etcd, self._nodes = stage, etcd, stage.nodes
+        self._older_caches = {}
+
+    def _last(self, kind, detail, dice):
+        seconds = dice.choice(_DURATIONS) * dice.uniform(0.3, 1)
+        self._stage.count(kind, f"{detail}, for {seconds:.1f} s")
+        self._stage.stopping.wait(seconds)
+
+    def _aim(self, dice):
+        """Returns a node. Half of the time, it waits for a change of a shard, and takes one of its owners."""
+        shard = self._owner_changes.wait_for_next() if dice.random() < 0.5 else None
+        if shard is None:
+            return dice.choice(self._nodes)
+        time.sleep(dice.choice((0, 0.03, 0.3)) * dice.random())
+        return dice.choice([node for node in self._nodes if shard.owner(node.id)])
+
+    def _choose_nodes(self, dice):
+        others = dice.choice((0, 0, 0, 0, 1, len(self._nodes)))
+        return sorted({self._aim(dice), *dice.sample(self._nodes, others)}, key=lambda node: node.id)
+
+    # --- The network and etcd
+
+    def delay(self, dice):
+        seconds = dice.choice((0.05, 0.3, 1, 3, 6))
+        self._impair_links("delay", LinkFault(delay=seconds), f"up to {seconds:g} s ", dice)
+
+    def lose(self, dice):
+        fault = LinkFault(loss=dice.choice((0, 0.2, 0.5)), resets=dice.choice((0.05, 0.3)))
+        self._impair_links("loss", fault, f"{fault.loss:.0%} of packets and {fault.resets:.0%} of messages ", dice)
+
+    def cut(self, dice):
+        self._impair_links("cut", CUT, "", dice)
+
+    def _impair_links(self, kind, fault, detail, dice):
+        one = self._etcd.machine if dice.random() < 0.15 else self._aim(dice)
+        candidates = [machine for machine in (*self._nodes, self._etcd.machine) if machine is not one]
+        others = dice.sample(candidates, dice.randint(1, len(candidates)))
+        outward, inward = list(itertools.product([one], others)), list(itertools.product(others, [one]))
+        arrow, links = dice.choice((("->", outward), ("<-", inward), ("<->", outward + inward)))
+        with self._etcd.network.suffering(fault, links):
+            self._last(kind, f"{detail}{one.name} {arrow} {_names(others)}", dice)
+
+    def lag(self, dice):
+        nodes = self._choose_nodes(dice)
+        with self._etcd.holding_events(nodes):
+            self._last("lag", f"the caches of {_names(nodes)}", dice)
+            if dice.random() < 0.3:
+                self._stage.note("etcd compacts its history")
+                self._etcd.compact()
+
+    def stop_etcd(self, dice):
+        with self._etcd.stopped():
+            self._last("etcd", "it is down", dice)
+
+    # --- Processes
+
+    def pause(self, dice):
+        node = self._aim(dice)
+        with self._stage.busy[node]:
+            node.process.pause()
+            self._last("pause", node.name, dice)
+            node.process.resume()
+
+    def crash(self, dice):
+        crashes = [threading.Thread(target=self._crash, args=(node, dice)) for node in self._choose_nodes(dice)]
+        for crash in crashes:
+            crash.start()
+        for crash in crashes:
+            crash.join()
+
+    def _crash(self, node, dice):
+        with self._stage.busy[node]:
+            if dice.random() < 0.4:
+                self._wait_for_sync(node, dice)
+            how = self._end_process(node, dice)
+            self._age_cache(node, dice)
+            self._last("crash", f"{node.name} {how}", dice)
+            node.start()
+
+    def _wait_for_sync(self, node, dice):
+        """At a random moment, a node is hardly ever between two changes of its files."""
+        syncs = threading.Semaphore(0)
+        node.disk.on_sync = syncs.release
+        for _ in range(dice.randint(1, 12)):
+            syncs.acquire(timeout=2)
+        time.sleep(dice.choice((0, node.disk.seconds)))
+
+    def _end_process(self, node, dice):
+        match dice.choice(("stop", "kill", "power", "power")):
+            case "stop":
+                node.stop()
+                return "is stopped"
+            case "kill":
+                node.kill()
+                return "is killed"
+            case "power":
+                lost = node.cut_power(loss=dice.choice((0.5, 1)))
+                return f"loses its power, and the unsynced changes of [{' '.join(map(str, lost))}]"
+
+    def _age_cache(self, node, dice):
+        """The cache file can be of any age, because a node goes on if it cannot save it."""
+        path = node.data_dir / CACHE_FILE
+        if not path.exists():
+            return
+        older, self._older_caches[node] = self._older_caches.get(node), path.read_bytes()
+        if older is not None and dice.random() < 0.3:
+            self._stage.note(f"{node.name} gets the cache file of its previous crash")
+            node.disk.write_durably(path, older)
+
+    # --- Disks
+
+    def slow_disk(self, dice):
+        node = self._aim(dice)
+        with self._stage.disk[node]:
+            if dice.random() < 0.6:
+                node.disk.seconds = dice.choice((0.1, 0.5, 1, 3))
+                detail = f"takes up to {node.disk.seconds:g} s"
+            elif node.stored.rows and dice.random() < 0.5:
+                shard_id = dice.choice(list(node.stored.rows))
+                node.disk.hang(shard_id)
+                detail = f"hangs in shard {shard_id}"
+            else:
+                node.disk.hang()
+                detail = "hangs"
+            self._last("slow disk", f"{node.name} {detail}", dice)
+            node.disk.recover()
+
+    def fill_disk(self, dice):
+        node = self._aim(dice)
+        with self._stage.disk[node]:
+            node.disk.is_full = True
+            self._last("full disk", node.name, dice)
+            node.disk.recover()
+
+
+class WrongClock(JumpingClock):
+    """Sometimes the node restarts with its new time. It must then find out that it is wrong, or right again."""
+
+    def cause(self, dice):
+        self._dice = dice
+        self._errors = iter([dice.choice(_CLOCK_ERRORS) * dice.choice((-1, 1))])
+        super().cause(dice)
+
+    def _set_error(self, node, nanoseconds):
+        self._stage.note(f"the clock of {node.name} is wrong by {nanoseconds / 1e9:+g} s")
+        node.clock_error = nanoseconds
+        if self._dice.random() < 0.25:
+            self._stage.note(f"{node.name} is killed, and starts with that clock")
+            node.kill()
+            node.start()
+
+
+def _names(machines):
+    return " ".join(machine.name for machine in machines)

@@ -1,0 +1,97 @@
+"""The writers and the readers."""
+
+import itertools
+import time
+
+from etcdmeta.model.durations import DAY
+from tests.points_campaign.clients import Outcome
+from tests.points_campaign.questions import draw_count, draw_selection, parse_point
+from tests.simulation.world.threads import spawn
+
+_AGES = (0, 0, DAY)
+_COLD_AGE = 2 * DAY
+"""Few later writes mark the owners of these shards, so an ordinary catch-up seldom hides a faulty healing."""
+_HOSTS = 12
+
+
+class Load:
+    def __init__(self, stage, clients, owner_changes):
+        self._owner_changes = owner_changes
+        self._used_times = set()
+        self._stage, self._checker, self._clients = stage, stage.checker, clients
+        self._values = itertools.count(100)
+
+    def fill_shards(self, dice):
+        points = [point for age in (0, DAY, _COLD_AGE) for point in self._make_points(20, age, dice)]
+        self._write(self._clients[0], points)
+
+    def write_each_second(self, dice):
+        """A write does not wait for the one before. This continues after the faults."""
+        while True:
+            spawn("writer", self.write_through, dice.choice(self._clients), dice)
+            time.sleep(1)
+
+    def write_through(self, client, dice):
+        """Returns whether the write was acknowledged."""
+        points = self._make_points(dice.randint(1, 3), dice.choice(_AGES), dice)
+        return self._write(client, points, min_copies=dice.choice((1, 1, 1, 2)))
+
+    def write_in_crowd(self, dice):
+        """Many small writes reach a node together, so that it joins them. Some hang up, and some are invalid."""
+        client, writers = dice.choice(self._clients), dice.randint(10, 40)
+        self._stage.count("small writers", f"{writers} through {client.name}")
+        kinds = (self.write_through, self._write_and_hang_up, self._write_invalid)
+        for write in dice.choices(kinds, weights=(10, 1, 1), k=writers):
+            spawn("writer", write, client, dice)
+            time.sleep(dice.uniform(0, 0.001))
+
+    def write_into_change(self, dice):
+        """Writes to a shard whose owners are just changing, beside one of its points."""
+        shard = self._owner_changes.wait_for_next()
+        if shard is None:
+            return
+        neighbours = [point for point in self._checker.list_required(shard.id) if point.startswith("cpu,")]
+        if not neighbours:
+            return
+        neighbour = parse_point(min(neighbours))
+        for client in dice.sample(self._clients, 3):
+            spawn("writer", self._write, client, [self._make_point(neighbour.host, neighbour.time)])
+            time.sleep(dice.uniform(0, 0.02))
+
+    def read(self, dice):
+        checker, client = self._checker, dice.choice(self._clients)
+        match dice.choice(("read", "select", "count")):
+            case "read":
+                checker.check_read(client, dice.choice((dice, None)))
+            case "select":
+                checker.check_selection(client, draw_selection(checker.list_acknowledged(), dice))
+            case "count":
+                checker.check_count(client, draw_count(checker.list_acknowledged(), dice))
+
+    def _write(self, client, points, **options):
+        answer = self._checker.offer(client, points, **options)
+        self._checker.record_answer("new points", f"a write through {client.name}", answer)
+        if answer.outcome is Outcome.OK:
+            self._checker.expect(points)
+        return answer.outcome is Outcome.OK
+
+    def _write_and_hang_up(self, client, dice):
+        self._write(client, self._make_points(1, 0, dice), timeout=dice.uniform(0, 0.02))
+
+    def _write_invalid(self, client, dice):
+        """The checker does not learn of the valid point, so it reports any disk or answer that has it."""
+        (valid,) = self._make_points(1, 0, dice)
+        with_unsorted_tags = valid.replace("cpu,", "cpu,zone=a,")
+        if client.write(f"{valid}\n{with_unsorted_tags}").outcome is Outcome.OK:
+            self._checker.findings.append(f"{client.name} has acknowledged an invalid point: {with_unsorted_tags}")
+
+    def _make_points(self, count, age, dice):
+        at = time.time_ns() - age
+        return [self._make_point(f"h{dice.randrange(_HOSTS)}", at) for _ in range(count)]
+
+    def _make_point(self, host, at):
+        """It overwrites no other."""
+        while at in self._used_times:
+            at += 1
+        self._used_times.add(at)
+        return f"cpu,host={host} n={next(self._values)}i {at}"

@@ -1,0 +1,39 @@
+"""Mistakes that ``--plant`` patches into the nodes, to show that the simulation finds them."""
+
+from etcdmeta.agent import datadir
+from etcdmeta.node.storage import base
+from etcdmeta.node.storage.calls import StorageCalls
+from etcdmeta.node.storage.checked import CheckedShard
+from tests.points_campaign.node import REMOVALS, wrap
+from tests.simulation.world.storage import RowsOnDisk
+
+
+def leave_folders_unsynced():
+    for module in (base, datadir):
+        wrap(module, "create_folder", lambda _, path, **mode: path.mkdir(exist_ok=True, **mode))
+
+
+def create_lost_shards_anew():
+    wrap(RowsOnDisk, "_find", lambda _, storage, shard_id: storage.rows.setdefault(shard_id, {}))
+    wrap(CheckedShard, "_require_rows", lambda *_: None)
+
+
+def end_the_turn_at_a_hang():
+    def start(original, calls, call, work):
+        timer = original(calls, call, work)
+        timer.hung.add_done_callback(lambda _: calls.end_turn(call))
+        return timer
+
+    wrap(StorageCalls, "start", start)
+
+
+MISTAKES = {
+    "unsynced-folders": leave_folders_unsynced,
+    "own-clock": REMOVALS["cluster-time"],
+    "no-checksums": REMOVALS["checksums"],
+    "lost-is-empty": create_lost_shards_anew,
+    "no-mark": REMOVALS["mark"],
+    "old-tokens": REMOVALS["floor"],
+    "no-tombstones": REMOVALS["copy-tombstones"],
+    "early-turn": end_the_turn_at_a_hang,
+}

@@ -1,0 +1,124 @@
+"""`Node`: a machine that runs a whole `DatabaseNode`, with the default times, in one process after the other."""
+
+import asyncio
+from functools import cache, partial
+from pathlib import Path
+from unittest.mock import patch
+
+from etcdmeta.agent import AgentConfig
+from etcdmeta.node import DatabaseNode
+from etcdmeta.threads import Threads
+from tests.simulation.invariants import Invariants
+from tests.simulation.world import ports
+from tests.simulation.world.disk import Disk
+from tests.simulation.world.etcd import EtcdClient
+from tests.simulation.world.loop import SimulatedLoop
+from tests.simulation.world.scheduler import Machine, Process, scheduler
+from tests.simulation.world.stdlib import refuse_real_network
+from tests.simulation.world.storage import StoredShards
+from tests.simulation.world.threads import Waiters, spawn
+
+_AGENT_PORT = 8188
+_STOP_SECONDS = 30.0
+
+
+class Node(Machine):
+    """``options`` are for `DatabaseNode`. ``program`` is that object, in the present ``process``."""
+
+    def __init__(self, node_id, storage_class, **options):
+        name = f"n{node_id}"
+        super().__init__(name, Disk(Path(name)))
+        self.id = node_id
+        self.shards = self.disk.folder / "shards"
+        self.data_dir = self.disk.folder / "agent"
+        self.stored = StoredShards()
+        self.injured_shards = set()
+        """Those whose copies a fault has ever damaged here."""
+        self.process = self.program = self.loop = self.storage = self._thread = None
+        self._storage_class, self._options = storage_class, options
+        self._invariants = Invariants(self)
+        self._waiters = Waiters()
+        self._is_stopping = False
+
+    @property
+    def is_ready(self):
+        return self.program is not None and self.program.health.is_ready
+
+    def start(self):
+        self.has_power, self._is_stopping = True, False
+        self.process = Process(self, self._invariants.check)
+        self._thread = spawn("main", self._run, process=self.process)
+
+    def wait_until_ready(self):
+        self._waiters.wait_for(lambda: self.is_ready)
+
+    def stop(self):
+        self._is_stopping = True
+        if self.program is not None:
+            self.program.end()
+            self._thread.join(_STOP_SECONDS)
+            if self._thread.is_alive():
+                scheduler.findings.append(f"node {self.id} has not stopped within {_STOP_SECONDS:g} s")
+        self.kill()
+
+    def kill(self):
+        self.program = None
+        self.process.kill()
+
+    def cut_power(self, loss):
+        """See `Disk.lose_unsynced`."""
+        self.has_power = False
+        self.kill()
+        self.stored.lose_unsynced()
+        return self.disk.lose_unsynced(loss)
+
+    def _run(self):
+        config = AgentConfig(
+            data_dir=self.data_dir,
+            host=f"{self.name}:8088",
+            advertise=f"{self.name}:{_AGENT_PORT}",
+            endpoints=("etcd:2379",),
+        )
+        self.storage = self._storage_class(self.shards, self.disk, self.stored)
+        with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
+            self.loop = runner.get_loop()
+            self.program = DatabaseNode(config, self.storage, **self._options)
+            runner.run(self.program.run(on_ready=self._waiters.wake_all))
+        if not self._is_stopping:
+            scheduler.findings.append(f"node {self.id} has ended by itself")
+
+
+def connect(nodes, etcd):
+    """Replaces each part of a node that would open a socket. `patch` fails if one of them was renamed."""
+    all_ports = ports.Ports(etcd.network, {node.name: node for node in nodes})
+    replacements = {
+        "etcdmeta.agent.agent.open_strategy": lambda *_, **__: EtcdClient(etcd),
+        "etcdmeta.agent.agent.AgentServer": _NoAgentServer,
+        "etcdmeta.agent.other_etcd.OtherEtcdCheck._connect_agents": lambda *_: {},
+        "etcdmeta.node.wire.server.Listener": partial(ports.Listener, all_ports),
+        "etcdmeta.node.wire.client.TCPConnector": partial(ports.Connector, all_ports),
+        "etcdmeta.threads._shared": _ThreadsOfEachProcess(),
+        "grpc.insecure_channel": refuse_real_network,
+        "grpc.secure_channel": refuse_real_network,
+    }
+    for name, replacement in replacements.items():
+        patch(name, replacement).start()
+
+
+class _NoAgentServer:
+    def __init__(self, *_, **__):
+        pass
+
+    async def start(self):
+        return _AGENT_PORT
+
+    async def stop(self, _timeout):
+        pass
+
+
+class _ThreadsOfEachProcess:
+    def __init__(self):
+        self._find_threads = cache(lambda _process: Threads("background"))
+
+    def run(self, *arguments, **options):
+        return self._find_threads(scheduler.fiber.process).run(*arguments, **options)

@@ -1,0 +1,79 @@
+"""The simulation repeats its runs, and finds planted mistakes. `.ci/run` runs it on the unchanged nodes."""
+
+import os
+import re
+import shlex
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.simulation.campaign import LANES
+
+pytestmark = pytest.mark.long
+
+ROOT = Path(__file__).parents[2]
+PLANTED = [
+    ("unsynced-folders", "crash", "a power failure could lose"),
+    ("own-clock", "clock", "acknowledged point"),
+    ("no-checksums", "damage read", "nobody sent|wrong groups"),
+    ("lost-is-empty", "damage read", "acknowledged point|wrong groups"),
+    ("no-mark", "pause", "an acknowledged point is missing"),
+    ("old-tokens", "move lag racing-writes", "takes a write that misses the new copy"),
+    ("no-tombstones", "delete pause", "deleted points|wrong groups|lacks the deletion"),
+    ("early-turn", "slow-disk", "without a turn|overlap"),
+]
+
+
+@pytest.fixture
+def run(tmp_path):
+    def run(command):
+        environment = os.environ | {"TMPDIR": str(tmp_path)}
+        words = shlex.split(command)
+        return subprocess.run(words, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+
+    return run
+
+
+def find_fingerprint(result):
+    """Returns that of the last seed."""
+    return re.findall(r"fingerprint ([0-9a-f]{8})", result.stdout)[-1]
+
+
+def read_finding(result):
+    assert result.returncode == 1, result.stdout + result.stderr
+    return " ".join(result.stdout.partition("Finding:")[2].split())
+
+
+def test_the_same_seed_gives_the_same_run_event_for_event(run, seed, tmp_path):
+    traces = tmp_path / "first", tmp_path / "the second"
+    command = f"scripts/simulate --seed {seed} --nodes 3 --seconds 40 --only {' '.join(LANES)}"
+    first, second = (run(f"{command} --trace '{trace}'") for trace in traces)
+    assert first.returncode == 0, first.stdout + first.stderr
+    first_lines, second_lines = (trace.read_text().splitlines() for trace in traces)
+    assert any("crash: " in line for line in first_lines)
+    assert first_lines == second_lines
+    assert find_fingerprint(first) == find_fingerprint(second)
+
+
+def test_a_failure_prints_its_story_and_the_command_that_repeats_it(run):
+    # Few seeds have a long pause within so short a time, so the command must name a later one than the first.
+    failed = run("scripts/simulate --seed 1 --minutes 3 --seconds 6 --nodes 3 --plant no-mark --only pause")
+    assert "seed 1: ok" in failed.stdout
+    (value,) = re.findall(r"n=\d+i", read_finding(failed))
+    assert "pause: n" in failed.stderr
+    assert value in failed.stderr
+    (trace,) = re.findall("The whole trace: (.*)", failed.stdout)
+    assert "node 1 joined the cluster" in Path(trace).read_text()
+
+    (command,) = re.findall("Repeat it with:\n(.*)", failed.stdout)
+    repeated = run(command)
+    assert value in read_finding(repeated)
+    assert find_fingerprint(repeated) == find_fingerprint(failed)
+
+
+@pytest.mark.parametrize(("mistake", "events", "finding"), PLANTED, ids=[mistake for mistake, *_ in PLANTED])
+def test_a_planted_mistake_is_found(run, mistake, events, finding):
+    """It has only the events that matter, to save time. `scripts/simulate --plant` finds each without that help."""
+    result = run(f"scripts/simulate --seed 1 --minutes 3 --nodes 3 --plant {mistake} --only {events}")
+    assert re.search(finding, read_finding(result))

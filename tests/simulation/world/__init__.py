@@ -1,0 +1,1 @@
+"""Simulated time, threads, networks, disks and etcd. Nothing here knows the campaign."""

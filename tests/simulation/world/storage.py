@@ -1,0 +1,122 @@
+"""The storage in memory, on a simulated disk. It gives no more than the rules for storages demand."""
+
+import errno
+from collections import defaultdict
+from contextlib import contextmanager
+
+from etcdmeta.node import ColumnStorage
+from etcdmeta.node.data.batches import from_rows, to_checked_rows
+from etcdmeta.node.data.rows import RowKey
+from tests.rigs.memory_storage import MemoryStorage
+
+_ROW_BYTES = 40
+
+
+class StoredShards:
+    """What outlasts a process, by the id of the shard. ``rows`` and ``unsynced_erasures`` have rows by their keys."""
+
+    def __init__(self):
+        self.rows = {}
+        self.unreadable_keys = defaultdict(set)
+        self.unsynced_erasures = defaultdict(dict)
+
+    def remove(self, shard_id):
+        for by_shard in (self.rows, self.unreadable_keys, self.unsynced_erasures):
+            by_shard.pop(shard_id, None)
+
+    def lose_unsynced(self):
+        for shard_id, erased in self.unsynced_erasures.items():
+            self.rows[shard_id] = erased | self.rows[shard_id]
+        self.unsynced_erasures.clear()
+
+
+class RowsOnDisk(MemoryStorage):
+    """``calls``: the shard of each call that is running."""
+
+    def __init__(self, folder, disk, stored):
+        super().__init__(folder)
+        self.rows, self.calls = stored.rows, []
+        self._disk, self._stored = disk, stored
+
+    def create(self, shard_id):
+        if shard_id not in self.rows:
+            self._disk.require_space()
+        super().create(shard_id)
+
+    def merge(self, shard_id, rows):
+        """It takes two steps, so that a crash or a full disk can leave a part of the rows."""
+        middle = len(rows) // 2
+        for part in filter(None, (rows[:middle], rows[middle:])):
+            self._disk.require_space()
+            super().merge(shard_id, part)
+
+    def scan(self, shard_id, after, end, limit):
+        rows = super().scan(shard_id, after, end, limit)
+        unreadable = self._stored.unreadable_keys[shard_id]
+        if unreadable and any(row.key in unreadable for row in rows):
+            raise OSError(errno.EIO, "a block cannot be read")
+        return rows
+
+    def erase_rows(self, shard_id, keys):
+        """Only the last call, which has no keys, makes the erasure durable."""
+        self._disk.require_space()
+        before = {key: row for key in keys if (row := self._find(shard_id).get(key))}
+        super().erase_rows(shard_id, keys)
+        if keys:
+            self._stored.unsynced_erasures[shard_id] |= before
+        else:
+            self._stored.unsynced_erasures.pop(shard_id, None)
+
+    def drop(self, shard_id):
+        with self._call("drop", shard_id):
+            self._stored.remove(shard_id)
+
+    def shard_bytes(self, shard_id):
+        return _ROW_BYTES * len(self.rows.get(shard_id, ()))
+
+    def answer_query(self, query):
+        """The answer is the rows themselves, so the client sees each one that would count."""
+        return query.rows.read_all()
+
+    @contextmanager
+    def _call(self, _method, shard_id):
+        self.calls.append(shard_id)
+        try:
+            self._disk.access(shard_id)
+            yield
+        finally:
+            self.calls.remove(shard_id)
+
+
+class ColumnsOnDisk(ColumnStorage):
+    """The same storage for the other form of rows, for which a node has other code."""
+
+    def __init__(self, folder, disk, stored):
+        super().__init__(folder)
+        self._rows = RowsOnDisk(folder, disk, stored)
+        self.calls = self._rows.calls
+
+    def create(self, shard_id):
+        self._rows.create(shard_id)
+
+    def merge(self, shard_id, rows):
+        self._rows.merge(shard_id, to_checked_rows(rows))
+
+    def scan(self, shard_id, after, end, limit):
+        return from_rows(self._rows.scan(shard_id, after, end, limit))
+
+    def erase_rows(self, shard_id, keys):
+        versions = {RowKey(key["time"], key["series"], key["field"]): key["version"] for key in keys.to_pylist()}
+        self._rows.erase_rows(shard_id, versions)
+
+    def shards(self):
+        return self._rows.shards()
+
+    def drop(self, shard_id):
+        self._rows.drop(shard_id)
+
+    def shard_bytes(self, shard_id):
+        return self._rows.shard_bytes(shard_id)
+
+    def answer_query(self, query):
+        return self._rows.answer_query(query)
