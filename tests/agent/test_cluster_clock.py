@@ -2,6 +2,7 @@
 
 import time
 from collections import deque
+from itertools import product
 
 import pytest
 
@@ -16,6 +17,7 @@ from etcdmeta.node.asking.versions import Versions
 from etcdmeta.services.clock import agreed_time
 from etcdmeta.testing.stores import local_store
 from tests.agent.test_liveness import NOW
+from tests.sizes import soak
 
 STEP = SECOND // 100
 
@@ -411,6 +413,7 @@ def test_the_nodes_of_a_large_cluster_return_from_an_outage_with_one_write_each(
 
 
 @pytest.mark.parametrize(("error", "questions"), [(0, 1), (-2 * SECOND, 2)])
+@pytest.mark.long
 def test_after_a_late_answer_a_node_of_a_large_cluster_asks_again_only_if_later_records_differ(
     cluster, error, questions
 ):
@@ -427,8 +430,10 @@ def test_after_a_late_answer_a_node_of_a_large_cluster_asks_again_only_if_later_
 
 
 @pytest.mark.parametrize("step", [MINUTE, -MINUTE])
-@pytest.mark.parametrize("delay_at_start", [0, 2 * SECOND])
-@pytest.mark.parametrize("nodes", [2, 3, 22])
+@pytest.mark.parametrize(
+    ("nodes", "delay_at_start"), [*product([2, 3], [0, 2 * SECOND]), soak(22, 0), (22, 2 * SECOND)]
+)
+@pytest.mark.long
 def test_late_answers_show_that_a_jump_was_right(cluster, nodes, delay_at_start, step):
     """The time server has stepped all clocks. The nodes then ask at the same moment, which makes the answers late."""
     cluster.delay = delay_at_start
@@ -508,6 +513,7 @@ def test_a_large_cluster_follows_a_step_of_all_clocks_within_seconds(cluster, at
 
 
 @pytest.mark.parametrize(("error", "wrong"), [(0, []), (MINUTE, [20]), (-MINUTE, [20]), (MINUTE, [0, 1, 2])])
+@pytest.mark.long
 def test_late_records_make_no_node_of_a_large_cluster_ask(cluster, error, wrong):
     machines = start_large_cluster(cluster)
     for index in wrong:

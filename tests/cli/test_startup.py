@@ -49,6 +49,7 @@ def test_shard_status_imports_only_what_it_uses(
     assert imported_by("shard", "status", *flags, env=environ) & unused == set()
 
 
+@pytest.mark.long
 def test_only_nodes_import_pyarrow(environ: dict[str, str]) -> None:
     script = """if True:
         import importlib, pkgutil, sys

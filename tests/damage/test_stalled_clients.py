@@ -30,7 +30,9 @@ def make_routes(node):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_a_copy_heals_while_a_client_has_stopped_fetching_a_large_read(cluster):
+    """In CI, test_stalled_readers.py stalls a read in the library and on the wire."""
     victim, intact = ReferenceNode(cluster, routes=make_routes), ReferenceNode(cluster)
     shard = CheckedShard(cluster, "metrics")
     for start in range(0, 3 * PAGE_ROWS, PAGE_ROWS):

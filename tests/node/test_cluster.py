@@ -432,7 +432,9 @@ def test_receiver_and_sender_that_disconnect(site):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_move_under_writes_and_the_deletion_afterwards(site, caplog):
+    """In CI, the simulation and test_secured.py move shards under writes."""
     shard = site.create_shard(replicas=2, points=200)
     (source, stays), (target,) = shard.owners, shard.others
     acknowledged, has_moved = make_points(200), threading.Event()

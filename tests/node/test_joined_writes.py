@@ -190,7 +190,7 @@ def describe(answer, database):
     return re.sub(r"the version \d+ \(.*?\)", "a version", repr(answer).replace(database, "DB"))
 
 
-@pytest.mark.parametrize("seed", [1, 2, *map(soak, range(3, 40))])
+@pytest.mark.parametrize("seed", [1, *map(soak, range(2, 40))])
 def test_any_mix_has_the_same_answers_and_rows_as_one_by_one(site, node, now, seed):
     chance = random.Random(seed)
     requests = [make_request(chance, number, now) for number in range(50)]
@@ -233,6 +233,7 @@ def test_a_burst_into_a_new_group_takes_few_merges(site, node, now, form):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("shared_site", [soak(PickyRows), PickyColumns], indirect=True)
 def test_a_thousand_connections_get_no_refusal(site, node, now, monkeypatch):
     # The first write is held until the last one is sent, however long that takes on a busy machine.
     for method in ("write_async", "write_columns_async"):

@@ -190,6 +190,7 @@ count_groups(Aggregation(every=1), "m", 100)
 """
 
 
+@pytest.mark.long
 def test_memory_follows_the_answer():
     """It has a process of its own, because Arrow cannot reset its peak."""
     output = subprocess.run([sys.executable, "-c", PEAK_PROGRAM], capture_output=True, check=True).stdout

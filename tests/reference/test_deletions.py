@@ -140,6 +140,7 @@ def test_requests_that_delete_nothing(untouched, user, parameters, status, advic
     assert untouched.read() == POINTS
 
 
+@pytest.mark.long
 def test_a_huge_statement_is_refused_before_its_end_is_read(untouched):
     answer = untouched.ask(body=f"q=DELETE FROM m{',m' * 100_000}, nonsense nonsense".encode(), headers=FORM)
     assert (answer.status, "split it" in answer.text) == (413, True)

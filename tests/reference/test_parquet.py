@@ -169,6 +169,7 @@ LOADS = {
 
 
 @pytest.mark.parametrize("load", LOADS.values(), ids=LOADS)
+@pytest.mark.long
 def test_compaction_bounds_the_files_their_overlap_and_its_own_work(tmp_path, load):
     storage, seen, model, sent_bytes = make_storage(tmp_path, 20_000), set(), {}, 0
     for step in range(100):
@@ -199,6 +200,7 @@ REWRITES = {
 
 
 @pytest.mark.parametrize(("pattern", "is_shuffled"), each_value_once(list(REWRITES), [False, True]))
+@pytest.mark.long
 def test_overwritten_rows_take_bounded_space_and_work(tmp_path, rng, pattern, is_shuffled):
     storage, keys, seen, rounds = make_storage(tmp_path, 20_000), REWRITES[pattern], set(), 8
     for version in range(rounds):

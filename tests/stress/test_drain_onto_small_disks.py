@@ -13,7 +13,6 @@ from etcdmeta.demo.writer import Writer, ask_node
 from etcdmeta.model.durations import DAY
 from etcdmeta.model.plans import PlanState
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig
-from tests.sizes import soak
 from tests.stress.full_disks import small_disk
 
 GROUPS = 6
@@ -115,9 +114,11 @@ def test_the_drain_is_refused_and_waits_if_it_is_forced(rig):
 @pytest.mark.parametrize(
     ("sizes", "fullest"),
     # If the target cannot measure what it stores, the last page of rows passes the limit.
-    [("outdated", 0.95), soak("unknown", 0.95), soak("wrong on both sides", 0.98)],
+    [("outdated", 0.95), ("unknown", 0.95), ("wrong on both sides", 0.98)],
 )
+@pytest.mark.soak
 def test_the_drain_waits_if_the_sizes_are_wrong_or_unknown(rig, sizes, fullest):
+    """In CI, tests/copies/test_room.py has such sizes, and the test above has the real disks."""
     with ExitStack() as stack:
         cluster = SmallCluster(rig, stack, ["-c", WITH_A_FAULT.format(fault=FAULTS[sizes])])
         rig.do("node drain 2 --yes --detach --force --reason test")

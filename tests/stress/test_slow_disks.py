@@ -77,7 +77,7 @@ def accepted(monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("routers", [1, 3])
+@pytest.mark.parametrize("routers", [soak(1), 3])
 def test_queue_of_three_seconds_is_acknowledged_and_stored_once(site, routers, monkeypatch):
     turn_off_joining(monkeypatch)
     nodes = start_impatient_nodes(site, 3)

@@ -23,6 +23,7 @@ from etcdmeta.node.wire.server import NodeServer
 from tests.agent import certs
 from tests.agent.client import SECONDS
 from tests.agent.http_client import ask, http_agent
+from tests.sizes import each_value_once
 
 __all__ = ["http_agent"]
 
@@ -137,9 +138,9 @@ async def start_forwarding(stack, http_agent, handler):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("start_port", [start_agent_port, start_node_port])
-@pytest.mark.parametrize(("has_tls", "count"), [(False, 2000), (True, 200)])
-def test_connections_outlast_a_pause_of_minutes(start_port, has_tls, count, tmp_path):
+@pytest.mark.parametrize(("start_port", "has_tls"), each_value_once([start_node_port, start_agent_port], [False, True]))
+def test_connections_outlast_a_pause_of_minutes(start_port, has_tls, tmp_path):
+    count = 200 if has_tls else 2000
     certificates = tls = None
     if has_tls:
         authority = certs.Authority()

@@ -1,7 +1,7 @@
 """Compares the screens of `shard status`, `explain`, `map` and `timeline` with the files below golden/screens/.
 
-Escape sequences for colours are written there as ``\\e[…m``. ETCDMETA_GOLDEN=write writes the files again; check the
-diff.
+Escape sequences for colours are written there as ``\\e[…m``. With --soak, ETCDMETA_GOLDEN=write writes all files
+again; check the diff.
 """
 
 from __future__ import annotations
@@ -165,9 +165,16 @@ def draw(screen: str, options: RenderOptions) -> list[str]:
 ALL = ["status-small", "status-large", "map-small", "map-large", "timeline", "explain-copying", "explain-lost"]
 
 
-@pytest.mark.parametrize("terminal", TERMINALS)
+def make_case(screen: str, terminal: str) -> object:
+    """The large map is slow to draw. Two terminals show it in each width, with each alphabet, and in colour."""
+    marks = [pytest.mark.long] if "large" in screen else []
+    if screen == "map-large" and terminal not in ("utf8-80-colour", "ascii-200"):
+        marks.append(pytest.mark.soak)
+    return pytest.param(screen, terminal, marks=marks)
+
+
 @pytest.mark.parametrize(
-    "screen", [pytest.param(name, marks=pytest.mark.long) if "large" in name else name for name in ALL]
+    ("screen", "terminal"), [make_case(screen, terminal) for screen in ALL for terminal in TERMINALS]
 )
 def test_screen(screen: str, terminal: str) -> None:
     options = TERMINALS[terminal]

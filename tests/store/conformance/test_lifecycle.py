@@ -15,7 +15,7 @@ import pytest
 from etcdmeta import MetaStore, errors
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.embedded import Cluster
-from tests.sizes import each_value_once
+from tests.sizes import each_value_once, soak
 from tests.store.conftest import KINDS
 from tests.store.worlds import TIMEOUT, World, running_threads, wait_until
 
@@ -78,7 +78,7 @@ def test_closing_wakes_waiting_threads(world: World) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["local", "etcd"])
+@pytest.mark.parametrize("kind", [soak("local"), "etcd"])
 def test_child_process_cannot_use_the_store(
     kind: str, request: pytest.FixtureRequest, etcd_prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
