@@ -32,7 +32,7 @@ NOT_QUICK = (
     # Most tests in these folders run agents, nodes or other programs.
     *("admin", "agent", "alerts", "benchmarks", "campaign", "consensus", "copies", "damage", "demo", "docker"),
     *("embedded", "faults", "foreign", "hold", "influxdb_server", "leftovers", "nodetest", "page"),
-    *("points_campaign", "reference", "story", "stress", "year"),
+    *("points_campaign", "reference", "simulation", "story", "stress", "year"),
     # These work through large clusters, files or schemas.
     "backup",
     "cli/display/test_plan_screens.py",
