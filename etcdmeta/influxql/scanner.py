@@ -27,10 +27,11 @@ MAX_NESTING: Final = 100
 """Levels of parentheses. The parser recurses only at these, with up to six frames for each."""
 
 _WORD: Final = "[A-Za-z_][A-Za-z0-9_]*"
-_SPACE: Final = re.compile(r"(?:[ \t\n]+|--[^\n]*|/\*.*?\*/)*+", re.DOTALL)
+# Before Python 3.11.5, a possessive repeat can keep the text of its last, failed try. An atomic group prevents that.
+_SPACE: Final = re.compile(r"(?>[ \t\n]+|--[^\n]*|/\*.*?\*/)*+", re.DOTALL)
 _TOKEN: Final = re.compile(
     rf"""(?P<word>{_WORD})
-    | (?P<quoted>(?P<quote>["'])(?P<content>(?:[^\\\n"']++|\\[n\\"']|(?!(?P=quote))["'])*+)
+    | (?P<quoted>(?P<quote>["'])(?P<content>(?>[^\\\n"']++|\\[n\\"']|(?!(?P=quote))["'])*+)
         (?P<close>(?P=quote)|\\.)?)
     | (?P<number>[0-9]+\.[0-9]*|\.[0-9]+)
     | (?P<duration>[0-9]+[A-Za-zµ][A-Za-zµ0-9]*)

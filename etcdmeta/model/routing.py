@@ -40,7 +40,8 @@ _MAX_HASH: Final = 2**64 - 1
 _MEASUREMENT = r"(?:[^\\, ]++|\\[, ]?+)++"
 _TAG_KEY = r"(?:[^\\, =]++|\\[, =]?+)*+"
 _TAG_VALUE = r"(?:[^\\, =]++|\\[, =]?+)++"
-_KEY = re.compile(f"{_MEASUREMENT}(?P<tags>(?:,{_TAG_KEY}={_TAG_VALUE})*+)")
+# Before Python 3.11.5, a possessive repeat can keep the text of its last, failed try. An atomic group prevents that.
+_KEY = re.compile(f"{_MEASUREMENT}(?P<tags>(?>,{_TAG_KEY}={_TAG_VALUE})*+)")
 _TAG = re.compile(f",({_TAG_KEY})={_TAG_VALUE}")
 
 # A name that ends with a backslash seems to escape the next separator. If that leaves no valid tag, it gives way.

@@ -37,9 +37,10 @@ _FIELD = rf'[^\\,= "\t\r]+=(?:-?{_DIGITS}i|{_DIGITS}u|{_FLOAT}|{_STRING}|true|Tr
 _FIELDS_AND_TIME = rf"^{_FIELD}(?:,{_FIELD})*(?: -?{_DIGITS})?$"
 _WHOLE_FIELD = rf"(?>{_FIELD}(?![^, \t\r]))"
 """Unlike Arrow's patterns, those of Python would try every way to match all earlier fields before they fail."""
-_REST_OF_LINE = re.compile(rf"(?P<fields>{_WHOLE_FIELD}(?:,{_WHOLE_FIELD})*+)(?: (?P<time>-?{_DIGITS}))?[ \t\r]*+")
+# Before Python 3.11.5, a possessive repeat can keep the text of its last, failed try. An atomic group prevents that.
+_REST_OF_LINE = re.compile(rf"(?P<fields>{_WHOLE_FIELD}(?>,{_WHOLE_FIELD})*+)(?: (?P<time>-?{_DIGITS}))?[ \t\r]*+")
 _NAME_AND_VALUE = re.compile(r'([^=]++)=("[^"]*+"|[^,]*+),?')
-_SERIES = re.compile(r"(?![#\t\r\0\ufeff])[^\\,=]++(?:,[^\\,=]++=[^\\,=]++)*+")
+_SERIES = re.compile(r"(?![#\t\r\0\ufeff])[^\\,=]++(?>,[^\\,=]++=[^\\,=]++)*+")
 
 _EVEN_BITS, _ODD_BITS = b"\x55", b"\xaa"
 _NO_POSITION = pa.scalar(None, pa.int64())
