@@ -10,19 +10,25 @@ on:
     branches: [main]
   pull_request:
   workflow_dispatch:
+  workflow_call: # from nightly.yml
+    inputs:
+      command:
+        description: What to run in place of .ci/run
+        type: string
+        required: true
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.ref }}-${{ inputs.command }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
   test:
     # Do not use a self-hosted runner: the container below is privileged, and runs the code of pull requests.
     runs-on: ubuntu-24.04
-    timeout-minutes: 60 # .ci/run should take at most 30 minutes on two cores
+    timeout-minutes: ${{ inputs.command && 300 || 60 }} # .ci/run should take at most 30 minutes on two cores
     steps:
       - uses: actions/checkout@v5
         with:
@@ -30,22 +36,25 @@ jobs:
           persist-credentials: false
 
       # The base image has git, curl and openssl. .ci/run installs the other programs that the tests need, except these:
-      # Docker, systemd (a test checks the agent's unit file), and micromamba (scripts/matrix gets Pythons with it).
+      # Docker, venv for Debian's Python, systemd (a test checks the agent's unit file), and micromamba (scripts/matrix
+      # gets Pythons with it).
       - name: Build a Debian image
         run: |
           docker build --tag etcdmeta-ci - <<'DOCKERFILE'
           FROM python:3.11-bookworm
           RUN apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-              docker.io docker-compose systemd
+              docker.io docker-compose python3-venv systemd
           COPY --from=mambaorg/micromamba:2.9.0 /bin/micromamba /usr/local/bin/micromamba
           DOCKERFILE
 
       # --privileged is for the inner Docker engine, and for the tests that mount small file systems. That engine also
       # needs the runner's cgroups, and a volume because it cannot keep its images on an overlay file system.
       # --init reaps the orphans of the processes that the tests kill.
-      - name: Run .ci/run
+      - name: Run the tests
+        env:
+          COMMAND: ${{ inputs.command || '.ci/run' }}
         run: |
-          docker run --rm --init --privileged --cgroupns=host --ulimit nofile=65536 --env CI=true \
+          docker run --rm --init --privileged --cgroupns=host --ulimit nofile=65536 --env CI=true --env COMMAND \
             --volume /var/lib/docker --volume "$PWD:/checkout:ro" etcdmeta-ci bash -euc '
               dockerd >/var/log/dockerd.log 2>&1 &
               if ! timeout 60 sh -c "until docker info >/dev/null 2>&1; do sleep 1; done"; then
@@ -54,5 +63,6 @@ jobs:
               fi
               # The copy belongs to root. git refuses to work in the repository of another user.
               cp -R /checkout /work
-              /work/.ci/run
+              cd /work
+              bash -euc "$COMMAND"
             '

@@ -1,0 +1,29 @@
+# Runs the simulation and each kind of scripts/soak with new seeds, and the versions that CI leaves out.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  run:
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - scripts/simulate --minutes 120
+          # Some timers of a node fire only after many minutes.
+          - scripts/simulate --minutes 60 --seconds 900
+          - .ci/soak --minutes 60
+          - .ci/soak points --minutes 30
+          - scripts/soak year --seed ${{ github.run_number }}
+          - .ci/soak tests --minutes 0
+          - scripts/compat --soak
+          - scripts/matrix
+    uses: ./.github/workflows/ci.yml
+    with:
+      command: ${{ matrix.command }}
