@@ -26,6 +26,7 @@ PAGES = (
     ROOT / "schemas" / "README.md",
     ROOT / "tests" / "README.md",
     ROOT / "tests" / "benchmarks" / "README.md",
+    ROOT / "tests" / "simulation" / "README.md",
 )
 DUCKDB_PAGE = ROOT / "etcdmeta" / "docs" / "duckdb.md"
 COLUMNS = 80

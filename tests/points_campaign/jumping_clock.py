@@ -34,6 +34,13 @@ class Key(NamedTuple):
         return f"{self.series} n=1i {self.time}"
 
 
+class LiveProcess(NamedTuple):
+    node_id: int
+    instance: int
+    since: int
+    interruptions: int
+
+
 class Overwrites:
     """Each wave overwrites the keys of the wave before, and writes a new key for each pair of clients."""
 
@@ -114,7 +121,7 @@ class JumpingClock:
         with suppress(*ETCD_IS_AWAY):
             snapshot = self._stage.store.read_consistent()
             records = filter(None, (snapshot.liveness(node.id) for node in self._stage.nodes))
-            return {(record.node_id, record.instance, record.since, record.interruptions) for record in records}
+            return {LiveProcess(each.node_id, each.instance, each.since, each.interruptions) for each in records}
         return set()
 
     def _wait_for_report(self, node, error):

@@ -168,6 +168,11 @@ class WrongClock(JumpingClock):
             node.kill()
             node.start()
 
+    def _list_live_processes(self):
+        """The lease of a killed process lasts for a while, but says nothing about the clock of the next one."""
+        running = {node.program._clock._instance for node in self._stage.nodes if node.is_ready}
+        return {process for process in super()._list_live_processes() if process.instance in running}
+
 
 def _names(machines):
     return " ".join(machine.name for machine in machines)
