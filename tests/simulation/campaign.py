@@ -11,19 +11,21 @@ from etcdmeta import MetaStore
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from etcdmeta.node.data import pages
+from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.report.health_check import collect_health
 from etcdmeta.report.verdicts import TroubleKind
 from tests.points_campaign.checker import find_unsettled
 from tests.points_campaign.clients import DATABASE, Outcome
 from tests.points_campaign.deletions import Deletions
 from tests.points_campaign.moves import move_shards
+from tests.points_campaign.node import wrap
 from tests.points_campaign.questions import Count
 from tests.points_campaign.stage import Finding, Stage
 from tests.points_campaign.truncation import Truncation
 from tests.simulation.checker import Checker
 from tests.simulation.clients import Client
 from tests.simulation.damage import Damage
-from tests.simulation.faults import Faults, WrongClock
+from tests.simulation.faults import Faults
 from tests.simulation.invariants import find_unfinished
 from tests.simulation.load import Load
 from tests.simulation.moments import OwnerChanges
@@ -34,6 +36,7 @@ from tests.simulation.world.network import Network
 from tests.simulation.world.scheduler import Machine, Process, scheduler
 from tests.simulation.world.storage import ColumnsOnDisk, RowsOnDisk
 from tests.simulation.world.threads import spawn
+from tests.simulation.wrong_clock import WrongClock
 
 LANES = {
     "delay": 40,
@@ -43,19 +46,21 @@ LANES = {
     "etcd": 100,
     "pause": 50,
     "crash": 30,
-    "slow-disk": 30,
+    "slow-disk": 20,
     "full-disk": 60,
-    "damage": 20,
-    "clock": 80,
-    "move": 40,
+    "damage": 10,
+    "clock": 50,
+    "move": 25,
     "truncate": 250,
-    "delete": 60,
+    "delete": 40,
     "small-writers": 90,
     "racing-writes": 3,
     "read": 15,
 }
 """The longest rest between two events, in seconds."""
-_SHARE_OF_LANES = 0.6
+_PARALLEL_LANES = {"damage": 3, "slow-disk": 2}
+"""One healing takes long, and the disks of two owners must also be slow together."""
+_SHARE_OF_LANES = 0.75
 """Each seed has only some lanes, because one fault can keep the cluster from the state in which another does harm."""
 _PATIENCE_SECONDS = 300.0
 _CENSUS_SECONDS = 30.0
@@ -72,12 +77,12 @@ class Campaign:
         scheduler.dice.seed(f"{seed} scheduler")
         scheduler.late_share = dice.choice((0, 0.01, 0.1))
         chosen = [name for name in LANES if name == "read" or dice.random() < _SHARE_OF_LANES]
-        self._lanes = chosen if lanes is None else lanes
+        self._lanes = chosen if lanes is None else [name for name in LANES if name in lanes]
         self._options = {
             "grace": dice.choice((1, 20, DEFAULT_GRACE_SECONDS)),
             "verify_every": dice.choice((120, DEFAULT_VERIFY_EVERY_SECONDS, DEFAULT_VERIFY_EVERY_SECONDS)),
         }
-        node_ids = range(1, 1 + (node_count or dice.randint(3, 5)))
+        node_ids = range(1, 1 + (node_count or dice.choice((3, 3, 4, 4, 5))))
         self._nodes = [Node(each, dice.choice((RowsOnDisk, ColumnsOnDisk)), **self._options) for each in node_ids]
         self._clients = [Client(node) for node in self._nodes]
         self._etcd = Etcd(Network())
@@ -103,7 +108,11 @@ class Campaign:
         # Faults can follow each other without a gap, so nothing is due while they last.
         stage.impatient_from = math.inf
         events = self._make_events()
-        lanes = [spawn(name, self._report_findings, self._run_lane, name, events[name]) for name in self._lanes]
+        lanes = [
+            spawn(name, self._report_findings, self._run_lane, name, number, events[name])
+            for name in self._lanes
+            for number in range(_PARALLEL_LANES.get(name, 1))
+        ]
         time.sleep(self._seconds)
         stage.note("no more faults")
         stage.impatient_from = time.monotonic()
@@ -117,6 +126,9 @@ class Campaign:
         # With small pages, the few rows of a run take several steps to read or copy, as a real shard's do.
         page_rows = dice.choice((16, pages.PAGE_ROWS))
         patch.object(pages, "PAGE_ROWS", page_rows).start()
+        if dice.random() < 0.5:
+            stage.note("damaged copies are salvaged, even if they could be discarded")
+            wrap(RowHealing, "_is_replaceable", _compare_and_keep)
         stage.note(f"{len(self._nodes)} nodes, {replicas} replicas, pages of {page_rows} rows, {self._options}")
         stage.note(f"lanes: {' '.join(self._lanes)}")
         stage.store = MetaStore(EtcdClient(self._etcd), actor="operator")
@@ -153,8 +165,8 @@ class Campaign:
             "read": self._load.read,
         }
 
-    def _run_lane(self, name, event):
-        dice = self._make_dice(name)
+    def _run_lane(self, name, number, event):
+        dice = self._make_dice(f"{name} {number}")
         longest_rest = LANES[name] * dice.choice((0.3, 1, 1))
         while not self.stage.stopping.wait(dice.uniform(0, longest_rest)):
             event(dice)
@@ -203,6 +215,12 @@ class Campaign:
             answers = self.checker.check_read(client), self.checker.check_count(client, Count())
             reasons += [f"{client.name} cannot read: {each.text}" for each in answers if each.outcome is not Outcome.OK]
         return reasons
+
+
+async def _compare_and_keep(is_replaceable, healing, shard_id):
+    """A salvage is always allowed. Beside an intact owner it is so rare that no fault would ever meet one."""
+    await is_replaceable(healing, shard_id)
+    return False
 
 
 def _keep_collecting_garbage():

@@ -4,6 +4,8 @@ import time
 from collections import defaultdict
 
 from etcdmeta.demo.census import assign_points
+from etcdmeta.node.data.batches import from_rows, to_rows
+from etcdmeta.node.storage.tombstone_file import TombstoneFile
 from tests.points_campaign.answers import AnswerChecker
 from tests.points_campaign.clients import DATABASE, Outcome
 from tests.points_campaign.questions import parse_point
@@ -93,6 +95,18 @@ class Checker(AnswerChecker):
         if holes := self._find_holes(shard_id, self.list_required(shard_id)):
             self._points_of_shard[shard_id] -= holes.keys()
             self._locate(holes)
+        if deleted := self.fates.list_deleted(before=time.monotonic()):
+            for owner in self._etcd.snapshot.shard(shard_id).serving_owners():
+                if not self._is_excused(shard_id, owner.node_id):
+                    self._check_hidden(shard_id, self._nodes[owner.node_id], deleted)
+
+    def _check_hidden(self, shard_id, node, deleted):
+        """Until a deleted point is erased, a tombstone on the same disk must cover it."""
+        unerased = [row for row in node.stored.rows.get(shard_id, {}).values() if to_line(row) in deleted]
+        if not unerased:
+            return
+        for row in to_rows(TombstoneFile(node.shards, shard_id).all.remove_covered(from_rows(unerased))):
+            self.findings.append(f"shard {shard_id} on node {node.id} lacks the deletion of {to_line(row)}")
 
     def _locate(self, points):
         """After a truncation, a point may be in either group. All serving owners of one shard must have it."""

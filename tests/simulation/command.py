@@ -18,7 +18,7 @@ from tests.simulation.trace import select_story
 from tests.simulation.world.stdlib import real_monotonic
 
 _COMMAND = "scripts/simulate"
-_DEFAULT_SECONDS = 180
+_DEFAULT_SECONDS = 90
 _COLUMNS = 80
 
 

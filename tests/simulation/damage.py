@@ -10,6 +10,7 @@ from etcdmeta.node.data.rows import is_intact
 from tests.points_campaign.clients import ANSWER_SECONDS, DATABASE
 from tests.points_campaign.injuries import Injury
 from tests.points_campaign.tombstone_files import find_tombstone_file, read_tombstones
+from tests.simulation.clients import Client
 from tests.simulation.world.storage import RowsOnDisk
 
 _LOOK_SECONDS = 2.0
@@ -42,6 +43,8 @@ class Damage:
         self._checker.injuries.append(injury)
         victim.injured_shards.add(shard.id)
         self._stage.count("damage", f"shard {shard.id} on {victim.name} {inflict(victim, shard.id, dice)}")
+        if dice.random() < 0.6:  # A node prefers its own copy.
+            self._checker.check_read(Client(victim))
         self._follow(injury)
 
     def _find_healthy_shards(self):

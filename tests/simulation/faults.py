@@ -1,17 +1,14 @@
-"""The faults of networks, processes, disks, etcd and clocks. Each method causes one, and returns when it has ended."""
+"""The faults of networks, processes, disks and etcd. Each method causes one, and returns when it has ended."""
 
 import itertools
 import threading
 import time
 
 from etcdmeta.agent.datadir import CACHE_FILE
-from etcdmeta.model.durations import DAY, HOUR, MINUTE
-from tests.points_campaign.jumping_clock import JumpingClock
 from tests.simulation.world.network import CUT, LinkFault
 
 _DURATIONS = (0.5, 3, 8, 15, 30)
 """The longest seconds of a fault. They lie around the timeouts of a send, a request to etcd, a lease and a page."""
-_CLOCK_ERRORS = (2 * MINUTE, 3 * HOUR, DAY)
 
 
 class Faults:
@@ -131,7 +128,7 @@ class Faults:
     def slow_disk(self, dice):
         node = self._aim(dice)
         with self._stage.disk[node]:
-            if dice.random() < 0.6:
+            if dice.random() < 0.5:
                 node.disk.seconds = dice.choice((0.1, 0.5, 1, 3))
                 detail = f"takes up to {node.disk.seconds:g} s"
             elif node.stored.rows and dice.random() < 0.5:
@@ -150,28 +147,6 @@ class Faults:
             node.disk.is_full = True
             self._last("full disk", node.name, dice)
             node.disk.recover()
-
-
-class WrongClock(JumpingClock):
-    """Sometimes the node restarts with its new time. It must then find out that it is wrong, or right again."""
-
-    def cause(self, dice):
-        self._dice = dice
-        self._errors = iter([dice.choice(_CLOCK_ERRORS) * dice.choice((-1, 1))])
-        super().cause(dice)
-
-    def _set_error(self, node, nanoseconds):
-        self._stage.note(f"the clock of {node.name} is wrong by {nanoseconds / 1e9:+g} s")
-        node.clock_error = nanoseconds
-        if self._dice.random() < 0.25:
-            self._stage.note(f"{node.name} is killed, and starts with that clock")
-            node.kill()
-            node.start()
-
-    def _list_live_processes(self):
-        """The lease of a killed process lasts for a while, but says nothing about the clock of the next one."""
-        running = {node.program._clock._instance for node in self._stage.nodes if node.is_ready}
-        return {process for process in super()._list_live_processes() if process.instance in running}
 
 
 def _names(machines):

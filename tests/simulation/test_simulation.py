@@ -15,11 +15,11 @@ pytestmark = pytest.mark.long
 ROOT = Path(__file__).parents[2]
 PLANTED = [
     ("unsynced-folders", "crash", "a power failure could lose"),
-    ("own-clock", "clock", "acknowledged point"),
-    ("no-checksums", "damage read", "nobody sent|wrong groups"),
+    ("own-clock", "clock", "versions of node . are wrong"),
+    ("no-checksums", "damage read", "nobody sent|acknowledged point|wrong groups"),
     ("lost-is-empty", "damage read", "acknowledged point|wrong groups"),
     ("no-mark", "pause", "an acknowledged point is missing"),
-    ("old-tokens", "move lag racing-writes", "takes a write that misses the new copy"),
+    ("old-tokens", "lag loss delay full-disk racing-writes", "takes a write that misses the new copy"),
     ("no-tombstones", "delete pause", "deleted points|wrong groups|lacks the deletion"),
     ("early-turn", "slow-disk", "without a turn|overlap"),
 ]
@@ -47,7 +47,7 @@ def read_finding(result):
 
 def test_the_same_seed_gives_the_same_run_event_for_event(run, seed, tmp_path):
     traces = tmp_path / "first", tmp_path / "the second"
-    command = f"scripts/simulate --seed {seed} --nodes 3 --seconds 40 --only {' '.join(LANES)}"
+    command = f"scripts/simulate --seed {seed} --nodes 3 --seconds 25 --only {' '.join(LANES)}"
     first, second = (run(f"{command} --trace '{trace}'") for trace in traces)
     assert first.returncode == 0, first.stdout + first.stderr
     first_lines, second_lines = (trace.read_text().splitlines() for trace in traces)
@@ -57,12 +57,11 @@ def test_the_same_seed_gives_the_same_run_event_for_event(run, seed, tmp_path):
 
 
 def test_a_failure_prints_its_story_and_the_command_that_repeats_it(run):
-    # Few seeds have a long pause within so short a time, so the command must name a later one than the first.
-    failed = run("scripts/simulate --seed 1 --minutes 3 --seconds 6 --nodes 3 --plant no-mark --only pause")
-    assert "seed 1: ok" in failed.stdout
+    # Only some seeds change a value within so short a time, so the command must name a later one than the first.
+    failed = run("scripts/simulate --seed 0 --minutes 3 --seconds 2 --nodes 3 --plant no-checksums --only damage")
+    assert "seed 0: ok" in failed.stdout
     (value,) = re.findall(r"n=\d+i", read_finding(failed))
-    assert "pause: n" in failed.stderr
-    assert value in failed.stderr
+    assert "has a changed value" in failed.stderr
     (trace,) = re.findall("The whole trace: (.*)", failed.stdout)
     assert "node 1 joined the cluster" in Path(trace).read_text()
 

@@ -32,6 +32,7 @@ class Etcd:
         self.observers = []
         self.watches = []
         self.is_up = True
+        self._raft_term = 1
         self._lagging = []
         self._server = LocalStrategy(self.cluster)
         self._published = self.cluster.revision
@@ -40,11 +41,17 @@ class Etcd:
     def execute(self, method, *arguments, **options):
         """Returns the answer or the error."""
         try:
-            return getattr(self._server, method)(*arguments, deadline=math.inf, **options)
+            return self.add_term(getattr(self._server, method)(*arguments, deadline=math.inf, **options))
         except (EtcdMetaError, Compacted, FutureRevision) as error:
             return error
         finally:
             self._publish()
+
+    def add_term(self, answer):
+        """By the term, a node that waits for a lease to expire notices that etcd has restarted meanwhile."""
+        if not hasattr(answer, "header"):
+            return answer
+        return answer._replace(header=answer.header._replace(raft_term=self._raft_term))
 
     def compact(self):
         with suppress(Compacted):
@@ -57,6 +64,7 @@ class Etcd:
         for watch in list(self.watches):
             watch.fail()
         yield
+        self._raft_term += 1
         self.is_up = True
 
     @contextmanager
@@ -224,7 +232,7 @@ class _Watch:
         self._etcd.send_events()
 
     def _send(self, response):
-        self._pipe.send(partial(self._responses.put, response))
+        self._pipe.send(partial(self._responses.put, self._etcd.add_term(response)))
 
     def _end(self, result):
         self._has_ended = True

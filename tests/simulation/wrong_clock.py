@@ -1,0 +1,54 @@
+"""The lane ``clock``: that of the campaign, with restarts, and with a look at the time that each node uses."""
+
+from etcdmeta.model.durations import DAY, HOUR, MINUTE, SECOND
+from tests.points_campaign.jumping_clock import JumpingClock
+from tests.simulation.world.scheduler import scheduler
+from tests.simulation.world.stdlib import START_TIME
+
+_CLOCK_ERRORS = (2 * MINUTE, 3 * HOUR, DAY)
+_GUARANTEED_SECONDS = 4.0
+
+
+class WrongClock(JumpingClock):
+    """Sometimes the node restarts with its new time. It must then find out that it is wrong, or right again."""
+
+    def cause(self, dice):
+        self._dice = dice
+        self._errors = iter([dice.choice(_CLOCK_ERRORS) * dice.choice((-1, 1))])
+        super().cause(dice)
+
+    def _set_error(self, node, nanoseconds):
+        self._stage.note(f"the clock of {node.name} is wrong by {nanoseconds / 1e9:+g} s")
+        node.clock_error = nanoseconds
+        if self._dice.random() < 0.25:
+            self._stage.note(f"{node.name} is killed, and starts with that clock")
+            node.kill()
+            node.start()
+        elif nanoseconds and node.is_ready:
+            node.loop.deliver(_check_after_jump, node)
+
+    def _overwrite_twice(self, overwrites, moment, node, live_before):
+        super()._overwrite_twice(overwrites, moment, node, live_before)
+        for other in self._stage.nodes:
+            if other is not node and other.is_ready:
+                other.loop.deliver(_check_time, other)
+
+    def _list_live_processes(self):
+        """The lease of a killed process lasts for a while, but says nothing about the clock of the next one."""
+        running = {node.program._clock._instance for node in self._stage.nodes if node.is_ready}
+        return {process for process in super()._list_live_processes() if process.instance in running}
+
+
+def _check_after_jump(node):
+    """A node follows its clock only if it is alone, or has never compared it."""
+    clock = node.program._clock
+    if clock._was_compared and clock._witnesses:
+        _check_time(node)
+
+
+def _check_time(node):
+    """It runs on the node's loop, where the wall clock is that of its machine."""
+    earliest = scheduler.now - _GUARANTEED_SECONDS
+    used = (node.program._clock.version_time() - START_TIME) / SECOND
+    if not earliest <= used <= scheduler.now + _GUARANTEED_SECONDS:
+        scheduler.findings.append(f"the versions of node {node.id} are wrong by {used - scheduler.now:+.1f} s")
