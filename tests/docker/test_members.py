@@ -13,6 +13,7 @@ def read(compose: Compose, name: str, key: str) -> str:
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_all_members_are_healthy_and_keep_their_data(compose: Compose) -> None:
     assert [compose.state(name) for name in NAMES] == [("running", "healthy")] * 3
     compose.etcdctl("put", "kept", "in the volumes")
