@@ -179,6 +179,6 @@ class Episode:
 
     def _trace(self, name, began, answer, points):
         """A search for the value in a finding then shows its write and its deletion."""
-        values = sorted(parse_point(point).number for point in points)
+        values = " ".join(sorted(f"n={parse_point(point).number}i" for point in points))
         request = f"episode {self._keys.hosts[0]}: {name}, begun at {began}"
-        self._log.note(f"{request}: {answer.outcome} {answer.text.strip()!r}; values {values}")
+        self._log.note(f"{request}: {answer.outcome} {answer.text.strip()!r}; values [{values}]")

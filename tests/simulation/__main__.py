@@ -34,11 +34,12 @@ def start():
     from tests.simulation.world.ordering import fix_orders
 
     fix_orders()
-    try:
-        return main()
-    except KeyboardInterrupt:
-        return 128 + signal.SIGINT
+    return main()
 
 
 if __name__ == "__main__":
-    sys.exit(start())
+    try:
+        sys.exit(start())
+    except KeyboardInterrupt:
+        print("interrupted", file=sys.stderr)
+        sys.exit(128 + signal.SIGINT)

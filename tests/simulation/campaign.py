@@ -114,7 +114,7 @@ class Campaign:
             for number in range(_PARALLEL_LANES.get(name, 1))
         ]
         time.sleep(self._seconds)
-        stage.note("no more faults")
+        stage.note("the faults end, and those that were about to begin last no time")
         stage.impatient_from = time.monotonic()
         stage.stopping.set()
         self._wait_until_healthy(lanes)
@@ -129,8 +129,9 @@ class Campaign:
         if dice.random() < 0.5:
             stage.note("damaged copies are salvaged, even if they could be discarded")
             wrap(RowHealing, "_is_replaceable", _compare_and_keep)
-        stage.note(f"{len(self._nodes)} nodes, {replicas} replicas, pages of {page_rows} rows, {self._options}")
-        stage.note(f"lanes: {' '.join(self._lanes)}")
+        stage.note(f"{len(self._nodes)} nodes, {replicas} replicas, pages of {page_rows} rows")
+        stage.note("a grace period of {grace:g} s, verification within {verify_every:g} s".format(**self._options))
+        stage.note(f"events: {' '.join(self._lanes)}")
         stage.store = MetaStore(EtcdClient(self._etcd), actor="operator")
         stage.store.init_cluster()
         for node in self._nodes:
@@ -138,6 +139,7 @@ class Campaign:
             node.start()
             stage.wait_until(lambda node=node: node.is_ready, f"node {node.id} is not ready")
             assert node.program.node_id == node.id
+            self.trace.note(node.name, f"its storage is {type(node.storage).__name__}")
         stage.store.create_database(DATABASE, replicas=replicas, group_duration="1d")
         self._load.fill_shards(dice)
 

@@ -116,15 +116,19 @@ class Checker(AnswerChecker):
             for point in assigned:
                 homes = [shard_id for shard_id in shard_ids if point not in holes[shard_id]]
                 if not homes:
-                    where = " and ".join(holes[shard_id][point] for shard_id in shard_ids)
+                    where = holes[self._find_likeliest(shard_ids, point)][point]
                     self.findings.append(f"an acknowledged point is missing {where}: {point}")
                     return
                 # A shard whose copies are all excused has no holes, although it may never have got the point.
-                home = max(homes, key=lambda shard_id, point=point: self._count_copies(shard_id, point))
-                self._points_of_shard[home].add(point)
+                self._points_of_shard[self._find_likeliest(homes, point)].add(point)
 
-    def _count_copies(self, shard_id, point):
-        return sum(not self.find_lacking(shard_id, node_id, [point]) for node_id in self._nodes)
+    def _find_likeliest(self, shard_ids, point):
+        """Returns the shard in which most nodes have the point."""
+
+        def count_copies(shard_id):
+            return sum(not self.find_lacking(shard_id, node_id, [point]) for node_id in self._nodes)
+
+        return max(shard_ids, key=count_copies)
 
     def _find_holes(self, shard_id, points):
         """Returns where each point is missing."""

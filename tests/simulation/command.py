@@ -29,10 +29,11 @@ def main():
     end = real_monotonic() + 60 * options.minutes
     totals = Counter()
     for seed in itertools.count(options.seed):
+        print(f"seed {seed}: ", end="", flush=True)  # It comes first, so that an interrupted run can be repeated.
         result = run_seed(seed, options)
         totals.update(result.figures, seeds=1, simulated=result.simulated_seconds, cpu=result.cpu_seconds)
         verdict = "FAILED" if result.finding else "ok"
-        print(f"seed {seed}: {verdict} after {result.simulated_seconds:.0f} s, fingerprint {result.fingerprint}")
+        print(f"{verdict} after {result.simulated_seconds:.0f} simulated seconds, fingerprint {result.fingerprint}")
         if options.trace:
             _save_trace(options.trace, result)
         if result.finding:
@@ -44,8 +45,13 @@ def main():
     return 0
 
 
+class _Parser(argparse.ArgumentParser):
+    def error(self, message):
+        self.exit(2, textwrap.fill(f"{self.prog}: {message}", _COLUMNS, break_on_hyphens=False) + "\n")
+
+
 def _parse_options():
-    parser = argparse.ArgumentParser(prog=_COMMAND, description=__doc__)
+    parser = _Parser(prog=_COMMAND, description=__doc__)
     add = parser.add_argument
     add("--seed", type=int, default=secrets.randbelow(10**9), help="the first seed (default: a new one)")
     add("--minutes", type=_at_least(0.0), default=0, help="real time in which further seeds begin (default: 0)")
@@ -56,7 +62,7 @@ def _parse_options():
         help="simulated time with faults, for each seed (default: %(default)s)",
     )
     add("--nodes", type=_at_least(3), help="the size of the cluster (default: 3 to 5, by the seed)")
-    add("--only", nargs="*", choices=LANES, metavar="EVENT", help="only these beside the writes: %(choices)s")
+    add("--only", nargs="*", choices=LANES, metavar="EVENT", help="only these beside the writes, or none: %(choices)s")
     add("--plant", choices=MISTAKES, metavar="MISTAKE", help="break the nodes on purpose: %(choices)s")
     add("--trace", type=_writable_file, metavar="FILE", help="save the trace of the last seed there")
     return parser.parse_args()
@@ -66,7 +72,7 @@ def _at_least(least):
     def number(text):
         value = type(least)(text)
         if not least <= value < math.inf:
-            raise argparse.ArgumentTypeError(f"it needs a finite number of at least {least:g}, not {text}")
+            raise argparse.ArgumentTypeError(f"it needs a number of at least {least:g}, not {text}")
         return value
 
     return number
@@ -81,7 +87,8 @@ def _writable_file(text):
 
 
 def _save_trace(path, result):
-    path.write_text("\n".join([*result.trace, result.finding]))
+    lines = [*result.trace, f"Finding: {result.finding or 'none'}"]
+    path.write_text("".join(f"{line}\n" for line in lines))
 
 
 def _print_failure(seed, options, result):

@@ -77,7 +77,7 @@ class Damage:
             stage.note(f"{name} has moved away, and its leftover files may stay damaged")
         else:
             injury.end()
-            stage.count("healing", name)
+            stage.count("healed", name)
 
     def _excuse_last_copies(self):
         """Other faults can take the intact copy out of service. Its rows must then return by a push."""
@@ -127,7 +127,7 @@ def _lose_rows(node, shard_id, dice):
     count = dice.randint(1, len(rows))
     for _ in range(count):
         rows.popitem()
-    return f"loses its last {count} rows without a trace"
+    return f"loses {count} of its rows without a trace"
 
 
 def _cut_tombstones(node, shard_id, _dice):

@@ -28,6 +28,7 @@ def end_the_turn_at_a_hang():
 
 
 MISTAKES = {
+    # Releases have had the first four.
     "unsynced-folders": leave_folders_unsynced,
     "own-clock": REMOVALS["cluster-time"],
     "no-checksums": REMOVALS["checksums"],

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.simulation.campaign import Campaign
+from tests.simulation.trace import EVENT
 from tests.simulation.world.scheduler import scheduler
 
 _MEMORY = Path("/dev/shm")
@@ -67,13 +68,14 @@ def _run_in_child(seed, options, path):
 
 def _finish(campaign, path):
     lines = campaign.trace.lines
+    events = sum(f" {EVENT} " in line for line in lines)
     result = Result(
         finding=next(iter(scheduler.findings), ""),
         trace=lines,
         fingerprint=f"{zlib.crc32(repr(lines).encode(), scheduler.fingerprint):08x}",
         simulated_seconds=scheduler.now,
         cpu_seconds=time.process_time(),
-        figures=campaign.checker.figures + Counter(events=campaign.stage.counts.total(), steps=scheduler.steps),
+        figures=campaign.checker.figures + Counter(events=events, steps=scheduler.steps),
     )
     path.write_bytes(pickle.dumps(result))
     os._exit(0)

@@ -18,7 +18,8 @@ class WrongClock(JumpingClock):
         super().cause(dice)
 
     def _set_error(self, node, nanoseconds):
-        self._stage.note(f"the clock of {node.name} is wrong by {nanoseconds / 1e9:+g} s")
+        if not nanoseconds:
+            self._stage.note(f"the clock of {node.name} is right again")
         node.clock_error = nanoseconds
         if self._dice.random() < 0.25:
             self._stage.note(f"{node.name} is killed, and starts with that clock")
