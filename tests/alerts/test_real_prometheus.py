@@ -16,6 +16,7 @@ JOB, HIDDEN_JOB = "etcdmeta-prod", "etcdmeta-hidden"
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_each_trouble_gives_one_alert_and_then_none(tmp_path, etcd_cluster_factory):
     with install_site(tmp_path, etcd_cluster_factory, 3, members=2, quota_bytes=QUOTA_BYTES) as site:
         first, second, third = site.machines

@@ -98,7 +98,7 @@ class Client:
 @pytest.mark.parametrize(
     ("has_weights", "replicas"),
     [
-        pytest.param(True, 2, id="weights, 2 replicas"),
+        soak(True, 2, id="weights, 2 replicas"),
         soak(False, 1, id="watermarks alone, 1 replica"),
     ],
 )
