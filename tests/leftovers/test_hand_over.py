@@ -12,6 +12,7 @@ from etcdmeta.copies.sharing import ShareResult
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.errors import TooStale, UnknownCommand
 from tests.leftovers.steps import add_shard, fail, hang, lose, start, wait_listed, wait_problem
+from tests.rigs import nodes
 from tests.store.worlds import HOUR, TIMEOUT, wait_until
 
 
@@ -236,3 +237,26 @@ def test_many_moves_cause_few_reports_and_a_drop_is_still_listed(site):
     site.store.drop_database("d")
     prepare_file_deletion(site.store, 1).run()
     disk.wait_for()
+
+
+@pytest.mark.long
+def test_the_only_intact_node_returns_after_a_repair(etcd_cluster, etcd_prefix, tmp_path):
+    """On whole nodes. While it is away, it is replaced by a copy of an owner that has lost points."""
+    with nodes.NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
+        site.start_nodes(3, grace=0, verify_every=None)
+        shard = site.create_shard(replicas=2, points=25)
+        (intact, emptied), (new,) = shard.owners, shard.others
+        intact.stop(TIMEOUT)
+        rows = emptied.storage.rows[shard.id]
+        for key in sorted(rows)[1:]:
+            del rows[key]  # without a trace, so nothing local can show it
+        shard_id, store = shard.id, site.store
+        store.begin_copy(shard_id, emptied.node_id, new.node_id)
+        store.wait_for(lambda snapshot: snapshot.shard(shard_id).owner(new.node_id).serves, TIMEOUT)
+        store.remove_owner(shard_id, intact.node_id)
+        assert len(new.storage.times(shard_id)) == 1
+
+        site.make_successor(intact, grace=0, verify_every=None).start()
+        wait_until(lambda: shard_id not in intact.storage.rows, "the former owner deletes its files")
+        expected = nodes.times(nodes.make_points(25))
+        assert [node.storage.times(shard_id) for node in (emptied, new)] == [expected, expected]
