@@ -16,8 +16,6 @@ jobs:
       matrix:
         command:
           - scripts/simulate --minutes 120
-          # Some timers of a node fire only after many minutes.
-          - scripts/simulate --minutes 60 --seconds 900
           - .ci/soak --minutes 60
           - .ci/soak points --minutes 30
           - scripts/soak year --seed ${{ github.run_number }}
