@@ -248,13 +248,9 @@ def check_race(requests: Sequence[Request], seen: Sequence[int]) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)  # all pairs take a minute of CPU
-def test_every_pair_of_requests(rng: random.Random) -> None:
-    """Both are prepared on the same snapshot. The first one is committed before the second one is sent.
-
-    Without ``--soak``, it takes a sample of the pairs.
-    """
-    pairs = list(itertools.product(create_base().requests, repeat=2))
-    for pair in rng.sample(pairs, examples(len(pairs))):
+def test_every_pair_of_requests() -> None:
+    """Both are prepared on the same snapshot. The first one is committed before the second one is sent."""
+    for pair in itertools.product(create_base().requests, repeat=2):
         check_race(pair, (0, 0))
 
 
