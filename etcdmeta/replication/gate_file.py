@@ -15,15 +15,17 @@ import errno
 import fcntl
 import hashlib
 import json
+import logging
 import os
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from etcdmeta.durable_files import is_out_of_space, replace_file, sync_folder
 from etcdmeta.errors import ConfigurationInvalid, NodeAlreadyRunning
 from etcdmeta.reading import decode_text, parse_json
+
+log = logging.getLogger("etcdmeta.replication")
 
 GATE_FILE_FORMAT = "etcdmeta gate 1"
 READ_ERRORS = frozenset({errno.EIO, errno.EISDIR, errno.EBADMSG})
@@ -77,15 +79,17 @@ class GateFile:
         self._lock.close()
 
     def sync_folders(self) -> None:
-        """Makes durable what the node finds at its start: this file, and the markers in the folders beside it.
+        """Syncs the folder of this file, and the folders of markers beside it. Logs a failure.
 
         A process that was killed may have left a file that has its name, but that a power failure would still undo.
         """
-        with suppress(OSError):  # A node must start on a full or damaged disk. The users of these files report that.
+        try:
             sync_folder(self.path.parent)
             for path in self.path.parent.iterdir():
                 if path.name.startswith(f"{self.path.name}.") and path.is_dir():
                     sync_folder(path)
+        except OSError as error:  # A node must start on a full or damaged disk.
+            log.warning("cannot sync the gate's files in %s: %s; check that disk", self.path.parent, error.strerror)
 
     def read(self) -> Floor | None:
         """None if the file is missing or damaged. Raises `ConfigurationInvalid`."""

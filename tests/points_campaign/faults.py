@@ -64,7 +64,7 @@ class Faults:
 
     def __init__(self, etcd, stage, decks, *, proxies, router_proxies, clients, overload, logs):
         self.etcd, self.stage, self.proxies, self.router_proxies = etcd, stage, proxies, router_proxies
-        self.store, self.nodes = stage.store, stage.nodes
+        self.nodes = stage.nodes
         self._overload = overload
         self._members = threading.Lock()
         """Whoever kills or freezes members of etcd holds it."""

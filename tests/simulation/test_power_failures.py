@@ -1,7 +1,9 @@
 """What a node relies on survives a power failure of the simulated disk."""
 
+import errno
 import os
 import threading
+from unittest.mock import Mock
 
 import pytest
 
@@ -73,3 +75,11 @@ def test_what_a_gate_finds_after_a_kill_stays(disk, meta_store):
     disk.lose_unsynced(loss=1)
     assert path.exists()
     assert markers.list_ids() == {6, 7}
+
+
+def test_a_gate_that_cannot_sync_starts_with_a_warning(disk, meta_store, caplog):
+    meta_store.add_node("db-1:8088")
+    Gate(meta_store, 1, disk.folder / "gate").close()
+    disk.on_sync = Mock(side_effect=OSError(errno.EIO, "Input/output error"))
+    Gate(meta_store, 1, disk.folder / "gate").close()
+    assert "cannot sync the gate's files" in caplog.text
