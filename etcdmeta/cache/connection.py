@@ -337,6 +337,11 @@ class WatchMonitor:
         self._next_probe = now + self._config.probe_retry_delay
         return self._failures >= self._config.max_probe_failures
 
+    @property
+    def has_probed(self) -> bool:
+        """Whether a probe has been answered."""
+        return self._probed_revision is not None
+
     def is_caught_up(self, published: int) -> bool:
         """Whether every commit that a probe has seen is published."""
         return self._probed_revision is not None and published >= self._probed_revision

@@ -507,7 +507,9 @@ class Follower:
             self._switch_member(self._connection.count_member_error("cut_offs", "has no connection to etcd"))
             return
         if self.phase in PUBLISHING_PHASES:
-            self._monitor.on_response(self._now)
+            # Only a probe shows that a new watch of etcd has caught up, so events must not keep postponing that one.
+            if self._upstream.is_agent or self._monitor.has_probed:
+                self._monitor.on_response(self._now)
             anomaly = self._headers.find_anomaly(response.header, self._published.revision)
             if anomaly is not None:
                 self._verify_again(anomaly)

@@ -120,6 +120,11 @@
   actions: []
   age: 2
 
+- name: the first probe is repeated although the watch delivers responses, because only its answer makes the cache live
+  given: {history: [init], after: [start, list, watch created, read]}
+  inputs: [read fails, "etcd: database metrics", watch 3, wait 0.5, read]
+  actions: [publish 3, read a generation, live]
+
 - name: a frozen member is given up after three failed probes
   given: {history: [init], endpoints: [a, b], after: [follow]}
   inputs: [wait 3, read fails, wait 0.5, read fails, wait 0.5, read fails]
