@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import errno
+import logging
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
+
+log = logging.getLogger(__name__)
+
+_SYNC_NOT_OFFERED = frozenset({errno.EACCES, errno.EPERM, errno.EINVAL, errno.EROFS})
+"""The user may not open the folder, or its file system cannot sync, like a read-only one above a mount point."""
 
 
 class NameNotDurable(OSError):
@@ -50,15 +56,19 @@ def replace_file(path: Path, content: bytes) -> None:
 def create_folder(path: Path, mode: int = 0o777) -> None:
     """Creates a folder and its parents if they are missing, so that they survive a power failure. Raises OSError."""
     missing_parents = [parent for parent in path.parents if not parent.exists()]
-    if path.is_dir():
-        # Its creator may not have synced it. But it may also be a mount point in a file system that cannot sync.
-        with suppress(OSError):
-            sync_folder(path.parent)
-        return
+    is_new = not path.is_dir()
     path.mkdir(mode, parents=True, exist_ok=True)
-    for created in (path, *missing_parents):
-        with suppress(PermissionError):  # A user may be allowed to write to a folder, but not to open it.
-            sync_folder(created.parent)
+    # The creator of an existing folder may not have synced it.
+    for folder in (path, *missing_parents):
+        try:
+            sync_folder(folder.parent)
+        except OSError as error:
+            if error.errno in _SYNC_NOT_OFFERED:
+                log.debug("%s offers no sync: %s", folder.parent, error.strerror)
+            elif is_new:
+                raise
+            else:  # A node must start on a full or damaged disk.
+                log.warning("cannot sync %s: %s; check that disk", folder.parent, error.strerror)
 
 
 def sync_folder(path: Path) -> None:

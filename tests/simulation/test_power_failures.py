@@ -83,3 +83,10 @@ def test_a_gate_that_cannot_sync_starts_with_a_warning(disk, meta_store, caplog)
     disk.on_sync = Mock(side_effect=OSError(errno.EIO, "Input/output error"))
     Gate(meta_store, 1, disk.folder / "gate").close()
     assert "cannot sync the gate's files" in caplog.text
+
+
+def test_a_storage_that_cannot_sync_its_existing_folder_starts_with_a_warning(disk, caplog):
+    MemoryStorage(disk.folder / "shards")
+    disk.on_sync = Mock(side_effect=OSError(errno.EIO, "Input/output error"))
+    MemoryStorage(disk.folder / "shards")
+    assert f"cannot sync {disk.folder}: Input/output error" in caplog.text
