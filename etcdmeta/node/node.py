@@ -489,6 +489,7 @@ class DatabaseNode(Agent):
         shards = LocalShards(
             self._storage,
             self._report_damage,
+            list_reported=self._list_damaged,
             reports=self,
             on_failure=disk.note_failure,
             require_disk=self._missing_disk.require_disk,
@@ -592,6 +593,9 @@ class DatabaseNode(Agent):
         assert self._gate is not None  # nothing calls the storage before there is one
         self._missing_disk.require_disk()  # the files may be intact on a disk that went away during the call
         self._gate.report_damage(shard_id, reason, is_partial=True)
+
+    def _list_damaged(self) -> Iterable[int]:
+        return () if self._gate is None else self._gate.damaged_shards()
 
     async def _shut_down(self) -> None:
         # The agent ends last, because running writes need its store, and its lease keeps the node live for them.

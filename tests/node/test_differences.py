@@ -12,16 +12,19 @@ import pytest
 from etcdmeta import admin, errors
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node import Row, RowDigest
+from etcdmeta.node import Row, RowDigest, Selection
 from etcdmeta.node.data.batches import from_rows, to_checked_rows
 from etcdmeta.node.data.rows import FIRST_KEY, compute_checksum
 from etcdmeta.node.repair import sharing
+from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
+from etcdmeta.node.storage.intact_rows import IntactRows
 from etcdmeta.node.storage.salvage import salvage
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points, shared_rig, times
 from tests.rigs.times import patient_times
+from tests.rigs.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("node-differences")
 
@@ -114,6 +117,13 @@ def test_an_interrupted_salvage_loses_no_row_and_serves_no_part(checked):
         with suppress(errors.ShardDamaged):
             assert to_checked_rows(restart(checked)[0].scan(FIRST_KEY, MAX_TIME, 99)) == good
     assert to_checked_rows(restart(checked)[0].scan(FIRST_KEY, MAX_TIME, 99)) == good
+
+
+def test_a_verification_between_the_steps_of_a_salvage_leaves_no_damage(checked):
+    for _ in salvage(checked):
+        list(IntactRows(checked).scan())
+    assert not checked.has_failed
+    assert checked.storage.times(1) == times(make_rows(50))
 
 
 def test_rows_without_a_checksum_survive_a_salvage(checked):
@@ -280,3 +290,26 @@ def test_a_new_owner_does_not_serve_the_damage_in_its_old_files(site):
 def test_an_invalid_comparison_is_refused(site, body):
     response, _ = site.nodes[0].request("POST", "/shard/read-differences?ticket=1.1.1.1.1.1", json.dumps(body))
     assert response.status == 400
+
+
+def test_damage_that_is_found_at_the_very_end_of_a_healing_heals_too(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
+    """The gate forgets it together with the old damage. Until it heals, the node erases no deleted rows."""
+    remove_damage, healed = RowHealing.remove_damage, []
+
+    async def heal_and_find_damage(healing, shard_id):
+        await remove_damage(healing, shard_id)
+        if not healed:
+            victim.storage.fail("scan", errors.ShardDamaged("a bad block"))
+            await healing._shards.is_sound(shard_id)
+            victim.storage.before.clear()
+        healed.append(shard_id)
+
+    monkeypatch.setattr(RowHealing, "remove_damage", heal_and_find_damage)
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=patient_times(file_search=0.1)) as site:
+        keeper, victim = site.start_nodes(2, verify_every=None)
+        shard = site.create_shard(replicas=2, points=9)
+        keeper.delete(shard.database, selection=Selection("cpu"), end=NOW + 4, timeout=TIMEOUT)
+        del victim.storage.rows[shard.id]
+        wait_until(lambda: len(healed) == 2)
+        shard.wait_until_all_serve()
+        assert victim.storage.times(shard.id) == times(make_points(5, first=4))

@@ -4,6 +4,7 @@ import json
 from collections import Counter
 from operator import attrgetter
 
+from etcdmeta.cache.state import FollowerState
 from etcdmeta.node.storage.shard_state import Presence, ShardState
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.replication.gate import _EXCLUSIVE, _Use
@@ -114,6 +115,11 @@ def find_unfinished(node):
     if not node.is_ready:
         yield f"node {node.id} is not ready"
         return
+    if (state := node.program.store.freshness().state) is not FollowerState.LIVE:
+        yield f"the cache of node {node.id} is {state}"
+    failed = node.program._serving.shards._shards._catalog.find_failed()
+    for shard_id in failed.difference(node.program._gate.damaged_shards()):
+        yield f"shard {shard_id} has failed on node {node.id}, but the gate does not know that"
     for shard_id in node.program._gate._inside:
         yield f"a request for shard {shard_id} is inside the gate of node {node.id}"
     for shard_id in node.program._serving.shards._shards._calls._turns._running:

@@ -63,6 +63,9 @@ class ShardCatalog:
             if tombstones is not None and not tombstones.is_erased and not state.files.has_failed:
                 yield shard_id
 
+    def find_failed(self) -> set[int]:
+        return {shard_id for shard_id, state in self._states.copy().items() if state.files.has_failed}
+
     def note_storage(self, storage: AnyStorage) -> None:
         self._storages[type(storage)] = storage
 

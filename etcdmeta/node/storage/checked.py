@@ -388,8 +388,13 @@ class CheckedShard:
             if not is_reading:
                 self.catalog.note_change(self.id)
 
+    def report_again(self) -> None:
+        """Reports the damage that was found in the present files, if there is any."""
+        if (reason := self.known.files.damage) is not None:
+            self._report(reason)
+
     def _report(self, reason: str) -> ShardDamaged:
         self.catalog.on_damage(self.id, reason)  # It raises if the whole disk is missing, which is no damage.
-        self.state.files.has_failed = True
+        self.state.files.damage = reason
         self.catalog.note_change(self.id)
         return ShardDamaged(reason, value=self.id)

@@ -47,6 +47,7 @@ def salvage(shard: CheckedShard) -> SalvageSteps:
         raise
     shard.catalog.rescued.remove(shard.id)
     replaced.remove(shard.id)
+    shard.state.files.damage = None  # A verification between two steps takes the incomplete files for damaged ones.
     shard.scan(FIRST_KEY, MAX_TIME, 1)  # records the shard if it has rows
 
 

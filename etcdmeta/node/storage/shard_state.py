@@ -35,12 +35,16 @@ class FilesState:
     presence: Presence = Presence.UNOPENED
     form: RowShard | ColumnShard | None = None
     """As of the last use of the shard."""
-    has_failed: bool = False
-    """This process has found damage."""
+    damage: str | None = None
+    """The reason, if this process has found damage."""
     has_misplaced_rows: bool = False
     """Valid rows are in a wrong place. Those may be another shard's, so no row can be trusted."""
     rescue_bytes: int = 0
     """How much space the valid rows need at least, if a salvage has found that they do not fit on the disk."""
+
+    @property
+    def has_failed(self) -> bool:
+        return self.damage is not None
 
     @property
     def is_open(self) -> bool:

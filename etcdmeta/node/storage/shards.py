@@ -67,8 +67,8 @@ class LocalShards:
     """The shards of this node, for its event loop. The methods raise only `ShardUnavailable` and `PointsRefused`.
 
     ``on_damage`` gets the id of each shard that turns out to be damaged, and the reason. ``on_failure`` is called for
-    any other error of the storage. Both run in a thread. ``reports`` learns whether the storage hangs. For
-    ``require_disk`` and ``on_duration``, see `StorageCalls`.
+    any other error of the storage. Both run in a thread. ``list_reported`` returns the shards that still count as
+    damaged. ``reports`` learns whether the storage hangs. For ``require_disk`` and ``on_duration``, see `StorageCalls`.
     """
 
     def __init__(
@@ -76,6 +76,7 @@ class LocalShards:
         storage: AnyStorage,
         on_damage: Callable[[int, str], None],
         *,
+        list_reported: Callable[[], Iterable[int]] = tuple,
         reports: ProblemReports | None = None,
         on_failure: Callable[[], None] = lambda: None,
         require_disk: Callable[[], None] = lambda: None,
@@ -83,6 +84,7 @@ class LocalShards:
         on_duration: Callable[[str, float], None] = lambda _method, _seconds: None,
     ) -> None:
         self._times = times
+        self._list_reported = list_reported
         self._catalog = ShardCatalog(storage, on_damage)
         self._calls = StorageCalls(reports, on_failure, times, require_disk, on_duration)
         self._merges = JoinedMerges(self._calls, self._store_written, self._find_budget)
@@ -418,6 +420,7 @@ class LocalShards:
         while True:
             looked_at = clock.monotonic()
             self.deletions.resume_erasures()
+            await self._report_forgotten_damage()
             await self._check_all(catalog.find_vanished, CheckedShard.check)
             if isinstance(catalog.storage, ColumnStorage):
                 await self._check_all(catalog.take_next_recorded, CheckedShard.check_each_file)
@@ -439,6 +442,12 @@ class LocalShards:
         for shard_id in shard_ids:
             with suppress(ShardDamaged):
                 await self._check(shard_id, Purpose.READ, check)
+
+    async def _report_forgotten_damage(self) -> None:
+        """At the end of a healing, the gate also forgets damage that was just found in the new files."""
+        for shard_id in self._catalog.find_failed().difference(self._list_reported()):
+            with suppress(ShardUnavailable):
+                await self._check(shard_id, Purpose.BACKGROUND, CheckedShard.report_again)
 
     def _touch_folder(self) -> None:
         """Writes to the disk. A listing comes from the kernel's memory, so it works on a disk that hangs."""
