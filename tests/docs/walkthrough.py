@@ -9,12 +9,13 @@ from typing import NamedTuple
 
 import pytest
 
-from etcdmeta.embedded.ports import PortLease
+from etcdmeta.embedded.ports import PortLease, is_free
 from tests.docs.pages import ROOT, matches, normalize, read_blocks
 from tests.docs.shell import PATIENCE_SECONDS, Shell
 
 TUTORIAL = ROOT / "etcdmeta" / "docs" / "tutorial.md"
-PORT = re.compile(r"\b1(?:2379|80\d\d)\b")
+ETCD_PORT = "12379"
+PORT = re.compile(rf"\b(?:{ETCD_PORT}|180\d\d)\b")
 SCREEN_COMMAND = re.compile(r"etcdmeta (node list|shard status|shard explain|shard wait)")
 """These commands change nothing. A reader runs them some seconds after a step, so the test may repeat them."""
 
@@ -82,6 +83,16 @@ def play(shell, commands, output):
     assert shows_output(), f"$ {commands}printed:\n{shell.screen}\nbut the page has:\n{output}"
 
 
+def lease_etcd_port():
+    """`etcd run` also listens on the next port, so no other test may get that one."""
+    while True:
+        lease = PortLease("127.0.0.1", 1)
+        peer_port = lease.ports[0] + 1
+        if lease._lock(peer_port) and is_free("127.0.0.1", peer_port):
+            return lease
+        lease.release()
+
+
 def follow_steps(tmp_path, steps):
     """Follows steps of a page in a new terminal. Only the ports differ, and the time limit of `node test`."""
     if shutil.which("curl") is None:
@@ -89,6 +100,8 @@ def follow_steps(tmp_path, steps):
     page_ports = sorted({port for step in steps for port in PORT.findall(step.text + step.output)})
     lease = PortLease("127.0.0.1", len(page_ports))
     free_ports = dict(zip(page_ports, map(str, lease.ports), strict=True))
+    etcd_lease = lease_etcd_port()
+    free_ports[ETCD_PORT] = str(etcd_lease.ports[0])
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("ETCDMETA_", "COLUMNS"))}
     environ |= {"TERM": "xterm", "TMPDIR": str(tmp_path), "ETCDMETA_CONFIG": os.devnull}
     if "ETCDMETA_ETCD_DIR" in os.environ:
@@ -110,3 +123,4 @@ def follow_steps(tmp_path, steps):
             play(shell, "jobs -r\n", output="")
     finally:
         lease.release()
+        etcd_lease.release()
