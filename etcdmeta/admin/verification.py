@@ -241,8 +241,8 @@ class _Run:
         for found in find_damaged_copies(self._start):
             damaged[found.owner.node_id].update(found.shard_ids)
         for entry in self._operator.store.history(commands=[ReportDamage.NAME], limit=_MAX_DAMAGE_REPORTS):
-            if entry.revision > self._start.revision:
-                damaged[entry.result["node_id"]].add(entry.result["shard_id"])
+            if entry.revision > self._start.revision and not entry.void:
+                damaged[entry.node_id].add(entry.shard_id)
         return {node_id: ids & shard_ids for node_id, ids in sorted(damaged.items()) if ids & shard_ids}
 
     def require_same_epoch(self, snapshot: Snapshot) -> None:

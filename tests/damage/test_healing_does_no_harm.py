@@ -4,19 +4,24 @@ import asyncio
 import shutil
 import sqlite3
 import threading
+import time
 from contextlib import closing, suppress
 
 import pytest
 
-from etcdmeta import admin, errors
+from etcdmeta import admin, errors, new_operation_id
 from etcdmeta.admin.shards import merge_after_damage
-from etcdmeta.commands.damage import AcceptDamage
+from etcdmeta.commands.damage import AcceptDamage, ReportDamage
 from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.node import DataPoint, ShardStorage
 from etcdmeta.node.repair.sharing import RowSharing
 from etcdmeta.node.repair.transfer import RowTransfer
+from etcdmeta.records import keys
+from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
+from etcdmeta.store.ledger import encode_void
+from etcdmeta.store.operations import Operation
 from tests.damage import faults
 from tests.damage.checked_shards import VALUE_BYTES, CheckedShard, time_of
 from tests.damage.reference_node import ReferenceNode, on_both_storages
@@ -177,6 +182,13 @@ def test_a_parquet_file_of_another_shard_is_neither_served_nor_salvaged(cluster,
         assert shard.count_lacking(shard.read(victim)) == POINTS // PARTS
 
 
+def record_void_attempt(store, command):
+    """A request that gets lost on its way to etcd leaves such an entry, which has no result."""
+    operation = Operation(new_operation_id(), command, "node", time.time_ns())
+    put = Put(store.keyspace.absolute(keys.ledger(operation.id)), encode_void(operation))
+    store.strategy.transact(Transaction((), (put,)), deadline=store.internal.deadline(None))
+
+
 def test_a_verification_names_a_copy_that_has_healed_meanwhile(cluster, rng):
     shard, victim, intact = make_shard(cluster, 2)
     shard.change_value(victim, 50, rng)
@@ -184,6 +196,7 @@ def test_a_verification_names_a_copy_that_has_healed_meanwhile(cluster, rng):
     def wait_until_healed(_progress):
         """The first call comes after the requests, so the command sees nothing until the copy serves again."""
         shard.wait_until_complete_on(victim, intact)
+        record_void_attempt(cluster.store, ReportDamage(shard_id=shard.id, node_id=victim.id, reason="a bad row"))
 
     result = admin.verify_shards(cluster.store, report=wait_until_healed)
     assert result.describe() == "verified 1 of 1 shard; 1 had a damaged copy"
