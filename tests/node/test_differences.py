@@ -105,6 +105,27 @@ def test_salvage_reads_past_a_part_that_is_unreadable(checked, monkeypatch):
     assert storage.times(1) == [time for time in times(make_rows(50)) if time not in hole]
 
 
+@pytest.mark.parametrize("page_rows", [2, 10, 2000, 64_000])
+def test_a_salvage_keeps_each_row_before_an_unreadable_one(tmp_path, monkeypatch, page_rows):
+    """All rows have the same time, so no scan that starts at a later time finds one."""
+    monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_ROWS", page_rows)
+    rows = [Row(NOW, f"m{number}", "v", 1, "9") for number in range(9)]
+
+    class WithBadRow(MemoryStorage):
+        def scan(self, shard_id, *arguments):
+            page = super().scan(shard_id, *arguments)
+            if rows[shard_id] in page:
+                raise errors.ShardDamaged("a bad block")
+            return page
+
+    catalog = ShardCatalog(WithBadRow(tmp_path), Mock())
+    for position in range(1, len(rows)):
+        shard = CheckedShard(catalog, shard_id=position)
+        shard.merge(from_rows(rows))
+        list(salvage(shard))
+        assert list(catalog.storage.rows[shard.id].values()) == rows[:position]
+
+
 def test_an_interrupted_salvage_loses_no_row_and_serves_no_part(checked):
     good = make_rows(50)
     bad = good.pop(20)._replace(value="7")

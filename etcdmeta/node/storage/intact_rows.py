@@ -116,11 +116,11 @@ class IntactRows:
         return rows
 
     def _scan_up_to_damage(self, limit: int) -> Batch:
-        while limit:  # A shorter page may end before the damage.
+        while limit > 1:  # A shorter page may end before the damage.
             if rows := self._try_to_scan(self._reached, limit):
                 return rows
             limit //= 4
-        return NO_ROWS
+        return self._try_to_scan(self._reached, 1) or NO_ROWS
 
     def _scan_behind_damage(self) -> Batch:
         """Looks for the earliest later time from which the storage can read: in doubling steps, then by bisection."""
