@@ -108,6 +108,14 @@ def _thrifty_go_programs() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _no_public_authorities() -> Iterator[None]:
+    """The tests make their own certificates. Each process that imports aiohttp would parse all public ones twice."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SSL_CERT_FILE", os.devnull)
+        yield
+
+
 @pytest.fixture(scope="session")
 def etcd_cluster(etcd_binaries: Binaries) -> Iterator[Cluster]:
     """Replaces the plugin's three members by one, which costs less and holds no election when the machine is busy."""
