@@ -75,6 +75,8 @@ def _at_least(least):
             raise argparse.ArgumentTypeError(f"it needs a number of at least {least:g}, not {text}")
         return value
 
+    if isinstance(least, int):
+        number.__name__ = "integer"  # argparse names the function in its error.
     return number
 
 

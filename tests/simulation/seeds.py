@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.simulation.campaign import Campaign
-from tests.simulation.trace import EVENT
 from tests.simulation.world.scheduler import scheduler
 
 _MEMORY = Path("/dev/shm")
@@ -68,7 +67,7 @@ def _run_in_child(seed, options, path):
 
 def _finish(campaign, path):
     lines = campaign.trace.lines
-    events = sum(f" {EVENT} " in line for line in lines)
+    events = campaign.stage.counts.total() - campaign.stage.counts["healed"]
     result = Result(
         finding=next(iter(scheduler.findings), ""),
         trace=lines,
