@@ -87,7 +87,7 @@ class Gate:
         self._timeout = timeout
         self._file = GateFile(Path(path))
         try:
-            self._file.sync_folders()
+            self._file.sync()
             self._damage = KnownDamage(Path(path), self._file.find_disk_problem)
             self._floor = load_floor(store, node_id, self._file, shard_files)
         except BaseException:

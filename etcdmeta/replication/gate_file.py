@@ -78,16 +78,19 @@ class GateFile:
     def close(self) -> None:
         self._lock.close()
 
-    def sync_folders(self) -> None:
-        """Syncs the folder of this file, and the folders of markers beside it. Logs a failure.
+    def sync(self) -> None:
+        """Syncs this file, its folder, and the folders of markers beside it. Logs a failure.
 
-        A process that was killed may have left a file that has its name, but that a power failure would still undo.
+        A process that was killed may have left a name or a content that a power failure would still undo.
         """
         try:
             sync_folder(self.path.parent)
             for path in self.path.parent.iterdir():
                 if path.name.startswith(f"{self.path.name}.") and path.is_dir():
                     sync_folder(path)
+            if self.path.is_file():
+                with self.path.open("rb") as file:
+                    os.fsync(file.fileno())
         except OSError as error:  # A node must start on a full or damaged disk.
             log.warning("cannot sync the gate's files in %s: %s; check that disk", self.path.parent, error.strerror)
 

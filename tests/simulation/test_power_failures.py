@@ -77,6 +77,21 @@ def test_what_a_gate_finds_after_a_kill_stays(disk, meta_store):
     assert markers.list_ids() == {6, 7}
 
 
+def test_a_gate_keeps_the_floor_that_a_killed_process_has_written_in_place(disk, meta_store):
+    """A gate does that on a full disk."""
+    meta_store.add_node("db-1:8088")
+    path = disk.folder / "gate"
+    Gate(meta_store, 1, path).close()
+    meta_store.create_database("later")
+    with Gate(meta_store, 1, disk.folder / "later") as killed:
+        later_floor = killed.path.read_bytes()
+    path.write_bytes(later_floor)
+
+    Gate(meta_store, 1, path).close()
+    disk.lose_unsynced(loss=1)
+    assert path.read_bytes() == later_floor
+
+
 def test_a_gate_that_cannot_sync_starts_with_a_warning(disk, meta_store, caplog):
     meta_store.add_node("db-1:8088")
     Gate(meta_store, 1, disk.folder / "gate").close()
