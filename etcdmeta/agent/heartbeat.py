@@ -335,6 +335,9 @@ class Heartbeat:
         holder = _decode_liveness(found.kvs[0], self._node_id)
         holder_seconds = min(holder.lease_seconds, lease_seconds(MAX_TTL_SECONDS)) if holder is not None else 0
         max_seconds = max(holder_seconds, lease_seconds(self._ttl)) + LEASE_EXPIRY_GRACE_SECONDS
+        if holder is not None and holder.host == self._host:
+            # That is most likely a killed predecessor. Its last renewal may be late, and then starts the lease anew.
+            max_seconds += holder_seconds
         if asked_at - self._waiting_since[0] >= max_seconds:
             other = "by a process whose record cannot be decoded"
             if holder is not None:

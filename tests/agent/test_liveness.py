@@ -312,6 +312,29 @@ def test_a_process_waits_for_the_lease_of_a_dead_one(scenario: Scenario) -> None
     assert stored[3].instance == heartbeat.instance
 
 
+def test_a_late_renewal_of_a_killed_process_does_not_end_its_successor(scenario: Scenario) -> None:
+    killed = scenario.live_heartbeat()
+    successor = scenario.heartbeat(store=scenario.open()[1])
+    successor._step()
+    scenario.advance(lease_seconds(TTL) - 1)
+    killed._step()  # The network has delayed this renewal.
+    for _ in range(lease_seconds(TTL) + 1):
+        scenario.advance(1)
+        successor._step()
+    assert successor.is_live
+
+
+def test_a_second_process_with_the_same_host_is_refused_after_two_leases(scenario: Scenario) -> None:
+    first = scenario.live_heartbeat()
+    second = scenario.heartbeat(store=scenario.open()[1])
+    for _ in range(int(2 * lease_seconds(TTL) + LEASE_EXPIRY_GRACE_SECONDS)):
+        second._step()
+        scenario.advance(1)
+        first._step()
+    with pytest.raises(NodeAlreadyRunning):
+        second._step()
+
+
 def test_the_wait_lasts_as_long_as_the_lease_of_the_holder(scenario: Scenario) -> None:
     scenario.take_over_key(200, lease_seconds=200)
     heartbeat = scenario.heartbeat()
