@@ -109,10 +109,12 @@ def test_a_yes_through_an_agent_follows_a_new_check_each_time(site):
     assert checked == [[1], [1]]
 
 
-def test_the_answer_comes_after_the_report_of_the_damage(site):
+def test_the_answer_comes_after_the_report_of_the_damage(site, monkeypatch):
     async def check(_shard_ids):
         site.nodes[3].gate.report_damage(1, "its file is missing")
 
+    # Otherwise the copy could heal before the caller looks, and a yes would be right.
+    monkeypatch.setattr("etcdmeta.copies.healing.may_salvage", lambda *_: False)
     start(site, 3, check)
     assert "n3 is damaged" in str(admin.ok_to_stop(site.store, 1, 2))
 
