@@ -8,7 +8,7 @@ import pytest
 
 from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.datadir import DataDirectory
-from etcdmeta.agent.heartbeat import Heartbeat
+from etcdmeta.agent.heartbeat import LEASE_EXPIRY_GRACE_SECONDS, Heartbeat, lease_seconds
 from etcdmeta.agent.membership import NodeMembership
 from etcdmeta.errors import NodeAlreadyRunning
 from etcdmeta.store import MetaStore
@@ -16,6 +16,7 @@ from etcdmeta.testing.stores import serve_agent
 
 SECONDS = 30
 TTL = 600
+BEYOND_THE_WAIT = 2 * lease_seconds(TTL) + LEASE_EXPIRY_GRACE_SECONDS + 1
 
 
 @pytest.mark.long
@@ -62,7 +63,7 @@ def test_the_wait_for_the_old_lease_starts_again(etcd_cluster_factory, tmp_path,
         with MetaStore.open(etcd.endpoints, timeout=SECONDS) as other:
             other.create_database("after_the_election")
         store.wait_for(lambda snapshot: snapshot.databases())
-        skipped_seconds += 2 * TTL
+        skipped_seconds += BEYOND_THE_WAIT
         assert (does_restarted_node_wait(), does_moved_node_wait()) == (True, True)
-        skipped_seconds += 2 * TTL
+        skipped_seconds += BEYOND_THE_WAIT
         assert (does_restarted_node_wait(), does_moved_node_wait()) == (False, False)
