@@ -23,8 +23,11 @@ from etcdmeta.node.storage.answer_memory import report_memory
 from etcdmeta.node.tables.table_column import find_inconvertible
 from etcdmeta.reference.sorted_groups import SortedGroups, find_parts, split_groups
 
-Function = Literal["count", "sum", "min", "max", "mean"]
-FUNCTIONS: tuple[Function, ...] = get_args(Function)
+Edge = Literal["first", "last"]
+EDGES: tuple[Edge, ...] = get_args(Edge)
+Function = Literal["count", "sum", "min", "max", "mean", "first", "last"]
+FUNCTIONS: tuple[Function, ...] = ("count", "sum", "min", "max", "mean")
+"""Those that are computed by default."""
 
 _MERGED_BY = {"count": "sum", "sum": "sum", "min": "min", "max": "max"}
 """For each column of a summary, the function that joins two summaries."""
@@ -55,6 +58,13 @@ class Aggregation(BaseModel):
                 rule="the storages of the reference node answer only an Aggregation",
                 remedy="override answer_query; see `etcdmeta help queries`",
             ) from None
+
+    @property
+    def edges(self) -> tuple[Edge, ...]:
+        """The ends of the range whose points alone decide the result. It is empty if the result needs all points."""
+        if self._keys or not set(self.functions).issubset(EDGES):
+            return ()
+        return tuple(edge for edge in EDGES if edge in self.functions)
 
     def summarize(self, batches: Iterable[pa.RecordBatch]) -> pa.Table:
         """A storage's answer. The rows may have any order. Raises `InvalidQuery`."""
