@@ -14,6 +14,7 @@ from etcdmeta.node.data.digests import RowDigest
 from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.rows import DataPoint, KeyedPoint, Row, RowKey
 from etcdmeta.node.data.selection import Selection
+from etcdmeta.node.data.series_keys import split_series_keys
 from etcdmeta.node.node import DatabaseNode
 from etcdmeta.node.point_backups import check_points, restore_points, save_points
 from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
@@ -37,4 +38,5 @@ __all__ = [
     "check_points",
     "restore_points",
     "save_points",
+    "split_series_keys",
 ]

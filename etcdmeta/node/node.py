@@ -29,6 +29,7 @@ from etcdmeta.node.asking.deletion.request import DeletionRequest
 from etcdmeta.node.asking.deletion.results import DeletionResult
 from etcdmeta.node.asking.deletion.run import Deletion
 from etcdmeta.node.asking.intake import AdmittedWrite, Intake
+from etcdmeta.node.asking.listing import ClusterListing
 from etcdmeta.node.asking.querying import ClusterQuery
 from etcdmeta.node.asking.reading import RowReader, WantedRows
 from etcdmeta.node.asking.routed_rows import RoutedRows, join_parts
@@ -36,7 +37,7 @@ from etcdmeta.node.asking.versions import Versions
 from etcdmeta.node.asking.writing import PointWriter
 from etcdmeta.node.data.batches import Batch, to_rows
 from etcdmeta.node.data.pages import PageBudget
-from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
+from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS, Edge
 from etcdmeta.node.data.rows import AnyPoint, Row
 from etcdmeta.node.data.selection import Selection, check_selection
 from etcdmeta.node.data.streams import Pages
@@ -75,7 +76,8 @@ class _Serving(NamedTuple):
     shards: GuardedShards
     writer: PointWriter
     reader: RowReader
-    make_query: Callable[[WantedRows, bytes], ClusterQuery]
+    make_query: Callable[[WantedRows, bytes, Edge | None], ClusterQuery]
+    make_listing: Callable[[WantedRows, str], ClusterListing]
     make_deletion: Callable[[DeletionRequest], Deletion]
     calls: LoopCalls
 
@@ -364,6 +366,7 @@ class DatabaseNode(Agent):
         end: AnyTime = MAX_TIME,
         *,
         selection: Selection | None = None,
+        find: Edge | None = None,
         policy: str = "",
         timeout: float = DEFAULT_QUERY_TIMEOUT_SECONDS,
         consistent: bool = True,
@@ -373,13 +376,16 @@ class DatabaseNode(Agent):
         Each row that `read` would return counts in exactly one answer. A series or a time can be in several answers, so
         combine them: for a mean, let the storage answer with a sum and a count.
 
+        With ``find="last"``, it asks the newest shards first. It stops when an answer has a row, and no other shard can
+        have a later point. ``find="first"`` begins with the oldest.
+
         Raises the errors of `read`, `InvalidQuery` if a storage refuses the request, `QueriesUnsupported` if no owner
         of a shard can answer queries, and `QueryTimedOut` after ``timeout`` seconds.
         """
         wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
         serving = self._require_serving()
         with self._node_metrics.querying():
-            return serving.calls.call(serving.make_query(wanted, request).run(timeout))
+            return serving.calls.call(serving.make_query(wanted, request, find).run(timeout))
 
     async def query_async(
         self,
@@ -389,6 +395,7 @@ class DatabaseNode(Agent):
         end: AnyTime = MAX_TIME,
         *,
         selection: Selection | None = None,
+        find: Edge | None = None,
         policy: str = "",
         timeout: float = DEFAULT_QUERY_TIMEOUT_SECONDS,
         consistent: bool = True,
@@ -397,7 +404,52 @@ class DatabaseNode(Agent):
         wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
         serving = self._require_serving()
         with self._node_metrics.querying():
-            return await serving.calls.call_async(serving.make_query(wanted, request).run(timeout))
+            return await serving.calls.call_async(serving.make_query(wanted, request, find).run(timeout))
+
+    def list_series(
+        self,
+        database: str,
+        start: AnyTime = MIN_TIME,
+        end: AnyTime = MAX_TIME,
+        *,
+        selection: Selection | None = None,
+        only: str = "",
+        policy: str = "",
+        timeout: float = DEFAULT_QUERY_TIMEOUT_SECONDS,
+        consistent: bool = True,
+    ) -> pa.Table:
+        """Returns each ``series`` of the rows that `read` would return, with the list of its ``fields``, in order.
+
+        It works with every storage. The list may also name what has points only outside of the range, in a shard that
+        overlaps it. It never names what was deleted.
+
+        With ``only``, it has just the column ``name``, without escapes: the distinct ``"measurements"``, ``"tags"`` or
+        ``"fields"``, or for ``"tag.host"`` the values of that tag.
+
+        Raises the errors of `read`, `InvalidQuery` if the list is too large, and `QueryTimedOut`.
+        """
+        wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
+        serving = self._require_serving()
+        with self._node_metrics.querying():
+            return serving.calls.call(serving.make_listing(wanted, only).run(timeout))
+
+    async def list_series_async(
+        self,
+        database: str,
+        start: AnyTime = MIN_TIME,
+        end: AnyTime = MAX_TIME,
+        *,
+        selection: Selection | None = None,
+        only: str = "",
+        policy: str = "",
+        timeout: float = DEFAULT_QUERY_TIMEOUT_SECONDS,
+        consistent: bool = True,
+    ) -> pa.Table:
+        """`list_series` for asyncio."""
+        wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
+        serving = self._require_serving()
+        with self._node_metrics.querying():
+            return await serving.calls.call_async(serving.make_listing(wanted, only).run(timeout))
 
     def delete(
         self,
@@ -555,8 +607,9 @@ class DatabaseNode(Agent):
         parts.push_async_callback(calls.close, self._times.drain)
         reader = RowReader(router, peers, self._times)
         make_query = partial(ClusterQuery, reader, peers, shards.queries)
+        make_listing = partial(ClusterListing, reader, peers)
         make_deletion = partial(Deletion, AsyncMetaStore(store), peers.deletions, versions, self._times)
-        self._serving = _Serving(guarded, writer, reader, make_query, make_deletion, calls)
+        self._serving = _Serving(guarded, writer, reader, make_query, make_listing, make_deletion, calls)
         self._has_started.set()
 
     def _start_jobs(self, gate: Gate, transfer: RowTransfer) -> None:

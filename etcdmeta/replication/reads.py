@@ -91,20 +91,13 @@ class ShardFinder:
         series: Iterable[AnySeries] | None = None,
     ) -> list[ShardRead]:
         """See `Router.shards_between`."""
-        low, high = to_time(start), to_time(end)
-        if low > high:
-            raise InvalidTime(
-                f"the range ends at {format_time(high)}, before its start at {format_time(low)}",
-                value=high,
-                rule="a range includes its start and excludes its end",
-                remedy="exchange the two times",
-            )
+        return self.find_in_groups(snapshot, find_groups(snapshot, database, policy, start, end), series)
+
+    def find_in_groups(
+        self, snapshot: Snapshot, groups: Iterable[ShardGroup], series: Iterable[AnySeries] | None
+    ) -> list[ShardRead]:
+        """Like `find`, for some of the groups of `find_groups`."""
         cluster = require_trusted(snapshot)
-        view = snapshot.policy(database, policy)
-        require_readable_range(snapshot, *keys.groups_range(view.database.id, view.id), "cannot find all shards")
-        _check_unit(low, view)
-        _check_unit(high, view)
-        groups = view.groups_between(low, high - 1) if low < high else ()
         facts_of = cache(partial(_describe_node, snapshot, self._local_node))
         if series is not None:
             shards = _find_shards_of_series(groups, series)
@@ -134,6 +127,24 @@ class ShardFinder:
                     self._groups, self._shard_count = {}, 0
                 self._shard_count += len(known.choices)
             self._groups[known.group.id] = known
+
+
+def find_groups(snapshot: Snapshot, database: str, policy: str, start: AnyTime, end: AnyTime) -> list[ShardGroup]:
+    """The groups that may have points with ``start <= time < end``, in the order of their starts."""
+    low, high = to_time(start), to_time(end)
+    if low > high:
+        raise InvalidTime(
+            f"the range ends at {format_time(high)}, before its start at {format_time(low)}",
+            value=high,
+            rule="a range includes its start and excludes its end",
+            remedy="exchange the two times",
+        )
+    require_trusted(snapshot)
+    view = snapshot.policy(database, policy)
+    require_readable_range(snapshot, *keys.groups_range(view.database.id, view.id), "cannot find all shards")
+    _check_unit(low, view)
+    _check_unit(high, view)
+    return list(view.groups_between(low, high - 1)) if low < high else []
 
 
 def _find_shards_of_series(

@@ -89,6 +89,31 @@ def test_request_arrives_unchanged_also_without_any_shard(site, answer_with):
         node.query(database, "text")
 
 
+@pytest.mark.parametrize(("edge", "direction"), [("first", 1), ("last", -1)])
+def test_a_search_passes_empty_groups_and_needs_none_beyond_its_answer(site, edge, direction):
+    database, node = site.create_database(replicas=1), site.nodes[0]
+    weeks = [NOW + week * 7 * 24 * HOUR for week in range(4)][::direction]
+    assert ask(node, database, find=edge) == []
+    points = [DataPoint(time, "cpu", {"host": host}, {"v": "1"}) for time, host in zip(weeks, "bbaa", strict=True)]
+    node.write(database, points, timeout=TIMEOUT)
+    for shard in site.store.read_consistent().policy(database, "").group_at(weeks[-1]).shards:
+        site.do(f"shard set-status {shard.id} {shard.owners[0].node_id} failed --force --reason test --yes")
+    assert times(ask(node, database, find=edge)) == [weeks[2]]
+    with pytest.raises(errors.ShardUnavailable):
+        ask(node, database, find=edge, selection=Selection("mem"))
+    with pytest.raises(errors.InvalidQuery, match="invalid value for find"):
+        ask(node, database, find="newest")
+
+
+def test_the_last_point_can_lie_behind_a_truncation(site):
+    database, node = site.create_database(replicas=2), site.nodes[0]
+    node.write(database, [DataPoint(NOW + 5 * HOUR, "cpu", {"host": "a"}, {"v": "1"})], timeout=TIMEOUT)
+    site.store.truncate_shard_groups(NOW + HOUR, database=database)
+    node.store.read_consistent()
+    node.write(database, [DataPoint(NOW + 2 * HOUR, "cpu", {"host": "a"}, {"v": "1"})], timeout=TIMEOUT)
+    assert max(times(ask(node, database, find="last"))) == NOW + 5 * HOUR
+
+
 def test_key_in_several_truncated_groups_counts_once(site):
     database, node = site.create_database(replicas=2), site.nodes[0]
 

@@ -2,6 +2,7 @@
 
 from unittest.mock import Mock
 
+import polars as pl
 import pyarrow as pa
 import pytest
 from aiohttp import web
@@ -10,7 +11,7 @@ from hypothesis import strategies as st
 
 from etcdmeta import errors
 from etcdmeta.model.routing import series_key
-from etcdmeta.node import DataPoint, Selection, TableLayout
+from etcdmeta.node import DataPoint, Selection, TableLayout, split_series_keys
 from etcdmeta.node.data import row_arrow
 from etcdmeta.node.data.points import open_points
 from etcdmeta.node.data.series_keys import find_tag
@@ -56,12 +57,49 @@ def find_key(measurement, tags):
 def test_an_accepted_series_has_a_key_of_its_own_and_is_selected_by_its_own_tags(all_series):
     accepted = [(key, series) for series in all_series if (key := find_key(*series))]
     keys = pa.array([key for key, _ in accepted], pa.string())
+    split = [(row["measurement"], dict(row["tags"])) for row in split_series_keys(keys).to_pylist()]
+    assert split == [series for _, series in accepted]
     for key, (measurement, tags) in accepted:
         assert all(other == (measurement, tags) for other_key, other in accepted if other_key == key)
         matches = Selection(measurement).match_series(keys).to_pylist()
         assert matches == [other == measurement for _, (other, _) in accepted]
         for name in tags:
             assert find_tag(keys, name).to_pylist() == [other.get(name) for _, (_, other) in accepted]
+            matches = Selection(tags={name: tags[name]}).match_series(keys).to_pylist()
+            assert matches == [other.get(name) == tags[name] for _, (_, other) in accepted]
+
+
+@pytest.mark.parametrize(
+    "make_column",
+    [
+        list,
+        pl.Series,
+        lambda keys: pl.Series(keys, dtype=pl.Categorical),
+        lambda keys: pa.array(keys).dictionary_encode(),
+        lambda keys: pa.chunked_array([keys[:1], keys[1:]], pa.large_string()),
+    ],
+)
+def test_any_column_of_keys_is_split(make_column):
+    keys = [r"disk,path=C:\,zone=1", None, "cpu", r"a\ b,c=d\,e", "cpu"]
+    assert split_series_keys(make_column(keys)).to_pydict() == {
+        "measurement": ["disk", None, "cpu", "a b", "cpu"],
+        "tags": [[("path", "C:\\"), ("zone", "1")], None, [], [("c", "d,e")], []],
+    }
+    assert len(split_series_keys(make_column(keys)[:0])) == 0
+
+
+@pytest.mark.parametrize(
+    "keys", ["cpu,host=a", None, [1], [b"cpu"], ["\ud800"], pa.table({"series": ["cpu"]})], ids=type
+)
+def test_only_a_column_of_strings_is_split(keys):
+    with pytest.raises(errors.InvalidInput, match="cannot read series keys"):
+        split_series_keys(keys)
+
+
+def test_many_keys_meet_all_conditions():
+    keys = pa.array([f"cpu,a={number % 2},b={number % 3},host={number}" for number in range(3000)])
+    selection = Selection("cpu", tags={"a": "1", "b": ["0", "1"], "host": map(str, range(500)), "zone": ""})
+    assert selection.match_series(keys).to_pylist() == [number % 6 in (1, 3) and number < 500 for number in range(3000)]
 
 
 @pytest.mark.parametrize("tags", [{}, {"zone": "1"}, {"dn": "cn=a,ou=b", "empty": ""}, {"z\\": "1", "q": "r"}])
@@ -176,7 +214,7 @@ def test_whole_key_needs_only_its_shard(site):
 
 
 def test_older_owner_is_filtered_by_the_asker_and_answers_no_query(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
-    async def answer_any_path(*_):
+    async def answer_any_path(*_, **__):
         return web.Response(text="<html>")
 
     async def announce_nothing(*_):
@@ -191,6 +229,9 @@ def test_older_owner_is_filtered_by_the_asker_and_answers_no_query(etcd_cluster,
         site.start_nodes(1)
         database = fill(site)
         assert [row.field for row in new.read(database, selection=Selection(fields="load"))] == ["load"] * 40
+        assert (
+            new.list_series(database, selection=Selection("cpu"))["fields"].to_pylist() == [["idle time", "load"]] * 5
+        )
         with pytest.raises(errors.QueriesUnsupported, match="does not know queries"):
             new.query(database, b"")
 

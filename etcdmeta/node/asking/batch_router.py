@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from operator import attrgetter
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.model.entities import ShardGroup
+from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
-from etcdmeta.replication import AsyncRouter, Destination
+from etcdmeta.replication import AsyncRouter, Destination, ShardRead
 from etcdmeta.replication.sends import DEFAULT_SENDS_PER_NODE, SendMonitor
 from etcdmeta.replication.write import Write
 from etcdmeta.store.async_store import AsyncMetaStore
@@ -44,6 +45,15 @@ class BatchRouter(AsyncRouter[RoutedRows]):
         self._monitor = SendMonitor(send_timeout, refuses_writes=False)
         self._slots_of_shards = WeakValueDictionary[tuple[int, int], asyncio.Semaphore]()
         """By the ids of the owner and the shard, while a send has one or waits for one."""
+
+    async def read_snapshot(self, *, consistent: bool) -> Snapshot:
+        return await self._store.read_consistent() if consistent else self._store.snapshot()
+
+    def shards_of_groups(
+        self, snapshot: Snapshot, groups: Iterable[ShardGroup], series: Iterable[str] | None
+    ) -> list[ShardRead]:
+        """Like `shards_between`, for groups of this snapshot."""
+        return self._shard_finder.find_in_groups(snapshot, groups, series)
 
     async def write_parts(
         self,

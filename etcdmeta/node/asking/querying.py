@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from functools import partial
+from typing import get_args
 
 import pyarrow as pa
 
@@ -14,7 +15,7 @@ from etcdmeta.node.asking.parallel import map_in_parallel
 from etcdmeta.node.asking.query_parts import divide
 from etcdmeta.node.asking.reading import Part, RowReader, WantedRows
 from etcdmeta.node.data.batches import key_at, last_key
-from etcdmeta.node.data.queries import Question, check_answer_size
+from etcdmeta.node.data.queries import Edge, Question, check_answer_size
 from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.storage.answer_memory import report_memory, run_with_room
 from etcdmeta.node.storage.query_calls import QueryCalls
@@ -28,34 +29,42 @@ class ClusterQuery:
     """One call of `DatabaseNode.query`. It runs on the node's event loop."""
 
     def __init__(
-        self, reader: RowReader, peers: Peers, own_storage: QueryCalls, wanted: WantedRows, request: bytes
+        self,
+        reader: RowReader,
+        peers: Peers,
+        own_storage: QueryCalls,
+        wanted: WantedRows,
+        request: bytes,
+        edge: Edge | None,
     ) -> None:
         _check_request(request)
+        _check_edge(edge)
         self._reader = reader
         self._peers = peers
         self._own_storage = own_storage
         self._wanted = wanted
         self._request = request
+        self._edge = edge
         self._answer_bytes = 0
 
     async def run(self, timeout: float) -> pa.Table:
-        check_positive("timeout", timeout)
-        deadline = asyncio.timeout(timeout)
-        try:
-            async with deadline:
-                return await run_with_room(partial(self._ask_all, timeout))
-        except TimeoutError:
-            if not deadline.expired():
-                raise
-            remedy = "select fewer points, or give it a longer timeout"
-            raise QueryTimedOut(f"the query has not ended in {timeout:g} s", value=timeout, remedy=remedy) from None
+        return await run_query(partial(self._ask_all, timeout), timeout)
 
     async def _ask_all(self, timeout: float) -> pa.Table:
         self._answer_bytes = 0
-        whole = await self._reader.find_whole(self._wanted)
-        # Without any shard, the node's own storage answers for no rows. So the result still has its columns.
-        parts = await divide(whole, self._trim) or [whole]
-        return _join_answers(await map_in_parallel(partial(self._collect_answer, timeout=timeout), parts))
+        answers: list[pa.Table] = []
+        for step in await self._find_steps():
+            # Without any shard, the node's own storage answers for no rows. So the result still has its columns.
+            parts = await divide(step, self._trim) or [step]
+            answers = await map_in_parallel(partial(self._collect_answer, timeout=timeout), parts)
+            if any(answers):
+                break
+        return _join_answers(answers)
+
+    async def _find_steps(self) -> Iterable[Part]:
+        if self._edge is None:
+            return [await self._reader.find_whole(self._wanted)]
+        return await self._reader.find_from_edge(self._wanted, self._edge)
 
     async def _trim(self, part: Part) -> Part | None:
         trimmed = None
@@ -83,6 +92,26 @@ class ClusterQuery:
             while (answer := await anext(answering)) is WORKING:
                 pass
         return answer
+
+
+async def run_query(ask_all: Callable[[], Awaitable[pa.Table]], timeout: float) -> pa.Table:
+    """Raises `QueryTimedOut`. ``ask_all`` runs a second time if it has had to wait for memory."""
+    check_positive("timeout", timeout)
+    deadline = asyncio.timeout(timeout)
+    try:
+        async with deadline:
+            return await run_with_room(ask_all)
+    except TimeoutError:
+        if not deadline.expired():
+            raise
+        remedy = "select fewer points, or give it a longer timeout"
+        raise QueryTimedOut(f"the query has not ended in {timeout:g} s", value=timeout, remedy=remedy) from None
+
+
+def _check_edge(edge: object) -> None:
+    if edge is not None and edge not in get_args(Edge):
+        rule, remedy = 'it is "first" or "last"', "leave it out to ask all shards"
+        raise InvalidQuery(f"invalid value for find: {edge!r}", value=edge, rule=rule, remedy=remedy)
 
 
 def _check_request(request: object) -> None:

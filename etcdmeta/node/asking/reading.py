@@ -5,21 +5,27 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
-from typing import NamedTuple
+from operator import attrgetter
+from typing import NamedTuple, TypeVar
 
 import pyarrow as pa
 
 from etcdmeta.errors import Unavailable, WaitTimedOut
+from etcdmeta.model.entities import ShardGroup
+from etcdmeta.node.asking.batch_router import BatchRouter
 from etcdmeta.node.asking.failover import Failover
 from etcdmeta.node.asking.page_merger import PageMerger
-from etcdmeta.node.asking.routed_rows import RoutedRows
 from etcdmeta.node.asking.shard_reader import ShardReader
 from etcdmeta.node.asking.slow_owners import SlowOwners
+from etcdmeta.node.data.queries import Edge
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.node.data.streams import Answering, Pages
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import Peers
-from etcdmeta.replication import AsyncRouter, Destination, ShardRead
+from etcdmeta.replication import Destination, ShardRead
+from etcdmeta.replication.reads import find_groups
+
+T = TypeVar("T")
 
 
 class WantedRows(NamedTuple):
@@ -44,7 +50,7 @@ class Part(NamedTuple):
 class RowReader:
     """Finds the shards of reads and queries, and asks their owners. It remembers which of them are slow."""
 
-    def __init__(self, router: AsyncRouter[RoutedRows], peers: Peers, times: NodeTimes) -> None:
+    def __init__(self, router: BatchRouter, peers: Peers, times: NodeTimes) -> None:
         self._router = router
         self._peers = peers
         self._slow_owners = SlowOwners(times)
@@ -66,6 +72,18 @@ class RowReader:
     async def find_whole(self, wanted: WantedRows) -> Part:
         """Returns the part that has all wanted rows."""
         return Part(await self._find_shards(wanted), wanted.start, wanted.end)
+
+    async def find_from_edge(self, wanted: WantedRows, edge: Edge) -> Iterator[Part]:
+        """Returns the whole in steps. All rows of a step are nearer to that end of the range than those of later ones.
+
+        The owners are looked up for each step, so a shard that is never reached may be unavailable.
+        """
+        snapshot = await self._router.read_snapshot(consistent=wanted.consistent)
+        groups = find_groups(snapshot, wanted.database, wanted.policy, wanted.start, wanted.end)
+        return (
+            Part(self._router.shards_of_groups(snapshot, step, wanted.selection.series), wanted.start, wanted.end)
+            for step in _split_into_steps(groups, edge)
+        )
 
     async def ask_owners(
         self, wanted: WantedRows, shard: ShardRead, ask: Callable[[Destination], Answering]
@@ -102,13 +120,30 @@ class RowReader:
 
 def by_overlapping_groups(shards: Sequence[ShardRead]) -> Iterator[list[ShardRead]]:
     """Yields the shards that must be read at once, because their rows interleave. The oldest come first."""
-    together: list[ShardRead] = []
+    return _join_overlapping(shards, attrgetter("group"))
+
+
+def _join_overlapping(items: Sequence[T], group_of: Callable[[T], ShardGroup]) -> Iterator[list[T]]:
+    together: list[T] = []
     end = 0
-    for shard in sorted(shards, key=lambda shard: shard.group.start):
-        if together and shard.group.start >= end:
+    for item in sorted(items, key=lambda item: group_of(item).start):
+        group = group_of(item)
+        if together and group.start >= end:
             yield together
             together = []
-        end = max(end, shard.group.end) if together else shard.group.end
-        together.append(shard)
+        end = max(end, group.end) if together else group.end
+        together.append(item)
     if together:
         yield together
+
+
+def _split_into_steps(groups: Sequence[ShardGroup], edge: Edge) -> Iterator[list[ShardGroup]]:
+    """Yields at least one step. Each is twice as long as the last, so that a long search needs few round trips."""
+    periods = list(_join_overlapping(groups, lambda group: group)) or [[]]
+    if edge == "last":
+        periods.reverse()
+    count = 1
+    while periods:
+        yield [group for period in periods[:count] for group in period]
+        del periods[:count]
+        count *= 2

@@ -87,10 +87,17 @@ def to_batch(table: Any) -> Batch:
         column = table[wanted.name]
         if isinstance(column, pa.ChunkedArray):
             column = column.combine_chunks()
-        if wanted.type == NAMES and not pa.types.is_dictionary(column.type):
-            column = column.cast(pa.string()).dictionary_encode()
+        if wanted.type == NAMES:
+            column = to_names(column)
         columns.append(column if column.type == wanted.type else column.cast(wanted.type))
     return pa.RecordBatch.from_arrays(columns, schema=ROW_SCHEMA)
+
+
+def to_names(column: pa.Array) -> pa.DictionaryArray:
+    """Converts strings of any type, or a dictionary of them, to the type `NAMES`."""
+    if not pa.types.is_dictionary(column.type):
+        return column.cast(pa.string()).dictionary_encode()
+    return column if column.type == NAMES else column.cast(NAMES)
 
 
 def from_rows(rows: Sequence[Row]) -> Batch:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import pyarrow as pa
 
 from etcdmeta.errors import InvalidQuery
 from etcdmeta.node.data.selection import Selection
+
+Edge = Literal["first", "last"]
+"""An end of a range of time."""
 
 DEFAULT_QUERY_TIMEOUT_SECONDS = 60.0
 MAX_ANSWER_BYTES = 100_000_000
@@ -23,6 +26,12 @@ class Question(NamedTuple):
     start: int
     end: int
     selection: Selection
+    is_listing: bool = False
+    """Whether it is for `list_series`, and not for `answer_query`."""
+
+    @property
+    def method(self) -> str:
+        return "list_series" if self.is_listing else "answer_query"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,7 +39,7 @@ class ShardQuery:
     """One part of a query: ``request`` is about the rows in ``selection`` with ``start <= time < end``."""
 
     request: bytes
-    """What the program has passed to `DatabaseNode.query`."""
+    """What the program has passed to `DatabaseNode.query`. For `DatabaseNode.list_series`, its ``only``."""
     start: int
     end: int
     selection: Selection
@@ -48,5 +57,5 @@ def check_answer_size(size: int) -> None:
             f"the answer to the query has {size:,} bytes or more",
             value=size,
             rule=f"the answers of all shards together have at most {MAX_ANSWER_BYTES:,} bytes",
-            remedy="ask for less time or fewer groups, or read the points",
+            remedy="ask for less time, fewer series or fewer groups, or read the points",
         )

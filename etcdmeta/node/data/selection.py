@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TypeAlias
 
 import pyarrow as pa
@@ -13,14 +13,17 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.routing import may_be_series_key
-from etcdmeta.node.data.batches import TRUE, string
-from etcdmeta.node.data.series_keys import escape_name, find_tag, has_measurement
+from etcdmeta.node.data.batches import TRUE
+from etcdmeta.node.data.series_keys import escape_name, has_measurement, has_tag
 
 _Texts: TypeAlias = str | Iterable[str]
+_Condition: TypeAlias = Callable[[pa.StringArray], pa.BooleanArray]
 
 _MAX_TAG_NAME_CHARACTERS = 10_000
 """The name becomes a part of a pattern, whose size is limited."""
 _EXCERPT_CHARACTERS = 200
+_SAMPLED_KEYS = 50
+_MIN_KEYS_FOR_SAMPLE = 2000
 
 
 class CheckedKeys(tuple[str, ...]):
@@ -70,14 +73,17 @@ class Selection:
 
     def match_series(self, keys: pa.StringArray) -> pa.BooleanArray:
         """For each series key, whether it meets the conditions on the measurement, the tags and the series."""
+        if isinstance(keys, pa.ChunkedArray):
+            keys = keys.combine_chunks()
         matches = pa.repeat(TRUE, len(keys))
-        if self.series is not None:
-            matches = pc.is_in(keys, value_set=self._keys)
-        if self.measurement is not None:
-            matches = pc.and_(matches, has_measurement(keys, self.measurement))
-        for name, values in self._tag_values.items():
-            found = pc.coalesce(find_tag(keys, name), string(""))
-            matches = pc.and_(matches, pc.is_in(found, value_set=values))
+        # Each condition sees only the keys that have met the earlier ones. So a more exact selection costs no more.
+        for condition in _put_strictest_first(self._conditions, keys):
+            is_met = condition(keys)
+            if is_met.false_count:
+                keys = keys.filter(is_met)
+                matches = pc.replace_with_mask(matches, matches, is_met)
+            if not keys:
+                break
         return matches
 
     def match_fields(self, names: pa.StringArray) -> pa.BooleanArray:
@@ -87,12 +93,15 @@ class Selection:
         return pc.is_in(names, value_set=self._stored_fields)
 
     @cached_property
-    def _keys(self) -> pa.StringArray:
-        return pa.array(self.series, pa.string())
-
-    @cached_property
-    def _tag_values(self) -> dict[str, pa.StringArray]:
-        return {name: pa.array(values, pa.string()) for name, values in self.tags.items()}
+    def _conditions(self) -> list[_Condition]:
+        conditions: list[_Condition] = []
+        if self.series is not None:
+            conditions.append(partial(pc.is_in, value_set=pa.array(self.series, pa.string())))
+        if self.measurement is not None:
+            conditions.append(partial(has_measurement, measurement=self.measurement))
+        for name, values in self.tags.items():
+            conditions.append(partial(has_tag, name=name, values=pa.array(values, pa.string())))
+        return conditions
 
     @cached_property
     def _stored_fields(self) -> pa.StringArray:
@@ -114,7 +123,14 @@ def check_selection(selection: object) -> Selection:
     return selection
 
 
-def _check_tag_name(name: str) -> None:
+def _put_strictest_first(conditions: list[_Condition], keys: pa.StringArray) -> list[_Condition]:
+    if len(conditions) <= 1 or len(keys) < _MIN_KEYS_FOR_SAMPLE:
+        return conditions
+    sample = keys.take(pa.arange(0, len(keys), len(keys) // _SAMPLED_KEYS))
+    return sorted(conditions, key=lambda condition: condition(sample).true_count)
+
+
+def check_tag_name(name: str) -> None:
     _check_name("the tag", name)
     if len(name) > _MAX_TAG_NAME_CHARACTERS:
         rule = f"its name has at most {_MAX_TAG_NAME_CHARACTERS:,} characters"
@@ -125,7 +141,7 @@ def _copy_tags(tags: object) -> dict[str, tuple[str, ...]]:
     if not isinstance(tags, Mapping):
         raise _refusal("the tags", tags, "tags maps names to values", 'write it like tags={"host": "a"}')
     for name in tags:
-        _check_tag_name(name)
+        check_tag_name(name)
     return {name: _copy_texts(f"the tag {name!r} with the value", values) for name, values in tags.items()}
 
 

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Set
-from functools import cached_property
+from collections.abc import Callable, Set
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from etcdmeta.errors import InvalidInput
 from etcdmeta.model.routing import series_key, split_series_key
-from etcdmeta.node.data.batches import int64, string
+from etcdmeta.node.data.batches import NAMES, int64, string
 
 SEPARATORS = ", ="
 """In a tag, and in the name of a field, each of these gets a backslash."""
+_MEASUREMENT_SEPARATORS = ", "
 _MEASUREMENT = r"(?:\\,|[^,])*(?:\\,|[^,\\])"
 _TEXT = r"(?:(?:\\[,=]|[^,=])*(?:\\[,=]|[^,=\\]))?"
 _TAGS = f"(?:,{_TEXT}={_TEXT})*"
@@ -21,7 +25,10 @@ _WELL_FORMED = f"^{_MEASUREMENT}{_TAGS}$"
 """In such a key, no name ends with a backslash."""
 _STAND_INS = {b"\\,": b"\xfe", b"\\=": b"\xff"}
 """Bytes that UTF-8 does not have. While they replace the escapes, each comma and ``=`` in a key is a separator."""
-_FIRST = int64(0)
+_FIRST, _SECOND = int64(0), int64(1)
+_TAGS_TYPE = pa.map_(pa.string(), pa.string())
+_MAX_SEARCHED_BYTES = 1000
+"""Of the values in one pattern. It would take too long to compile more."""
 _MAX_SEARCHES = 2
 """To split keys without escapes takes longer than to search them for so many tags."""
 
@@ -33,6 +40,44 @@ def escape_name(name: str) -> str:
     return name
 
 
+def unescape_fields(stored: pa.StringArray) -> pa.StringArray:
+    """The names by which a `Selection` finds these fields. One with a bare separator was stored without escapes."""
+    is_unescaped = pc.match_substring_regex(stored, rf"(?:^|[^\\])[{SEPARATORS}]")
+    return pc.if_else(is_unescaped, stored, _unescape(stored))
+
+
+def split_series_keys(keys: Any) -> pa.Table:
+    """Returns a row for each series key, with its ``measurement`` and the map of its ``tags``, all without escapes.
+
+    ``keys`` is a list of strings, or a column of Arrow, Polars or pandas. A null gives nulls. Raises `InvalidInput`.
+    """
+    encoded = _load_keys(keys).dictionary_encode()
+    split = SplitKeys(encoded.dictionary)
+    measurements = _unescape(split.measurements, _MEASUREMENT_SEPARATORS)
+    return pa.table({"measurement": measurements.take(encoded.indices), "tags": split.map_tags().take(encoded.indices)})
+
+
+def is_text(kind: pa.DataType) -> bool:
+    if pa.types.is_dictionary(kind):
+        kind = kind.value_type
+    return kind in (pa.string(), pa.large_string(), pa.string_view())
+
+
+def _load_keys(keys: Any) -> pa.StringArray:
+    with suppress(TypeError, ValueError, pa.ArrowNotImplementedError):
+        column = pa.chunked_array(keys if hasattr(keys, "__arrow_c_stream__") else [keys])
+        if pa.types.is_dictionary(column.type) and is_text(column.type):
+            column = column.cast(NAMES)  # Arrow cannot decode the dictionaries of Polars as they are.
+        if not isinstance(keys, str) and (is_text(column.type) or pa.types.is_null(column.type)):
+            return column.cast(pa.string()).combine_chunks()
+    raise InvalidInput(
+        f"cannot read series keys from this {type(keys).__name__}",
+        value=type(keys).__name__,
+        rule="the keys are a list or a column of strings",
+        remedy='pass table["series"], or [key] for a single key',
+    )
+
+
 def has_measurement(keys: pa.StringArray, measurement: str) -> pa.BooleanArray:
     """``measurement`` is not escaped."""
     spelled = series_key(measurement, {}).decode()
@@ -42,11 +87,41 @@ def has_measurement(keys: pa.StringArray, measurement: str) -> pa.BooleanArray:
     return pc.or_(without_tags, pc.starts_with(keys, spelled + ","))
 
 
+def find_measurements(keys: pa.StringArray) -> pa.StringArray:
+    """The measurement of each key, without its escapes."""
+    return _unescape(SplitKeys(keys).measurements, _MEASUREMENT_SEPARATORS)
+
+
+def has_tag(keys: pa.StringArray, name: str, values: pa.StringArray) -> pa.BooleanArray:
+    """Whether each key has one of these values for the tag. "" matches a key without it. Nothing is escaped."""
+
+    def compare_values(some_keys: pa.StringArray) -> pa.BooleanArray:
+        return pc.is_in(pc.coalesce(find_tag(some_keys, name), string("")), value_set=values)
+
+    if not values or values.nbytes > _MAX_SEARCHED_BYTES or "" in (texts := values.to_pylist()):
+        return compare_values(keys)
+    # A pattern that extracts nothing is several times faster.
+    choices = "|".join(re.escape(escape_name(text)) for text in texts)
+    matches = pc.match_substring_regex(keys, f"{re.escape(f',{escape_name(name)}=')}(?:{choices})(?:,|$)")
+    return _correct_escaped(keys, matches, compare_values)
+
+
 def find_tag(keys: pa.StringArray, name: str) -> pa.StringArray:
     """The tag's value in each key, or null. Neither ``name`` nor the result is escaped."""
-    has_escapes = pc.any(pc.match_substring_regex(keys, r"\\")).as_py()
-    if not has_escapes:
-        return _extract_plain(keys, name)
+    if isinstance(keys, pa.ChunkedArray):
+        keys = keys.combine_chunks()
+    return _correct_escaped(keys, _extract_plain(keys, name), partial(_extract_escaped, name=name))
+
+
+def _correct_escaped(keys: pa.StringArray, results: pa.Array, compute: Callable[[pa.Array], pa.Array]) -> pa.Array:
+    """Computes the results again for the keys that have a backslash. A few of them thus do not slow the others."""
+    has_escapes = pc.match_substring_regex(keys, r"\\")
+    if not has_escapes.true_count:
+        return results
+    return pc.replace_with_mask(results, has_escapes, compute(keys.filter(has_escapes)))
+
+
+def _extract_escaped(keys: pa.StringArray, name: str) -> pa.StringArray:
     label = re.escape(f",{escape_name(name)}=")
     values = _unescape(_extract(keys, f"^{_MEASUREMENT}{_TAGS}{label}(?P<value>{_TEXT}){_TAGS}$"))
     is_well_formed = pc.match_substring_regex(keys, _WELL_FORMED)
@@ -94,6 +169,24 @@ class SplitKeys:
             may_search = not self._has_escapes and len(self._values) < _MAX_SEARCHES
             self._values[name] = _extract_plain(self._keys, name) if may_search else self._pick_values(name)
         return self._values[name]
+
+    def map_tags(self) -> pa.MapArray:
+        """All tags of each key, without escapes."""
+        is_odd = pc.invert(pc.match_substring_regex(self._keys, _WELL_FORMED))
+        if not is_odd.true_count:
+            return self._map_well_formed_tags()
+        usual = SplitKeys(self._keys.filter(pc.invert(is_odd))).map_tags()
+        odd = [list(tags.items()) for _, tags in map(split_series_key, self._keys.filter(is_odd).to_pylist())]
+        places = pc.sort_indices(pc.sort_indices(is_odd))
+        return pa.concat_arrays([usual, pa.array(odd, _TAGS_TYPE)]).take(places)
+
+    def _map_well_formed_tags(self) -> pa.MapArray:
+        tags_of_keys = pc.list_slice(self._parts, 1)
+        tags = tags_of_keys.flatten().dictionary_encode()
+        halves = pc.split_pattern(tags.dictionary, "=", max_splits=1)
+        names = _unescape(self._restore(pc.list_element(halves, _FIRST)))
+        values = _unescape(self._restore(pc.list_element(halves, _SECOND)))
+        return pa.MapArray.from_arrays(tags_of_keys.offsets, names.take(tags.indices), values.take(tags.indices))
 
     def _pick_values(self, name: str) -> pa.StringArray:
         prefix, tags = make_label(name) + b"=", self._tags
@@ -173,8 +266,8 @@ def _extract_plain(keys: pa.StringArray, name: str) -> pa.StringArray:
     return _extract(keys, re.escape(f",{escape_name(name)}=") + "(?P<value>[^,]*)")
 
 
-def _unescape(values: pa.StringArray) -> pa.StringArray:
-    for separator in SEPARATORS:
+def _unescape(values: pa.StringArray, separators: str = SEPARATORS) -> pa.StringArray:
+    for separator in separators:
         values = pc.replace_substring(values, "\\" + separator, separator)
     return values
 

@@ -75,7 +75,7 @@ class GuardedShards:
         """Lets the storage answer outside of the gate. That counts only if the shard is still the same afterwards."""
         shards = self._shards
         async with self._gate.read(ticket) as shard_id:
-            may_query_files = await shards.may_query_files(shard_id)
+            may_query_files = await shards.may_query_files(shard_id, question)
             resume = self._gate.prepare_resume(ticket)
 
         def read() -> OwnerPages:

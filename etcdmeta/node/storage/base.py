@@ -23,8 +23,8 @@ class BaseStorage(ABC):
     """Keeps the rows of shards on one machine. Derive from `ColumnStorage` or `ShardStorage`.
 
     The methods may block. The node calls them in threads of its own, and any call may come in another thread. Calls for
-    the same shard never overlap. Calls for different shards do. `shards`, `shard_bytes` and `answer_query` may come at
-    any time.
+    the same shard never overlap. Calls for different shards do. `shards`, `shard_bytes`, `answer_query` and
+    `list_series` may come at any time.
 
     Raise `ShardDamaged` if the files of a shard are missing or unreadable. Its text is shown to operators. The node
     then copies the shard anew, or builds it again from its valid rows. Raise `PointsRefused` for rows that no node
@@ -74,6 +74,14 @@ class BaseStorage(ABC):
             value=type(self).__name__,
             remedy="implement it in answer_query, on all nodes; see `etcdmeta help queries`",
         )
+
+    def list_series(self, query: ShardQuery) -> Any:
+        """Return the ``series`` and ``field`` of the selected rows of ``query.shard_id``, as any Arrow table or stream.
+
+        Override this if the storage knows them without a scan. It may repeat them, and add those of the shard's other
+        rows, but not those of erased rows. Like `answer_query`, this may take long, and overlaps all other calls.
+        """
+        return query.rows
 
     def set_aside(self, shard_id: int) -> None:
         """Remove a damaged shard, so that `create` makes a new one. Another owner has its rows, or the node saved them.

@@ -15,6 +15,7 @@ from etcdmeta.errors import EtcdMetaError, ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, time_range
 from etcdmeta.node.data.pages import PageBudget
+from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.rows import Row, RowKey
 from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.node.storage.base import BaseStorage, ColumnStorage
@@ -265,12 +266,14 @@ class CheckedShard:
 
     # --- Around a query
 
-    def may_query_files(self) -> bool:
+    def may_query_files(self, question: Question) -> bool:
         """Returns whether a query may go without checked scans. Only these avoid known damage and deleted rows."""
         if not self.require_tombstones().is_erased:
             return False
         if not self.open_for_reading() or self.has_failed:
             return False
+        if question.is_listing:
+            return self.form().storage is self.storage
         return isinstance(self.form(), ColumnShard)
 
     def confirm_query(self, failure: EtcdMetaError | None) -> None:

@@ -1,4 +1,4 @@
-"""`QueryCalls`: runs `answer_query` in threads of its own, and outside of the turns, so that no write waits for it."""
+"""`QueryCalls`: runs queries and listings in threads of their own, outside of the turns, so that no write waits."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ import pyarrow as pa
 from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidQuery, QueriesUnsupported, ShardDamaged
 from etcdmeta.node.data.batches import ROW_SCHEMA, Batch
+from etcdmeta.node.data.listings import Listing, make_listing
 from etcdmeta.node.data.queries import Question, ShardQuery, check_answer_size
+from etcdmeta.node.data.selection import EVERYTHING
 from etcdmeta.node.data.streams import WORKING, Answering, OwnerPages
 from etcdmeta.node.loop_calls import LoopCalls
-from etcdmeta.node.storage.answer_memory import AnswerMemory, NoRoom
+from etcdmeta.node.storage.answer_memory import AnswerMemory, NoRoom, report_memory
 from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.node.storage.calls import StorageCalls, make_stopping_refusal, make_storage_threads, submit_call
 from etcdmeta.node.storage.hangs import Call
@@ -81,10 +83,18 @@ class QueryCalls:
         self._require_open()
         pages = read()
         rows = _RowFeed(pages)
-        query = ShardQuery(**question._asdict(), rows=rows.open(), shard_id=shard_id)
+        query = ShardQuery(
+            request=question.request,
+            start=question.start,
+            end=question.end,
+            selection=question.selection,
+            rows=rows.open(),
+            shard_id=shard_id,
+        )
+        run = partial(self._run, question, query, rows, has_begun)
         try:
             with rows.calls.closing(pages):
-                return await submit_call(self._threads, partial(copy_context().run, self._run, query, rows, has_begun))
+                return await submit_call(self._threads, partial(copy_context().run, run))
         finally:
             query.ended.set()
             await rows.close()
@@ -98,27 +108,40 @@ class QueryCalls:
         if self._is_closed:
             raise make_stopping_refusal()
 
-    def _run(self, query: ShardQuery, rows: _RowFeed, has_begun: threading.Event) -> pa.Table:
+    def _run(self, question: Question, query: ShardQuery, rows: _RowFeed, has_begun: threading.Event) -> pa.Table:
         has_begun.set()
         try:
-            with self._calls.timing("answer_query"):
-                answer = _load_answer(self._storage.answer_query(query))
+            with self._calls.timing(question.method):
+                answer = self._list(query) if question.is_listing else _load_answer(self._storage.answer_query(query))
         except NoRoom:
             raise
         except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
             rows.raise_failure()
-            raise self._explain(error, query) from error
+            raise self._explain(error, question.method, query) from error
         rows.raise_failure()
         return answer
 
-    def _explain(self, error: BaseException, query: ShardQuery) -> EtcdMetaError:
+    def _list(self, query: ShardQuery) -> pa.Table:
+        found = query.rows if query.shard_id is None else self._storage.list_series(query)
+        still_to_select = EVERYTHING if found is query.rows else query.selection
+        listing = make_listing(query.request.decode(errors="surrogateescape"), still_to_select)
+        with _open_answer(found, "list_series") as stream:
+            for batch in stream:
+                if query.ended.is_set():
+                    raise make_stopping_refusal()
+                listing.check(batch)
+                listing.add(batch)
+                report_memory(Listing, listing.merged_bytes)
+        return listing.answer()
+
+    def _explain(self, error: BaseException, method: str, query: ShardQuery) -> EtcdMetaError:
         if isinstance(error, InvalidInput):
             return InvalidQuery(error.message, value=error.value, rule=error.rule, remedy=error.remedy)
         if isinstance(error, QueriesUnsupported | ShardDamaged):
             return error
         if query.ended.is_set():  # Any error is a proper way to stop, and does not belong in the log.
             return make_stopping_refusal()
-        return self._calls.explain_failure(Call("answer_query", query.shard_id, Purpose.READ), error)
+        return self._calls.explain_failure(Call(method, query.shard_id, Purpose.READ), error)
 
 
 class _RowFeed:
@@ -165,18 +188,21 @@ class _RowFeed:
                 await self._pages.aclose()
 
 
-def _load_answer(answer: object) -> pa.Table:
+def _open_answer(answer: object, method: str) -> pa.RecordBatchReader:
     if not hasattr(answer, "__arrow_c_stream__"):
         raise QueriesUnsupported(
-            f"answer_query() has returned an object of the type {type(answer).__name__}",
+            f"{method}() has returned an object of the type {type(answer).__name__}",
             value=type(answer).__name__,
             rule="it returns an Arrow table or stream",
             remedy="build one, for example with pyarrow.table()",
         )
     # The conversion would turn a `ShardDamaged` of the stream into an error of Arrow.
-    stream = answer if isinstance(answer, pa.RecordBatchReader) else pa.RecordBatchReader.from_stream(answer)
+    return answer if isinstance(answer, pa.RecordBatchReader) else pa.RecordBatchReader.from_stream(answer)
+
+
+def _load_answer(answer: object) -> pa.Table:
     batches, size = [], 0
-    with stream:
+    with _open_answer(answer, "answer_query") as stream:
         for batch in stream:
             size += batch.nbytes
             check_answer_size(size)

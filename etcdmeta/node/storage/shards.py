@@ -29,6 +29,7 @@ from etcdmeta.node.data.batches import (
 from etcdmeta.node.data.column_digests import RANGES_FOR_COPY, RangeMatcher, describe_page
 from etcdmeta.node.data.digests import Comparison, RowDigest
 from etcdmeta.node.data.pages import PageBudget
+from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.node.data.streams import WORKING, OwnerPages, Pages
@@ -249,9 +250,10 @@ class LocalShards:
 
     # --- Around a query
 
-    async def may_query_files(self, shard_id: int) -> bool:
+    async def may_query_files(self, shard_id: int, question: Question) -> bool:
         """See `CheckedShard.may_query_files`."""
-        return await self._calls.run(_make_query_check(shard_id), self._shard(shard_id).may_query_files)
+        check = partial(self._shard(shard_id).may_query_files, question)
+        return await self._calls.run(_make_query_check(shard_id), check)
 
     async def probe(self, shard_id: int) -> None:
         """Returns unless the disk is missing, or a call for the shard hangs."""

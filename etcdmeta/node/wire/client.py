@@ -37,7 +37,7 @@ _WHILE_ROUTER_WAITS = ClientTimeout(sock_connect=5)
 JSON_TYPE = "application/json"
 _MAX_ERROR_BYTES = 4096
 _UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
-_SELECTING_PATHS = (encoding.SELECT_PATH, encoding.QUERY_PATH)
+_SELECTING_PATHS = (encoding.SELECT_PATH, encoding.QUERY_PATH, encoding.LIST_SERIES_PATH)
 _WRITING_PATHS = (encoding.WRITE_PATH, encoding.ADD_TOMBSTONES_PATH)
 _COMPARING_PATHS = (encoding.READ_DIFFERENCES_PATH, encoding.EXPORT_DIFFERENCES_PATH)
 
@@ -132,7 +132,7 @@ class NodeClient:
             was_turned_away = not has_answer and not isinstance(error, ClientConnectorError | TimeoutError)
             if may_not_know_path and was_turned_away:
                 raise CannotCompare from error
-            if path == encoding.SELECT_PATH and was_turned_away:
+            if path in (encoding.SELECT_PATH, encoding.LIST_SERIES_PATH) and was_turned_away:
                 raise PathUnknown from error
             if body_type == encoding.COLUMNS_TYPE and was_turned_away:
                 raise ColumnsUnknown from error

@@ -16,6 +16,7 @@ from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data import row_arrow, row_json
 from etcdmeta.node.data.batches import Batch, drop_unused_names, find_misplaced_time, last_key
 from etcdmeta.node.data.digests import Comparison
+from etcdmeta.node.data.listings import make_listing
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.rows import key_before
@@ -39,6 +40,7 @@ from etcdmeta.node.wire.client import (
 from etcdmeta.node.wire.deletion_peers import DeletionPeers
 from etcdmeta.node.wire.paused_reads import PausedReads
 from etcdmeta.replication import Destination, remote_error
+from etcdmeta.threads import run_in_thread
 
 
 class _Download(NamedTuple):
@@ -131,6 +133,8 @@ class Peers:
         """Asks an owner for its answer. Also raises `InvalidQuery` and `QueriesUnsupported`."""
         if owner.node_id == self._node_id:
             return relay(self._own.query(owner.ticket, question), questions.owner_error)
+        if question.is_listing:
+            return self._list_remote(owner, question, timeout)
         return self._query_remote(owner, question, timeout)
 
     async def export(self, source: Destination) -> OwnerPages:
@@ -164,14 +168,33 @@ class Peers:
                 yield Differences(ranges, pages)
 
     async def _query_remote(self, owner: Destination, question: Question, timeout: float) -> Answering:
-        body = questions.encode_query(question, timeout)
-        times = f"&start={question.start}&end={question.end}"
         try:
-            async with aclosing(self._client.ask(owner, encoding.QUERY_PATH, times, body)) as steps:
+            async with aclosing(self._ask(owner, encoding.QUERY_PATH, question, timeout)) as steps:
                 async for step in steps:
                     yield step
         except PathUnknown:
             raise QueriesUnsupported(f"{owner.host} does not know queries; upgrade it") from None
+
+    async def _list_remote(self, owner: Destination, question: Question, timeout: float) -> Answering:
+        """Asks for the list, or makes it from the rows of an owner that does not know lists."""
+        listing = make_listing(question.request.decode())
+        with suppress(PathUnknown):
+            async with aclosing(self._ask(owner, encoding.LIST_SERIES_PATH, question, timeout)) as steps:
+                async for step in steps:
+                    if step is not WORKING:
+                        listing.check(step)
+                    yield step
+            return
+        async with aclosing(self._read_remote(owner, question.start, question.end, question.selection)) as pages:
+            async for page in pages:
+                if page is not WORKING:
+                    await run_in_thread(listing.add, page)
+                yield WORKING
+        yield await run_in_thread(listing.answer)
+
+    def _ask(self, owner: Destination, path: str, question: Question, timeout: float) -> Answering:
+        times = f"&start={question.start}&end={question.end}"
+        return self._client.ask(owner, path, times, questions.encode_query(question, timeout))
 
     async def _read_remote(self, owner: Destination, start: int, end: int, selection: Selection) -> OwnerPages:
         """Yields the selected rows of another node, and checks their order."""

@@ -8,6 +8,7 @@ import os
 import ssl
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
+from functools import partial
 from http import HTTPStatus
 
 from aiohttp import web
@@ -46,6 +47,7 @@ _NODE_PATHS = (
     encoding.READ_PATH,
     encoding.SELECT_PATH,
     encoding.QUERY_PATH,
+    encoding.LIST_SERIES_PATH,
     encoding.EXPORT_PATH,
     encoding.READ_DIFFERENCES_PATH,
     encoding.EXPORT_DIFFERENCES_PATH,
@@ -79,6 +81,7 @@ class NodeServer:
         application.router.add_get(encoding.READ_PATH, self._read, allow_head=False)
         application.router.add_post(encoding.SELECT_PATH, self._select)
         application.router.add_post(encoding.QUERY_PATH, self._query)
+        application.router.add_post(encoding.LIST_SERIES_PATH, partial(self._query, is_listing=True))
         application.router.add_get(encoding.EXPORT_PATH, self._export, allow_head=False)
         application.router.add_post(encoding.READ_DIFFERENCES_PATH, self._read_differences)
         application.router.add_post(encoding.EXPORT_DIFFERENCES_PATH, self._export_differences)
@@ -202,9 +205,9 @@ class NodeServer:
         shards = await self._wait_for_shards()
         return await _stream(request, shards.read(_get_ticket(request), *get_time_range(request), selection))
 
-    async def _query(self, request: web.Request) -> web.StreamResponse:
+    async def _query(self, request: web.Request, *, is_listing: bool = False) -> web.StreamResponse:
         body = questions.decode_query(await _read_body(request))
-        question = Question(body.request, *get_time_range(request), await run_in_thread(body.to_selection))
+        question = Question(body.request, *get_time_range(request), await run_in_thread(body.to_selection), is_listing)
         shards = await self._wait_for_shards()
         return await _stream_answer(request, shards.query(_get_ticket(request), question), body.timeout)
 

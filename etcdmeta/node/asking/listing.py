@@ -1,0 +1,51 @@
+"""`ClusterListing`: gets the list of each shard from one of its owners, and joins the lists."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+import pyarrow as pa
+
+from etcdmeta.node.asking.parallel import map_in_parallel
+from etcdmeta.node.asking.querying import run_query
+from etcdmeta.node.asking.reading import RowReader, WantedRows
+from etcdmeta.node.data.listings import Listing, make_listing
+from etcdmeta.node.data.queries import Question
+from etcdmeta.node.storage.answer_memory import report_memory
+from etcdmeta.node.wire.peers import Peers
+from etcdmeta.replication import ShardRead
+from etcdmeta.threads import run_in_thread
+
+
+class ClusterListing:
+    """One call of `DatabaseNode.list_series`. It runs on the node's event loop.
+
+    Unlike a query, it need not merge the rows of truncated groups, because a key may count twice.
+    """
+
+    def __init__(self, reader: RowReader, peers: Peers, wanted: WantedRows, only: str) -> None:
+        self._reader = reader
+        self._peers = peers
+        self._wanted = wanted
+        self._only = only
+        self._adding = asyncio.Lock()
+
+    async def run(self, timeout: float) -> pa.Table:
+        return await run_query(partial(self._ask_all, timeout), timeout)
+
+    async def _ask_all(self, timeout: float) -> pa.Table:
+        listing = make_listing(self._only)
+        whole = await self._reader.find_whole(self._wanted)
+        await map_in_parallel(partial(self._add_answer, listing, timeout), whole.shards)
+        return await run_in_thread(listing.result)
+
+    async def _add_answer(self, listing: Listing, timeout: float, shard: ShardRead) -> None:
+        """Joins each answer at once, because group after group has much the same series."""
+        wanted = self._wanted
+        question = Question(self._only.encode(), wanted.start, wanted.end, wanted.selection, is_listing=True)
+        ask_owner = partial(self._peers.query, question=question, timeout=timeout)
+        answer = await self._reader.ask_owners(wanted, shard, ask_owner)
+        async with self._adding:
+            await run_in_thread(listing.add, answer)
+        report_memory(self, listing.merged_bytes)

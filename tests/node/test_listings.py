@@ -1,0 +1,145 @@
+"""A list never lacks a series, and never names a deleted one, with any storage."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock, patch
+
+import polars as pl
+import pyarrow as pa
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from etcdmeta import errors
+from etcdmeta.node import DataPoint, Selection
+from etcdmeta.node.data import listings, queries, row_arrow
+from tests.rigs.nodes import HOUR, NOW, TIMEOUT, shared_rig
+from tests.rigs.times import patient_times
+from tests.store.worlds import wait_until
+
+pytestmark = pytest.mark.xdist_group("node-listings")
+
+LATER = NOW + 7 * 24 * HOUR
+DISK = r"my\ disk,host=b,path=C:\,zone=1"
+POINTS = [
+    DataPoint(NOW, "cpu", {"host": "a"}, {"load": "1"}),
+    DataPoint(NOW + 1, "cpu", {"host": "b"}, {"load": "1"}),
+    DataPoint(LATER, "cpu", {"host": "a"}, {"load": "1", "idle time": "2"}),
+    DataPoint(LATER, "my disk", {"host": "b", "path": "C:\\", "zone": "1"}, {r"free\ bytes": "1"}),
+]
+ALL = [("cpu,host=a", ["idle time", "load"]), ("cpu,host=b", ["load"]), (DISK, [r"free\ bytes"])]
+
+
+@pytest.fixture(scope="module")
+def site(etcd_cluster, tmp_path_factory):
+    with shared_rig(etcd_cluster, tmp_path_factory, page_rows=2, times=patient_times()) as site:
+        site.start_nodes(2, verify_every=None)
+        yield site
+
+
+def fill(site, replicas):
+    database = site.create_database(replicas)
+    site.nodes[0].write(database, POINTS, timeout=TIMEOUT)
+    return database
+
+
+@pytest.fixture(scope="module")
+def database(site):
+    return fill(site, replicas=1)
+
+
+@pytest.fixture
+def own_lists(site, monkeypatch):
+    """The storages list all rows of a shard, in the types of Polars."""
+    for node in site.nodes:
+
+        def list_series(query, storage=node.storage):
+            keys = list(storage.rows[query.shard_id])
+            series = pl.Series([key.series for key in keys], dtype=pl.Categorical)
+            return pl.DataFrame({"series": series, "field": [key.field for key in keys]})
+
+        monkeypatch.setattr(node.storage, "list_series", list_series)
+
+
+def rows_of(table):
+    return [tuple(row.values()) for row in table.to_pylist()]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ({}, ALL),
+        ({"start": NOW + 1, "end": LATER}, ALL[1:2]),
+        ({"end": NOW}, []),
+        ({"selection": Selection(tags={"host": "a"}, fields="load")}, [("cpu,host=a", ["load"])]),
+        ({"selection": Selection(series=[DISK], fields="free bytes")}, ALL[2:]),
+        ({"only": "measurements"}, [("cpu",), ("my disk",)]),
+        ({"only": "tags"}, [("host",), ("path",), ("zone",)]),
+        ({"only": "tag.path"}, [("C:\\",)]),
+        ({"only": "tag.path", "selection": Selection("cpu")}, []),
+        ({"only": "fields"}, [("free bytes",), ("idle time",), ("load",)]),
+    ],
+)
+def test_a_storage_needs_no_method_and_no_row_travels(site, database, arguments, expected):
+    first, second = site.nodes
+    with patch.object(row_arrow, "encode_batch", side_effect=AssertionError):
+        listed = first.list_series(database, **arguments)
+        assert asyncio.run(second.list_series_async(database, **arguments)) == listed
+    assert rows_of(listed) == expected
+    assert listed.column_names == (["name"] if "only" in arguments else ["series", "fields"])
+
+
+def test_the_list_of_a_storage_replaces_the_scan_and_is_filtered(site, database, own_lists, monkeypatch):
+    for node in site.nodes:
+        monkeypatch.setattr(node.storage, "scan_selected", Mock(side_effect=AssertionError))
+    assert rows_of(site.nodes[0].list_series(database, selection=Selection(tags={"host": "b"}))) == ALL[1:]
+
+
+def test_a_deleted_series_is_not_named_while_the_storage_still_has_it(site, own_lists):
+    database, node = fill(site, replicas=2), site.nodes[0]
+    erase_rows = Mock(return_value=True)  # The storage asks for another call, again and again.
+    with ThreadPoolExecutor(1) as pool:
+        with patch.object(node.storage, "erase_rows", erase_rows):
+            deletion = pool.submit(node.delete, database, NOW, LATER, selection=Selection(series="cpu,host=b"))
+            wait_until(lambda: erase_rows.called, "the erasure has begun", TIMEOUT)
+            assert rows_of(node.list_series(database)) == ALL[::2]
+        deletion.result(TIMEOUT)
+    assert rows_of(node.list_series(database)) == ALL[::2]
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        None,
+        pa.table({"series": ["a"]}),
+        pa.table({"series": ["a", None], "field": ["v", "v"]}),
+        pa.table({"name": "a"}),
+    ],
+    ids=["no table", "no fields", "a null", "only names"],
+)
+def test_an_invalid_list_is_not_taken_for_an_empty_one(site, database, monkeypatch, answer):
+    monkeypatch.setattr(site.nodes[1].storage, "list_series", lambda _: answer)
+    with pytest.raises(errors.QueriesUnsupported, match=r"list_series\(\) has returned"):
+        site.nodes[0].list_series(database)
+
+
+@pytest.mark.parametrize("only", ["host", "tag.", None, ["tags"]])
+def test_an_unknown_kind_of_names_is_refused(site, database, only):
+    with pytest.raises(errors.InvalidInput):
+        site.nodes[0].list_series(database, only=only)
+
+
+def test_a_list_that_is_too_large_fails(site, database, monkeypatch):
+    monkeypatch.setattr(queries, "MAX_ANSWER_BYTES", 100)
+    with pytest.raises(errors.InvalidQuery, match="fewer series"):
+        site.nodes[0].list_series(database)
+
+
+@given(st.lists(st.lists(st.tuples(st.sampled_from("abcdé"), st.sampled_from("vwx")), max_size=6), max_size=6))
+def test_batches_are_merged_without_loss_or_repetition(batches):
+    listing = listings.make_listing("")
+    with patch.object(listings, "_MAX_WAITING_BYTES", 50):
+        for pairs in batches:
+            listing.add(pa.Table.from_pylist([{"series": series, "field": field} for series, field in pairs]))
+    found = [(series, field) for series, fields in rows_of(listing.result()) for field in fields]
+    assert found == sorted({pair for pairs in batches for pair in pairs})
