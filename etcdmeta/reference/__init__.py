@@ -9,11 +9,12 @@ names that are not public. ``etcdmeta help duckdb`` has a database to copy.
 - `storage` keeps the shards of earlier releases, one SQLite file for each, by the `schema`. `statements` moves its
   rows, `digests` speeds up copies, and `damage` and `sqlite_pages` deal with damaged files. `to_sqlite` converts
   Parquet shards to such files. `sqlite_wipe` zeroes their unused bytes after a deletion.
-- `front` serves ``/write``, ``/read`` and ``/aggregate`` to clients. It reads their `parameters`, and receives `bodies`
-  and `arrow_bodies`. `parsing` combines the fast `simple_lines` with the plain `line_protocol`. `formatting` writes
-  the answers.
+- `front` serves ``/write``, ``/read``, ``/aggregate`` and the lists of names to clients. It reads their `parameters`,
+  and receives `bodies` and `arrow_bodies`. `parsing` combines the fast `simple_lines` with the plain `line_protocol`.
+  `questions` asks the cluster for aggregates and lists. `formatting` writes the answers.
 - `deleting` serves ``/query``, which deletes points. `senders` finds the author for the history.
 - `aggregates` has the query that the front sends and both storages answer. `sorted_groups` merges its summaries.
+  `edge_values` picks the first and last values, which `typed_values` reads.
 - `check_points` is a program that checks backups.
 """
 

@@ -1,11 +1,12 @@
-"""Turns the rows of a read into line protocol, and aggregates into JSON or Arrow.
+"""Turns the rows of a read into line protocol, and aggregates and lists into JSON or Arrow.
 
 Names and values are stored with their escapes, and need none in a line.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable
 from io import BytesIO
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -14,6 +15,11 @@ from pydantic_core import to_json
 from etcdmeta.node.data.batches import TRUE, key_at, last_key, renumber_names
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.rows import RowKey
+from etcdmeta.reference.edge_values import EDGES
+from etcdmeta.reference.typed_values import TypedValues
+
+ToItems = Callable[[pa.Table], list[Any]]
+"""Returns the item of a JSON list for each row."""
 
 _SPACE, _COMMA, _EQUALS, _LINE_END = (pa.scalar(text, pa.string()) for text in " ,=\n")
 _JSON_ROWS_AT_A_TIME = 2000
@@ -62,8 +68,21 @@ def _format_lines(rows: pa.RecordBatch) -> bytes:
     return bytes(text.as_buffer())
 
 
-async def format_json(tables: AsyncIterable[pa.Table]) -> AsyncGenerator[bytes, None]:
-    """Yields one list with an object for each row, each on its own line."""
+def groups_to_objects(groups: pa.Table) -> list[dict[str, Any]]:
+    objects: list[dict[str, Any]] = groups.to_pylist()
+    for edge in set(EDGES).intersection(groups.column_names):
+        values = TypedValues.parse(groups[edge].combine_chunks()).to_python()
+        for group, value in zip(objects, values, strict=True):
+            group[edge] = value
+    return objects
+
+
+def names_to_strings(names: pa.Table) -> list[str]:
+    return list(names["name"].to_pylist())
+
+
+async def format_json(tables: AsyncIterable[pa.Table], to_items: ToItems) -> AsyncGenerator[bytes, None]:
+    """Yields one list with an item for each row, each on its own line."""
     separator, has_begun = b",\n ", False
     yield b"["
     async for table in tables:
@@ -71,8 +90,8 @@ async def format_json(tables: AsyncIterable[pa.Table]) -> AsyncGenerator[bytes, 
             if has_begun:
                 yield separator
             has_begun = True
-            rows = table.slice(start, _JSON_ROWS_AT_A_TIME).to_pylist()
-            yield separator.join(to_json(row, inf_nan_mode="null") for row in rows)
+            items = to_items(table.slice(start, _JSON_ROWS_AT_A_TIME))
+            yield separator.join(to_json(item, inf_nan_mode="null") for item in items)
             await asyncio.sleep(0)
     yield b"]\n"
 

@@ -3,7 +3,9 @@
 POST /write?db=&rp=&precision=&min_copies=     takes line protocol or Arrow
 POST /api/v2/write?bucket=&precision=          does the same for the clients of InfluxDB 2
 GET  /read?db=&start=&end=&tag.host=           returns the selected points, as line protocol or Arrow
-GET  /aggregate?db=&field=&every=&by=          returns their count, sum, minimum, maximum and mean, as JSON or Arrow
+GET  /aggregate?db=&field=&every=&by=          returns their count, mean, last value and so on, as JSON or Arrow
+GET  /measurements, /tags, /fields?db=         list the names that the selected points have, as JSON or Arrow
+GET  /tag-values?db=&tag=                      does the same for the values of one tag
 POST /query?db=&q=&dry_run=&min_copies=        deletes points with InfluxQL
 
 A handler may raise any `EtcdMetaError`. The node answers it with a fitting status and ``{"error": "…"}``.
@@ -12,7 +14,7 @@ A handler may raise any `EtcdMetaError`. The node answers it with a fitting stat
 import asyncio
 import copy
 import logging
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from http import HTTPStatus
@@ -43,11 +45,20 @@ from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.reference.arrow_bodies import ARROW_TYPE, format_arrow, write_arrow
 from etcdmeta.reference.bodies import ParserThreads, has_left, receive_body
 from etcdmeta.reference.deleting import delete_points
-from etcdmeta.reference.formatting import format_arrow_tables, format_batches, format_json
+from etcdmeta.reference.formatting import (
+    ToItems,
+    format_arrow_tables,
+    format_batches,
+    format_json,
+    groups_to_objects,
+    names_to_strings,
+)
 from etcdmeta.reference.line_protocol import TimeScale
 from etcdmeta.reference.parameters import (
+    check_list_parameters,
     get_aggregation,
     get_database,
+    get_listed_tag,
     get_min_copies,
     get_timeout,
     get_wanted_rows,
@@ -55,6 +66,8 @@ from etcdmeta.reference.parameters import (
     wants_arrow,
 )
 from etcdmeta.reference.parsing import is_short, parse_short
+from etcdmeta.reference.questions import Questions
+from etcdmeta.reference.sorted_groups import split_groups
 from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.reference")
@@ -69,8 +82,12 @@ SELECTS_HEADER = "X-Selects"
 _SLOW_CLIENT_SECONDS = 15.0
 _LINES_TYPE = "text/plain; charset=utf-8"
 _CACHE_REMEDY = "add &consistent=false to read without etcd, and accept that points may be missing"
-_METHODS = {WRITE_PATH: "POST", WRITE_V2_PATH: "POST", "/read": "GET", "/aggregate": "GET"}
-_USAGE = "use POST /write?db=NAME, GET /read?db=NAME or GET /aggregate?db=NAME&field=NAME"
+_READING_PATHS = ("/read", "/aggregate", "/measurements", "/tags", "/tag-values", "/fields")
+_METHODS = {WRITE_PATH: "POST", WRITE_V2_PATH: "POST"} | dict.fromkeys(_READING_PATHS, "GET")
+_USAGE = (
+    "use POST /write?db=NAME, GET /read?db=NAME or GET /aggregate?db=NAME&field=NAME, "
+    "or list names with GET /measurements, /tags, /tag-values or /fields"
+)
 
 
 def make_routes(node: DatabaseNode) -> list[web.RouteDef]:
@@ -80,6 +97,10 @@ def make_routes(node: DatabaseNode) -> list[web.RouteDef]:
         web.get("/read", front.read),
         web.post(WRITE_V2_PATH, front.write),
         web.get("/aggregate", front.aggregate),
+        web.get("/measurements", partial(front.list_names, "measurements")),
+        web.get("/tags", partial(front.list_names, "tags")),
+        web.get("/tag-values", front.list_tag_values),
+        web.get("/fields", partial(front.list_names, "fields")),
         web.post("/query", partial(delete_points, node)),  # A certificate that may only read can send any GET.
         web.route("*", "/query", _refuse_query),
         web.route("*", r"/{path:[\s\S]*}", _refuse_other_request),  # aiohttp's own refusals are not JSON
@@ -139,17 +160,36 @@ class Front:
             return await _stream(request, format_batches(checked), _make_headers(wanted, _LINES_TYPE))
 
     async def aggregate(self, request: web.Request) -> web.StreamResponse:
-        wanted = get_wanted_rows(request, self._node.now())
         aggregation = get_aggregation(request)
-        timeout = get_timeout(request)
+        ask = partial(Questions.collect_summaries, aggregation=aggregation)
+        return await self._answer(request, ask, aggregation.combine_in_parts, groups_to_objects)
+
+    async def list_names(self, only: str, request: web.Request) -> web.StreamResponse:
+        check_list_parameters(request)
+        ask = partial(Questions.list_names, only=only)
+        return await self._answer(request, ask, _split_names, names_to_strings)
+
+    async def list_tag_values(self, request: web.Request) -> web.StreamResponse:
+        ask = partial(Questions.list_tag_values, tag=get_listed_tag(request))
+        return await self._answer(request, ask, _split_names, names_to_strings)
+
+    async def _answer(
+        self,
+        request: web.Request,
+        ask: Callable[[Questions], Awaitable[pa.Table]],
+        to_parts: Callable[[pa.Table], Iterator[pa.Table]],
+        to_items: ToItems,
+    ) -> web.StreamResponse:
+        """``to_parts`` turns the cluster's answer into the result, in one or more small tables."""
+        wanted = get_wanted_rows(request, self._node.now())
+        questions = Questions(self._node, wanted, get_timeout(request))
         as_arrow = wants_arrow(request, default_format="json")
-        ask = partial(self._node.query_async, request=aggregation.encode(), timeout=timeout, **wanted._asdict())
         with self._answer_memory.open_place() as place:
             async with _answering(request, wanted), _giving_way(request, place):
-                tables = _fetch_in_threads(aggregation.combine_in_parts(await ask()))
+                tables = _fetch_in_threads(to_parts(await ask(questions)))
                 if as_arrow:
                     return await _stream(request, format_arrow_tables(tables), _make_headers(wanted, ARROW_TYPE))
-                return await _stream(request, format_json(tables), _make_headers(wanted, "application/json"))
+                return await _stream(request, format_json(tables, to_items), _make_headers(wanted, "application/json"))
 
 
 # --- Answers
@@ -195,9 +235,13 @@ async def _drop_slow_client(request: web.Request, place: Place) -> None:
         waits_for_client = request.transport is not None and request.transport.get_write_buffer_size() > 0
         if waits_for_client and place.keeps_others_waiting:
             patience -= LOOK_SECONDS
-    log.warning("a large aggregate for %s is cut off, because it is fetched slowly and others wait", request.remote)
+    log.warning("a large answer for %s is cut off, because it is fetched slowly and others wait", request.remote)
     if (connection := find_connection(request)) is not None:
         connection.drop()
+
+
+def _split_names(names: pa.Table) -> Iterator[pa.Table]:
+    return split_groups(names) if names else iter([names])
 
 
 async def _fetch_in_threads(tables: Iterator[pa.Table]) -> AsyncIterator[pa.Table]:

@@ -16,7 +16,8 @@ from etcdmeta.node import Selection
 from etcdmeta.node.asking.reading import WantedRows
 from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
 from etcdmeta.node.data.series_keys import find_tag
-from etcdmeta.reference.aggregates import FUNCTIONS, Aggregation
+from etcdmeta.reference.aggregates import FUNCTIONS, MAX_GROUPING_TAGS, Aggregation
+from etcdmeta.reference.edge_values import EDGES
 
 _Choice = TypeVar("_Choice", bound=str)
 
@@ -24,6 +25,7 @@ _TAG_PREFIX = "tag."
 _OF_SELECTION = ("measurement", "series", "field")
 _OF_READ = ("db", "rp", "start", "end", "consistent", "format", *_OF_SELECTION)
 _OF_AGGREGATION = ("every", "by", "function", "timeout")
+_OF_LIST = (*_OF_READ, "timeout")
 _OF_DELETION = ("q", "db", "rp", "params", "min_copies", "dry_run")
 _OF_INFLUXDB_ANSWERS = ("pretty", "chunked", "chunk_size", "epoch", "precision")
 _OF_PRESENTATION = (*_OF_INFLUXDB_ANSWERS, "time_precision", "time_format", "time_zone", "query_id")
@@ -73,15 +75,38 @@ def wants_arrow(request: web.Request, default_format: str) -> bool:
 
 
 def get_aggregation(request: web.Request) -> Aggregation:
-    for name in _find_unknown(request, (*_OF_READ, *_OF_AGGREGATION)):
-        raise _unknown(request, name)
+    _refuse_unknown(request, (*_OF_READ, *_OF_AGGREGATION))
     if _get_one(request, "field") is None:
         raise InvalidInput("field is required", remedy="add &field=NAME")
-    by = _get_one(request, "by")
-    if by == "":
-        raise _invalid("by", by, "it is the name of a tag", "for example by=host; leave it out to join all series")
-    functions = tuple(_choose("function", name, FUNCTIONS) for name in request.query.getall("function", FUNCTIONS))
-    return Aggregation(every=_get_duration(request, "every"), by=by, functions=functions)
+    names = request.query.getall("function", FUNCTIONS)
+    functions = tuple(_choose("function", name, FUNCTIONS + EDGES) for name in names)
+    return Aggregation(every=_get_duration(request, "every"), by=_get_grouping_tags(request), functions=functions)
+
+
+def _get_grouping_tags(request: web.Request) -> str | tuple[str, ...] | None:
+    names: list[str] = request.query.getall("by", [])
+    if "" in names:
+        raise _invalid("by", "", "it is the name of a tag", "for example by=host; leave it out to join all series")
+    if len(names) <= 1:
+        return request.query.get("by")
+    if len(names) > MAX_GROUPING_TAGS:
+        raise _invalid("by", names, f"a request groups by at most {MAX_GROUPING_TAGS} tags", "leave out some of them")
+    for name in names:
+        if "\0" in name:  # Arrow's C interface would cut the name off there.
+            raise _invalid("by", name, "the name of a column cannot have the character NUL", "group by this tag alone")
+    return tuple(names)
+
+
+def check_list_parameters(request: web.Request) -> None:
+    _refuse_unknown(request, _OF_LIST)
+
+
+def get_listed_tag(request: web.Request) -> str:
+    tag = _get_one(request, "tag")
+    if not tag:
+        raise InvalidInput("tag is required", remedy="add &tag=NAME; /tags lists the names")
+    _refuse_unknown(request, (*_OF_LIST, "tag"))
+    return tag
 
 
 def get_timeout(request: web.Request) -> float:
@@ -181,6 +206,11 @@ def _is_meant_as_tag(request: web.Request, name: str, keys: pa.StringArray) -> b
     if name in _OF_PRESENTATION:  # Points may have a tag such as epoch, so only its value tells the two apart.
         return not set(request.query.getall(name)).isdisjoint(values.unique().to_pylist())
     return len(values) > 0
+
+
+def _refuse_unknown(request: web.Request, known: Collection[str]) -> None:
+    for name in _find_unknown(request, known):
+        raise _unknown(request, name)
 
 
 def _find_unknown(request: web.Request, known: Collection[str]) -> list[str]:

@@ -11,10 +11,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from etcdmeta.node.data.batches import int64
+from etcdmeta.node.data.series_keys import is_text
 
 _PART_BYTES = 2_000_000
-_BYTES_WITHOUT_TAG = 40
+_BYTES_WITHOUT_TEXTS = 40
 """About those of a group, with its time and four numbers."""
+_OFFSET_BYTES = 4
+"""Each text takes them, even if it is null."""
 _MAX_UNMERGED_BYTES = 8_000_000
 _MAX_UNSORTED_BYTES = 5_000_000
 """So few groups are sorted only at the end, which takes a third of the time."""
@@ -86,7 +89,7 @@ class SortedGroups:
         if groups.nbytes <= 2 * _PART_BYTES:
             self._parts.append(groups)
             return
-        for start, end in find_parts(_measure_tags(groups)):
+        for start, end in _find_parts(groups):
             self._parts.append(groups.take(pa.arange(start, end)))
 
     def _count_until(self, groups: pa.Table, key: list[tuple[bool, object]]) -> int:
@@ -99,20 +102,31 @@ class SortedGroups:
 
 
 def split_groups(groups: pa.Table) -> Iterator[pa.Table]:
-    """Yields small slices."""
+    """Yields slices that are small, even when their dictionaries are decoded."""
     for offset in range(0, len(groups), _MEASURED_ROWS):
         measured = groups.slice(offset, _MEASURED_ROWS)
-        for start, end in find_parts(_measure_tags(measured)):
+        for start, end in _find_parts(measured):
             yield measured[start:end]
 
 
-def _measure_tags(groups: pa.Table) -> pa.Array | pa.ChunkedArray:
-    return pc.binary_length(groups["tag"]) if "tag" in groups.column_names else pa.nulls(len(groups), pa.int32())
+def _measure_texts(texts: pa.Array) -> pa.Array:
+    if pa.types.is_dictionary(texts.type):
+        lengths = pc.binary_length(texts.dictionary).take(texts.indices)
+    else:
+        lengths = pc.binary_length(texts)
+    return pc.add(pc.coalesce(lengths, int64(0)), int64(_OFFSET_BYTES))
 
 
-def find_parts(tag_lengths: pa.Array | pa.ChunkedArray) -> Iterator[tuple[int, int]]:
-    """Yields the start and the end of each part, for groups whose tags have these lengths. A group of any size fits."""
-    sizes = pc.add(tag_lengths.fill_null(pa.scalar(0, pa.int32())), int64(_BYTES_WITHOUT_TAG))
+def _find_parts(groups: pa.Table) -> Iterator[tuple[int, int]]:
+    """Yields the start and the end of each part. A group of any size fits."""
+    text_columns = [column for column in groups.columns if is_text(column.type)]
+    max_group_bytes = _BYTES_WITHOUT_TEXTS + sum(column.get_total_buffer_size() for column in text_columns)
+    if len(groups) * max_group_bytes <= _PART_BYTES:  # So few groups need not be measured.
+        yield 0, len(groups)
+        return
+    sizes = pa.repeat(int64(_BYTES_WITHOUT_TEXTS), len(groups))
+    for column in text_columns:
+        sizes = pc.add(sizes, pa.chunked_array(map(_measure_texts, column.chunks)))
     totals = pc.cumulative_sum(sizes)
     start = 0
     while start < len(totals):

@@ -1,4 +1,4 @@
-"""Selections and aggregates over HTTP, on one node with Parquet files and one with SQLite."""
+"""Selections, aggregates and lists over HTTP, on one node with Parquet files and one with SQLite."""
 
 import json
 import subprocess
@@ -6,6 +6,7 @@ import sys
 from collections import defaultdict
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection, IncompleteRead
+from itertools import pairwise
 from queue import SimpleQueue
 from threading import Event
 from types import SimpleNamespace
@@ -19,7 +20,7 @@ from hypothesis import strategies as st
 
 from etcdmeta.model.times import MIN_TIME
 from etcdmeta.node import Row
-from etcdmeta.node.data.batches import from_rows
+from etcdmeta.node.data.batches import from_rows, replace_column
 from etcdmeta.node.storage.answer_memory import NoRoom, report_memory
 from etcdmeta.node.storage.query_calls import MAX_RUNNING_QUERIES
 from etcdmeta.reference.aggregates import Aggregation
@@ -41,11 +42,21 @@ cpu load=4u 2
 cpu,host=x'\ OR\ 1\=1\,\ .* idle\ time=5 2
 cpu2,host=a load=6 2
 loss,epoch=7,host=c value=1 2
+disk\ io,dev=sda,dev\,bus=x\,1,host=d busy=T,bytes=18446744073709551615u,state="\"a\" \\ é" 3
 """
 
 POINTS = st.tuples(
     st.integers(-20, 20) | st.just(MIN_TIME), st.sampled_from(["a", "é", "\uffff", None]), st.integers(-9, 9)
 )
+
+
+def aggregate_in_small_parts(aggregation, shards):
+    limits = {"_PART_BYTES": 50, "_MAX_UNMERGED_BYTES": 100, "_MAX_UNSORTED_BYTES": 50}
+    with (
+        patch.multiple("etcdmeta.reference.sorted_groups", **limits),
+        patch("etcdmeta.reference.aggregates._GROUPED_ROWS", 3),
+    ):
+        return aggregation.combine(pa.concat_tables(map(aggregation.summarize, shards)))
 
 
 @given(st.lists(st.lists(st.lists(POINTS, max_size=4), max_size=3), min_size=1, max_size=3))
@@ -60,13 +71,54 @@ def test_result_does_not_depend_on_shards_and_batches(shards):
             groups[max(MIN_TIME, time // 10 * 10), host].append(value)
         return from_rows([Row(time, series(host), "f", 1, f"{value}i") for time, host, value in points])
 
-    limits = {"_PART_BYTES": 50, "_MAX_UNMERGED_BYTES": 100, "_MAX_UNSORTED_BYTES": 50}
-    with patch.multiple("etcdmeta.reference.sorted_groups", **limits):
-        answers = pa.concat_tables(aggregation.summarize(map(make_batch, shard)) for shard in shards)
-        result = aggregation.combine(answers)
+    result = aggregate_in_small_parts(aggregation, [map(make_batch, shard) for shard in shards])
     ordered = sorted(groups.items(), key=lambda item: [(part is None, part) for part in item[0]])
     expected = [(*key, len(v), sum(v), min(v), max(v), sum(v) / len(v)) for key, v in ordered]
     assert [tuple(row.values()) for row in result.to_pylist()] == expected
+
+
+NUMBERS = [f"{-(2**53) - 1}i", f"{-(2**53)}i", "-1.5", "9", "9.0", "10i", f"{2**64 - 2}u", f"0{2**64 - 1}u", "1e20"]
+STRINGS = ['""', r'"\""', '"10"', '"9"', '"a"', '"a b"', '"é"']
+TIE_ORDER = {"first": ["untyped", "t", "F", *NUMBERS, *STRINGS], "last": ["untyped", "F", "t", *NUMBERS, *STRINGS]}
+"""Each value wins over those before it."""
+TAGS = {"m": (None, None), "m,a=1": ("1", None), "m,a=1,b=2": ("1", "2"), r"m,b=\,": (None, ",")}
+MIXED_POINTS = st.tuples(st.integers(-2, 1), st.sampled_from(list(TAGS)), st.sampled_from(TIE_ORDER["last"]))
+
+
+@pytest.mark.parametrize("edge", TIE_ORDER)
+def test_ties_are_decided_by_the_values(edge):
+    for loser, winner in pairwise(TIE_ORDER[edge]):
+        for values in ([loser, winner], [winner, loser]):
+            summary = Aggregation(functions=(edge,)).summarize([pa.record_batch({"time": [1, 1], "value": values})])
+            assert summary[edge].to_pylist() == [winner]
+
+
+@given(st.lists(st.lists(st.lists(MIXED_POINTS, max_size=8), max_size=3), min_size=1, max_size=3), st.booleans())
+def test_first_and_last_do_not_depend_on_shards_and_batches(shards, is_grouped):
+    grouping = {"every": 2, "by": ("a", "b")} if is_grouped else {}
+    aggregation, groups = Aggregation(functions=("first", "last"), **grouping), defaultdict(list)
+
+    def make_batch(points):
+        for time, series, value in points:
+            groups[(time // 2 * 2, *TAGS[series]) if is_grouped else ()].append((value, time))
+        rows = from_rows([Row(time, series, "f", 1, value) for time, series, value in points])
+        return replace_column(rows, "value", rows["value"].dictionary_encode()) if len(points) % 2 else rows
+
+    def find_edges(points):
+        first = max(points, key=lambda point: (-point[1], TIE_ORDER["first"].index(point[0])))
+        last = max(points, key=lambda point: (point[1], TIE_ORDER["last"].index(point[0])))
+        return (*first, *last)
+
+    result = aggregate_in_small_parts(aggregation, [map(make_batch, shard) for shard in shards])
+    keys = sorted(groups, key=lambda key: [(part is None, part) for part in key])
+    assert [tuple(row.values()) for row in result.to_pylist()] == [key + find_edges(groups[key]) for key in keys]
+
+
+@pytest.mark.parametrize("other", ['"up"', "true"])
+def test_values_of_other_fields_in_a_dictionary_do_not_matter(other):
+    values = pa.DictionaryArray.from_arrays([0, 0], ["2i", other])
+    summary = Aggregation().summarize([pa.record_batch({"time": [1, 2], "value": values})])
+    assert summary["sum"].to_pylist() == [4]
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +130,7 @@ def nodes(etcd_cluster, tmp_path_factory):
         for database, replicas in (("both", 2), ("split", 1)):
             site.store.create_database(database, replicas=replicas)
             for line in LINES.strip().splitlines():
-                response, _ = site.nodes[0].request("POST", f"/write?db={database}&precision=m", line)
+                response, _ = site.nodes[0].request("POST", f"/write?db={database}&precision=m", line.encode())
                 assert response.status == 204
         site.store.create_database("one", replicas=1, shards_per_group=1)
         assert site.nodes[0].request("POST", "/write?db=one", "cpu,host=a load=1 1")[0].status == 204
@@ -120,7 +172,17 @@ def test_read_takes_a_selection(nodes, parameters, fields):
         ("field=load&by=region&function=mean", [{"tag": "west", "mean": 2}, {"tag": None, "mean": 4}]),
         ("field=idle+time&by=host&function=max", [{"tag": ODD, "max": 5}]),
         ("field=note&function=count", [{"count": 1}]),
+        (
+            "field=load&by=region&by=host&tag.host=a&function=sum",
+            [{"tag.region": "west", "tag.host": "a", "sum": 4}, {"tag.region": None, "tag.host": "a", "sum": 6}],
+        ),
+        ("field=note&by=host&by=host&function=count", [{"tag.host": "a", "count": 1}]),
+        ("field=note&by=time&by=.[&function=count", [{"tag.time": None, "tag..[": None, "count": 1}]),
+        ("field=busy&by=dev,bus&function=count", [{"tag": "x,1", "count": 1}]),
+        ("field=busy&by=epoch,region&function=count", [{"tag": None, "count": 1}]),  # Only other series have these.
         ("field=unknown", []),
+        ("field=unknown&function=first&function=last", []),
+        ("field=load&start=now-1h&function=last", []),
         ("field=load&start=now-1h&every=1m", []),
     ],
 )
@@ -129,6 +191,161 @@ def test_aggregate(nodes, parameters, expected):
     assert (status, json.loads(text)) == (200, expected)
     _, stream = nodes[0].request("GET", f"/aggregate?db=split&format=arrow&{parameters}")
     assert pa.ipc.open_stream(stream).read_all().to_pylist() == expected
+
+
+@pytest.mark.parametrize(
+    ("parameters", "value", "text", "minute"),
+    [
+        ("field=load", 6.0, "6", 2),
+        ("field=load&measurement=cpu", 4, "4u", 2),
+        ("field=load&tag.region=west", 3.0, "3", 2),  # It has overwritten a greater value.
+        (f"field=load&end={2 * MINUTE}", 2, "2i", 1),
+        ("field=bytes", 2**64 - 1, "18446744073709551615u", 3),
+        ("field=busy", True, "T", 3),
+        ("field=state", '"a" \\ é', r'"\"a\" \\ é"', 3),
+    ],
+)
+def test_last_value_keeps_its_type(nodes, parameters, value, text, minute):
+    (row,) = json.loads(get_everywhere(nodes, f"/aggregate?function=last&{parameters}")[1])
+    assert (row, type(row["last"])) == ({"last": value, "last_time": minute * MINUTE}, type(value))
+    _, stream = nodes[0].request("GET", f"/aggregate?db=split&format=arrow&function=last&{parameters}")
+    assert pa.ipc.open_stream(stream).read_all().to_pylist() == [row | {"last": text}]
+
+
+def test_first_value_beside_other_functions(nodes):
+    _, text = get_everywhere(nodes, "/aggregate?field=load&function=first&function=mean")
+    assert json.loads(text) == [{"first": 2, "first_time": MINUTE, "mean": 3.2}]
+
+
+class History:
+    """A new database with groups of a day. Each node answers from its own storage."""
+
+    def __init__(self, nodes, database):
+        self._nodes, self._database = nodes, database
+        nodes[0].store.create_database(database, replicas=2, group_duration="1d")
+
+    def write(self, host, values_by_hour):
+        lines = "\n".join(f"m,host={host} v={value} {hour}" for hour, value in values_by_hour.items())
+        self._post("/write?precision=h", lines)
+
+    def delete(self, condition):
+        self._post(f"/query?{urlencode({'q': f'DELETE WHERE {condition}'})}", "")
+
+    def _post(self, path, body):
+        response, text = self._nodes[0].request("POST", f"{path}&db={self._database}&min_copies=2", body)
+        assert response.status in (200, 204), text
+
+    def get(self, path):
+        (body,) = {node.request("GET", f"{path}&db={self._database}")[1] for node in self._nodes}
+        return json.loads(body)
+
+    def find_edges(self, host):
+        path = f"/aggregate?field=v&tag.host={host}"
+        both = self.get(f"{path}&function=first&function=last")
+        alone = zip(self.get(f"{path}&function=first"), self.get(f"{path}&function=last"), strict=True)
+        assert [first | last for first, last in alone] == both
+        return [row[edge] for row in both for edge in ("first", "last")]
+
+
+def test_first_and_last_values_in_other_groups_and_after_deletions(nodes):
+    history = History(nodes, "days")
+    history.write("steady", {1: 0, 100: 0})
+    history.write("brief", {25: 4, 26: 3, 50: 2, 75: 1})
+    assert history.find_edges("brief") == [4, 1]
+    history.delete("host = 'brief' AND time >= '1970-01-04' AND time < '1970-01-05'")
+    history.delete("host = 'brief' AND time <= 25h")
+    assert history.find_edges("brief") == [3, 2]
+    assert history.get("/tag-values?tag=host") == ["brief", "steady"]
+    history.delete("host = 'brief'")
+    assert history.find_edges("brief") == []
+    assert history.get("/tag-values?tag=host") == ["steady"]
+
+
+def test_last_value_does_not_ask_the_older_groups(nodes, answered):
+    history = History(nodes, "weeks")
+    history.write("a", {24 * day + 1: day for day in range(8)})
+    assert history.get("/aggregate?field=v&function=last")[0]["last"] == 7
+    assert min(query.start for query, _ in answered) > 0
+
+
+def test_last_value_behind_a_truncation(nodes):
+    history, store = History(nodes, "truncated"), nodes[0].store
+    history.write("a", {1: 1, 20: 9})
+    history.write("late", {21: 7})
+    store.truncate_shard_groups(5 * 60 * MINUTE, database="truncated")
+    store.read_consistent()
+    history.write("a", {10: 2})
+    assert len(list(store.read_consistent().policy("truncated").groups())) == 2
+    assert history.find_edges("a") == [1, 9]
+    history.write("a", {20: 3})
+    history.write("late", {6: 8})
+    assert (history.find_edges("a"), history.find_edges("late")) == ([1, 3], [8, 7])
+    assert "late" in history.get("/tag-values?tag=host&start=1970-01-01T21:00:00Z")
+
+
+@pytest.fixture
+def answered(nodes, monkeypatch):
+    """Each query that a storage gets, with its answer."""
+    calls = []
+    for node in nodes:
+
+        def answer(query, answer_query=node.storage.answer_query):
+            summary = answer_query(query)
+            calls.append((query, summary))
+            return summary
+
+        monkeypatch.setattr(node.storage, "answer_query", answer)
+    return calls
+
+
+@pytest.mark.parametrize(
+    ("parameters", "encoded", "columns"),
+    [
+        (
+            "",
+            b'{"every":null,"by":null,"functions":["count","sum","min","max","mean"]}',
+            {"count": "int64", "sum": "double", "min": "double", "max": "double"},
+        ),
+        (
+            "every=1s&by=host&function=max&function=mean&function=max",
+            b'{"every":1000000000,"by":"host","functions":["max","mean","max"]}',
+            {"time": "int64", "tag": "string", "count": "int64", "sum": "double", "max": "double"},
+        ),
+    ],
+)
+def test_requests_of_release_0_4_keep_their_form_between_nodes(nodes, answered, parameters, encoded, columns):
+    get_everywhere(nodes, f"/aggregate?field=load&{parameters}")
+    assert {(query.request, summary.schema) for query, summary in answered} == {(encoded, pa.schema(columns))}
+
+
+@pytest.mark.parametrize(
+    ("path", "names"),
+    [
+        ("/measurements?", ["cpu", "cpu2", "disk io", "loss"]),
+        ("/measurements?tag.host=a&consistent=false&timeout=1m&rp=autogen", ["cpu", "cpu2"]),
+        ("/measurements?start=now-1h", []),
+        ("/tags?", ["dev", "dev,bus", "epoch", "host", "region"]),
+        ("/tags?field=idle+time", ["host"]),
+        ("/tags?series=cpu", []),
+        ("/tag-values?tag=host&measurement=cpu", ["a", "b", ODD]),
+        ("/tag-values?tag=host&tag.region=west", ["a"]),
+        ("/tag-values?tag=dev,bus", ["x,1"]),
+        ("/tag-values?tag=unknown", []),
+        ("/fields?measurement=cpu", ["idle time", "load", "note"]),
+        ("/fields?tag.host=b", ["load"]),
+    ],
+)
+def test_list(nodes, path, names):
+    status, text = get_everywhere(nodes, path)
+    assert (status, json.loads(text)) == (200, names)
+    _, stream = nodes[0].request("GET", f"{path}&db=split&format=arrow")
+    assert pa.ipc.open_stream(stream).read_all() == pa.table({"name": pa.array(names, pa.string())})
+
+
+@pytest.mark.parametrize("path", ["/measurements?", "/tags?", "/tag-values?tag=host", "/fields?"])
+def test_list_needs_a_database_and_get(nodes, path):
+    requests = [("GET", path), ("GET", f"{path}&db=unknown"), ("POST", f"{path}&db=both")]
+    assert [nodes[0].request(*request)[0].status for request in requests] == [400, 404, 405]
 
 
 LOOKALIKES = ("tags", "tag", "tag[host]", "Series", "feild", "_measurement", "where", "q", "host", "stop", "region")
@@ -151,6 +368,19 @@ LOOKALIKES = ("tags", "tag", "tag[host]", "Series", "feild", "_measurement", "wh
         ("/aggregate?field=load&every=0s", "longer than 0"),
         ("/aggregate?field=load&function=median", "one of count"),
         ("/aggregate?field=note", "is not a number"),
+        ("/aggregate?field=note&function=last&function=max", "is not a number"),
+        ("/aggregate?field=load&by=host,region", "write by=host&by=region"),
+        ("/aggregate?field=load&by=host&by=rack,+region", "write by=rack&by=region"),
+        ("/aggregate?field=load&by=host&by=", "the name of a tag"),
+        ("/aggregate?field=load&by=host&by=a%00", "the character NUL"),
+        pytest.param("/aggregate?field=load" + 33 * "&by=a", "at most 32 tags", id="many tags"),
+        ("/measurements?host=a", "no parameter 'host'"),
+        ("/tags?tag=host", "no parameter 'tag'"),
+        ("/fields?format=csv", "json, arrow"),
+        ("/tag-values?key=host", "tag is required"),
+        ("/tag-values?tag=host&limit=1", "no parameter 'limit'"),
+        ("/tag-values?tag=host&tag=region", "takes one tag"),
+        ("/tag-values?tag=host,region", "each of tag=host and tag=region"),
     ],
 )
 def test_refusal(nodes, path, problem):
@@ -175,29 +405,39 @@ def test_query_ends_when_its_client_leaves(nodes, monkeypatch):
 
 
 PEAK_PROGRAM = """
+import json
 import pyarrow as pa
+from etcdmeta.errors import InvalidQuery
 from etcdmeta.reference.aggregates import Aggregation
 
-def count_groups(aggregation, key, batches):
-    series = pa.DictionaryArray.from_arrays(pa.repeat(pa.scalar(0, pa.int32()), 20_000), [key])
+def count_groups(aggregation, key, batches, value="1"):
+    zeros = pa.repeat(pa.scalar(0, pa.int32()), 20_000)
+    series, values = (pa.DictionaryArray.from_arrays(zeros, [text]) for text in (key, value))
     times = (pa.arange(20_000 * number, 20_000 * (number + 1)) for number in range(batches))
-    rows = (pa.record_batch({"time": each, "series": series, "value": pa.repeat("1", 20_000)}) for each in times)
-    groups = sum(map(len, aggregation.combine_in_parts(aggregation.summarize(rows))))
-    print(groups, pa.default_memory_pool().max_memory())
+    rows = (pa.record_batch({"time": each, "series": series, "value": values}) for each in times)
+    try:
+        groups = sum(map(len, aggregation.combine_in_parts(aggregation.summarize(rows))))
+    except InvalidQuery:
+        groups = None
+    print(json.dumps([groups, pa.default_memory_pool().max_memory()]))
 
-count_groups(Aggregation(by="host"), "m,host=" + "x" * 8000, 1)
+LONG, EDGES = "x" * 8000, ("first", "last")
+count_groups(Aggregation(by="host"), f"m,host={LONG}", 1)
+count_groups(Aggregation(by=("a", "b"), functions=EDGES), f"m,a={LONG},b={LONG}", 1, f'"{LONG}"')
 count_groups(Aggregation(every=1), "m", 100)
+count_groups(Aggregation(every=8, by=("a", "b"), functions=EDGES), f"m,a={LONG},b={LONG}", 1, f'"{LONG}"')
+count_groups(Aggregation(every=1, functions=EDGES), "m", 1, f'"{LONG}"')
 """
 
 
 @pytest.mark.long
 def test_memory_follows_the_answer():
-    """It has a process of its own, because Arrow cannot reset its peak."""
+    """It has a process of its own, because Arrow cannot reset its peak. The large answers have 80 MB, the last 320."""
     output = subprocess.run([sys.executable, "-c", PEAK_PROGRAM], capture_output=True, check=True).stdout
-    long_tag, peak_of_long_tag, intervals, peak_of_intervals = map(int, output.split())
-    assert (long_tag, intervals) == (1, 2_000_000)
-    assert peak_of_long_tag < 5_000_000
-    assert peak_of_intervals < 2.5 * 40 * intervals
+    groups, peaks = zip(*map(json.loads, output.splitlines()), strict=True)
+    assert groups == (1, 1, 2_000_000, 2500, None)
+    assert max(peaks[:2]) < 5_000_000
+    assert max(peaks) < 2.5 * 80_000_000
 
 
 @pytest.fixture

@@ -1,0 +1,94 @@
+"""`Questions`: asks the cluster for the aggregates and the lists of names that the front returns."""
+
+import asyncio
+import copy
+from collections.abc import Iterable
+from urllib.parse import urlencode
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from etcdmeta.errors import InvalidInput, QueriesUnsupported
+from etcdmeta.node import DatabaseNode
+from etcdmeta.node.asking.reading import WantedRows
+from etcdmeta.reference.aggregates import Aggregation
+from etcdmeta.reference.edge_values import EDGES, Edge
+
+_MIN_TIMEOUT_SECONDS = 0.001
+_UPGRADE_REMEDY = "upgrade the nodes of release 0.4.0 or earlier, which know neither first, last nor a repeated by"
+
+
+class Questions:
+    """The questions of one request. They are about the same rows, and share ``timeout`` seconds."""
+
+    def __init__(self, node: DatabaseNode, wanted: WantedRows, timeout: float) -> None:
+        self._node = node
+        self._wanted = wanted
+        self._now = asyncio.get_running_loop().time
+        self._deadline = self._now() + timeout
+
+    async def list_names(self, only: str) -> pa.Table:
+        """See `DatabaseNode.list_series`."""
+        return await self._node.list_series_async(only=only, timeout=self._seconds_left(), **self._wanted._asdict())
+
+    async def list_tag_values(self, tag: str) -> pa.Table:
+        if await self._find_comma_list([tag]):
+            choices = " and ".join(urlencode({"tag": part}) for part in _split_at_commas(tag))
+            raise _refuse_comma_list("tag", tag, f"send a request for each of {choices}")
+        return await self.list_names(f"tag.{tag}")
+
+    async def collect_summaries(self, aggregation: Aggregation) -> pa.Table:
+        """Returns the argument for `Aggregation.combine`."""
+        if tag := await self._find_comma_list(aggregation.tags):
+            repeated = urlencode({"by": _split_at_commas(tag)}, doseq=True)
+            raise _refuse_comma_list("by", tag, f"to group by several tags, write {repeated}")
+        if not aggregation.edges:
+            return await self._query(aggregation, find=None)
+        # A shard may answer both searches. Unlike a count, a first or last value does not change by that.
+        return pa.concat_tables([await self._query(aggregation, find=edge) for edge in aggregation.edges])
+
+    async def _query(self, aggregation: Aggregation, find: Edge | None) -> pa.Table:
+        try:
+            return await self._node.query_async(
+                request=aggregation.encode(), find=find, timeout=self._seconds_left(), **self._wanted._asdict()
+            )
+        except QueriesUnsupported as error:
+            needs_new_owners = isinstance(aggregation.by, tuple) or any(edge in aggregation.functions for edge in EDGES)
+            if needs_new_owners:
+                raise _advise_upgrade(error) from error
+            raise
+
+    async def _find_comma_list(self, tags: Iterable[str]) -> str | None:
+        """One of the names that is meant as several. A tag can have a comma in its name, so the series decide."""
+        suspects = [tag for tag in tags if "," in tag]
+        if not suspects:
+            return None
+        existing = (await self.list_names("tags"))["name"]
+        for tag in suspects:
+            if not _has_any(existing, [tag]) and _has_any(existing, _split_at_commas(tag)):
+                return tag
+        return None
+
+    def _seconds_left(self) -> float:
+        """It is rounded, because an error quotes it."""
+        return max(round(self._deadline - self._now(), 3), _MIN_TIMEOUT_SECONDS)
+
+
+def _has_any(names: pa.ChunkedArray, wanted: list[str]) -> bool:
+    return bool(pc.any(pc.is_in(names, value_set=pa.array(wanted, pa.string()))).as_py())
+
+
+def _split_at_commas(tag: str) -> list[str]:
+    return [part.strip() for part in tag.split(",") if part.strip()]
+
+
+def _refuse_comma_list(parameter: str, tag: str, remedy: str) -> InvalidInput:
+    rule = f"{parameter} is the name of one tag, not a list with commas"
+    return InvalidInput(f"no selected series has a tag {tag!r}", value=tag, rule=rule, remedy=remedy)
+
+
+def _advise_upgrade(error: QueriesUnsupported) -> QueriesUnsupported:
+    """An older owner takes the request for that of another program, so its own remedy misleads."""
+    advice = copy.copy(error)
+    advice.remedy = _UPGRADE_REMEDY if error.remedy is None else f"{_UPGRADE_REMEDY}; otherwise {error.remedy}"
+    return advice
