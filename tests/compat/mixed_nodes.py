@@ -125,6 +125,37 @@ class MixedNodes:
             assert json.loads(answer.text) == [{"count": len(values), "sum": sum(values)}]
         return answer.status
 
+    def check_lists(self, node):
+        """``node`` runs today's code."""
+        for path, parameters, names in (
+            ("/measurements", {"field": "count"}, ["plain", r'quotes"and\slash', "température", "with space,comma"]),
+            ("/tags", {"measurement": "température"}, ["città", "国"]),
+            ("/tag-values", {"tag": "k e=y"}, sorted(f"v,a l={number}" for number in range(37))),
+            ("/fields", {"tag.host": "h1"}, ["a b,c=", "count", "größe", "note"]),
+        ):
+            assert json.loads(self._get(node, path, parameters).text) == names
+
+    def check_grouped_aggregates(self):
+        """Each version combines the summaries of the other, to the same bytes."""
+        parameters = {"field": "count", "every": "1u", "by": "host"}
+        first, second = (self._get(node, "/aggregate", parameters) for node in self._nodes)
+        assert (first.status, first.text) == (200, second.text)
+
+    def check_new_aggregates(self, node, status):
+        """Asks today's code for those that release 0.4.0 does not know."""
+        times = [time for time, line in self._lines.items() if ",count=" in line]
+        for parameters, row in (
+            ({"function": "first"}, {"first": min(times), "first_time": min(times)}),
+            ({"function": "last"}, {"last": max(times), "last_time": max(times)}),
+            ({"function": "count", "by": ["x", "y"]}, {"tag.x": None, "tag.y": None, "count": len(times)}),
+        ):
+            answer = self._get(node, "/aggregate", {"field": "count"} | parameters)
+            assert answer.status == status, answer
+            if answer.is_success:
+                assert json.loads(answer.text) == [row]
+            else:
+                assert "upgrade the nodes of release 0.4.0" in answer.text
+
     def _get(self, node, path, parameters):
         return ask_node(node.host, f"{path}?db={self._database}&{urlencode(parameters, doseq=True)}", timeout=SECONDS)
 

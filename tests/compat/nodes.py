@@ -50,8 +50,11 @@ def test_nodes_with_parquet_and_deletions_side_by_side(release, old, new):
         steps.start_both()
         steps.write_and_read_through_both()
         steps.select_and_aggregate(status=200)
+        steps.cluster.check_grouped_aggregates()
+        steps.cluster.check_new_aggregates(steps.newer, status=501)  # Only the release has one of the shards.
         steps.delete_through_both()
         steps.copy_both_ways()
+        steps.cluster.check_new_aggregates(steps.newer, status=200)
         steps.exchange_versions()
         steps.restore_each_others_backups()
         steps.compare_sizes()
@@ -104,9 +107,10 @@ class Steps:
         assert min(map(len, self.cluster.read_files().values())) > 5000, "more than one page of the release"
 
     def select_and_aggregate(self, status):
-        """The release knows neither request. That must not count as a fault of its copies."""
+        """The release may not know these requests. That must not count as a fault of its copies."""
         before = self.cluster.shards()
         self.cluster.check_selections(self.newer)
+        self.cluster.check_lists(self.newer)
         assert self.cluster.aggregate(self.newer) == status
         assert [shard.owners for shard in self.cluster.shards()] == [shard.owners for shard in before]
 

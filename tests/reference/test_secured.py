@@ -18,6 +18,12 @@ from tests.reference.guide import PASSWORDS, SECONDS, ask, find_block, install_s
 from tests.store.worlds import wait_until
 
 WRITE, READ, QUERY = "/write?db=weather", "/read?db=weather", "/query?db=weather"
+LISTS = {
+    "/measurements?db=weather": ["air"],
+    "/tags?db=weather": ["city"],
+    "/tag-values?db=weather&tag=city": ["Oslo", "Rome"],
+    "/fields?db=weather": ["temperature"],
+}
 OLD_POINT = "air v=1i 1"
 
 
@@ -86,6 +92,12 @@ def test_three_nodes_take_writes_through_a_drain_and_show_their_page(install, tm
         mean = ask(first.as_client(), node.host, "/aggregate?db=weather&field=temperature&function=mean")
         assert json.loads(mean.text) == [{"mean": 9.0}]
         assert ask(first.as_client(), node.host, f"{READ}&measurement=air") == Answer(200, points)
+        latest = ask(
+            first.as_client(), node.host, "/aggregate?db=weather&field=temperature&function=last&tag.city=Oslo"
+        )
+        assert json.loads(latest.text)[0]["last"] == 3.5
+        for path, names in LISTS.items():
+            assert json.loads(ask(first.as_client(), node.host, f"{path}&measurement=air").text) == names
 
     browser = site.client()
     for machine in site.machines:
@@ -114,6 +126,7 @@ def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
     requests = [(f"/shard/{name}?ticket={ticket}", None) for name in ("read", "export")]
     requests += [(f"/shard/read-selected?ticket={ticket}", "{}")]
     requests += [(f"/shard/answer-query?ticket={ticket}", '{"request": "e30=", "timeout": 60}')]
+    requests += [(f"/shard/list-series?ticket={ticket}", '{"request": "", "timeout": 60}')]
     requests += [(f"/shard/write?ticket={ticket}", rows)]
 
     def try_all(client):
@@ -122,11 +135,11 @@ def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
         return [answer.status for answer in answers]
 
     foreign = write(tmp_path / "foreign", Authority().client(peer.name, "127.0.0.1"), None)
-    assert try_all(site.client()) == [None] * 5
-    assert try_all(site.client(foreign.cert, foreign.key)) == [None] * 5
-    assert [ask_node(target.node.host, *request, timeout=SECONDS).status for request in requests] == [None] * 5
+    assert try_all(site.client()) == [None] * 6
+    assert try_all(site.client(foreign.cert, foreign.key)) == [None] * 6
+    assert [ask_node(target.node.host, *request, timeout=SECONDS).status for request in requests] == [None] * 6
     for name in ("reader.app.example", "alice.ops.example", "db-2.db.example.org", "*", "*.0.0.1", "127.0.0.*"):
-        assert try_all(site.issue(name)) == [403] * 5, name
+        assert try_all(site.issue(name)) == [403] * 6, name
 
     operator = site.issue("alice.ops.example")
     assert "--allow-join" in ask(operator, target.node.host, *requests[0]).text
@@ -138,8 +151,8 @@ def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
     assert read_shard_file(file) == {OLD_POINT}
 
     # The same requests work for a node. Without the rule, only the address in a certificate makes it a node's.
-    assert try_all(site.issue("db-9.db.example")) == ([200, 200, 200, 200, 204] if allow_join else [403] * 5)
-    assert try_all(peer.as_client()) == [200, 200, 200, 200, 204]
+    assert try_all(site.issue("db-9.db.example")) == ([200, 200, 200, 200, 200, 204] if allow_join else [403] * 6)
+    assert try_all(peer.as_client()) == [200, 200, 200, 200, 200, 204]
     assert read_shard_file(file) == {OLD_POINT, "forged v=1i 2"}
 
 
@@ -160,6 +173,9 @@ def test_rights_of_clients(install):
     assert try_both("reader.app.example", limited) == (200, 403)
     assert try_both("alice.ops.example", limited) == (200, 204)
     assert try_both("db-9.db.example", limited) == (200, 204)
+    for name, status in (("stranger.example", 403), ("reader.app.example", 200)):
+        client = site.issue(name)
+        assert {ask(client, limited.node.host, path).status for path in LISTS} == {status}
     assert "--allow-execute" in ask(site.issue("reader.app.example"), limited.node.host, WRITE, OLD_POINT).text
 
     browser = site.client()
