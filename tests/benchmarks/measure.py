@@ -95,6 +95,10 @@ def format_amount(value: float, unit: str) -> str:
     return f"{value:,.0f} {unit}" if value >= 100 else f"{value:.3g} {unit}"
 
 
+def format_rounds(count: int) -> str:
+    return "1 round" if count == 1 else f"{count} rounds"
+
+
 def alternate(baseline: Callable[[], float], ours: Callable[[], float], operations: int, *, block: int = 1) -> Pair:
     """Measures both in alternation, so that other load on the machine affects both, and returns their medians.
 

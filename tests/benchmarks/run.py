@@ -31,7 +31,7 @@ from tests.benchmarks import (
     startup,
     writes,
 )
-from tests.benchmarks.ingest import deletions, queries, query_memory
+from tests.benchmarks.ingest import deletions, last_value, queries, query_memory, series_memory, write_rate
 from tests.benchmarks.ingest import goals as ingest
 from tests.benchmarks.many_agents import goals as many_agents
 from tests.benchmarks.measure import FULL, QUICK, Result, Scale
@@ -48,7 +48,14 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "writes": writes.run,
     "ingest": ingest.run,
     "small_writes": small_writes.run,
-    "queries": queries.run,
+    "queries": queries.run_regular,
+    "fleet_queries": queries.run_fleet,
+    "series_queries": queries.run_many_series,
+    "last_value": last_value.run,
+    "write_rate": write_rate.run_regular,
+    "fleet_write_rate": write_rate.run_fleet,
+    "series_memory": series_memory.run_one_shard,
+    "shards_memory": series_memory.run_many_shards,
     "query_memory": query_memory.run,
     "deletions": deletions.run,
     "catching_up": catching_up.run,
@@ -97,7 +104,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         type=int,
         metavar="N",
         help="number of groups; for shards, scattered and sized, of shards; for catching_up, a tenth of the rows; "
-        "for ingest, queries and deletions, a twentieth of the points; for query_memory, a tenth of the groups; "
+        "for ingest, deletions, last_value, *queries and *write_rate, a twentieth of the points; "
+        "for series_memory and shards_memory, a twentieth of the series; for query_memory, a tenth of the groups; "
         "for small_writes, the most connections",
     )
     options = parser.parse_args(arguments)

@@ -13,8 +13,9 @@ import pytest
 
 from etcdmeta import __version__
 from tests.benchmarks import fleet
-from tests.benchmarks.ingest import goals
+from tests.benchmarks.ingest import goals, loads
 from tests.benchmarks.ingest.baselines import VictoriaMetrics
+from tests.benchmarks.ingest.readers import parse_lines
 from tests.benchmarks.ingest.runs import Runs
 from tests.benchmarks.ingest.tsbs import INTERVAL, START, Load, make_bodies
 from tests.benchmarks.many_agents import goals as many_agents
@@ -22,7 +23,7 @@ from tests.benchmarks.many_agents.costs import measure_delivery
 from tests.benchmarks.many_agents.mixed_cluster import start_mixed_cluster
 from tests.benchmarks.measure import Result, Scale
 from tests.benchmarks.report import as_json, as_markdown
-from tests.benchmarks.run import measure
+from tests.benchmarks.run import BENCHMARKS, measure
 
 pytestmark = pytest.mark.usefixtures("etcd_binaries")
 
@@ -30,7 +31,7 @@ TINY = Scale(groups=100, rounds=1, operations=4)
 ROWS = {row: (1 if row in {3, 4, 7, 8} else 2) for row in range(2, 11)} | {9: 3, 13: 1, 14: 7, 15: 2, 30: 4, 31: 6}
 """Number of a goal → number of results for it."""
 ROWS[32] = 1  # the time of a catch-up, row 33, needs the history of the repository
-ROWS |= {34: 8, 35: 4, 36: 1, 40: 5, 41: 15, 42: 4, 43: 12, 44: 19}
+ROWS |= {34: 8, 35: 4, 36: 1, 40: 5, 41: 15, 42: 4, 43: 4, 44: 19}
 ROWS[50] = 3
 ROWS[56] = 2
 ROWS[60] = 23
@@ -66,6 +67,17 @@ SCHEMA = {
 
 SHORT = {"cold_start": {4}, "snapshot": {5, 6}, "routing": {6, 40}, "planning": {14}, "importing": {13}}
 """Benchmarks that need little time, with their rows."""
+GOALS_OF_READING = {
+    "queries": 9,
+    "fleet_queries": 4,
+    "series_queries": 4,
+    "last_value": 2,
+    "write_rate": 1,
+    "fleet_write_rate": 1,
+    "series_memory": 2,
+    "shards_memory": 2,
+}
+"""Benchmark → number of its goals. Each starts its own nodes, so one test for all would risk its timeout."""
 
 
 def assert_reported(results: list[Result]) -> None:
@@ -97,6 +109,14 @@ def test_the_load_has_unsorted_tags_and_values_that_walk() -> None:
     walk = [int(re.match(r"usage_user=(\d+)i,", each)[1]) for each in fields]
     assert {0, 1, 2} <= {abs(after - before) for before, after in pairwise(walk)} <= {0, 1, 2, 3}
     assert {int(value) for value in re.findall(r"=(-?\d+)i", text)} == set(range(101))
+
+
+def test_a_rack_has_100_series_that_are_scattered_in_the_order_of_keys() -> None:
+    load = loads.prepare_many_series(replace(TINY, groups=1000))
+    keys = sorted({value.series for value in parse_lines(load.bodies[0])})
+    positions = [position for position, key in enumerate(keys) if ",rack=0," in key]
+    assert len(positions) == 100
+    assert {position // 100 for position in positions} == set(range(10))
 
 
 def test_the_fleet_reports_at_its_own_seconds_with_gaps_and_changing_pods() -> None:
@@ -144,8 +164,17 @@ def test_hollow_nodes_are_live_and_get_each_commit() -> None:
 
 @pytest.mark.long
 @pytest.mark.soak
-def test_every_row_is_measured_and_reported() -> None:
-    results = list(measure(TINY))
+@pytest.mark.parametrize("name", GOALS_OF_READING)
+def test_a_benchmark_of_reading_reports_its_goals(name: str) -> None:
+    results = list(measure(TINY, [name]))
+    assert sum(result.goal is not None for result in results) == GOALS_OF_READING[name]
+    assert_reported(results)
+
+
+@pytest.mark.long
+@pytest.mark.soak
+def test_every_other_row_is_measured_and_reported() -> None:
+    results = list(measure(TINY, [name for name in BENCHMARKS if name not in GOALS_OF_READING]))
     goals = [result.row for result in results if result.goal is not None]
     # Commands (2) and applying (15) are measured with one and with three members. Planning (14) has seven cases.
     # Rows 5, 6 and 10 have two results with a goal, row 9 has three.

@@ -14,7 +14,7 @@ from etcdmeta.demo.nodes import NodeProcess
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.embedded.reaper import Reaper
 from tests.benchmarks.ingest.client import DATABASE, TIMEOUT, WRITE, Cost, ask, wait_until_idle, write_all
-from tests.benchmarks.ingest.tsbs import START, Load
+from tests.benchmarks.ingest.tsbs import START
 from tests.benchmarks.processes import pid_of, read_cpu_seconds, read_peak_megabytes
 from tests.store.worlds import wait_until
 
@@ -38,7 +38,7 @@ class Baseline(ABC):
     def pid(self) -> int:
         return pid_of(self._server)
 
-    def measure(self, load: Load, bodies: Sequence[bytes]) -> Cost:
+    def measure(self, values: int, bodies: Sequence[bytes]) -> Cost:
         self.start()
         cpu_before = read_cpu_seconds(self.pid)
         seconds = write_all([self.address], bodies)
@@ -47,8 +47,8 @@ class Baseline(ABC):
         megabytes = read_peak_megabytes(self._server)
         disk_bytes = self._compact()
         stored = self.count_values()
-        assert stored == load.values, f"{self.PROGRAM} has {stored:,} of {load.values:,} values"
-        return Cost(load.values, seconds, cpu_seconds, megabytes, disk_bytes)
+        assert stored == values, f"{self.PROGRAM} has {stored:,} of {values:,} values"
+        return Cost(values, seconds, cpu_seconds, megabytes, disk_bytes)
 
     def _launch(self, *arguments: str) -> None:
         # The user's variables would override the configuration.
@@ -109,10 +109,6 @@ class Influxd(Baseline):
         super().__init__(stack)
         self._login: dict[str, str] = {}
 
-    def ask(self, statement: str) -> bytes:
-        parameters = {"db": DATABASE, "q": statement, "epoch": "ns", **self._login}
-        return ask(self.address, "/query?" + urlencode(parameters), b"")
-
     def start_with_login(self, user: str, password: str) -> None:
         """Every request then needs the password."""
         self._login = {"u": user, "p": password}
@@ -159,7 +155,8 @@ class Influxd(Baseline):
         return total
 
     def query(self, statement: str) -> dict:
-        (result,) = json.loads(self.ask(statement))["results"]
+        parameters = {"db": DATABASE, "q": statement, "epoch": "ns", **self._login}
+        (result,) = json.loads(ask(self.address, "/query?" + urlencode(parameters), b""))["results"]
         assert "error" not in result, result
         return result
 

@@ -36,7 +36,7 @@ def compare_deleting(load: Load, rounds: int) -> Iterator[Result]:
     """Each round deletes another host. The node that does not own the shard gets the requests."""
     bodies = make_bodies(load)
     with start_nodes(3) as nodes:
-        nodes.measure(load, bodies)
+        nodes.measure(load.values, bodies)
         address = nodes.find_non_owner().host
         pairs, values = [], load.values
         for host in range(rounds):
@@ -57,7 +57,7 @@ def _compare_with_influxd(load: Load, bodies: Sequence[bytes], our_seconds: Sequ
         return Result(ROW, what, str(load), None, "×")
     with ExitStack() as stack:
         influxd = Influxd(stack)
-        influxd.measure(load, bodies)
+        influxd.measure(load.values, bodies)
         pairs = [
             Pair(ours, seconds(partial(influxd.query, _make_statement(host)))) for host, ours in enumerate(our_seconds)
         ]

@@ -11,11 +11,20 @@ import pyarrow.parquet as pq
 from etcdmeta import MetaStore, admin
 from etcdmeta.demo.nodes import ReferenceNode, reference_nodes
 from etcdmeta.embedded import Cluster
+from etcdmeta.model.entities import Shard
 from tests.benchmarks.ingest.client import DATABASE, TIMEOUT, Cost, ask, wait_until_idle, write_all
 from tests.benchmarks.ingest.tsbs import START, Load
-from tests.benchmarks.measure import seconds
+from tests.benchmarks.measure import Scale, seconds
 from tests.benchmarks.processes import pid_of, read_cpu_seconds, read_peak_megabytes
 from tests.compat.versions import REFERENCE_PROGRAM, ROOT
+
+GROUP_DURATION = 7 * 24 * 3600 * 10**9
+"""The default of a policy that keeps its points forever."""
+
+
+def count_many_groups(scale: Scale) -> int:
+    """For the benchmarks that add shard groups. Only runs that are smaller than ``--quick`` have fewer than 200."""
+    return max(2, min(200, scale.groups // 50))
 
 
 @contextmanager
@@ -48,6 +57,10 @@ class Nodes:
         return self.running[0].host
 
     @property
+    def addresses(self) -> list[str]:
+        return [node.host for node in self.running]
+
+    @property
     def pids(self) -> list[int]:
         return list(map(pid_of, self.running))
 
@@ -68,19 +81,30 @@ class Nodes:
 
     def add_node(self) -> ReferenceNode:
         node = self._unstarted.pop(0)
-        places = "--data-dir", node.folder.name, "--host", node.host, "--listen", node.agent
-        node.launch([*self._command, *places], node.folder.parent, PYTHONPATH=str(self._source))
-        node.wait_until_ready()
-        self.store.wait_for(lambda snapshot: snapshot.is_live(node.id))
+        self._launch(node)
         self.running.append(node)
         return node
 
-    def measure(self, load: Load, bodies: Sequence[bytes]) -> Cost:
+    def restart_owners(self) -> None:
+        """Returns as soon as the last one is live. Their files stay in the page cache."""
+        owners = self.find_owners()
+        for node in owners:
+            node.stop()
+        self._launch(*owners)
+
+    def _launch(self, *nodes: ReferenceNode) -> None:
+        for node in nodes:
+            places = "--data-dir", node.folder.name, "--host", node.host, "--listen", node.agent
+            node.launch([*self._command, *places], node.folder.parent, PYTHONPATH=str(self._source))
+        for node in nodes:
+            node.wait_until_ready()
+        self.store.wait_for(lambda snapshot: all(snapshot.is_live(node.id) for node in nodes))
+
+    def measure(self, values: int, bodies: Sequence[bytes]) -> Cost:
         cpu_before = read_cpu_seconds(*self.pids)
-        elapsed = write_all([node.host for node in self.running], bodies)
+        elapsed = write_all(self.addresses, bodies)
         cpu_seconds = wait_until_idle(*self.pids) - cpu_before
-        disk_bytes = sum(file.stat().st_size for folder in self.find_copies() for file in folder.iterdir())
-        return Cost(load.values, elapsed, cpu_seconds, self.peak_megabytes, disk_bytes)
+        return Cost(values, elapsed, cpu_seconds, self.peak_megabytes, sum(self.count_disk_bytes()))
 
     def time_copy(self) -> float:
         """Returns the seconds from the command until the second node serves the shard."""
@@ -122,13 +146,24 @@ class Nodes:
         """The values in the files of each owner."""
         return [sum(pq.read_metadata(file).num_rows for file in copy.glob("*.parquet")) for copy in self.find_copies()]
 
-    def find_non_owner(self) -> ReferenceNode:
-        shard = self.store.read_consistent().shard(self._shard_id)
+    def count_disk_bytes(self) -> list[int]:
+        """The bytes of all files in the shard's folder, at each owner."""
+        return [sum(file.stat().st_size for file in copy.rglob("*")) for copy in self.find_copies()]
+
+    def find_shard(self, database: str = DATABASE, at: int = START) -> Shard:
+        (shard,) = self.store.read_consistent().policy(database, "").group_at(at).shards
+        return shard
+
+    def find_owners(self) -> list[ReferenceNode]:
+        shard = self.find_shard()
+        return [node for node in self.running if shard.owner(node.id)]
+
+    def find_non_owner(self, database: str = DATABASE, at: int = START) -> ReferenceNode:
+        shard = self.find_shard(database, at)
         return next(node for node in self.running if not shard.owner(node.id))
 
     def find_copies(self) -> list[Path]:
-        shard = self.store.read_consistent().shard(self._shard_id)
-        return [node.shards / str(shard.id) for node in self.running if shard.owner(node.id)]
+        return [node.shards / str(self._shard_id) for node in self.find_owners()]
 
 
 def _split_line(line: bytes) -> frozenset[bytes]:

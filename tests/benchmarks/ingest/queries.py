@@ -1,13 +1,9 @@
 """The goals for selections and queries. Of three nodes, the one that does not own the shard gets all requests."""
 
-import json
-import math
-import shutil
-import statistics
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
-from dataclasses import dataclass
 from functools import partial
+from itertools import cycle, islice
+from operator import methodcaller
 from urllib.parse import urlencode
 
 import pyarrow as pa
@@ -17,133 +13,119 @@ from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.parquet import ParquetStorage
-from tests.benchmarks.ingest.baselines import Influxd
-from tests.benchmarks.ingest.client import DATABASE, Cost, ask, read_all
-from tests.benchmarks.ingest.nodes import Nodes, start_nodes
-from tests.benchmarks.ingest.runs import POINTS_PER_GROUP
+from tests.benchmarks.ingest import loads, side_by_side
+from tests.benchmarks.ingest.baselines import Influxd, VictoriaMetrics
+from tests.benchmarks.ingest.client import DATABASE, ask, read_all
+from tests.benchmarks.ingest.readers import MEAN_PARAMETERS, Mean, Scope, spell_parameters
+from tests.benchmarks.ingest.side_by_side import (
+    ALLOWED_MILLISECONDS,
+    Question,
+    SideBySide,
+    check_same_rows,
+    start_side_by_side,
+)
 from tests.benchmarks.ingest.traffic import count_bytes
-from tests.benchmarks.ingest.tsbs import INTERVAL, START, Load, make_bodies
+from tests.benchmarks.ingest.tsbs import INTERVAL, START
 from tests.benchmarks.measure import Pair, Result, Scale, format_amount, ratio, seconds
 
 ROW = 43
-FIELD = "usage_user"
-MEAN = Aggregation(every=60 * 10**9, functions=("mean",))
-ALLOWED_MILLISECONDS = 10
+MINUTE = 60 * 10**9
+MEAN = Aggregation(every=MINUTE, functions=("mean",))
 ALLOWED_BYTES = 4000
 
 
-@dataclass(frozen=True)
-class Questions:
-    """The same questions for each server. Over HTTP, the answers are not parsed."""
-
-    load: Load
-    nodes: Nodes
-    address: str
-    influxd: Influxd | None
-
-    @property
-    def end(self) -> int:
-        return START + math.ceil(self.load.points / self.load.hosts) * INTERVAL
-
-    def read_host(self, host: str, form: str = "lines") -> bytes:
-        return self._ask("/read", {"tag.hostname": host, "format": form})
-
-    def read_host_of_influxd(self, host: str) -> bytes:
-        """With the tags on each point, as the nodes return them, influxd would be slower."""
-        return self.influxd.ask(f"SELECT *::field FROM cpu WHERE hostname = '{host}' AND {self._time_condition}")
-
-    def average(self, form: str = "json") -> bytes:
-        return self._ask("/aggregate", {"field": FIELD, "every": "1m", "function": "mean", "format": form})
-
-    def average_in_influxd(self) -> bytes:
-        return self.influxd.ask(f"SELECT mean({FIELD}) FROM cpu WHERE {self._time_condition} GROUP BY time(1m)")
-
-    def prepare_average_in_storage(self) -> Callable[[], pa.Table]:
-        """The function runs in this process, on the files of an owner."""
-        folder = self.nodes.find_copies()[0]
-        query = ShardQuery(
-            request=MEAN.encode(),
-            start=START,
-            end=self.end,
-            selection=Selection("cpu", fields=FIELD),
-            rows=pa.RecordBatchReader.from_stream(NO_ROWS),
-            shard_id=int(folder.name),
-        )
-        return partial(ParquetStorage(folder.parent).answer_query, query)
-
-    def read_all(self) -> None:
-        read_all(self.address, self.load.values)
-
-    @property
-    def _time_condition(self) -> str:
-        return f"time >= {START} AND time < {self.end}"
-
-    def _ask(self, path: str, parameters: dict[str, str]) -> bytes:
-        scope = {"db": DATABASE, "start": START, "end": self.end, "measurement": "cpu"}
-        return ask(self.address, f"{path}?{urlencode(scope | parameters)}")
+def run_regular(scale: Scale) -> Iterator[Result]:
+    with start_side_by_side(loads.prepare_regular(scale), [Influxd], scale.rounds) as servers:
+        yield from compare_dashboard(servers)
+        check_no_report_is_missing(servers)
+        yield compare_with_storage(servers)
+        yield from compare_bytes(servers)
+        yield compare_with_writing(servers)
 
 
-def run(scale: Scale) -> Iterator[Result]:
-    load = Load(scale.groups * POINTS_PER_GROUP)
-    bodies = make_bodies(load)
-    with ExitStack() as stack:
-        influxd = None
-        if shutil.which(Influxd.PROGRAM):
-            influxd = Influxd(stack)
-            influxd.measure(load, bodies)
-        nodes = stack.enter_context(start_nodes(3))
-        writing = nodes.measure(load, bodies)
-        questions = Questions(load, nodes, nodes.find_non_owner().host, influxd)
-        check_answers(questions)
-        yield compare_one_host(questions, scale.rounds)
-        yield compare_mean(questions, scale.rounds)
-        yield compare_with_storage(questions, scale.rounds)
-        yield from compare_bytes(questions)
-        yield compare_with_writing(questions, writing, scale.rounds)
+def run_fleet(scale: Scale) -> Iterator[Result]:
+    with start_side_by_side(loads.prepare_fleet(scale), [Influxd], scale.rounds) as servers:
+        yield from compare_dashboard(servers)
+        yield compare_disk(servers)
 
 
-def check_answers(questions: Questions) -> None:
-    means = json.loads(questions.average())
-    points = list(map(_parse_line, questions.read_host("host_0").decode().splitlines()))
-    assert means == MEAN.combine(questions.prepare_average_in_storage()()).to_pylist()
-    assert [point["time"] for point in points] == list(range(START, questions.end, INTERVAL))
-    if questions.influxd is None:
-        return
-    assert points == _parse_series(questions.read_host_of_influxd("host_0"))
-    for ours, theirs in zip(means, _parse_series(questions.average_in_influxd()), strict=True):
-        assert ours["time"] == theirs["time"], (ours, theirs)
-        assert math.isclose(ours["mean"], theirs["mean"]), (ours, theirs)
+def run_many_series(scale: Scale) -> Iterator[Result]:
+    load = loads.prepare_many_series(scale)
+    one_series = (_select(Scope(load.end, tags=tags)) for tags in load.draw_hosts())
+    racks = cycle(range(loads.count_racks(scale)))
+    one_rack = (_select(Scope(load.end, tags={"rack": str(rack)})) for rack in racks)
+    title = "one series by its ten tags"
+    with start_side_by_side(load, [Influxd, VictoriaMetrics], scale.rounds) as servers:
+        yield servers.time_first_read(title, one_series)
+        goals = {VictoriaMetrics: 20, Influxd: None}
+        yield from servers.compare(title, one_series, goals)
+        yield from servers.compare(f"{loads.HOSTS_PER_RACK} series by one tag", one_rack, goals)
+        for amount, tag in {"few": "region", "many": "hostname"}.items():
+            lists = (methodcaller("list_tag_values", scope, tag) for scope in servers.vary_whole_range())
+            yield from servers.compare(
+                f"the {amount} values of the tag {tag}", lists, {Influxd: 10, VictoriaMetrics: None}
+            )
+        yield servers.time_after_restarts(title, one_series)
 
 
-def compare_one_host(questions: Questions, rounds: int) -> Result:
-    """Each round asks for another host, because the storage keeps the rows of its last scans."""
-    hosts = [f"host_{number + 1}" for number in range(rounds)]
-    turns = [(partial(questions.read_host, host), partial(questions.read_host_of_influxd, host)) for host in hosts]
-    return _compare_with_influxd(questions, "one host's points ÷ influxd", turns, goal=25)
+def compare_dashboard(servers: SideBySide) -> Iterator[Result]:
+    load = servers.load
+    # All questions draw from these hosts, so that none finds the rows of an earlier one in a cache.
+    hosts = ({load.host_tag: tags[load.host_tag]} for tags in load.draw_hosts())
+
+    def select_hosts(start: int) -> Iterator[Question]:
+        return (_select(Scope(start=start, end=load.end, measurements=load.measurements, tags=tags)) for tags in hosts)
+
+    means = (methodcaller("average_minutes", scope) for scope in servers.vary_whole_range())
+    yield servers.time_first_read("one host", select_hosts(START))
+    yield from servers.compare("one host", select_hosts(START), {Influxd: 6})
+    yield from servers.compare("its last five minutes", select_hosts(load.end - 5 * MINUTE), {Influxd: 6})
+    yield from servers.compare("the mean of a field for each minute", means, {Influxd: 1})
+    yield servers.time_after_restarts("one host", select_hosts(START))
 
 
-def compare_mean(questions: Questions, rounds: int) -> Result:
-    turns = [(questions.average, questions.average_in_influxd)] * rounds
-    return _compare_with_influxd(questions, "the mean of a field for each minute ÷ influxd", turns, goal=1)
+def check_no_report_is_missing(servers: SideBySide) -> None:
+    """The times of the regular load are known, so this check needs no other database."""
+    values = servers.reader.read_points(_scope_of_first_host(servers)).rows
+    times = [value.time for value in values if value.field == loads.FIELD]
+    assert times == list(range(START, servers.load.end, INTERVAL))
 
 
-def compare_with_storage(questions: Questions, rounds: int) -> Result:
-    alone = questions.prepare_average_in_storage()
-    pairs = [Pair(_milliseconds(questions.average) - ALLOWED_MILLISECONDS, _milliseconds(alone)) for _ in range(rounds)]
-    what = f"that mean through the cluster, less {ALLOWED_MILLISECONDS} ms ÷ the storage alone"
-    return ratio(ROW, what, str(questions.load), pairs, unit="ms", goal=1.2)
+def compare_disk(servers: SideBySide) -> Result:
+    """Call it after the reads, so that it counts any files that they have added."""
+    what, setting = "bytes on disk for a value, the larger copy ÷ influxd", f"{servers.load.title}, 1 round"
+    ours = max(servers.nodes.count_disk_bytes()) / servers.load.values
+    if Influxd not in servers.peers:
+        return Result(side_by_side.ROW, what, setting, None, "×", goal=1, ours=format_amount(ours, "B"))
+    pair = Pair(ours, servers.peers[Influxd].writing.bytes_per_value)
+    return ratio(side_by_side.ROW, what, setting, [pair], unit="B", goal=1)
 
 
-def compare_bytes(questions: Questions) -> Iterator[Result]:
-    requests = {
-        "one host's points as lines": partial(questions.read_host, "host_0"),
-        "one host's points as Arrow": partial(questions.read_host, "host_0", "arrow"),
-        "the means as JSON": questions.average,
-        "the means as Arrow": partial(questions.average, "arrow"),
+def compare_with_storage(servers: SideBySide) -> Result:
+    alone = _prepare_average_in_storage(servers)
+    expected = [Mean(row["time"], row["mean"]) for row in MEAN.combine(alone()).to_pylist()]
+    pairs = []
+    for scope in islice(servers.vary_whole_range(), side_by_side.WARM_UP_ROUNDS + servers.rounds):
+        answer = servers.reader.average_minutes(scope)
+        check_same_rows(answer.rows, expected, "the means of the nodes and of the storage")
+        pairs.append(Pair(max(0, answer.milliseconds - ALLOWED_MILLISECONDS), 1000 * seconds(alone)))
+    what = f"the mean through the cluster, less {ALLOWED_MILLISECONDS} ms ÷ the storage alone"
+    return ratio(ROW, what, servers.load.title, pairs[-servers.rounds :], unit="ms", goal=1.2)
+
+
+def compare_bytes(servers: SideBySide) -> Iterator[Result]:
+    host = urlencode(spell_parameters(_scope_of_first_host(servers)))
+    means = urlencode(spell_parameters(Scope(servers.load.end)) | MEAN_PARAMETERS)
+    paths = {
+        "one host's points as lines": f"/read?{host}",
+        "one host's points as Arrow": f"/read?{host}&format=arrow",
+        "the means as JSON": f"/aggregate?{means}",
+        "the means as Arrow": f"/aggregate?{means}&format=arrow",
     }
-    owners = [node.host for node in questions.nodes.running if node.host != questions.address]
-    for title, request in requests.items():
-        what, setting = f"bytes between nodes, less {ALLOWED_BYTES:,} ÷ {title}", f"{questions.load}, 1 round"
+    owners = [node.host for node in servers.nodes.find_owners()]
+    for title, path in paths.items():
+        what, setting = f"bytes between nodes, less {ALLOWED_BYTES:,} ÷ {title}", f"{servers.load.title}, 1 round"
+        request = partial(ask, servers.reader.address, f"{path}&db={DATABASE}")
         moved = count_bytes(owners, request)
         if moved is None:
             yield Result(ROW, what, setting, None, "×", goal=3)
@@ -151,34 +133,31 @@ def compare_bytes(questions: Questions) -> Iterator[Result]:
             yield ratio(ROW, what, setting, [Pair(max(0, moved - ALLOWED_BYTES), len(request()))], unit="B", goal=3)
 
 
-def compare_with_writing(questions: Questions, writing: Cost, rounds: int) -> Result:
-    thousands = questions.load.values / 1000
-    pairs = [Pair(thousands / seconds(questions.read_all), writing.thousands_per_second) for _ in range(rounds)]
+def compare_with_writing(servers: SideBySide) -> Result:
+    thousands = servers.load.values / 1000
+    read = partial(read_all, servers.reader.address, servers.load.values)
+    pairs = [Pair(thousands / seconds(read), servers.writing.thousands_per_second) for _ in range(servers.rounds)]
     what = "values a second, reading all as Arrow ÷ writing"
-    return ratio(ROW, what, str(questions.load), pairs, unit="k/s", goal=2, at_least=True)
+    return ratio(ROW, what, servers.load.title, pairs, unit="k/s", goal=2, at_least=True)
 
 
-def _compare_with_influxd(
-    questions: Questions, what: str, turns: list[tuple[Callable, Callable]], goal: float
-) -> Result:
-    if questions.influxd is None:
-        median = statistics.median(_milliseconds(ours) for ours, _ in turns)
-        return Result(ROW, what, str(questions.load), None, "×", goal, ours=format_amount(median, "ms"))
-    pairs = [Pair(_milliseconds(ours), _milliseconds(theirs)) for ours, theirs in turns]
-    return ratio(ROW, what, str(questions.load), pairs, unit="ms", goal=goal)
+def _select(scope: Scope) -> Question:
+    return methodcaller("read_points", scope)
 
 
-def _milliseconds(action: Callable[[], object]) -> float:
-    return 1000 * seconds(action)
+def _scope_of_first_host(servers: SideBySide) -> Scope:
+    return Scope(servers.load.end, tags={"hostname": "host_0"})
 
 
-def _parse_line(line: str) -> dict[str, int]:
-    _key, fields, time = line.split(" ")
-    pairs = (field.split("=") for field in fields.split(","))
-    return {"time": int(time)} | {name: int(value.removesuffix("i")) for name, value in pairs}
-
-
-def _parse_series(answer: bytes) -> list[dict]:
-    (result,) = json.loads(answer)["results"]
-    (series,) = result["series"]
-    return [dict(zip(series["columns"], values, strict=True)) for values in series["values"]]
+def _prepare_average_in_storage(servers: SideBySide) -> Callable[[], pa.Table]:
+    """The function runs in this process, on the files of an owner."""
+    folder = servers.nodes.find_copies()[0]
+    query = ShardQuery(
+        request=MEAN.encode(),
+        start=START,
+        end=servers.load.end,
+        selection=Selection("cpu", fields=loads.FIELD),
+        rows=pa.RecordBatchReader.from_stream(NO_ROWS),
+        shard_id=int(folder.name),
+    )
+    return partial(ParquetStorage(folder.parent).answer_query, query)

@@ -48,7 +48,7 @@ class Runs:
             bodies = self._bodies(load)
             with start_nodes(count) as nodes:
                 with self.observe(nodes.pids):
-                    self._costs[load, count] = nodes.measure(load, bodies)
+                    self._costs[load, count] = nodes.measure(load.values, bodies)
                 nodes.check_values(load, bodies)
         return self._costs[load, count]
 
@@ -58,14 +58,14 @@ class Runs:
             return None
         if (load, baseline) not in self._costs:
             with ExitStack() as stack:
-                self._costs[load, baseline] = baseline(stack).measure(load, self._bodies(load))
+                self._costs[load, baseline] = baseline(stack).measure(load.values, self._bodies(load))
         return self._costs[load, baseline]
 
     def of_transfers(self, load: Load) -> Transfers:
         """Its writing also serves later calls of `of_nodes`."""
         bodies = self._bodies(load)
         with start_nodes() as nodes:
-            writing = self._costs[load, 1] = nodes.measure(load, bodies)
+            writing = self._costs[load, 1] = nodes.measure(load.values, bodies)
             nodes.add_node()
             with self.observe(nodes.pids):
                 transfers = Transfers(writing, nodes.time_copy(), nodes.time_verification(), nodes.peak_megabytes)

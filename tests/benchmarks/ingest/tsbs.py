@@ -28,12 +28,18 @@ _REGIONS = (
 
 @dataclass(frozen=True)
 class Load:
-    """``has_strings``: every 20th line has one more field, a quoted string with spaces and a comma."""
+    """``has_strings``: every 20th line has one more field, a quoted string with spaces and a comma.
+
+    ``racks``: the hosts take so many racks in turn, instead of one of 100 at random. Random tags come before the rack
+    in a sorted key, so the hosts of a rack are scattered in the order of keys.
+    """
 
     points: int
     hosts: int = 1000
     fields: int = len(FIELDS)
     has_strings: bool = False
+    racks: int | None = None
+    start: int = START
 
     @property
     def values(self) -> int:
@@ -55,24 +61,24 @@ def make_bodies(load: Load, lines_per_request: int = LINES_PER_REQUEST) -> list[
 def _make_lines(load: Load) -> Iterator[bytes]:
     rng = Random(1)
     hosts = min(load.hosts, load.points)
-    keys = pa.array([_make_key(host, rng) for host in range(hosts)], pa.string())
+    keys = pa.array([_make_key(host, load.racks, rng) for host in range(hosts)], pa.string())
     first, *others = FIELDS[: load.fields]
     prefixes = [_text(f" usage_{first}="), *(_text(f"i,usage_{name}=") for name in others)]
     for report, numbers in enumerate(_walk(hosts * load.fields, rng)):
         parts = [keys]
         for field, prefix in enumerate(prefixes):
             parts += [prefix, numbers.slice(field * hosts, hosts)]
-        parts.append(_text(f"i {START + report * INTERVAL}\n"))
+        parts.append(_text(f"i {load.start + report * INTERVAL}\n"))
         yield from pc.binary_join_element_wise(*parts, _text("")).cast(pa.binary()).to_pylist()
 
 
-def _make_key(host: int, rng: Random) -> str:
+def _make_key(host: int, racks: int | None, rng: Random) -> str:
     region = rng.choice(_REGIONS)
     tags = {
         "hostname": f"host_{host}",
         "region": region,
         "datacenter": region + rng.choice("abc"),
-        "rack": rng.randrange(100),
+        "rack": host % racks if racks else rng.randrange(100),
         "os": rng.choice(("Ubuntu16.10", "Ubuntu16.04LTS", "Ubuntu15.10")),
         "arch": rng.choice(("x64", "x86")),
         "team": rng.choice(("SF", "NYC", "LON", "CHI")),
