@@ -39,7 +39,8 @@ class RuleResult:
     - ``seconds``: None if it was not run, because an earlier rule is broken or has timed out.
     - ``steps``: what the test did. ``problem``: what went wrong then, or why the rule is "not tested" or
       "not offered".
-    - ``points``: the acknowledged points that are missing or have an old or deleted value, in line protocol.
+    - ``points``: the acknowledged points that are missing or have an old or deleted value, in line protocol. For
+      a list, its missing or wrong names.
     """
 
     name: str

@@ -18,6 +18,8 @@ from etcdmeta.nodetest.checked_copies import (
     verify_different_copies,
 )
 from etcdmeta.nodetest.deletions import delete_while_an_owner_is_down
+from etcdmeta.nodetest.last_values import find_values_in_several_groups
+from etcdmeta.nodetest.listings import list_changing_series
 from etcdmeta.nodetest.machines import Machine, is_listening
 from etcdmeta.nodetest.selections import select_among_similar_series
 from etcdmeta.nodetest.shard import CountedDatabase, CountedShard, PendingWrite
@@ -399,6 +401,20 @@ SCENARIOS = (
         delete_while_an_owner_is_down,
         "node-test",
         "Deletions",
+    ),
+    Scenario(
+        "listing",
+        "A list has every selected series and field, and none that is deleted.",
+        list_changing_series,
+        "node-test",
+        "Lists of series",
+    ),
+    Scenario(
+        "last-value",
+        "The first and the last value are right, in whichever shard group they are.",
+        find_values_in_several_groups,
+        "node-test",
+        "First and last values",
     ),
     Scenario(
         "verify",

@@ -21,6 +21,7 @@ from etcdmeta.node import RowKey
 from etcdmeta.nodetest.machines import Machine
 from etcdmeta.nodetest.results import RuleBroken
 from etcdmeta.nodetest.stage import Stage
+from etcdmeta.replication.tickets import Destination, make_destination
 
 _FIELDS = ("a", "b", "c")
 _TIMES = 3
@@ -55,10 +56,14 @@ class CountedDatabase:
         self._name = f"test{len(stage.store.read_consistent().databases())}"
         stage.store.create_database(self._name, replicas=replicas)
         # All points of one age are in the same hour, so they are in one shard group.
-        self._start = time.time_ns() // HOUR * HOUR
+        self.start = time.time_ns() // HOUR * HOUR
         self._numbers = itertools.count()
         self._acknowledged: dict[RowKey, SamplePoint] = {}
         self._deleted: list[SamplePoint] = []
+
+    def list_acknowledged(self) -> list[SamplePoint]:
+        """The points that are neither overwritten nor deleted."""
+        return list(self._acknowledged.values())
 
     def write(self, via: Machine, count: int = 10, *, age: int = 0) -> list[SamplePoint]:
         """Write new points, and return them when they are acknowledged. ``age``: in nanoseconds."""
@@ -75,7 +80,7 @@ class CountedDatabase:
 
     def write_series(self, via: Machine, series: Sequence[str], fields: Sequence[str]) -> list[SamplePoint]:
         """Write each field of each series at a few times, and return the points."""
-        times = range(self._start, self._start + _TIMES)
+        times = range(self.start, self.start + _TIMES)
         keys = itertools.starmap(RowKey, itertools.product(times, series, fields))
         points = [SamplePoint(key, value) for value, key in enumerate(keys, 1)]
         self._stage.note(f"write {len(points):,} points of {len(series)} series through {via}")
@@ -148,7 +153,7 @@ class CountedDatabase:
         for number in itertools.islice(self._numbers, count):
             rest, field = divmod(number, len(_FIELDS))
             host, offset = divmod(rest, _TIMES)
-            key = RowKey(self._start - age + offset, f"cpu,host=h{host}", _FIELDS[field])
+            key = RowKey(self.start - age + offset, f"cpu,host=h{host}", _FIELDS[field])
             points.append(SamplePoint(key, value=number + 1))
         return points
 
@@ -170,7 +175,7 @@ class CountedShard(CountedDatabase):
         super().__init__(stage, replicas=len(stage.machines))
         for machine in stage.machines:
             stage.wait_until_ready(machine)
-        [shard] = stage.store.create_shard_group(self._name, "", self._start).shards
+        [shard] = stage.store.create_shard_group(self._name, "", self.start).shards
         self.id = shard.id
         for machine in stage.machines:
             if machine not in owners:
@@ -211,6 +216,11 @@ class CountedShard(CountedDatabase):
         self.copy(source, target)
         self._stage.note(f"remove {source} from the owners")
         self._stage.store.remove_owner(self.id, source.id, force=True, reason=_REASON)
+
+    def make_destination(self, machine: Machine) -> Destination:
+        """With a current ticket, even if the machine is not an owner."""
+        snapshot = self._stage.store.read_consistent()
+        return make_destination(snapshot, snapshot.group_of_shard(self.id), snapshot.shard(self.id), machine.id)
 
     def is_served_by(self, machine: Machine) -> bool:
         """A copy that is known to be damaged does not count."""

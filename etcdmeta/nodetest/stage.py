@@ -10,6 +10,8 @@ from datetime import UTC, datetime
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
+from textwrap import shorten
+from typing import TypeVar
 
 from etcdmeta.demo.writer import Answer, ask_node
 from etcdmeta.embedded import Cluster
@@ -33,6 +35,9 @@ _PATIENCE_IN_A_RUN = 90
 _MIN_PATIENCE_SECONDS, _MAX_PATIENCE_SECONDS = 2.0, 4.0
 """After a longer silence of etcd, an agent follows other agents instead, which would end the hold on its cache."""
 _CLEAN_UP_SECONDS = 5.0
+_MAX_ANSWER_CHARACTERS = 400
+
+T = TypeVar("T")
 
 
 class Stage:
@@ -122,12 +127,20 @@ class Stage:
         """Begin a request. Get its answer with `receive`."""
         return self._threads.submit(ask_node, machine.host, path, body, timeout=2 * self.step_limit)
 
-    def receive(self, request: Future[Answer], machine: Machine) -> Answer:
+    def begin(self, ask: Callable[[], T]) -> Future[T]:
+        """Like `send`, for a request that ``ask`` makes."""
+        return self._threads.submit(ask)
+
+    def receive(self, request: Future[T], machine: Machine) -> T:
         def find_problem() -> str:
             return "" if wait([request], _POLL_SECONDS).done else f"{machine} has not answered a request"
 
         self.wait_until(find_problem)
         return request.result()
+
+    def ask_once(self, machine: Machine, path: str, body: str | None = None) -> Answer:
+        """For a request that the node need not know. Not even silence breaks a rule."""
+        return ask_node(machine.host, path, body, timeout=min(self.step_limit, self.seconds_left()))
 
     def ask_until_served(self, machine: Machine, path: str, body: str | None = None) -> Answer:
         """Repeat a request as a client would, until it succeeds."""
@@ -273,6 +286,10 @@ class Stage:
 
 def format_answer(answer: Answer) -> str:
     return str(answer._replace(text=decode_error_text(answer.text.encode())))
+
+
+def quote_answer(answer: Answer) -> str:
+    return shorten(format_answer(answer), _MAX_ANSWER_CHARACTERS)
 
 
 def _is_closed(address: str) -> bool:

@@ -9,6 +9,7 @@ from urllib.parse import unquote
 
 from tests.foreign.checked_node import CheckedNode
 from tests.foreign.deleting_node import DeletingNode, without_tombstones
+from tests.foreign.listing_node import ListingNode, within
 from tests.foreign.node import Node, Refusal, ask, decode_pages, keep_newest
 from tests.foreign.selecting_node import SelectingNode
 
@@ -240,6 +241,38 @@ class DeletesByPrefix(SelectsByPrefix, DeletingNode):
     pass
 
 
+class ListKeepsDeletedSeries(ListingNode):
+    def listed_rows(self, shard_id, start, end):
+        return within(self.rows(shard_id), start, end)
+
+
+class ListExcludesItsStart(ListingNode):
+    def listed_rows(self, shard_id, start, end):
+        return super().listed_rows(shard_id, start + 1, end)
+
+
+class ListNeverEntersGate(ListingNode):
+    def admit_list(self, ticket):
+        return without_gate(ticket)
+
+
+class ListsByPrefix(SelectsByPrefix, ListingNode):
+    pass
+
+
+class SearchIgnoresTruncation(ListingNode):
+    """It stops at the first group that has a selected row."""
+
+    def search(self, database, edge, selection):
+        self.call_and_wait("CurrentVersion")
+        _, groups = self.map.default_groups(database)
+        for group in sorted(groups, key=lambda group: group.start, reverse=edge == "last"):
+            rows = [row for shard in group.shards for row in self.read_shard(self.map, group, shard)]
+            if selected := [row for row in without_tombstones(rows) if self.is_selected(row, selection)]:
+                return selected
+        return []
+
+
 class Mistake(NamedTuple):
     node: type
     rule: str
@@ -271,6 +304,11 @@ MISTAKES = {
     "copy-lacks-tombstones": Mistake(CopyLacksTombstones, "deletion"),
     "tombstone-always-wins": Mistake(TombstoneAlwaysWins, "deletion"),
     "deletes-by-prefix": Mistake(DeletesByPrefix, "deletion"),
+    "list-keeps-deleted-series": Mistake(ListKeepsDeletedSeries, "listing"),
+    "list-excludes-its-start": Mistake(ListExcludesItsStart, "listing"),
+    "list-never-enters-gate": Mistake(ListNeverEntersGate, "listing"),
+    "lists-by-prefix": Mistake(ListsByPrefix, "listing"),
+    "search-ignores-truncation": Mistake(SearchIgnoresTruncation, "last-value"),
     "shares-only-missing-keys": Mistake(SharesOnlyMissingKeys, "verify"),
     "shares-only-while-it-serves": Mistake(SharesOnlyWhileItServes, "hand-over"),
     "write-creates-the-file-again": Mistake(WriteCreatesTheFileAgain, "damage"),

@@ -593,6 +593,10 @@ def decode_pages(body):
     return rows
 
 
+def parse_range(query):
+    return int(query.get("start", -(2**63))), int(query.get("end", 2**63))
+
+
 class PeerHandler(BaseHTTPRequestHandler):
     def do_GET(self):
         self.extra_headers = {}
@@ -622,6 +626,6 @@ class PeerHandler(BaseHTTPRequestHandler):
             if use == "write":
                 node.merge(shard_id, json.loads(body))
                 return b""
-            start, end = int(query.get("start", -(2**63))), int(query.get("end", 2**63))
+            start, end = parse_range(query)
             page = json.dumps([[at, *rest] for at, *rest in node.rows(shard_id) if start <= at < end]).encode()
             return len(page).to_bytes(8) + page + bytes(8)

@@ -13,11 +13,14 @@ from urllib.parse import parse_qs, urlsplit
 
 from tests.foreign.checked_node import CheckedNode, load
 from tests.foreign.deleting_node import DeletingNode
+from tests.foreign.listing_node import ListingNode
 from tests.foreign.mistakes import MISTAKES
-from tests.foreign.node import Node, PeerHandler, Point, compile_service
+from tests.foreign.node import Node, PeerHandler, Point, compile_service, parse_range
 from tests.foreign.selecting_node import SelectingNode, parse_series
 
 SCHEMAS = Path(__file__).parents[2] / "schemas"
+OTHER_PARAMETERS = ("db", "consistent", "function", "start", "end")
+"""They are not part of a selection."""
 
 
 class OneFileNode(CheckedNode):
@@ -46,6 +49,7 @@ KINDS = {
     "one-file": OneFileNode,
     "selecting": SelectingNode,
     "deleting": DeletingNode,
+    "listing": ListingNode,
     "agreeing": AgreeingNode,
 }
 
@@ -70,12 +74,20 @@ class ClientHandler(PeerHandler):
             return "".join(f"{series} {field}={value} {at}\n" for at, series, field, _, value in rows).encode()
         if path == "/query" and isinstance(node, DeletingNode):
             return json.dumps(node.delete(query["db"].encode(), query["q"], dry_run="dry_run" in query)).encode()
+        if path == "/shard/list-series" and isinstance(node, ListingNode):
+            # The header also promises columns, but the nodes of this test send each other none.
+            self.extra_headers["X-Keeps"] = "rows"
+            return node.list_series(query["ticket"], json.loads(body), *parse_range(query))
+        if path == "/aggregate" and isinstance(node, ListingNode):
+            selection = parse_selection(self.path)
+            rows = node.find_edge(query["db"].encode(), query["function"], selection, *parse_range(query))
+            return json.dumps(rows).encode()
         return super().answer(path, query, body)
 
 
 def parse_selection(url):
     parameters = parse_qs(urlsplit(url).query, keep_blank_values=True)
-    return {name: values for name, values in parameters.items() if name not in ("db", "consistent")}
+    return {name: values for name, values in parameters.items() if name not in OTHER_PARAMETERS}
 
 
 def parse_line(line, version):

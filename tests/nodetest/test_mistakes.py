@@ -27,6 +27,9 @@ REPETITIONS = {
     "decodes-selection-twice",
     "tombstone-always-wins",
     "deletes-by-prefix",
+    "list-keeps-deleted-series",
+    "list-excludes-its-start",
+    "lists-by-prefix",
 }
 """CI has another mistake for each of their rules."""
 

@@ -23,6 +23,7 @@ FOREIGN = [sys.executable, "-m", "tests.foreign.program", "{host}", "{folder}", 
 TIMEOUT = 290
 """More than the default, for busy machines."""
 ALL_RULES = [scenario.name for scenario in SCENARIOS]
+OPTIONAL_RULES = ["selection", "deletion", "listing", "last-value"]
 ROUTING_RULES = [
     "read",
     "partial-read",
@@ -57,8 +58,9 @@ def test_the_foreign_node_passes_without_selections_and_deletions():
     assert result.passed, str(result)
     assert not result.not_tested, "the manual of each release tells programs to require this"
     statuses = {rule.name: rule.status for rule in result.rules}
-    assert statuses == dict.fromkeys(ALL_RULES, "passed") | {"selection": "not offered", "deletion": "not offered"}
-    assert f"passed {len(ALL_RULES) - 2} of {len(ALL_RULES)} rules.\n\nNot offered: selection" in str(result)
+    assert statuses == dict.fromkeys(ALL_RULES, "passed") | dict.fromkeys(OPTIONAL_RULES, "not offered")
+    passed = len(ALL_RULES) - len(OPTIONAL_RULES)
+    assert f"passed {passed} of {len(ALL_RULES)} rules.\n\nNot offered: selection" in str(result)
     assert result.logs is None
 
 
@@ -78,6 +80,27 @@ def test_only_a_node_that_knows_the_dry_run_offers_deletions(kind, status):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("kind", "status"), [soak("listing", "passed"), ("deleting", "not offered")])
+def test_a_node_with_selections_need_not_offer_lists_and_last_values(kind, status):
+    result = run_node_test([*FOREIGN, "--kind", kind], only=["listing", "last-value"], timeout=TIMEOUT)
+    assert [rule.status for rule in result.rules] == [status, status], str(result)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("storage", "problem", "name"),
+    [("keeps-deleted-series", "deleted", "mem,host=a free"), soak("lacks-new-series", "lacks", "cpu,host=a load")],
+)
+def test_a_storage_with_a_wrong_list_breaks_its_rule(storage, problem, name):
+    command = [sys.executable, "-m", "tests.nodetest.wrong_lists", storage, *EMBEDDED]
+    result = run_node_test(command, only="listing", timeout=TIMEOUT)
+    assert not result.passed
+    shutil.rmtree(result.logs)
+    assert problem in result.failure.problem
+    assert name in result.failure.points
+
+
+@pytest.mark.long
 @pytest.mark.xdist_group("manual-node")
 @pytest.mark.parametrize("rules", [OTHER_RULES, soak(ROUTING_RULES)], ids=["storage", "routing"])
 def test_the_node_of_the_manual_passes(tmp_path, rules):
@@ -88,7 +111,8 @@ def test_the_node_of_the_manual_passes(tmp_path, rules):
 @pytest.mark.long
 @pytest.mark.soak
 @pytest.mark.parametrize(
-    ("module", "not_passed"), [("etcdmeta.reference", {}), ("tests.node.lmdb_node", {"deletion": "not offered"})]
+    ("module", "not_passed"),
+    [("etcdmeta.reference", {}), ("tests.node.lmdb_node", {"deletion": "not offered", "last-value": "not offered"})],
 )
 def test_a_node_with_another_storage_passes(module, not_passed):
     result = run_node_test([sys.executable, "-m", module, *EMBEDDED], timeout=TIMEOUT)
