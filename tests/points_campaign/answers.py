@@ -67,11 +67,7 @@ class AnswerChecker(ABC):
         answer = client.select(selection, timeout)
         self.record_answer("selections", name, answer)
         if answer.outcome is Outcome.OK:
-            lines = answer.text.splitlines()
-            self.judge_read(name, lines, expected, began)
-            valid = self.list_sent().intersection(lines)
-            if others := valid - selection.filter(valid):
-                self.findings.append(f"{name} has {len(others):,} points that are not selected, such as: {min(others)}")
+            self._judge_selected(name, selection, answer.text.splitlines(), expected, began)
         return answer
 
     def check_count(self, client, count, timeout=READ_TIMEOUT_SECONDS):
@@ -80,14 +76,16 @@ class AnswerChecker(ABC):
         answer = client.count(count, timeout)
         self.record_answer("counts", name, answer)
         if answer.outcome is Outcome.OK:
-            required = expected - self.fates.list_released() - self._find_excused(expected, began)
-            bounds = count.find_bounds(required, self.list_sent() - self._find_forbidden(began))
+            bounds = count.find_bounds(self._find_required(expected, began), self._find_allowed(began))
             self.figures["counted points"] += sum(each.min_count for each in bounds.values())
             exact = [each for each in bounds.values() if each.min_count == each.max_count]
             self.figures["exactly counted points"] += sum(each.min_count for each in exact)
             if wrong := list(find_wrong_groups(json.loads(answer.text), bounds)):
                 self.findings.append(f"{name} has {len(wrong):,} wrong groups, such as: {min(wrong)}")
         return answer
+
+    def check_changed_series(self, client, selection, dice):  # noqa: B027 - only the simulation has further checks
+        """A lane calls it right after it has deleted the selected points, or has truncated their group."""
 
     def record_answer(self, kind, name, answer):
         self.figures[kind if answer.outcome is Outcome.OK else f"refused {kind}"] += 1
@@ -108,6 +106,18 @@ class AnswerChecker(ABC):
         self.figures["excused reads"] += bool(excused)
         if lacking := lacking - excused:
             self.findings.append(f"{name} lacks {len(lacking):,} acknowledged points, such as: {min(lacking)}")
+
+    def _judge_selected(self, name, selection, lines, expected, began):
+        self.judge_read(name, lines, expected, began)
+        valid = self.list_sent().intersection(lines)
+        if others := valid - selection.filter(valid):
+            self.findings.append(f"{name} has {len(others):,} points that are not selected, such as: {min(others)}")
+
+    def _find_required(self, expected, began):
+        return expected - self.fates.list_released() - self._find_excused(expected, began)
+
+    def _find_allowed(self, began):
+        return self.list_sent() - self._find_forbidden(began)
 
     def _find_forbidden(self, began):
         deleted = self.fates.list_deleted(before=began)

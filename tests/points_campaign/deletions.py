@@ -103,7 +103,9 @@ class Episode:
         for _ in range(_DELETIONS_PER_EPISODE):
             if self._stage.stopping.wait(self._dice.uniform(0, 3)):
                 return
-            self._repeat_until_acknowledged(self._keys.draw_deletion(self._dice))
+            deletion = self._keys.draw_deletion(self._dice)
+            self._repeat_until_acknowledged(deletion)
+            self._checker.check_changed_series(self._dice.choice(self._nodes), deletion.selection, self._dice)
             # The first of the two comes right after the acknowledgement.
             for step in self._dice.sample((self._check, self._write), 2):
                 step()

@@ -41,6 +41,7 @@ class Truncation:
         client, selection = dice.choice(self._nodes), Selection(_MEASUREMENT, field="n")
         stage.checker.check_selection(client, selection)
         stage.checker.check_count(client, Count(selection))
+        stage.checker.check_changed_series(client, selection, dice)
 
     def _write(self, points):
         failure = f"{self._router.name} gets no acknowledgement around a truncation"

@@ -19,7 +19,7 @@ from tests.points_campaign.clients import DATABASE, Outcome
 from tests.points_campaign.deletions import Deletions
 from tests.points_campaign.moves import move_shards
 from tests.points_campaign.node import wrap
-from tests.points_campaign.questions import Count
+from tests.points_campaign.questions import Count, Selection
 from tests.points_campaign.stage import Finding, Stage
 from tests.points_campaign.truncation import Truncation
 from tests.simulation.checker import Checker
@@ -27,6 +27,7 @@ from tests.simulation.clients import Client
 from tests.simulation.damage import Damage
 from tests.simulation.faults import Faults
 from tests.simulation.invariants import find_unfinished
+from tests.simulation.listings import GROUP_DURATION, Listing
 from tests.simulation.load import Load
 from tests.simulation.moments import OwnerChanges
 from tests.simulation.nodes import Node, connect
@@ -48,6 +49,7 @@ LANES = {
     "crash": 30,
     "slow-disk": 20,
     "full-disk": 60,
+    "no-erasure": 10,
     "damage": 10,
     "clock": 50,
     "move": 25,
@@ -55,7 +57,7 @@ LANES = {
     "delete": 40,
     "small-writers": 90,
     "racing-writes": 3,
-    "read": 15,
+    "read": 9,
 }
 """The longest rest between two events, in seconds."""
 _PARALLEL_LANES = {"damage": 3, "slow-disk": 2}
@@ -140,7 +142,7 @@ class Campaign:
             stage.wait_until(lambda node=node: node.is_ready, f"node {node.id} is not ready")
             assert node.program.node_id == node.id
             self.trace.note(node.name, f"its storage is {type(node.storage).__name__}")
-        stage.store.create_database(DATABASE, replicas=replicas, group_duration="1d")
+        stage.store.create_database(DATABASE, replicas=replicas, group_duration=GROUP_DURATION)
         self._load.fill_shards(dice)
 
     def _make_events(self):
@@ -157,6 +159,7 @@ class Campaign:
             "crash": faults.crash,
             "slow-disk": faults.slow_disk,
             "full-disk": faults.fill_disk,
+            "no-erasure": faults.prevent_erasure,
             "damage": Damage(stage, self._etcd).cause,
             "clock": WrongClock(stage, self._clients, log).cause,
             "move": partial(move_shards, stage),
@@ -214,7 +217,12 @@ class Campaign:
         for client in self._clients:
             if not self._load.write_through(client, self._dice):
                 reasons.append(f"{client.name} refuses a write")
-            answers = self.checker.check_read(client), self.checker.check_count(client, Count())
+            answers = (
+                self.checker.check_read(client),
+                self.checker.check_count(client, Count()),
+                self.checker.check_listing(client, Listing()),
+                self.checker.check_edge(client, Selection(), "last"),
+            )
             reasons += [f"{client.name} cannot read: {each.text}" for each in answers if each.outcome is not Outcome.OK]
         return reasons
 

@@ -4,14 +4,17 @@ import time
 from collections import defaultdict
 
 from etcdmeta.demo.census import assign_points
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.storage.tombstone_file import TombstoneFile
-from tests.points_campaign.answers import AnswerChecker
+from tests.points_campaign.answers import READ_TIMEOUT_SECONDS, AnswerChecker
 from tests.points_campaign.clients import DATABASE, Outcome
 from tests.points_campaign.questions import parse_point
 from tests.simulation.clients import to_line
+from tests.simulation.listings import draw_listing, split_by_group
 from tests.simulation.trace import find_changed_shards
 from tests.simulation.world.scheduler import scheduler
+from tests.simulation.world.threads import spawn
 
 
 class Checker(AnswerChecker):
@@ -55,6 +58,44 @@ class Checker(AnswerChecker):
 
     def note(self, text):
         self._trace.note("client", text)
+
+    # --- Lists, and first and last values
+
+    def check_changed_series(self, client, selection, dice):
+        """The lane does not wait, because its own next step must also come right after the change."""
+        # Each group gets its own list, because a series that is gone from one of them mostly remains in another.
+        for part in split_by_group(selection, self._sent):
+            spawn("list", self.check_listing, client, draw_listing(part, dice))
+        at_all_times = selection._replace(start=MIN_TIME, end=MAX_TIME)
+        spawn("search", self.check_edge, client, at_all_times, dice.choice(("first", "last", "last")))
+
+    def check_listing(self, client, listing):
+        began, expected = time.monotonic(), self.list_acknowledged()
+        name = f"a list of the {listing.only or 'series'} of {listing.selection.parameters} through {client.name}"
+        answer = client.list_series(listing, READ_TIMEOUT_SECONDS)
+        self.record_answer("lists", name, answer)
+        if answer.outcome is not Outcome.OK:
+            return answer
+        names = answer.text.splitlines()
+        if names != sorted(set(names)):
+            self.findings.append(f"{name} is not sorted, or repeats a name: {names}")
+        if lacking := listing.find_required(self._find_required(expected, began)).difference(names):
+            self.findings.append(f"{name} lacks {len(lacking):,} acknowledged names, such as: {min(lacking)}")
+        if others := set(names) - listing.find_allowed(self._find_allowed(began)):
+            self.findings.append(f"{name} has {len(others):,} deleted or unselected names, such as: {min(others)}")
+        return answer
+
+    def check_edge(self, client, selection, edge):
+        """``edge``: "first" or "last". The answer has all rows that the search has met."""
+        began, expected = time.monotonic(), selection.filter(self.list_acknowledged())
+        name = f"a search for the {edge} value of {selection.parameters} through {client.name}"
+        answer = client.find(selection, edge, READ_TIMEOUT_SECONDS)
+        self.record_answer("searches", name, answer)
+        if answer.outcome is Outcome.OK:
+            lines = answer.text.splitlines()
+            decisive = _narrow_to_edge(selection, edge, lines).filter(expected)
+            self._judge_selected(name, selection, lines, decisive, began)
+        return answer
 
     # --- The disks
 
@@ -147,3 +188,13 @@ class Checker(AnswerChecker):
 
     def _list_open_injuries(self):
         return self.list_injuries_since(time.monotonic())
+
+
+def _narrow_to_edge(selection, edge, found):
+    """Returns the selection of the points that would beat the found ones, or tie with the best of them."""
+    times = [parse_point(line).time for line in found]
+    if not times:
+        return selection
+    if edge == "first":
+        return selection._replace(end=min(times) + 1)
+    return selection._replace(start=max(times))

@@ -63,9 +63,27 @@ class Client:
     def count(self, count, timeout):
         async def query(program):
             table = await program.query_async(DATABASE, b"", **_to_options(count.selection))
-            return _add_up(count, [row for batch in table.to_batches() for row in to_rows(batch)])
+            return _add_up(count, _list_rows(table))
 
         return self._ask(query, timeout)
+
+    def find(self, selection, edge, timeout):
+        async def query(program):
+            table = await program.query_async(DATABASE, b"", find=edge, **_to_options(selection))
+            return "\n".join(map(to_line, _list_rows(table)))
+
+        return self._ask(query, timeout)
+
+    def list_series(self, listing, timeout):
+        """The answer has a line for each name, or for each field of each series."""
+
+        async def list_series(program):
+            table = await program.list_series_async(DATABASE, only=listing.only, **_to_options(listing.selection))
+            if listing.only:
+                return "\n".join(table["name"].to_pylist())
+            return "\n".join(f"{row['series']} {field}" for row in table.to_pylist() for field in row["fields"])
+
+        return self._ask(list_series, timeout)
 
     def delete(self, deletion):
         async def delete(program):
@@ -103,6 +121,10 @@ async def _answer(work, program, answers):
 
 def to_line(row):
     return f"{row.series} {row.field}={row.value} {row.time}"
+
+
+def _list_rows(table):
+    return [row for batch in table.to_batches() for row in to_rows(batch)]
 
 
 def _to_point(line, version):

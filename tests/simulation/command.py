@@ -128,6 +128,8 @@ def _print_totals(totals):
         "writes failed": totals["failed writes"],
         "reads and counts answered": sum(totals[kind] for kind in reads),
         "reads and counts failed": sum(totals[f"refused {kind}"] for kind in reads),
+        "lists answered": totals["lists"],
+        "first and last values": totals["searches"],
         "deletions acknowledged": totals["deletions"],
         "steps of threads": totals["steps"],
     }

@@ -11,6 +11,7 @@ from tests.points_campaign.clients import ANSWER_SECONDS, DATABASE
 from tests.points_campaign.injuries import Injury
 from tests.points_campaign.tombstone_files import find_tombstone_file, read_tombstones
 from tests.simulation.clients import Client
+from tests.simulation.listings import Listing
 from tests.simulation.world.storage import RowsOnDisk
 
 _LOOK_SECONDS = 2.0
@@ -44,6 +45,8 @@ class Damage:
         victim.injured_shards.add(shard.id)
         self._stage.count("damage", f"shard {shard.id} on {victim.name} {inflict(victim, shard.id, dice)}")
         if dice.random() < 0.6:  # A node prefers its own copy.
+            if dice.random() < 0.3:
+                self._checker.check_listing(Client(victim), Listing())
             self._checker.check_read(Client(victim))
         self._follow(injury)
 

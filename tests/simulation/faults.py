@@ -148,6 +148,15 @@ class Faults:
             self._last("full disk", node.name, dice)
             node.disk.recover()
 
+    def prevent_erasure(self, dice):
+        """A deletion waits for the erasure. So only if that fails do later requests meet deleted rows on a disk."""
+        nodes = dice.sample(self._nodes, dice.randint(1, len(self._nodes)))
+        for node in nodes:
+            node.disk.can_erase = False
+        self._last("no erasure", _names(nodes), dice)
+        for node in nodes:
+            node.disk.can_erase = True
+
 
 def _names(machines):
     return " ".join(machine.name for machine in machines)

@@ -6,6 +6,7 @@ import time
 from etcdmeta.model.durations import DAY
 from tests.points_campaign.clients import Outcome
 from tests.points_campaign.questions import draw_count, draw_selection, parse_point
+from tests.simulation.listings import draw_listing
 from tests.simulation.world.threads import spawn
 
 _AGES = (0, 0, DAY)
@@ -60,13 +61,25 @@ class Load:
 
     def read(self, dice):
         checker, client = self._checker, dice.choice(self._clients)
-        match dice.choice(("read", "select", "count")):
+        match dice.choice(("read", "select", "count", "list", "find")):
             case "read":
                 checker.check_read(client, dice.choice((dice, None)))
             case "select":
                 checker.check_selection(client, draw_selection(checker.list_acknowledged(), dice))
             case "count":
                 checker.check_count(client, draw_count(checker.list_acknowledged(), dice))
+            case "list":
+                checker.check_listing(client, draw_listing(draw_selection(checker.list_acknowledged(), dice), dice))
+            case "find":
+                checker.check_edge(client, self._draw_search(dice), dice.choice(("first", "last")))
+
+    def _draw_search(self, dice):
+        """Most series are in every group. A search must go on only if its range has an empty part of a group."""
+        selection = draw_selection(self._checker.list_acknowledged(), dice)
+        if dice.random() < 0.3:
+            return selection
+        at = time.time_ns() - dice.choice((DAY, _COLD_AGE))
+        return selection._replace(start=at - dice.randrange(DAY), end=at + dice.randrange(DAY))
 
     def _write(self, client, points, **options):
         answer = self._checker.offer(client, points, **options)

@@ -1,6 +1,7 @@
 """Mistakes that ``--plant`` patches into the nodes, to show that the simulation finds them."""
 
 from etcdmeta.agent import datadir
+from etcdmeta.node.asking import reading
 from etcdmeta.node.storage import base
 from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.checked import CheckedShard
@@ -27,6 +28,24 @@ def end_the_turn_at_a_hang():
     wrap(StorageCalls, "start", start)
 
 
+def list_unerased_series():
+    def may_query_files(original, shard, question):
+        return original(shard, question) or (question.is_listing and not shard.require_tombstones().is_erased)
+
+    wrap(CheckedShard, "may_query_files", may_query_files)
+
+
+def search_only_one_step():
+    wrap(reading, "_split_into_steps", lambda original, *arguments: [next(original(*arguments))])
+
+
+def search_overlapping_groups_apart():
+    def split(_, groups, edge):
+        return [[group] for group in sorted(groups, key=lambda group: group.start, reverse=edge == "last")] or [[]]
+
+    wrap(reading, "_split_into_steps", split)
+
+
 MISTAKES = {
     # Releases have had the first four.
     "unsynced-folders": leave_folders_unsynced,
@@ -37,4 +56,7 @@ MISTAKES = {
     "old-tokens": REMOVALS["floor"],
     "no-tombstones": REMOVALS["copy-tombstones"],
     "early-turn": end_the_turn_at_a_hang,
+    "unerased-list": list_unerased_series,
+    "short-search": search_only_one_step,
+    "no-overlap": search_overlapping_groups_apart,
 }

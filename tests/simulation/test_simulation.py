@@ -22,6 +22,9 @@ PLANTED = [
     ("old-tokens", "lag loss delay full-disk racing-writes", "takes a write that misses the new copy"),
     ("no-tombstones", "delete pause", "deleted points|wrong groups|lacks the deletion"),
     ("early-turn", "slow-disk", "without a turn|overlap"),
+    ("unerased-list", "delete no-erasure", "a list .* deleted or unselected names"),
+    ("short-search", "read", "a search .* lacks"),
+    ("no-overlap", "truncate", "a search .* lacks"),
 ]
 
 
@@ -73,6 +76,6 @@ def test_a_failure_prints_its_story_and_the_command_that_repeats_it(run):
 
 @pytest.mark.parametrize(("mistake", "events", "finding"), PLANTED, ids=[mistake for mistake, *_ in PLANTED])
 def test_a_planted_mistake_is_found(run, mistake, events, finding):
-    """It has only the events that matter, to save time. `scripts/simulate --plant` finds each without that help."""
+    """It has only the events that matter, to save time."""
     result = run(f"scripts/simulate --seed 1 --minutes 3 --nodes 3 --plant {mistake} --only {events}")
     assert re.search(finding, read_finding(result))

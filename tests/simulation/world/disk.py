@@ -37,6 +37,7 @@ class Disk:
         self.folder = folder
         self.seconds = self.usual_seconds = 0.0
         self.is_full = False
+        self.can_erase = True
         self.on_sync = lambda: None
         self._hanging = set()
         self._waiters = Waiters()

@@ -4,6 +4,8 @@ import errno
 from collections import defaultdict
 from contextlib import contextmanager
 
+import pyarrow as pa
+
 from etcdmeta.node import ColumnStorage
 from etcdmeta.node.data.batches import from_rows, to_checked_rows
 from etcdmeta.node.data.rows import RowKey
@@ -60,6 +62,8 @@ class RowsOnDisk(MemoryStorage):
     def erase_rows(self, shard_id, keys):
         """Only the last call, which has no keys, makes the erasure durable."""
         self._disk.require_space()
+        if not self._disk.can_erase:
+            raise OSError(errno.ENOSPC, "there is no room to rewrite a file")
         before = {key: row for key in keys if (row := self._find(shard_id).get(key))}
         super().erase_rows(shard_id, keys)
         if keys:
@@ -78,6 +82,11 @@ class RowsOnDisk(MemoryStorage):
         """The answer is the rows themselves, so the client sees each one that would count."""
         return query.rows.read_all()
 
+    def read_keys(self, shard_id):
+        """It needs no turn. Like an index, it does not notice unreadable rows."""
+        self._disk.access(shard_id)
+        return list(self._find(shard_id))
+
     @contextmanager
     def _call(self, _method, shard_id):
         self.calls.append(shard_id)
@@ -89,7 +98,7 @@ class RowsOnDisk(MemoryStorage):
 
 
 class ColumnsOnDisk(ColumnStorage):
-    """The same storage for the other form of rows, for which a node has other code."""
+    """The same storage for the other form of rows, for which a node has other code. Only this one lists series."""
 
     def __init__(self, folder, disk, stored):
         super().__init__(folder)
@@ -120,3 +129,8 @@ class ColumnsOnDisk(ColumnStorage):
 
     def answer_query(self, query):
         return self._rows.answer_query(query)
+
+    def list_series(self, query):
+        """It ignores the selection and the range, and repeats each series."""
+        keys = self._rows.read_keys(query.shard_id)
+        return pa.table({"series": [key.series for key in keys], "field": [key.field for key in keys]})
