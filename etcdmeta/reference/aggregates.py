@@ -18,11 +18,11 @@ from pydantic import BaseModel, ConfigDict, Field, PositiveInt, ValidationError
 from etcdmeta.errors import InvalidQuery, QueriesUnsupported
 from etcdmeta.model.times import MIN_TIME
 from etcdmeta.node.data.batches import int64
-from etcdmeta.node.data.queries import check_answer_size
+from etcdmeta.node.data.queries import EDGES, Edge, check_answer_size
 from etcdmeta.node.data.series_keys import SplitKeys
 from etcdmeta.node.storage.answer_memory import report_memory
 from etcdmeta.node.tables.table_column import find_inconvertible
-from etcdmeta.reference.edge_values import EDGES, Edge, pick_values
+from etcdmeta.reference.edge_values import pick_values
 from etcdmeta.reference.sorted_groups import SortedGroups, split_groups
 
 Function = Literal["count", "sum", "min", "max", "mean", "first", "last"]

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Literal, get_args
-
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from etcdmeta.node.data.batches import TRUE, renumber_names
+from etcdmeta.node.data.queries import Edge
 from etcdmeta.reference.typed_values import TypedValues
-
-Edge = Literal["first", "last"]
-EDGES: tuple[Edge, ...] = get_args(Edge)
 
 
 def pick_values(

@@ -14,8 +14,8 @@ from pydantic_core import to_json
 
 from etcdmeta.node.data.batches import TRUE, key_at, last_key, renumber_names
 from etcdmeta.node.data.pages import PageBudget
+from etcdmeta.node.data.queries import EDGES
 from etcdmeta.node.data.rows import RowKey
-from etcdmeta.reference.edge_values import EDGES
 from etcdmeta.reference.typed_values import TypedValues
 
 ToItems = Callable[[pa.Table], list[Any]]

@@ -14,10 +14,9 @@ from etcdmeta.model.durations import SECOND, parse_typed_duration
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, CalendarTime, parse_typed_time
 from etcdmeta.node import Selection
 from etcdmeta.node.asking.reading import WantedRows
-from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
+from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS, EDGES
 from etcdmeta.node.data.series_keys import find_tag
 from etcdmeta.reference.aggregates import FUNCTIONS, MAX_GROUPING_TAGS, Aggregation
-from etcdmeta.reference.edge_values import EDGES
 
 _Choice = TypeVar("_Choice", bound=str)
 

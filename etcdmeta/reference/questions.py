@@ -11,11 +11,11 @@ import pyarrow.compute as pc
 from etcdmeta.errors import InvalidInput, QueriesUnsupported
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.asking.reading import WantedRows
+from etcdmeta.node.data.queries import EDGES, Edge
 from etcdmeta.reference.aggregates import Aggregation
-from etcdmeta.reference.edge_values import EDGES, Edge
 
 _MIN_TIMEOUT_SECONDS = 0.001
-_UPGRADE_REMEDY = "upgrade the nodes of release 0.4.0 or earlier, which know neither first, last nor a repeated by"
+_UPGRADE_REMEDY = "if the owners run release 0.4.0, which lacks first, last and a repeated by, upgrade the nodes"
 
 
 class Questions:

@@ -10,8 +10,7 @@ from functools import partial
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.data.batches import int64
-from etcdmeta.node.data.series_keys import is_text
+from etcdmeta.node.data.batches import int64, is_text
 
 _PART_BYTES = 2_000_000
 _BYTES_WITHOUT_TEXTS = 40

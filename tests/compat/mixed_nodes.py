@@ -154,7 +154,7 @@ class MixedNodes:
             if answer.is_success:
                 assert json.loads(answer.text) == [row]
             else:
-                assert "upgrade the nodes of release 0.4.0" in answer.text
+                assert "if the owners run release 0.4.0" in answer.text
 
     def _get(self, node, path, parameters):
         return ask_node(node.host, f"{path}?db={self._database}&{urlencode(parameters, doseq=True)}", timeout=SECONDS)

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from etcdmeta import errors
 from etcdmeta.node import DataPoint, Selection
 from etcdmeta.node.data import listings, queries, row_arrow
+from tests.docs.pages import find_blocks
 from tests.rigs.nodes import HOUR, NOW, TIMEOUT, shared_rig
 from tests.rigs.times import patient_times
 from tests.store.worlds import wait_until
@@ -89,6 +90,17 @@ def test_a_storage_needs_no_method_and_no_row_travels(site, database, arguments,
     assert listed.column_names == (["name"] if "only" in arguments else ["series", "fields"])
 
 
+def test_the_manual_selects_by_a_pattern(site):
+    (block,) = (block for block in find_blocks("python") if "def select_web_hosts" in block.text)
+    program, database, node = {}, site.create_database(replicas=1), site.nodes[0]
+    exec(block.text, program)
+    assert program["select_web_hosts"](node, database).series == ()
+    hosts = ("", "db-web", "web-1", "web 2")
+    node.write(database, [DataPoint(NOW, "cpu", {"host": host}, {"v": "1"}) for host in hosts], timeout=TIMEOUT)
+    rows = node.read(database, selection=program["select_web_hosts"](node, database))
+    assert [row.series for row in rows] == [r"cpu,host=web\ 2"]
+
+
 def test_the_list_of_a_storage_replaces_the_scan_and_is_filtered(site, database, own_lists, monkeypatch):
     for node in site.nodes:
         monkeypatch.setattr(node.storage, "scan_selected", Mock(side_effect=AssertionError))
@@ -133,6 +145,31 @@ def test_a_list_that_is_too_large_fails(site, database, monkeypatch):
     monkeypatch.setattr(queries, "MAX_ANSWER_BYTES", 100)
     with pytest.raises(errors.InvalidQuery, match="fewer series"):
         site.nodes[0].list_series(database)
+
+
+@pytest.mark.parametrize("only", ["measurements", "fields"])
+def test_the_only_name_of_a_batch_is_not_listed_unless_it_is_selected(only):
+    listing = listings.make_listing(only, Selection("mem"))
+    listing.add(pa.table({"series": ["cpu"], "field": ["load"]}))
+    assert rows_of(listing.result()) == []
+
+
+def test_a_refused_stream_is_released_without_a_garbage_collection(site, monkeypatch):
+    database, node, released = fill(site, replicas=2), site.nodes[0], []
+    batch = pa.record_batch({"series": ["cpu"], "field": ["load"]})
+
+    def read():
+        try:
+            yield from [batch, batch]
+        finally:
+            released.append(True)
+
+    monkeypatch.setattr(node.storage, "list_series", lambda _: pa.RecordBatchReader.from_batches(batch.schema, read()))
+    monkeypatch.setattr(listings, "_MAX_WAITING_BYTES", 0)
+    monkeypatch.setattr(queries, "MAX_ANSWER_BYTES", 1)
+    with pytest.raises(errors.InvalidQuery) as refusal:
+        node.list_series(database, end=NOW + 1)
+    assert released, refusal
 
 
 @given(st.lists(st.lists(st.tuples(st.sampled_from("abcdé"), st.sampled_from("vwx")), max_size=6), max_size=6))

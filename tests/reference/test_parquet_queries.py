@@ -2,16 +2,12 @@
 
 import os
 import pkgutil
-import tempfile
 from concurrent.futures import CancelledError
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import patch
 
 import pyarrow as pa
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -21,13 +17,10 @@ from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.rows import FIRST_KEY, key_before
 from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.reference.aggregates import Aggregation
-from etcdmeta.reference.parquet import ParquetStorage, compaction, scanning
-from etcdmeta.reference.parquet.data_file import COMPACTED, DataFile
-from etcdmeta.reference.parquet.shard_folder import ShardFolder
+from etcdmeta.reference.parquet import ParquetStorage, scanning
 from tests.damage.faults import inflict
 from tests.reference.test_parquet import (
     SHARD,
-    VERSIONS,
     data_files,
     make_storage,
     no_fsync,  # noqa: F401 - a fixture
@@ -43,10 +36,8 @@ from tests.reference.test_parquet_faults import (
     crash_images,
     list_path,
 )
-from tests.sizes import examples
 
 COLUMNS = ["time", "series", "field", "value"]
-SMALL_GROUPS = COMPACTED._replace(group_rows=4)
 CPU = Selection("cpu")
 
 
@@ -87,69 +78,6 @@ def assert_same_values(batches, rows):
     assert sorted(found) == [(*each.key, each.value) for each in rows]
 
 
-SELECTIONS = {
-    EVERYTHING: lambda _: True,
-    CPU: lambda each: each.series.startswith("cpu"),
-    Selection(fields="v"): lambda each: each.field == "v",
-    Selection(series="cpu"): lambda each: each.series == "cpu",
-    Selection(series=[]): lambda _: False,
-    Selection(tags={"host": "a"}): lambda each: each.series.endswith("=a"),
-    Selection(tags={"host": "b"}): lambda each: each.series.endswith("=b"),
-    Selection(tags={"host": "a"}, fields="w"): lambda each: each.series.endswith("=a") and each.field == "w",
-}
-SERIES = st.sampled_from(["cpu", "cpu,host=a", "cpu,host=b", "mem,host=a"])
-VALUES = st.sampled_from(["1i", "2i", "x" * 200])
-QUESTIONS = st.tuples(
-    st.sampled_from(list(SELECTIONS)),
-    st.just(MIN_TIME) | st.integers(0, 10),
-    st.just(MAX_TIME) | st.integers(5, 20),
-    st.sampled_from([2, 100]),
-)
-
-
-@st.composite
-def writes(draw):
-    """Most cover little time, so that some files overlap and others do not."""
-    start = draw(st.integers(0, 15))
-    times = st.integers(start, start + draw(st.sampled_from([0, 1, 2, 10])))
-    return draw(st.lists(st.builds(row, times, SERIES, st.sampled_from("vw"), VERSIONS, VALUES), max_size=12))
-
-
-@pytest.mark.long
-@settings(max_examples=examples(40))
-@given(
-    file_bytes=st.sampled_from([100, 400, 1500, 100_000]),
-    search_seconds=st.sampled_from([0, 1000]),
-    steps=st.lists(st.tuples(writes(), QUESTIONS), min_size=10, max_size=20),
-)
-def test_they_have_the_rows_that_a_dictionary_had_at_their_start(file_bytes, search_seconds, steps):
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        patch.object(compaction, "COMPACTED", SMALL_GROUPS),
-        patch.object(scanning, "_SEARCH_SECONDS", search_seconds),
-    ):
-        storage, model = make_storage(folder, file_bytes), {}
-        for rows, (selection, start, end, limit) in steps:
-            expected = sorted(
-                each for each in model.values() if start <= each.time < end and SELECTIONS[selection](each)
-            )
-            assert select(storage, selection, key_before(start), end, limit) == expected
-            with storage.open_rows(make_query(selection, start, end), COLUMNS) as batches:
-                write(storage, rows)
-                assert_same_values(batches, expected)
-            for each in rows:
-                model[each.key] = max(each, model.get(each.key, each))
-
-
-def test_values_are_decoded_only_in_the_row_groups_of_the_host(tmp_path):
-    storage = make_storage(tmp_path)
-    rows = [row(time, f"cpu,host={host}") for host in "abc" for time in range(4)]
-    ShardFolder(storage.shard_path(SHARD), SHARD).add([from_rows(rows)], SMALL_GROUPS)
-    with patch.object(DataFile, "read_columns", autospec=True, side_effect=DataFile.read_columns) as decode:
-        assert select(storage, Selection(tags={"host": "b"})) == rows[4:8]
-    assert [index for (_, index, columns), _ in decode.call_args_list if "value" in columns] == [1]
-
-
 def test_a_long_search_returns_keys_and_continues_behind_them(storage, monkeypatch):
     monkeypatch.setattr(scanning, "_SEARCH_SECONDS", 0)
     assert storage.scan_selected(SHARD, key_before(3), MAX_TIME, 9, Selection("mem")) == key_before(4)
@@ -158,15 +86,16 @@ def test_a_long_search_returns_keys_and_continues_behind_them(storage, monkeypat
 
 
 @pytest.mark.parametrize("fault", FILE_FAULTS)
-def test_they_notice_damage_in_their_range_of_time_even_after_an_answer(storage, fault, rng):
+def test_they_notice_damage_in_what_they_read_even_after_an_answer(storage, fault, rng):
     assert count(storage, make_query(CPU)) == len(select(storage, CPU)) == 8
     path = data_files(storage)[3]
     inflict(fault, path, rng)
-    for selection in (CPU, Selection("mem")):
+    # After a restart, any selection reads the whole file for the index.
+    for reader, selection in ((storage, CPU), (ParquetStorage(storage.folder), Selection("mem"))):
         with pytest.raises(ShardDamaged, match=path.name):
-            count(storage, make_query(selection))
+            count(reader, make_query(selection))
         with pytest.raises(ShardDamaged, match=path.name):
-            select(storage, selection)
+            select(reader, selection)
     assert count(storage, make_query(end=3)) == 3
 
 

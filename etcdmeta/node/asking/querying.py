@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import get_args
 
 import pyarrow as pa
 
@@ -15,7 +14,7 @@ from etcdmeta.node.asking.parallel import map_in_parallel
 from etcdmeta.node.asking.query_parts import divide
 from etcdmeta.node.asking.reading import Part, RowReader, WantedRows
 from etcdmeta.node.data.batches import key_at, last_key
-from etcdmeta.node.data.queries import Edge, Question, check_answer_size
+from etcdmeta.node.data.queries import EDGES, Edge, Question, check_answer_size
 from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.storage.answer_memory import report_memory, run_with_room
 from etcdmeta.node.storage.query_calls import QueryCalls
@@ -109,7 +108,7 @@ async def run_query(ask_all: Callable[[], Awaitable[pa.Table]], timeout: float) 
 
 
 def _check_edge(edge: object) -> None:
-    if edge is not None and edge not in get_args(Edge):
+    if edge is not None and edge not in EDGES:
         rule, remedy = 'it is "first" or "last"', "leave it out to ask all shards"
         raise InvalidQuery(f"invalid value for find: {edge!r}", value=edge, rule=rule, remedy=remedy)
 

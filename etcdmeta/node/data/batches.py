@@ -37,6 +37,7 @@ NO_ROWS: Batch = pa.RecordBatch.from_pylist([], ROW_SCHEMA)
 TRUE = pa.scalar(True, pa.bool_())
 FALSE = pa.scalar(False, pa.bool_())
 
+_TEXT_TYPES = (pa.string(), pa.large_string(), pa.string_view())
 _FEW_ROWS = 100
 """Up to this number, Python goes through the rows in less time than it takes to call Arrow's functions."""
 _SORT_KEYS = ["major", "minor", "version", "value", "checked"]
@@ -56,6 +57,16 @@ def string(text: str | None) -> pa.Scalar:
 
 def replace_column(batch: Batch, name: str, column: pa.Array) -> Batch:
     return batch.set_column(batch.schema.get_field_index(name), name, column)
+
+
+def find_offsets(runs: pa.RunEndEncodedArray) -> pa.Int32Array:
+    """The start of each run, followed by the end of the last one."""
+    return pa.concat_arrays([pa.array([0], pa.int32()), runs.run_ends])
+
+
+def mark_places(places: pa.Array, count: int) -> pa.BooleanArray:
+    """For each number below ``count``, whether it is one of the places."""
+    return pc.inverse_permutation(places.cast(pa.int32()), max_index=count - 1).is_valid()
 
 
 def has_nulls(batch: Batch) -> bool:
@@ -91,6 +102,10 @@ def to_batch(table: Any) -> Batch:
             column = to_names(column)
         columns.append(column if column.type == wanted.type else column.cast(wanted.type))
     return pa.RecordBatch.from_arrays(columns, schema=ROW_SCHEMA)
+
+
+def is_text(kind: pa.DataType) -> bool:
+    return (kind.value_type if pa.types.is_dictionary(kind) else kind) in _TEXT_TYPES
 
 
 def to_names(column: pa.Array) -> pa.DictionaryArray:
@@ -146,7 +161,7 @@ def drop_unused_names(batch: Batch) -> Batch:
 
 
 def _drop_unused(column: pa.DictionaryArray) -> pa.DictionaryArray:
-    if len(column.dictionary) <= 1 or is_surely_minimal(column):
+    if len(column.dictionary) <= min(1, len(column)) or is_surely_minimal(column):
         return column
     used = column.indices.dictionary_encode()
     if len(used.dictionary) == len(column.dictionary):

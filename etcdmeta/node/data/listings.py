@@ -11,11 +11,19 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from etcdmeta.errors import InvalidQuery, QueriesUnsupported
-from etcdmeta.node.data.batches import NAMES, drop_unused_names, int64, rank_series_and_field, to_names
+from etcdmeta.node.data.batches import (
+    NAMES,
+    drop_unused_names,
+    find_offsets,
+    int64,
+    is_text,
+    rank_series_and_field,
+    to_names,
+)
 from etcdmeta.node.data.name_table import NameTable
 from etcdmeta.node.data.queries import check_answer_size
 from etcdmeta.node.data.selection import EVERYTHING, Selection, check_tag_name
-from etcdmeta.node.data.series_keys import find_measurements, find_tag, is_text, split_series_keys, unescape_fields
+from etcdmeta.node.data.series_keys import find_measurements, find_tag, split_series_keys, unescape_fields
 
 PAIR_SCHEMA = pa.schema({"series": NAMES, "field": NAMES})
 NAME_SCHEMA = pa.schema({"name": pa.string()})
@@ -24,8 +32,8 @@ MEASUREMENTS, TAGS, FIELDS = "measurements", "tags", "fields"
 TAG_PREFIX = "tag."
 
 _MIN_WAITING_BYTES = 1_000_000
-_MAX_WAITING_BYTES = 12_000_000
-_FIELD_BITS = int64(32)
+_MAX_WAITING_BYTES = 4_000_000
+_HALF_BITS = int64(32)
 _SPLIT_KEYS = 10_000
 """At a time. Their parts take several times their memory."""
 
@@ -97,33 +105,30 @@ class _SeriesListing(Listing):
         super().__init__(selection)
         self._series = NameTable()
         self._fields = NameTable()
-        self._pairs = pa.array([], pa.int64())
+        self._pairs = NameTable(pa.int64())
 
     def answer(self) -> pa.Table:
-        return pa.table(self._spell_pairs())
+        return pa.table(self._make_pairs())
 
     def result(self) -> pa.Table:
-        pairs = self._spell_pairs()
+        pairs = self._make_pairs()
         pairs = pairs.take(pc.sort_indices(rank_series_and_field(pairs)))
         runs = pc.run_end_encode(pairs["series"].indices)
-        offsets = pa.concat_arrays([pa.array([0], pa.int32()), runs.run_ends])
-        fields = pa.ListArray.from_arrays(offsets, pairs["field"].dictionary_decode())
-        return pa.table({"series": self._series.names.take(runs.values), "fields": fields})
+        fields = pa.ListArray.from_arrays(find_offsets(runs), pairs["field"].dictionary_decode())
+        return pa.table({"series": pairs["series"].dictionary.take(runs.values), "fields": fields})
 
-    def _spell_pairs(self) -> pa.RecordBatch:
+    def _make_pairs(self) -> pa.RecordBatch:
         self._merge_waiting()
-        return unpack_pairs(self._pairs, self._series.names, self._fields.names)
+        return _spell_pairs(*(table.names.combine_chunks() for table in (self._pairs, self._series, self._fields)))
 
     def _reduce(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         series, fields = self._select_pairs(batch).columns
-        return unpack_pairs(pack_pairs(series.indices, fields.indices).unique(), series.dictionary, fields.dictionary)
+        return _spell_pairs(pack_pairs(series.indices, fields.indices).unique(), series.dictionary, fields.dictionary)
 
     def _merge(self, reduced: pa.RecordBatch) -> int:
         pairs = pack_pairs(self._series.number(reduced["series"]), self._fields.number(reduced["field"])).unique()
-        # A hash table of all pairs would take many times their memory.
-        others = self._pairs.filter(pc.invert(pc.is_in(self._pairs, value_set=pairs)))
-        self._pairs = pa.concat_arrays([others, pairs])
-        return self._series.nbytes + self._fields.nbytes + int(self._pairs.nbytes)
+        self._pairs.add(pairs)
+        return self._series.nbytes + self._fields.nbytes + self._pairs.nbytes
 
 
 class _NameListing(Listing):
@@ -145,10 +150,8 @@ class _NameListing(Listing):
     def _reduce(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         if batch.schema.names == NAME_SCHEMA.names:
             names = to_names(batch["name"]).dictionary_decode()
-        elif self._only == FIELDS:
-            names = unescape_fields(self._select_pairs(batch)["field"].dictionary)
         else:
-            names = find_names(self._select_pairs(batch)["series"].dictionary, self._only)
+            names = find_names_of_rows(self._select_pairs(batch), self._only)
         return pa.record_batch([names], schema=NAME_SCHEMA)
 
     def _merge(self, reduced: pa.RecordBatch) -> int:
@@ -172,6 +175,13 @@ def make_listing(only: object, selection: Selection = EVERYTHING) -> Listing:
     return _NameListing(selection, str(only))
 
 
+def find_names_of_rows(rows: pa.RecordBatch, only: str) -> pa.StringArray:
+    """The dictionaries must have no unused entries."""
+    if only == FIELDS:
+        return unescape_fields(rows["field"].dictionary)
+    return find_names(rows["series"].dictionary, only)
+
+
 def find_names(keys: pa.StringArray, only: str) -> pa.StringArray:
     """The distinct measurements, names of tags, or values of one tag."""
     if only == MEASUREMENTS:
@@ -182,15 +192,18 @@ def find_names(keys: pa.StringArray, only: str) -> pa.StringArray:
     return find_tag(keys, only.removeprefix(TAG_PREFIX)).unique().drop_null()
 
 
-def pack_pairs(series: pa.Array, fields: pa.Array) -> pa.Int64Array:
+def pack_pairs(first: pa.Array, second: pa.Array) -> pa.Int64Array:
     """Makes one number of each two, so that Arrow can find the distinct pairs quickly."""
-    return pc.add(pc.shift_left(series, _FIELD_BITS), fields)
+    return pc.add(pc.shift_left(first, _HALF_BITS), second)
 
 
-def unpack_pairs(pairs: pa.Int64Array, keys: pa.StringArray, names: pa.StringArray) -> pa.RecordBatch:
-    """For a result of `pack_pairs`, whose numbers are places in ``keys`` and ``names``."""
-    series = pc.shift_right(pairs, _FIELD_BITS).cast(pa.int32())
-    fields = pairs.cast(pa.int32(), safe=False)
+def unpack_pairs(pairs: pa.Int64Array) -> tuple[pa.Int32Array, pa.Int32Array]:
+    return pc.shift_right(pairs, _HALF_BITS).cast(pa.int32()), pairs.cast(pa.int32(), safe=False)
+
+
+def _spell_pairs(pairs: pa.Int64Array, keys: pa.StringArray, names: pa.StringArray) -> pa.RecordBatch:
+    """Returns series and fields, for pairs of places in ``keys`` and ``names``."""
+    series, fields = unpack_pairs(pairs)
     columns = [pa.DictionaryArray.from_arrays(series, keys), pa.DictionaryArray.from_arrays(fields, names)]
     return pa.RecordBatch.from_arrays(columns, schema=PAIR_SCHEMA)
 

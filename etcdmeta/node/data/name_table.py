@@ -5,51 +5,59 @@ from __future__ import annotations
 import pyarrow as pa
 import pyarrow.compute as pc
 
-_MAX_PARTS = 32
+from etcdmeta.node.data.batches import mark_places
+
+_MAX_JOINED_BYTES = 2_000_000
+_TEXT = pa.string()
 
 
 class NameTable:
-    """Has each name once, and only grows. A name's number is its place. Only one thread at a time may use it."""
+    """Has each name once, and only grows. A name's number is its place. Only one thread at a time may add to it."""
 
-    def __init__(self) -> None:
+    def __init__(self, kind: pa.DataType = _TEXT) -> None:
+        self.names = pa.chunked_array([], kind)
         self.nbytes = 0
-        self._count = 0
-        self._parts: list[pa.StringArray] = [pa.array([], pa.string())]
 
     def __len__(self) -> int:
-        return self._count
+        return len(self.names)
 
-    @property
-    def names(self) -> pa.StringArray:
-        self._join_parts()
-        return self._parts[0]
-
-    def add(self, names: pa.StringArray) -> pa.Int32Array:
+    def add(self, names: pa.Array) -> pa.Int32Array:
         """Returns the number of each name. They must be distinct. Each call reads the whole table, so pass many."""
         if not names:
             return pa.array([], pa.int32())
         # In this direction, Arrow builds its hash table from the given names, and makes no copy of all known ones.
-        places = pc.index_in(pa.chunked_array(self._parts), value_set=names).combine_chunks()
+        places = pc.index_in(self.names, value_set=names).combine_chunks()
         numbers = pc.inverse_permutation(places, max_index=len(names) - 1)
         if not numbers.null_count:
             return numbers
         is_new = numbers.is_null()
-        new_numbers = pa.arange(self._count, self._count + numbers.null_count).cast(pa.int32())
-        self._append(names.filter(is_new))
+        new_numbers = pa.arange(len(self), len(self) + numbers.null_count).cast(pa.int32())
+        self.names = append_chunk(self.names, names.filter(is_new))
+        self.nbytes = self.names.nbytes
         return pc.replace_with_mask(numbers, is_new, new_numbers)
 
-    def number(self, column: pa.DictionaryArray) -> pa.Int32Array:
-        """Adds the names in a column's dictionary. Returns the number of each row's name."""
-        distinct = column.dictionary.dictionary_encode()
-        return self.add(distinct.dictionary).take(distinct.indices).take(column.indices)
+    def number(self, *columns: pa.DictionaryArray) -> pa.Int32Array:
+        """Adds the names in the dictionaries. Returns the number of each row's name, for one column after another."""
+        distinct = pa.concat_arrays([column.dictionary for column in columns]).dictionary_encode()
+        of_entries = self.add(distinct.dictionary).take(distinct.indices)
+        of_rows = []
+        for column in columns:
+            of_rows.append(of_entries.take(column.indices))
+            of_entries = of_entries[len(column.dictionary) :]
+        return pa.concat_arrays(of_rows)
 
-    def _append(self, names: pa.StringArray) -> None:
-        self._parts.append(names)
-        self._count += len(names)
-        self.nbytes += names.nbytes
-        if len(self._parts) > _MAX_PARTS:
-            self._join_parts()
+    def spell(self, numbers: pa.Array) -> pa.DictionaryArray:
+        """The name for each number. The dictionary has no others."""
+        names = self.names
+        # For `take`, Arrow would first join all chunks.
+        is_used = mark_places(numbers, len(names))
+        indices = pc.index_in(numbers, value_set=pc.indices_nonzero(is_used).cast(numbers.type))
+        return pa.DictionaryArray.from_arrays(indices, names.filter(is_used).combine_chunks(), safe=False)
 
-    def _join_parts(self) -> None:
-        if len(self._parts) > 1:
-            self._parts = [pa.concat_arrays(self._parts)]
+
+def append_chunk(column: pa.ChunkedArray, chunk: pa.Array) -> pa.ChunkedArray:
+    """Joins small chunks. To copy large ones would briefly double their memory, and leave holes in the heap."""
+    chunks = column.chunks
+    if chunks and chunks[-1].nbytes + chunk.nbytes <= _MAX_JOINED_BYTES:
+        chunk = pa.concat_arrays([chunks.pop(), chunk])
+    return pa.chunked_array([*chunks, chunk])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 import pyarrow as pa
 
@@ -13,6 +13,7 @@ from etcdmeta.node.data.selection import Selection
 
 Edge = Literal["first", "last"]
 """An end of a range of time."""
+EDGES: tuple[Edge, ...] = get_args(Edge)
 
 DEFAULT_QUERY_TIMEOUT_SECONDS = 60.0
 MAX_ANSWER_BYTES = 100_000_000

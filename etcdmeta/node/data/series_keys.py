@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.routing import series_key, split_series_key
-from etcdmeta.node.data.batches import NAMES, int64, string
+from etcdmeta.node.data.batches import NAMES, int64, is_text, string
 
 SEPARATORS = ", ="
 """In a tag, and in the name of a field, each of these gets a backslash."""
@@ -55,12 +55,6 @@ def split_series_keys(keys: Any) -> pa.Table:
     split = SplitKeys(encoded.dictionary)
     measurements = _unescape(split.measurements, _MEASUREMENT_SEPARATORS)
     return pa.table({"measurement": measurements.take(encoded.indices), "tags": split.map_tags().take(encoded.indices)})
-
-
-def is_text(kind: pa.DataType) -> bool:
-    if pa.types.is_dictionary(kind):
-        kind = kind.value_type
-    return kind in (pa.string(), pa.large_string(), pa.string_view())
 
 
 def _load_keys(keys: Any) -> pa.StringArray:

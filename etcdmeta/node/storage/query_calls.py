@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from contextvars import copy_context
 from functools import partial
@@ -113,9 +114,11 @@ class QueryCalls:
         try:
             with self._calls.timing(question.method):
                 answer = self._list(query) if question.is_listing else _load_answer(self._storage.answer_query(query))
-        except NoRoom:
-            raise
         except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
+            # The frames refer to the storage's stream, which may keep files from an erasure for as long as it lives.
+            traceback.clear_frames(error.__traceback__)
+            if isinstance(error, NoRoom):
+                raise
             rows.raise_failure()
             raise self._explain(error, question.method, query) from error
         rows.raise_failure()

@@ -15,10 +15,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from etcdmeta.errors import InvalidInput, PointsRefused
-from etcdmeta.node.data.batches import ROW_SCHEMA, TRUE, Batch, int64
+from etcdmeta.node.data.batches import ROW_SCHEMA, TRUE, Batch, int64, is_text
 from etcdmeta.node.data.points import MAX_POINT_BYTES, POINT_SCHEMA, PointSource
 from etcdmeta.node.data.selection import Selection
-from etcdmeta.node.tables.table_column import TableColumn, is_text, is_text_map, trim_map
+from etcdmeta.node.tables.table_column import TableColumn, is_text_map, trim_map
 from etcdmeta.node.tables.table_sources import count_rows, find_columns, load_table, open_stream
 from etcdmeta.node.tables.wide import TableLayout
 from etcdmeta.node.tables.wide_reads import WideShaper

@@ -10,17 +10,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from etcdmeta.errors import PointsRefused
-from etcdmeta.node.data.batches import NAMES, TRUE, int64, renumber_names
+from etcdmeta.node.data.batches import NAMES, TRUE, int64, is_text, renumber_names
 from etcdmeta.node.data.points import refuse_point
 
 Conversion = Callable[[pa.Array], pa.Array]
 
-_TEXT_TYPES = (pa.string(), pa.large_string(), pa.string_view())
 _LARGE_NAMES = pa.dictionary(pa.int32(), pa.large_string())
-
-
-def is_text(kind: pa.DataType) -> bool:
-    return (kind.value_type if pa.types.is_dictionary(kind) else kind) in _TEXT_TYPES
 
 
 def is_text_map(kind: pa.DataType) -> bool:

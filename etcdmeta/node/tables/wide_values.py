@@ -9,8 +9,8 @@ from functools import partial
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.data.batches import string
-from etcdmeta.node.tables.table_column import TableColumn, is_text
+from etcdmeta.node.data.batches import is_text, string
+from etcdmeta.node.tables.table_column import TableColumn
 
 FIELD_TYPE_RULE = "a field is an integer, a float, a decimal, a boolean or a string"
 _NOTHING = string("")

@@ -9,10 +9,10 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import PointsRefused
 from etcdmeta.model.routing import series_key
-from etcdmeta.node.data.batches import int64, string
+from etcdmeta.node.data.batches import int64, is_text, string
 from etcdmeta.node.data.points import POINT_SCHEMA
 from etcdmeta.node.data.series_keys import SEPARATORS, escape_name
-from etcdmeta.node.tables.table_column import TableColumn, is_text
+from etcdmeta.node.tables.table_column import TableColumn
 from etcdmeta.node.tables.wide import (
     UNSPELLABLE,
     UNSPELLABLE_RULE,

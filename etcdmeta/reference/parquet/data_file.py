@@ -9,14 +9,13 @@ A reader must accept row groups that differ in their size, and in whether they h
 from __future__ import annotations
 
 import errno
-import hashlib
 import io
 import json
 import os
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import cached_property
+from functools import lru_cache
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -35,13 +34,15 @@ _TRAILER_BYTES = 8
 """A Parquet file ends with the length of its metadata in four bytes, and with ``PAR1``."""
 _MAX_DICTIONARY_BYTES = 1 << 30
 """Beyond this limit, the writer would spell out a long series key for each of its rows."""
+_CACHED_FOOTERS = 128
+"""To parse one takes as long as to decode a row group. It then takes up to about 250 KB."""
 _SINK_BYTES = 65_536
 _TINY_BYTES = 2500
 """The file of rows up to this size takes one block of the disk even without compression."""
 _SHORT_VALUE_BYTES = 256
 _SAMPLED_VALUES = 2000
-_SAMPLED_VERSIONS = 16_384
-_MIN_SAMPLED_VERSIONS = 256
+_DIFFERENCES = "DELTA_BINARY_PACKED"
+_MIN_SAMPLED_NUMBERS = 256
 """For fewer, the choice of an encoding saves less than half a block of the disk."""
 _FILLERS = pa.array(map(str, range(129)), pa.string())
 """From this size of a dictionary on, Parquet needs eight bits for an index."""
@@ -51,17 +52,33 @@ class FileStyle(NamedTuple):
     """How a file is written. Readers need not know it."""
 
     group_rows: int
+    text_group_rows: int
+    """A lower limit for values without a dictionary, which take longer to decode."""
     series_codec: str
     zstd_level: int
+    time_encodings: tuple[str, ...]
     version_encodings: tuple[str, ...]
     """The one that takes the least space is used. ``BYTE_STREAM_SPLIT`` is not for integers in DuckDB 1.5."""
 
 
-FRESH = FileStyle(group_rows=131_072, series_codec="lz4", zstd_level=1, version_encodings=("PLAIN",))
+FRESH = FileStyle(
+    group_rows=131_072,
+    text_group_rows=131_072,
+    series_codec="lz4",
+    zstd_level=1,
+    time_encodings=(_DIFFERENCES,),
+    version_encodings=("PLAIN",),
+)
 """Saves time, because the file of one write is soon replaced."""
 COMPACTED = FileStyle(
-    group_rows=32_768, series_codec="zstd", zstd_level=5, version_encodings=("DELTA_BINARY_PACKED", "PLAIN")
+    group_rows=16_384,
+    text_group_rows=4096,
+    series_codec="zstd",
+    zstd_level=5,
+    time_encodings=("PLAIN", _DIFFERENCES),
+    version_encodings=(_DIFFERENCES, "PLAIN"),
 )
+"""A read of one series decodes a whole row group. Smaller ones would take more space, and more time to write."""
 
 
 class EncodedFile(NamedTuple):
@@ -82,6 +99,13 @@ class RowGroup(NamedTuple):
     checksum: int
 
 
+class _Footer(NamedTuple):
+    metadata: pq.FileMetaData
+    shard_id: int
+    groups: list[RowGroup]
+    has_value_dictionary: bool
+
+
 def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
     """Encodes the rows as a Parquet file, in the given order."""
     written = io.BytesIO()
@@ -91,35 +115,42 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
     schema, values = _FILE_SCHEMA, rows["value"]
     memory_bytes = _measure_values(values)
     is_tiny = rows.get_total_buffer_size() <= _TINY_BYTES
-    dictionary_columns = list(_NAME_COLUMNS)
+    codecs = dict.fromkeys(ROW_SCHEMA.names, "zstd") | {"series": style.series_codec}
+    # With many series, their keys are most of the bytes, and a higher level would take most of the time.
+    levels = dict.fromkeys(codecs, style.zstd_level) | {"series": 1}
+    dictionary_columns, group_rows = list(_NAME_COLUMNS), style.group_rows
+    encodings: dict[str, str] = {}
     if not is_tiny and _do_values_repeat(values):
         dictionary_columns.append("value")
         values = _align_to_bytes(values)
         rows = replace_column(rows, "value", values)
         schema = schema.set(schema.get_field_index("value"), schema.field("value").with_type(values.type))
-    codecs = dict.fromkeys(ROW_SCHEMA.names, "zstd") | {"series": style.series_codec}
-    # With many series, their keys are most of the bytes, and a higher level would take most of the time.
-    levels = dict.fromkeys(codecs, style.zstd_level) | {"series": 1}
+    elif not is_tiny:
+        group_rows = min(group_rows, style.text_group_rows)
+        # Digits compress best without lengths between them, and without a long search for repetitions.
+        encodings["value"], levels["value"] = "DELTA_LENGTH_BYTE_ARRAY", 1
+    encodings["time"] = _choose_encoding(rows["time"][:group_rows], style.time_encodings)
+    encodings["version"] = _choose_encoding(rows["version"][:group_rows], style.version_encodings)
     with pq.ParquetWriter(
         sink,
         schema,
         compression="none" if is_tiny else codecs,
         compression_level=None if is_tiny else levels,
         use_dictionary=dictionary_columns,
-        max_rows_per_page=style.group_rows,
+        max_rows_per_page=group_rows,
         dictionary_pagesize_limit=_MAX_DICTIONARY_BYTES,
-        column_encoding={"time": "DELTA_BINARY_PACKED", "version": _choose_version_encoding(rows, style)},
+        column_encoding=encodings,
         write_statistics=["time"],
         write_batch_size=8192,
         store_schema=False,
     ) as writer:
         start = 0
-        for offset in range(0, len(rows), style.group_rows):
-            columns = _prepare_group(rows.slice(offset, style.group_rows))
+        for offset in range(0, len(rows), group_rows):
+            columns = _prepare_group(rows.slice(offset, group_rows))
             writer.write_table(pa.Table.from_arrays(list(columns.values()), schema=schema))
             sink.flush()
             memory_bytes += sum(column.nbytes for name, column in columns.items() if name != "value")
-            groups.append(RowGroup(start, written.tell(), zlib.crc32(written.getvalue()[start:])))
+            groups.append(RowGroup(start, written.tell(), zlib.crc32(written.getbuffer()[start:])))
             start = written.tell()
         writer.add_key_value_metadata({_METADATA_KEY: json.dumps({"shard": shard_id, "row_groups": groups})})
     sink.flush()
@@ -140,21 +171,21 @@ def _measure_values(values: pa.Array) -> int:
     return size + 2 * max(0, size - _SHORT_VALUE_BYTES * len(values))
 
 
-def _choose_version_encoding(rows: Batch, style: FileStyle) -> str:
-    """Returns the style's encoding in which a sample of the versions is smallest.
+def _choose_encoding(sample: pa.Array, encodings: Sequence[str]) -> str:
+    """Returns the encoding in which these times or versions are smallest. For very few, it returns the last one.
 
     Differences take less space if the series arrive in a fixed order, and up to three times as much if not.
     """
-    if len(style.version_encodings) == 1 or len(rows) < _MIN_SAMPLED_VERSIONS:
-        return style.version_encodings[-1]
-    sample = pa.table({"version": rows["version"][:_SAMPLED_VERSIONS]})
+    if len(encodings) == 1 or len(sample) < _MIN_SAMPLED_NUMBERS:
+        return encodings[-1]
+    table = pa.table({"sample": sample})
 
     def measure(encoding: str) -> int:
         sink = io.BytesIO()
-        pq.write_table(sample, sink, compression="zstd", use_dictionary=False, column_encoding=encoding)
+        pq.write_table(table, sink, compression="zstd", use_dictionary=False, column_encoding=encoding)
         return sink.tell()
 
-    return min(style.version_encodings, key=measure)
+    return min(encodings, key=measure)
 
 
 def _do_values_repeat(values: pa.Array) -> bool:
@@ -202,6 +233,14 @@ def _find_footer(content: bytes | memoryview) -> int:
     return max(0, len(content) - _TRAILER_BYTES - metadata_bytes)
 
 
+@lru_cache(_CACHED_FOOTERS)
+def _parse_footer(content: bytes) -> _Footer:
+    metadata = pq.ParquetFile(pa.BufferReader(content)).metadata
+    own = json.loads(metadata.metadata[_METADATA_KEY])
+    values = metadata.row_group(0).column(ROW_SCHEMA.get_field_index("value"))
+    return _Footer(metadata, own["shard"], list(map(RowGroup._make, own["row_groups"])), values.has_dictionary_page)
+
+
 @contextmanager
 def noticing_damage(shard_id: int, what: str) -> Iterator[None]:
     """For a block that reads ``what``. A lack of rights, memory or file descriptors is not damage."""
@@ -222,14 +261,13 @@ class DataFile:
         self._shard_id = shard_id
         self._what = f"its file {name}"
         self._file = file
-        self._content = memoryview(bytearray(os.fstat(file.fileno()).st_size))
+        self._content = memoryview(pa.allocate_buffer(os.fstat(file.fileno()).st_size))
         """Has the parts that were read, each in its place. Arrow decodes the very bytes that were checked."""
         self._load_footer(FileName.parse(name))
-        self._parquet = pq.ParquetFile(pa.BufferReader(self._content), read_dictionary=_NAME_COLUMNS, pre_buffer=False)
-        metadata = json.loads(self._parquet.metadata.metadata[_METADATA_KEY])
-        if metadata["shard"] != shard_id:
+        self._footer = _parse_footer(bytes(self._content[_find_footer(self._content) :]))
+        if self._footer.shard_id != shard_id:
             raise ShardDamaged(f"{self._what} is that of another shard", value=shard_id)
-        self._groups = [RowGroup(*group) for group in metadata["row_groups"]]
+        self._groups = self._footer.groups
         self._loaded: set[RowGroup] = set()
 
     @property
@@ -240,8 +278,12 @@ class DataFile:
         """Reads and checks all bytes, but decodes no rows."""
         if self._groups[-1].end != _find_footer(self._content):
             raise self._mismatch()
-        for group in self._groups:
-            self._load_group(group)
+        self.check_groups(self.row_groups)
+
+    def check_groups(self, indexes: Sequence[int]) -> None:
+        """Like `check`, for these row groups."""
+        for index in indexes:
+            self._load_group(self._groups[index])
 
     def read(self) -> list[Batch]:
         """All rows, in the order of the file."""
@@ -252,36 +294,21 @@ class DataFile:
         self._load_group(self._groups[index])
         return self._decode([index])
 
-    def read_columns(self, index: int, columns: Sequence[str]) -> pa.RecordBatch:
-        """Of one row group. Values that the file has as a dictionary stay one, which is faster to decode and filter."""
-        self._load_group(self._groups[index])
-        table = self._with_dictionaries.read_row_group(index, columns, use_threads=False)
-        (rows,) = table.combine_chunks().to_batches()
-        return rows
+    def read_columns(self, indexes: Sequence[int], columns: Sequence[str]) -> pa.Table:
+        """Of these row groups. Values that the file has as a dictionary stay one, which is faster to decode."""
+        self.check_groups(indexes)
+        dictionaries = [*_NAME_COLUMNS, "value"] if self._footer.has_value_dictionary else _NAME_COLUMNS
+        return self._open(dictionaries).read_row_groups(indexes, columns, use_threads=False)
 
-    def hash_column(self, index: int, column: str) -> bytes:
-        """Row groups with the same hash have the same entries in this column, row by row. Decodes nothing."""
-        self._load_group(self._groups[index])
-        chunk = self._describe_column(index, column)
-        start = chunk.dictionary_page_offset or chunk.data_page_offset
-        return hashlib.sha256(self._content[start : start + chunk.total_compressed_size]).digest()
+    def count_group_rows(self) -> list[int]:
+        return [self._footer.metadata.row_group(index).num_rows for index in self.row_groups]
 
-    @cached_property
-    def _with_dictionaries(self) -> pq.ParquetFile:
-        if not self._describe_column(0, "value").has_dictionary_page:
-            return self._parquet
-        return pq.ParquetFile(
-            pa.BufferReader(self._content),
-            metadata=self._parquet.metadata,
-            read_dictionary=[*_NAME_COLUMNS, "value"],
-            pre_buffer=False,
-        )
-
-    def _describe_column(self, index: int, column: str) -> pq.ColumnChunkMetaData:
-        return self._parquet.metadata.row_group(index).column(ROW_SCHEMA.get_field_index(column))
+    def _open(self, dictionaries: Sequence[str]) -> pq.ParquetFile:
+        source = pa.BufferReader(self._content)
+        return pq.ParquetFile(source, metadata=self._footer.metadata, read_dictionary=dictionaries, pre_buffer=False)
 
     def _decode(self, indexes: Sequence[int]) -> list[Batch]:
-        table = self._parquet.read_row_groups(indexes, use_threads=False)
+        table = self._open(_NAME_COLUMNS).read_row_groups(indexes, use_threads=False)
         return [pa.RecordBatch.from_arrays(batch.columns, schema=ROW_SCHEMA) for batch in table.to_batches()]
 
     def _load_footer(self, name: FileName | None) -> None:
@@ -303,7 +330,9 @@ class DataFile:
         part = self._content[start:end]
         with noticing_damage(self._shard_id, self._what):
             self._file.seek(start)
-            self._file.readinto(part)
+            size = self._file.readinto(part)
+        if size != end - start:
+            raise self._mismatch()
         return part
 
     def _mismatch(self) -> ShardDamaged:

@@ -10,6 +10,7 @@ import threading
 from dataclasses import dataclass
 from operator import attrgetter
 from time import monotonic
+from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -17,15 +18,16 @@ import pyarrow.compute as pc
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, count_until, drop_unused_names, int64, last_key
-from etcdmeta.node.data.rows import RowKey, key_before
+from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.reference.parquet.data_file import measure_memory
 from etcdmeta.reference.parquet.file_list import ListedFile, select_files
-from etcdmeta.reference.parquet.selecting import SelectedFiles
+from etcdmeta.reference.parquet.selecting import AllFiles
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.sorting import BY_TIME, sort_newest
 
 _MAX_WINDOWS = 32
+_MAX_FIRST_ROW_BYTES = 2000
 _CACHED_FILES = 5
 """The windows of all shards together take as much memory as so many full files."""
 _SEARCH_SECONDS = 0.05
@@ -51,6 +53,13 @@ class _Window:
         return select_files(self.files, time, self.last.time) == select_files(folder.files, time, self.last.time)
 
 
+class _FirstRow(NamedTuple):
+    """The first row of a shard, and the files that begin at its time."""
+
+    row: Batch
+    files: list[ListedFile]
+
+
 class Scanner:
     """Scans all shards of a storage, from any thread. ``file_bytes`` is the size of a full file in memory."""
 
@@ -58,28 +67,44 @@ class Scanner:
         self._file_bytes = file_bytes
         self._windows: list[_Window] = []
         """The one that was used last is at the end."""
+        self._first_rows: dict[int, _FirstRow] = {}
         self._lock = threading.Lock()
 
     def scan(self, folder: ShardFolder, after: RowKey, end: int, limit: int) -> Batch:
         """See `ColumnStorage.scan`."""
-        return self.scan_selected(SelectedFiles(folder, EVERYTHING), after, end, limit)
+        if (after, end, limit) == (FIRST_KEY, MAX_TIME, 1):
+            return self._find_first_row(folder)
+        return self.scan_selected(AllFiles(folder), after, end, limit)
 
-    def scan_selected(self, selected: SelectedFiles, after: RowKey, end: int, limit: int) -> Batch | RowKey:
+    def _find_first_row(self, folder: ShardFolder) -> Batch:
+        """The node asks for it after each query, to notice an emptied shard. That must not decode whole files."""
+        first_time = min((file.first_time for file in folder.files), default=MAX_TIME)
+        files = select_files(folder.files, first_time, first_time)
+        known = self._first_rows.get(folder.shard_id)
+        if known is not None and known.files == files:
+            folder.check(files[0])
+            return known.row
+        row = _copy(self.scan_selected(AllFiles(folder), FIRST_KEY, MAX_TIME, 1))
+        if row and row.nbytes <= _MAX_FIRST_ROW_BYTES:
+            self._first_rows[folder.shard_id] = _FirstRow(row, files)
+        return row
+
+    def scan_selected(self, selected: AllFiles, after: RowKey, end: int, limit: int) -> Batch | RowKey:
         """See `ColumnStorage.scan_selected`. The result is never a key if everything is selected."""
         if after.time >= end or limit <= 0:
             return NO_ROWS
         window = self._find_or_read_window(selected, after, end, limit)
         page = _cut_page(window.rows[count_until(window.rows, after) :], end, limit)
         reached = last_key(page) if page else window.last
-        # A window saves the decoding, but it must not hide damage from a verification.
-        for file in select_files(selected.folder.files, after.time, min(reached.time, end - 1)):
-            if key_before(file.first_time) < reached:
-                selected.folder.check(file)
+        if selected.selection == EVERYTHING:
+            _check_files(selected.folder, after, min(reached, key_before(end)))
+        elif not page and reached.time >= end:
+            self._forget_selection(selected)
         if not page and reached.time < end:
             return reached
         return page
 
-    def _find_or_read_window(self, selected: SelectedFiles, after: RowKey, end: int, limit: int) -> _Window:
+    def _find_or_read_window(self, selected: AllFiles, after: RowKey, end: int, limit: int) -> _Window:
         """Skips the windows whose rows the scan has passed."""
         previous = self._find_window(selected, after)
         while previous and after < previous.last:
@@ -96,8 +121,15 @@ class Scanner:
         return window
 
     def forget(self, shard_id: int) -> None:
+        self._first_rows.pop(shard_id, None)
         with self._lock:
             self._windows = [window for window in self._windows if window.shard_id != shard_id]
+
+    def _forget_selection(self, selected: AllFiles) -> None:
+        """A dashboard's many finished reads must not push out the windows of running scans."""
+        with self._lock:
+            for window in self._list_windows(selected.folder.shard_id, selected.selection):
+                self._windows.remove(window)
 
     def _forget_predecessor(self, passed: _Window) -> None:
         """A sequential scan keeps only the window that it has just left, because a comparison steps back a little."""
@@ -106,7 +138,7 @@ class Scanner:
                 if window.last == passed.after:
                     self._windows.remove(window)
 
-    def _find_window(self, selected: SelectedFiles, after: RowKey) -> _Window | None:
+    def _find_window(self, selected: AllFiles, after: RowKey) -> _Window | None:
         """The one that reaches farthest from this key. It may end just there."""
         with self._lock:
             windows = self._list_windows(selected.folder.shard_id, selected.selection)
@@ -131,7 +163,7 @@ class Scanner:
 class _WindowReader:
     """Collects the rows of one window, file by file. Whenever they become too many, the window ends earlier."""
 
-    def __init__(self, selected: SelectedFiles, after: RowKey, previous: _Window | None, file_bytes: int) -> None:
+    def __init__(self, selected: AllFiles, after: RowKey, previous: _Window | None, file_bytes: int) -> None:
         self._selected = selected
         self._folder = selected.folder
         self._deadline = monotonic() + _SEARCH_SECONDS
@@ -224,6 +256,13 @@ class _WindowReader:
     def _take_sorted_rows(self) -> Batch:
         parts, self._parts = self._parts, []
         return sort_newest(parts, BY_TIME)
+
+
+def _check_files(folder: ShardFolder, after: RowKey, last: RowKey) -> None:
+    """A window saves the decoding, but it must not hide damage from a verification."""
+    for file in select_files(folder.files, after.time, last.time):
+        if key_before(file.first_time) < last:
+            folder.check(file)
 
 
 def _copy(rows: Batch) -> Batch:

@@ -1,94 +1,159 @@
-"""Reads the selected rows of files. Of a row group without such rows, it decodes at most the series and fields."""
+"""Reads the selected rows of files. It reads and checks only the row groups that have such rows."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import lru_cache, reduce
+from array import array
+from collections.abc import Sequence
+from itertools import accumulate
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.data.batches import NO_ROWS, ROW_SCHEMA, Batch, drop_unused_names, join_batches, to_batch
+from etcdmeta.node.data.batches import (
+    NAMES,
+    NO_ROWS,
+    ROW_SCHEMA,
+    TRUE,
+    Batch,
+    int64,
+    join_batches,
+    mark_places,
+    to_batch,
+)
 from etcdmeta.node.data.selection import EVERYTHING, Selection
-from etcdmeta.reference.parquet.data_file import DataFile
+from etcdmeta.reference.parquet.file_index import FileIndex, Run
 from etcdmeta.reference.parquet.file_list import ListedFile
+from etcdmeta.reference.parquet.key_table import KeyTable
+from etcdmeta.reference.parquet.series_index import SeriesIndex
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 
-_CACHED_SELECTIONS = 8
-_MAX_MASKS = 128
-"""A mask has a bit for each row of a row group, so those of one condition take at most 2 MB."""
+_NO_MATCHES = pa.array([], pa.bool_())
+_FEW_RUNS = 100
+"""Up to this number, Python goes through the runs in less time than Arrow goes through their row groups."""
 
 
-class SelectedFiles:
-    """A shard's files as if they had only the selected rows. Serves one call of the storage."""
+class SelectedRuns(NamedTuple):
+    """``runs`` says for each run of a file whether it has a selected row."""
 
-    def __init__(self, folder: ShardFolder, selection: Selection) -> None:
+    file: FileIndex
+    runs: pa.BooleanArray
+
+
+class AllFiles:
+    """A shard's files with all their rows, for a scan."""
+
+    selection = EVERYTHING
+
+    def __init__(self, folder: ShardFolder) -> None:
         self.folder = folder
-        self.selection = selection
-        self._conditions = _make_conditions(selection)
 
     def read(self, file: ListedFile) -> list[Batch]:
         """Whole rows, in the order of the file."""
-        if self.selection == EVERYTHING:
-            return self.folder.read(file)
-        rows = self.read_columns(file, ROW_SCHEMA.names)
-        return [drop_unused_names(to_batch(rows))] if rows else []
+        return self.folder.read(file)
 
-    def read_columns(self, file: ListedFile, columns: Sequence[str]) -> pa.RecordBatch:
-        """The values may be a dictionary. Dictionaries also have the entries of rows that are not selected."""
-        opened = self.folder.load(file)
-        return join_batches([self._read_group(opened, index, columns) for index in opened.row_groups])
 
-    def _read_group(self, file: DataFile, index: int, columns: Sequence[str]) -> pa.RecordBatch:
-        masks = []
-        for condition in self._conditions:
-            mask = condition.make_mask(file, index)
-            if not mask.true_count:
-                return NO_ROWS
-            if mask.false_count:
-                masks.append(mask)
-        rows = file.read_columns(index, columns)
-        if masks:
-            rows = rows.filter(reduce(pc.and_, masks))
+class SelectedFiles(AllFiles):
+    """A shard's files as if they had only the selected rows. Serves one call of the storage."""
+
+    def __init__(self, folder: ShardFolder, selection: Selection, index: SeriesIndex) -> None:
+        super().__init__(folder)
+        self.selection = selection
+        self._index = index
+        self._matches = WeakKeyDictionary[KeyTable, pa.BooleanArray]()
+        """Whether each key is selected. A long read must not keep the tables that the index has evicted."""
+
+    def read(self, file: ListedFile) -> list[Batch]:
+        rows = self._read_columns(file, ROW_SCHEMA.names)
+        return [to_batch(rows)] if rows else []
+
+    def read_between(self, file: ListedFile, columns: Sequence[str], start: int, end: int) -> pa.RecordBatch:
+        """These columns and the times. The values may be a dictionary, and dictionaries may have unused entries."""
+        rows = self._read_columns(file, sorted({"time", *columns}))
+        if file.first_time < start:
+            rows = rows.filter(pc.greater_equal(rows["time"], int64(start)))
+        if file.last_time >= end:
+            rows = rows.filter(pc.less(rows["time"], int64(end)))
         return rows
 
+    def find_runs(self, file: ListedFile) -> SelectedRuns | None:
+        """None if the file has no selected row."""
+        index = self._index.find(self.folder, file)
+        matches = self._match(index.keys)
+        if not matches[index.key_range].true_count:
+            return None
+        runs = matches.take(index.series)
+        if runs.true_count and self.selection.fields is not None:
+            runs = index.keep_runs_with_fields(runs, self.selection.match_fields(index.keys.fields))
+        return SelectedRuns(index, runs) if runs.true_count else None
 
-@lru_cache(_CACHED_SELECTIONS)
-def _make_conditions(selection: Selection) -> Sequence[_Condition]:
-    """The many short calls of one read share them, and so their masks."""
-    conditions = []
-    if selection.measurement or selection.tags or selection.series is not None:
-        conditions.append(_Condition("series", selection.match_series))
-    if selection.fields is not None:
-        conditions.append(_Condition("field", selection.match_fields))
-    return conditions
+    def take_series(self, found: SelectedRuns) -> pa.BooleanArray:
+        """Returns for each key of the file's table whether it is in these runs. Later calls may leave those out."""
+        matches = self._match(found.file.keys)
+        is_taken = mark_places(found.file.series.filter(found.runs), len(matches))
+        self._matches[found.file.keys] = pc.and_not(matches, is_taken)
+        return is_taken
+
+    def _match(self, keys: KeyTable) -> pa.BooleanArray:
+        matches = self._matches.get(keys, _NO_MATCHES)
+        if len(matches) < len(keys):
+            matches = self._matches[keys] = pa.concat_arrays([matches, keys.match(self.selection, len(matches))])
+        return matches
+
+    def _read_columns(self, file: ListedFile, columns: Sequence[str]) -> pa.RecordBatch:
+        found = self.find_runs(file)
+        if found is None:
+            return NO_ROWS
+        read = self._cut_out_runs if found.runs.true_count <= _FEW_RUNS else self._filter_groups
+        return read(file, found, columns)
+
+    def _cut_out_runs(self, file: ListedFile, found: SelectedRuns, columns: Sequence[str]) -> pa.RecordBatch:
+        runs = found.file.list_runs(found.runs)
+        groups = sorted({run.group for run in runs})
+        table = self._decode(file, groups, columns)
+        group_starts = accumulate((found.file.group_rows[group] for group in groups), initial=0)
+        start_of = dict(zip(groups, group_starts, strict=False))
+        parts = [table.slice(start_of[run.group] + run.start, run.length) for run in runs]
+        rows = join_batches(pa.concat_tables(parts).to_batches())
+        if "series" in columns:
+            rows = rows.append_column("series", _make_series_column(runs, found.file.keys))
+        if self.selection.fields is not None:
+            rows = rows.filter(self._match_fields(rows["field"]))
+        return rows
+
+    def _filter_groups(self, file: ListedFile, found: SelectedRuns, columns: Sequence[str]) -> pa.RecordBatch:
+        groups = found.file.groups.filter(found.runs).unique().to_pylist()
+        table = self._decode(file, groups, columns)
+        is_selected = is_in_run = found.file.mark_rows(found.runs, groups)
+        if self.selection.fields is not None:
+            is_selected = pc.and_(is_in_run, self._match_fields(table["field"].combine_chunks()))
+        table = table.select([name for name in columns if name != "series"])
+        rows = join_batches(table.filter(is_selected).to_batches())
+        if "series" in columns:
+            series = found.file.make_series_column(found.runs)
+            rows = rows.append_column("series", series.filter(is_selected.filter(is_in_run)))
+        return rows
+
+    def _decode(self, file: ListedFile, groups: Sequence[int], columns: Sequence[str]) -> pa.Table:
+        """Leaves out the series. The index has them, and they can take longer to decode than all the rest."""
+        names = set(columns) - {"series"}
+        if self.selection.fields is not None:
+            names.add("field")
+        return self.folder.load(file, groups).read_columns(groups, sorted(names))
+
+    def _match_fields(self, column: pa.DictionaryArray) -> pa.BooleanArray:
+        is_wanted = self.selection.match_fields(column.dictionary)
+        if is_wanted.true_count == 1:  # To compare numbers is several times faster than to look them up.
+            return pc.equal(column.indices, pc.index(is_wanted, TRUE).cast(pa.int32()))
+        return is_wanted.take(column.indices)
 
 
-class _Condition:
-    """The selection's condition on one column, for any thread.
-
-    While the same series report at a fixed interval, file after file has the same bytes in this column. Those are
-    decoded and compared only once.
-    """
-
-    def __init__(self, column: str, match: Callable[[pa.StringArray], pa.BooleanArray]) -> None:
-        self._column = column
-        self._match = match
-        self._masks: dict[bytes, pa.BooleanArray] = {}
-
-    def make_mask(self, file: DataFile, index: int) -> pa.BooleanArray:
-        """For each row of a row group, whether it meets the condition."""
-        digest = file.hash_column(index, self._column)
-        mask = self._masks.get(digest)
-        if mask is None:
-            if len(self._masks) >= _MAX_MASKS:
-                self._masks.clear()
-            (names,) = file.read_columns(index, [self._column]).columns
-            mask = self._masks[digest] = self._match_rows(names)
-        return mask
-
-    def _match_rows(self, names: pa.DictionaryArray) -> pa.BooleanArray:
-        matches = self._match(names.dictionary)
-        if matches.true_count and matches.false_count:
-            return matches.take(names.indices)
-        return pa.repeat(matches[0], len(names))
+def _make_series_column(runs: Sequence[Run], keys: KeyTable) -> pa.DictionaryArray:
+    places: dict[int, int] = {}
+    indices = array("i")
+    for run in runs:
+        place = places.setdefault(run.series, len(places))
+        indices += array("i", [place]) * run.length
+    dictionary = pa.array(list(map(keys.get_key, places)), pa.string())
+    return pa.DictionaryArray.from_buffers(NAMES, len(indices), [None, pa.py_buffer(indices)], dictionary)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -82,16 +82,19 @@ class ShardFolder:
         if file not in self._checked:
             self.load(file)
 
-    def load(self, file: ListedFile) -> DataFile:
-        """Reads and checks all bytes. The result holds no file descriptor."""
+    def load(self, file: ListedFile, groups: Sequence[int] | None = None) -> DataFile:
+        """Reads and checks all bytes, or those of some row groups. The result holds no file descriptor."""
         try:
             with noticing_damage(self.shard_id, f"its file {file.name}"), self._open(file.name) as opened:
                 loaded = DataFile(self.shard_id, file.name, opened)
-                loaded.check()
+                if groups is None:
+                    loaded.check()
+                    self._checked.add(file)
+                else:
+                    loaded.check_groups(groups)
         except ShardDamaged:
             self.damaged.add(file.name)
             raise
-        self._checked.add(file)
         return loaded
 
     def check_sizes(self) -> None:

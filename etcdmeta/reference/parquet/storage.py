@@ -18,6 +18,7 @@ from etcdmeta.durable_files import is_out_of_space, sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import ColumnStorage, RowKey, ShardStorage
 from etcdmeta.node.data.batches import from_rows, to_batch
+from etcdmeta.node.data.listings import NAME_SCHEMA, PAIR_SCHEMA
 from etcdmeta.node.data.pages import split_pages
 from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.rows import is_intact
@@ -27,10 +28,12 @@ from etcdmeta.reference.parquet.compaction import Compactor
 from etcdmeta.reference.parquet.data_file import FRESH
 from etcdmeta.reference.parquet.erasing import Eraser
 from etcdmeta.reference.parquet.file_list import EMPTY_LIST, FileList
+from etcdmeta.reference.parquet.listing import list_names, list_pairs
 from etcdmeta.reference.parquet.pins import pin_files
 from etcdmeta.reference.parquet.querying import QueryReader
 from etcdmeta.reference.parquet.scanning import Scanner
 from etcdmeta.reference.parquet.selecting import SelectedFiles
+from etcdmeta.reference.parquet.series_index import SeriesIndex
 from etcdmeta.reference.parquet.shard_folder import ShardFolder, make_empty_folder, read_intact_rows
 from etcdmeta.reference.storage import Storage
 
@@ -53,6 +56,7 @@ class ParquetStorage(ColumnStorage):
         super().__init__(folder)
         self._sqlite = Storage(folder)
         self._scanner = Scanner(self.file_bytes)
+        self._file_indexes = SeriesIndex(self.file_bytes)
         self._known_damage: dict[int, set[str]] = {}
         """Files whose damage a caller was told of. Writes avoid them, because a shard's only copy must take writes."""
         self._erasers: dict[int, Eraser] = {}
@@ -101,10 +105,10 @@ class ParquetStorage(ColumnStorage):
     def scan_selected(
         self, shard_id: int, after: RowKey, end: int, limit: int, selection: Selection
     ) -> pa.RecordBatch | RowKey:
-        if selection == EVERYTHING or self._overrides_scan():
+        if selection == EVERYTHING or self._overrides("scan"):
             return self.scan(shard_id, after, end, limit)
         with self._open(shard_id) as folder:
-            return self._scanner.scan_selected(SelectedFiles(folder, selection), after, end, limit)
+            return self._scanner.scan_selected(SelectedFiles(folder, selection, self._file_indexes), after, end, limit)
 
     def erase_rows(self, shard_id: int, keys: pa.RecordBatch) -> bool:
         # An error discards the collected keys, as a crash does. The node then begins again.
@@ -121,18 +125,33 @@ class ParquetStorage(ColumnStorage):
     def answer_query(self, query: ShardQuery) -> pa.Table:
         aggregation = Aggregation.decode(query.request)
         columns = ["time", "series", "value"] if aggregation.by else ["time", "value"]
+        if aggregation.edges and query.shard_id is not None and not self._overrides("scan", "open_rows"):
+            with self._open_pinned(query.shard_id, query.selection) as selected:
+                return aggregation.summarize(
+                    QueryReader(selected, query, self.file_bytes).read(columns, aggregation.edges)
+                )
         with self.open_rows(query, columns) as rows:
             return aggregation.summarize(rows)
+
+    def list_series(self, query: ShardQuery) -> pa.RecordBatchReader:
+        shard_id, only = query.shard_id, query.request.decode()
+        if shard_id is None or self._overrides("scan"):
+            return query.rows
+
+        def read() -> Iterator[pa.RecordBatch]:
+            with self._open_pinned(shard_id, query.selection) as selected:
+                yield from list_names(selected, query, only) if only else list_pairs(selected, query)
+
+        return pa.RecordBatchReader.from_batches(NAME_SCHEMA if only else PAIR_SCHEMA, read())
 
     @contextmanager
     def open_rows(self, query: ShardQuery, columns: Sequence[str]) -> Iterator[Iterator[pa.RecordBatch]]:
         """These columns of ``query.rows``, but faster, and in any order. In some batches ``value`` is a dictionary."""
-        if query.shard_id is None or self._overrides_scan():
+        if query.shard_id is None or self._overrides("scan"):
             yield (rows.select(columns) for rows in query.rows)
             return
-        with pin_files(self.shard_path(query.shard_id)) as pin, self._open(query.shard_id) as folder:
-            pin.names = folder.file_list.names
-            yield QueryReader(folder, query, columns, self.file_bytes).read()
+        with self._open_pinned(query.shard_id, query.selection) as selected:
+            yield QueryReader(selected, query, self.file_bytes).read(columns)
 
     def check_files(self, shard_id: int) -> None:
         with self._open(shard_id) as folder:
@@ -212,6 +231,13 @@ class ParquetStorage(ColumnStorage):
             known_damage.update(folder.damaged)
             raise
 
+    @contextmanager
+    def _open_pinned(self, shard_id: int, selection: Selection) -> Iterator[SelectedFiles]:
+        """For a call that overlaps others."""
+        with pin_files(self.shard_path(shard_id)) as pin, self._open(shard_id) as folder:
+            pin.names = folder.file_list.names
+            yield SelectedFiles(folder, selection, self._file_indexes)
+
     def _try_to_compact(self, folder: ShardFolder, known_damage: Collection[str], new_files: int) -> ShardFolder:
         """Returns the folder as it is afterwards."""
         if folder.shard_id not in self._compactors:
@@ -228,6 +254,7 @@ class ParquetStorage(ColumnStorage):
     def _finish_erasure(self, folder: ShardFolder) -> bool:
         """Returns whether a query still needs a file that was replaced."""
         self._scanner.forget(folder.shard_id)
+        self._file_indexes.forget(folder.shard_id)
         temporary = self.temporary_path(folder.shard_id)
         if os.path.lexists(temporary):
             _delete(temporary)
@@ -235,12 +262,13 @@ class ParquetStorage(ColumnStorage):
         sync_folder(folder.path)  # Otherwise a power failure could bring deleted files back.
         return folder.has_old_files()
 
-    def _overrides_scan(self) -> bool:
+    def _overrides(self, *methods: str) -> bool:
         """The rows of such a subclass may differ from those in its files, for example if it encrypts values."""
-        return type(self).scan is not ParquetStorage.scan
+        return any(getattr(type(self), name) is not getattr(ParquetStorage, name) for name in methods)
 
     def _forget(self, shard_id: int) -> None:
         self._scanner.forget(shard_id)
+        self._file_indexes.forget(shard_id)
         self._known_damage.pop(shard_id, None)
         self._erasers.pop(shard_id, None)
         self._compactors.pop(shard_id, None)

@@ -1,0 +1,266 @@
+"""With its index, `ParquetStorage` gives the answers of a plain scan, and reads only where the selected series are."""
+
+import gc
+import tempfile
+from contextlib import contextmanager
+from dataclasses import replace
+from random import Random
+from unittest.mock import patch
+
+import pyarrow as pa
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.model.routing import series_key
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node import Selection
+from etcdmeta.node.data.batches import from_rows
+from etcdmeta.node.data.listings import make_listing
+from etcdmeta.node.data.rows import FIRST_KEY, key_before
+from etcdmeta.reference.aggregates import Aggregation
+from etcdmeta.reference.parquet import ParquetStorage, compaction, data_file, key_table, querying, scanning, selecting
+from etcdmeta.reference.parquet.data_file import COMPACTED, DataFile
+from etcdmeta.reference.parquet.shard_folder import ShardFolder
+from tests.reference.test_parquet import (
+    SHARD,
+    data_files,
+    make_storage,
+    no_fsync,  # noqa: F401 - a fixture
+    read,
+    row,
+    write,
+)
+from tests.reference.test_parquet_erasure import NO_KEYS, keys_of
+from tests.reference.test_parquet_queries import COLUMNS, assert_same_values, count, make_query, select
+from tests.sizes import examples
+
+SMALL_GROUPS = COMPACTED._replace(group_rows=4)
+HOST_B = Selection(tags={"host": "b"})
+SERIES = {
+    series_key(measurement, tags).decode(): (measurement, tags)
+    for measurement in ("cpu", "my disk")
+    for tags in ({}, {"host": "a"}, {"host": "b", "zone": "1"}, {"host": "a,b"}, {"host": "C:\\", "zone": "1"})
+}
+
+
+def list_series(storage, query, only=""):
+    listing = make_listing(only, query.selection)
+    listing.add(storage.list_series(replace(query, request=only.encode())).read_all())
+    table = listing.result()
+    if only:
+        return table["name"].to_pylist()
+    return [(each["series"], field) for each in table.to_pylist() for field in each["fields"]]
+
+
+def find_edges(storage, query, *edges):
+    aggregation = Aggregation(functions=edges)
+    return aggregation.combine(storage.answer_query(replace(query, request=aggregation.encode()))).to_pylist()
+
+
+# --- Against a plain scan
+
+
+def draw_rows(rng):
+    """Most writes cover little time, so that some files overlap and others do not."""
+    start, duration = rng.randint(0, 15), rng.choice([0, 1, 2, 10])
+    return [
+        row(
+            time=start + rng.randint(0, duration),
+            series=rng.choice(list(SERIES)),
+            field=rng.choice("uvw"),
+            version=(version := rng.randint(1, 3)),
+            is_checked=version > 1,
+            value=f'"{rng.choice(["1", "2", "x" * 200])}"',
+        )
+        for _ in range(rng.choice([1, 5, 30]))
+    ]
+
+
+def draw_query(rng):
+    def maybe_some(choices):
+        return rng.sample(choices, rng.randint(1, len(choices) - 1)) if rng.random() < 0.35 else None
+
+    tags = {"host": maybe_some(["", "a", "b", "a,b", "C:\\"]), "zone": maybe_some(["", "1", "2"])}
+    selection = Selection(
+        rng.choice([None, None, "cpu", "my disk"]),
+        tags={name: values for name, values in tags.items() if values},
+        series=maybe_some(list(SERIES)),
+        fields=maybe_some(list("uvw")),
+    )
+    return make_query(
+        selection, rng.choice([MIN_TIME, rng.randint(0, 10)]), rng.choice([MAX_TIME, rng.randint(10, 20)])
+    )
+
+
+def is_selected(each, query):
+    selection = query.selection
+    measurement, tags = SERIES[each.series]
+    return (
+        query.start <= each.time < query.end
+        and selection.measurement in (None, measurement)
+        and all(tags.get(name, "") in values for name, values in selection.tags.items())
+        and (selection.series is None or each.series in selection.series)
+        and (selection.fields is None or each.field in selection.fields)
+    )
+
+
+def check_lists(storage, query, rows):
+    series = [SERIES[each.series] for each in rows]
+    expected = {
+        "": {(each.series, each.field) for each in rows},
+        "measurements": {measurement for measurement, _ in series},
+        "tags": {name for _, tags in series for name in tags},
+        "tag.host": {tags["host"] for _, tags in series if tags},
+        "fields": {each.field for each in rows},
+    }
+    for only, names in expected.items():
+        assert list_series(storage, query, only) == sorted(names)
+
+
+def check_edges(storage, query, rows):
+    for edge, at_edge in (("first", rows[:1]), ("last", rows[-1:])):
+        expected = [
+            {edge: max(other.value for other in rows if other.time == each.time), f"{edge}_time": each.time}
+            for each in at_edge
+        ]
+        assert find_edges(storage, query, edge) == expected
+
+
+def erase(storage, rows):
+    for keys in (keys_of(rows), NO_KEYS):
+        while storage.erase_rows(SHARD, keys):
+            pass
+
+
+@pytest.mark.long
+@settings(max_examples=examples(20))
+@given(seed=st.integers())
+def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
+    rng = Random(seed)
+    file_bytes = rng.choice([400, 3000, 20_000, 1_000_000])
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        patch.object(compaction, "COMPACTED", SMALL_GROUPS),
+        patch.object(data_file, "_TINY_BYTES", rng.choice([0, 2500])),
+        patch.object(key_table, "_FEW_KEYS", rng.choice([0, 3])),
+        patch.object(scanning, "_SEARCH_SECONDS", rng.choice([0, 1000])),
+        patch.object(selecting, "_FEW_RUNS", rng.choice([0, 3, 100])),
+    ):
+        storage, model = make_storage(folder, file_bytes), {}
+        for _ in range(15):
+            query, scanned, written = draw_query(rng), read(storage), draw_rows(rng)
+            assert scanned == sorted(model.values())
+            expected = [each for each in scanned if is_selected(each, query)]
+            assert (
+                select(storage, query.selection, key_before(query.start), query.end, rng.choice([7, 100])) == expected
+            )
+            check_lists(storage, query, expected)
+            check_edges(storage, query, expected)
+            with storage.open_rows(query, COLUMNS) as batches:
+                write(storage, written)
+                assert_same_values(batches, expected)
+            for each in written:
+                model[each.key] = max(each, model.get(each.key, each))
+            if rng.random() < 0.15:
+                erase(storage, [model.pop(each.key) for each in expected])
+            if rng.random() < 0.15:
+                storage = make_storage(folder, file_bytes)
+
+
+# --- What is read
+
+
+@pytest.fixture
+def storage(tmp_path):
+    """Has three files for the times 0 to 3, 4 to 7 and 8 to 11, with a row group for each host. The last lacks b."""
+    storage = make_storage(tmp_path)
+    files = [
+        from_rows([row(start + time, f"cpu,host={host}") for host in hosts for time in range(4)])
+        for start, hosts in ((0, "abc"), (4, "bc"), (8, "ac"))
+    ]
+    ShardFolder(storage.shard_path(SHARD), SHARD).add(files, SMALL_GROUPS)
+    assert count(storage) == 28
+    return storage
+
+
+@contextmanager
+def noting_loads():
+    """Yields a list, which gets the first time and the row groups of each file that is read. None is the whole file."""
+    loads, load = [], ShardFolder.load
+
+    def note(folder, file, groups=None):
+        loads.append((file.first_time, groups))
+        return load(folder, file, groups)
+
+    with patch.object(ShardFolder, "load", note):
+        yield loads
+
+
+def test_a_selection_reads_only_the_row_groups_of_its_series(storage):
+    with noting_loads() as loads:
+        assert len(select(storage, HOST_B)) == 8
+        assert select(storage, Selection(fields="other")) == select(storage, Selection(series=[])) == []
+    assert loads == [(0, [1]), (4, [0])]
+
+
+def test_a_list_reads_only_files_at_the_edge_of_its_range(storage):
+    with noting_loads() as loads:
+        assert len(list_series(storage, make_query())) == 3
+        assert list_series(storage, make_query(start=7), "tag.host") == ["a", "b", "c"]
+    assert loads == [(4, [0])]
+
+
+def test_the_last_value_needs_only_the_newest_file_of_its_series(storage):
+    with noting_loads() as loads:
+        assert find_edges(storage, make_query(HOST_B), "last") == [{"last": "1i", "last_time": 7}]
+    assert {time for time, _ in loads} == {4}
+
+
+def test_only_the_rows_of_shared_times_are_merged(storage):
+    write(storage, [row(time, "cpu,host=a", version=2) for time in (0, 11)])
+    merged, sort_newest = [], querying.sort_newest
+    with patch.object(querying, "sort_newest", lambda parts, by: merged.extend(parts) or sort_newest(parts, by)):
+        assert count(storage) == 28
+    assert not {time for part in merged for time in part["time"].to_pylist()} & set(range(4, 11))
+
+
+def test_the_first_row_is_decoded_once_until_it_changes(storage):
+    def find_first_time():
+        return storage.scan(SHARD, FIRST_KEY, MAX_TIME, 1)["time"].to_pylist()
+
+    assert find_first_time() == [0]
+    write(storage, [row(2)])
+    with patch.object(DataFile, "read", side_effect=AssertionError):
+        assert find_first_time() == [0]
+    write(storage, [row(-1)])
+    assert find_first_time() == [-1]
+
+
+def test_damage_in_a_skipped_row_group_is_left_to_a_scan(storage):
+    path = data_files(storage)[0]
+    path.write_bytes(b"\0" + path.read_bytes()[1:])
+    assert len(select(storage, HOST_B)) == 8
+    with pytest.raises(ShardDamaged):
+        read(storage)
+    with pytest.raises(ShardDamaged):
+        list_series(ParquetStorage(storage.folder), make_query(HOST_B))
+
+
+def test_a_list_does_not_bypass_the_scan_of_a_subclass(storage):
+    class Renaming(ParquetStorage):
+        def scan(self, *_):
+            raise NotImplementedError
+
+    assert list_series(Renaming(storage.folder), make_query(rows=[row(0, "mem")])) == [("mem", "v")]
+
+
+def test_the_index_stays_small_while_series_come_and_go(tmp_path):
+    storage = make_storage(tmp_path, 20_000)
+    for time in range(40):
+        write(storage, [row(time, f"pod,name={time}-{number},pad={'x' * 2000}") for number in range(10)])
+    gc.collect()
+    before = pa.total_allocated_bytes()
+    assert len(list_series(storage, make_query(), "tag.name")) == 400
+    assert pa.total_allocated_bytes() - before < 300_000
