@@ -376,8 +376,8 @@ class DatabaseNode(Agent):
         Each row that `read` would return counts in exactly one answer. A series or a time can be in several answers, so
         combine them: for a mean, let the storage answer with a sum and a count.
 
-        With ``find="last"``, it asks the newest shards first. It stops when an answer has a row, and no other shard can
-        have a later point. ``find="first"`` begins with the oldest.
+        With ``find="last"``, it asks the newest shards first. It stops when an answer has a value, and no other shard
+        can have a later point. ``find="first"`` begins with the oldest.
 
         Raises the errors of `read`, `InvalidQuery` if a storage refuses the request, `QueriesUnsupported` if no owner
         of a shard can answer queries, and `QueryTimedOut` after ``timeout`` seconds.

@@ -94,7 +94,8 @@ def _parse_statement(statement: Statement, now: int, has_groups_before: Callable
             f"the reference node has no {statement.action.name}",
             value=statement.action.name,
             rule="its only statements about points are DELETE, DROP SERIES and DROP MEASUREMENT",
-            remedy="read points with /read?db=NAME or /aggregate, at the port of --host",
+            remedy="read points with /read?db=NAME or /aggregate, at the port of --host; "
+            "it lists names at /measurements, /tags, /tag-values and /fields",
         )
     scope = find_scope(statement, now, has_groups_before)
     # The node would refuse tags that are too large only after the earlier statements have deleted.

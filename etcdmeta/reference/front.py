@@ -298,7 +298,8 @@ async def _refuse_query(request: web.Request) -> web.Response:
         f"the reference node has no SELECT, and takes no statements with {request.method}",
         value=request.method,
         rule="DELETE, DROP SERIES and DROP MEASUREMENT need POST",
-        remedy="use its /read?db=NAME or /aggregate for points, and /query at the port of --metrics for metadata",
+        remedy="use its /read?db=NAME or /aggregate for points, /measurements, /tags, /tag-values or /fields for "
+        "names, and /query at the port of --metrics for metadata",
     )
 
 

@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 from etcdmeta.errors import InvalidInput, QueriesUnsupported
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.asking.reading import WantedRows
+from etcdmeta.node.data.listings import TAG_PREFIX
 from etcdmeta.node.data.queries import EDGES, Edge
 from etcdmeta.reference.aggregates import Aggregation
 
@@ -32,16 +33,16 @@ class Questions:
         return await self._node.list_series_async(only=only, timeout=self._seconds_left(), **self._wanted._asdict())
 
     async def list_tag_values(self, tag: str) -> pa.Table:
-        if await self._find_comma_list([tag]):
-            choices = " and ".join(urlencode({"tag": part}) for part in _split_at_commas(tag))
-            raise _refuse_comma_list("tag", tag, f"send a request for each of {choices}")
+        if await self._find_misspelled([tag]):
+            choices = " and another with ".join(urlencode({"tag": part}) for part in _guess_names(tag))
+            raise _refuse_misspelled("tag", tag, f"send a request with {choices}")
         return await self.list_names(f"tag.{tag}")
 
     async def collect_summaries(self, aggregation: Aggregation) -> pa.Table:
         """Returns the argument for `Aggregation.combine`."""
-        if tag := await self._find_comma_list(aggregation.tags):
-            repeated = urlencode({"by": _split_at_commas(tag)}, doseq=True)
-            raise _refuse_comma_list("by", tag, f"to group by several tags, write {repeated}")
+        if tag := await self._find_misspelled(aggregation.tags):
+            repeated = urlencode({"by": _guess_names(tag)}, doseq=True)
+            raise _refuse_misspelled("by", tag, f"write {repeated}")
         if not aggregation.edges:
             return await self._query(aggregation, find=None)
         # A shard may answer both searches. Unlike a count, a first or last value does not change by that.
@@ -58,14 +59,14 @@ class Questions:
                 raise _advise_upgrade(error) from error
             raise
 
-    async def _find_comma_list(self, tags: Iterable[str]) -> str | None:
-        """One of the names that is meant as several. A tag can have a comma in its name, so the series decide."""
-        suspects = [tag for tag in tags if "," in tag]
+    async def _find_misspelled(self, tags: Iterable[str]) -> str | None:
+        """A name such as ``host,region`` or ``tag.host``. A tag can really have such a name, so the series decide."""
+        suspects = [tag for tag in tags if "," in tag or tag.startswith(TAG_PREFIX)]
         if not suspects:
             return None
         existing = (await self.list_names("tags"))["name"]
         for tag in suspects:
-            if not _has_any(existing, [tag]) and _has_any(existing, _split_at_commas(tag)):
+            if not _has_any(existing, [tag]) and _has_any(existing, _guess_names(tag)):
                 return tag
         return None
 
@@ -78,12 +79,12 @@ def _has_any(names: pa.ChunkedArray, wanted: list[str]) -> bool:
     return bool(pc.any(pc.is_in(names, value_set=pa.array(wanted, pa.string()))).as_py())
 
 
-def _split_at_commas(tag: str) -> list[str]:
-    return [part.strip() for part in tag.split(",") if part.strip()]
+def _guess_names(tag: str) -> list[str]:
+    return [part.strip().removeprefix(TAG_PREFIX) for part in tag.split(",") if part.strip()]
 
 
-def _refuse_comma_list(parameter: str, tag: str, remedy: str) -> InvalidInput:
-    rule = f"{parameter} is the name of one tag, not a list with commas"
+def _refuse_misspelled(parameter: str, tag: str, remedy: str) -> InvalidInput:
+    rule = f"{parameter} is the name of one tag, without {TAG_PREFIX!r} before it, and not a list with commas"
     return InvalidInput(f"no selected series has a tag {tag!r}", value=tag, rule=rule, remedy=remedy)
 
 

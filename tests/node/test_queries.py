@@ -105,6 +105,14 @@ def test_a_search_passes_empty_groups_and_needs_none_beyond_its_answer(site, edg
         ask(node, database, find="newest")
 
 
+def test_a_row_of_nulls_does_not_end_a_search(site, answer_with):
+    answer_with(site.nodes, lambda query: query.rows.read_all().group_by([]).aggregate([("time", "max")]))
+    database, node = site.create_database(replicas=2), site.nodes[0]
+    node.write(database, make_points(1), timeout=TIMEOUT)
+    site.store.create_shard_group(database, "", NOW + 7 * 24 * HOUR)
+    assert node.query(database, b"", selection=HOST_A, find="last").to_pylist() == [{"time_max": NOW}]
+
+
 def test_the_last_point_can_lie_behind_a_truncation(site):
     database, node = site.create_database(replicas=2), site.nodes[0]
     node.write(database, [DataPoint(NOW + 5 * HOUR, "cpu", {"host": "a"}, {"v": "1"})], timeout=TIMEOUT)

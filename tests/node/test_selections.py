@@ -1,5 +1,6 @@
 """Which rows a selection means, and that only those travel."""
 
+import re
 from unittest.mock import Mock
 
 import polars as pl
@@ -133,6 +134,7 @@ def test_what_only_looks_like_a_tag_is_none(key, host):
         {"tags": "host=a"},
         {"tags": {"host": 1}},
         {"tags": {"host": None}},
+        {"tags": {"host": re.compile("a")}},
         {"tags": {"": "a"}},
         {"series": "cpu,z=1,a=1"},
         {"series": ""},

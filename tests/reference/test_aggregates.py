@@ -380,7 +380,9 @@ LOOKALIKES = ("tags", "tag", "tag[host]", "Series", "feild", "_measurement", "wh
         ("/tag-values?key=host", "tag is required"),
         ("/tag-values?tag=host&limit=1", "no parameter 'limit'"),
         ("/tag-values?tag=host&tag=region", "takes one tag"),
-        ("/tag-values?tag=host,region", "each of tag=host and tag=region"),
+        ("/tag-values?tag=host,region", "with tag=host and another with tag=region"),
+        ("/tag-values?tag=tag.host", "with tag=host"),
+        ("/aggregate?field=load&by=tag.host", "write by=host"),
     ],
 )
 def test_refusal(nodes, path, problem):

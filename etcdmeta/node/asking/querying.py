@@ -56,7 +56,7 @@ class ClusterQuery:
             # Without any shard, the node's own storage answers for no rows. So the result still has its columns.
             parts = await divide(step, self._trim) or [step]
             answers = await map_in_parallel(partial(self._collect_answer, timeout=timeout), parts)
-            if any(answers):
+            if any(map(_has_value, answers)):
                 break
         return _join_answers(answers)
 
@@ -125,6 +125,11 @@ def _check_request(request: object) -> None:
             rule=f"it has at most {MAX_REQUEST_BYTES:,}",
             remedy="name the series in the selection, or split the query",
         )
+
+
+def _has_value(answer: pa.Table) -> bool:
+    """For no rows, SQL's ``max(time)`` gives a row with a null."""
+    return any(column.null_count < len(column) for column in answer.columns)
 
 
 def _join_answers(answers: Sequence[pa.Table]) -> pa.Table:

@@ -164,6 +164,8 @@ def _copy_fields(given: object) -> tuple[str, ...]:
 
 
 def _copy_texts(what: str, given: object) -> tuple[str, ...]:
+    if isinstance(given, pa.Array | pa.ChunkedArray):
+        given = given.to_pylist()
     if isinstance(given, str | bytes) or not isinstance(given, Iterable):
         return (_check_text(what, given),)
     return tuple(sorted({_check_text(what, text) for text in given}))
@@ -175,6 +177,8 @@ def _check_name(what: str, name: object) -> None:
 
 
 def _check_text(what: str, text: object) -> str:
+    if isinstance(text, re.Pattern):
+        raise _refusal(what, text, "texts are compared exactly", "filter a list of series; see `etcdmeta help queries`")
     if not isinstance(text, str) or re.search("[\ud800-\udfff]", text):
         raise _refusal(what, text, "names and values are strings of valid Unicode", "convert it to such a string")
     return text
