@@ -154,6 +154,14 @@ def test_the_only_name_of_a_batch_is_not_listed_unless_it_is_selected(only):
     assert rows_of(listing.result()) == []
 
 
+def test_a_long_field_counts_for_each_of_its_series(monkeypatch):
+    monkeypatch.setattr(queries, "MAX_ANSWER_BYTES", 2000)
+    listing = listings.make_listing("")
+    listing.add(pa.table({"series": list("abc"), "field": ["x" * 1000] * 3}))
+    with pytest.raises(errors.InvalidQuery):
+        listing.result()
+
+
 def test_a_refused_stream_is_released_without_a_garbage_collection(site, monkeypatch):
     database, node, released = fill(site, replicas=2), site.nodes[0], []
     batch = pa.record_batch({"series": ["cpu"], "field": ["load"]})

@@ -97,6 +97,11 @@ def test_only_a_column_of_strings_is_split(keys):
         split_series_keys(keys)
 
 
+def test_a_plain_list_is_matched_and_its_null_is_not_selected():
+    assert Selection(tags={"h": "a"}).match_series(["cpu,h=a", None, "cpu"]).to_pylist() == [True, False, False]
+    assert Selection(tags={"h": "a"}).match_series(["cpu,h=a", None]).to_pylist() == [True, False]
+
+
 def test_many_keys_meet_all_conditions():
     keys = pa.array([f"cpu,a={number % 2},b={number % 3},host={number}" for number in range(3000)])
     selection = Selection("cpu", tags={"a": "1", "b": ["0", "1"], "host": map(str, range(500)), "zone": ""})

@@ -20,7 +20,16 @@ from etcdmeta.node.data.batches import from_rows
 from etcdmeta.node.data.listings import make_listing
 from etcdmeta.node.data.rows import FIRST_KEY, key_before
 from etcdmeta.reference.aggregates import Aggregation
-from etcdmeta.reference.parquet import ParquetStorage, compaction, data_file, key_table, querying, scanning, selecting
+from etcdmeta.reference.parquet import (
+    ParquetStorage,
+    compaction,
+    data_file,
+    key_table,
+    querying,
+    scanning,
+    selecting,
+    series_index,
+)
 from etcdmeta.reference.parquet.data_file import COMPACTED, DataFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from tests.reference.test_parquet import (
@@ -146,6 +155,7 @@ def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
         patch.object(data_file, "_TINY_BYTES", rng.choice([0, 2500])),
         patch.object(key_table, "_FEW_KEYS", rng.choice([0, 3])),
         patch.object(scanning, "_SEARCH_SECONDS", rng.choice([0, 1000])),
+        patch.object(series_index, "_IDLE_SECONDS", rng.choice([0, 1000])),
         patch.object(selecting, "_FEW_RUNS", rng.choice([0, 3, 100])),
     ):
         storage, model = make_storage(folder, file_bytes), {}
@@ -181,7 +191,7 @@ def storage(tmp_path):
         for start, hosts in ((0, "abc"), (4, "bc"), (8, "ac"))
     ]
     ShardFolder(storage.shard_path(SHARD), SHARD).add(files, SMALL_GROUPS)
-    assert count(storage) == 28
+    assert count(storage, make_query(Selection("cpu"))) == 28
     return storage
 
 
@@ -254,6 +264,33 @@ def test_a_list_does_not_bypass_the_scan_of_a_subclass(storage):
             raise NotImplementedError
 
     assert list_series(Renaming(storage.folder), make_query(rows=[row(0, "mem")])) == [("mem", "v")]
+
+
+def test_a_full_index_gives_up_only_idle_entries(tmp_path, monkeypatch):
+    storage = make_storage(tmp_path, 5000)
+    files = [from_rows([row(time)]) for time in range(20)]
+    ShardFolder(storage.shard_path(SHARD), SHARD).add(files, SMALL_GROUPS)
+
+    def find_unindexed(start):
+        count(storage, make_query(HOST_B, start))
+        with noting_loads() as loads:
+            count(storage, make_query(HOST_B, start))
+        return {time for time, _ in loads}
+
+    monkeypatch.setattr(series_index, "monotonic", lambda: 0)
+    assert {18, 19} <= find_unindexed(start=0) <= set(range(3, 20))
+    monkeypatch.setattr(series_index, "monotonic", lambda: 1000)
+    assert find_unindexed(start=18) == set()
+
+
+def test_long_files_are_not_read_again_for_each_short_one_among_them(tmp_path):
+    long = [from_rows([row(time, series) for time in range(100)]) for series in "abc"]
+    short = [from_rows([row(time)]) for time in range(5, 100, 5)]
+    folder = ShardFolder(make_storage(tmp_path).shard_path(SHARD), SHARD)
+    first, *_ = folder.add(long + short, COMPACTED)
+    with noting_loads() as loads:
+        assert count(make_storage(tmp_path, first.memory_bytes)) == 319
+    assert loads.count((0, None)) < len(short)
 
 
 def test_the_index_stays_small_while_series_come_and_go(tmp_path):

@@ -189,6 +189,15 @@ def renumber_names(column: pa.DictionaryArray) -> pa.DictionaryArray:
     return pa.DictionaryArray.from_arrays(names.indices.take(used.indices), names.dictionary, safe=False)
 
 
+def spread_over_rows(results: pa.Array, columns: Sequence[pa.DictionaryArray]) -> list[pa.Array]:
+    """``results`` has an item for each entry of one dictionary after another. Returns that of each row."""
+    of_rows = []
+    for column in columns:
+        of_rows.append(results.take(column.indices))
+        results = results[len(column.dictionary) :]
+    return of_rows
+
+
 def rank_names(column: pa.DictionaryArray) -> pa.Array:
     """For each row a number from 1 on. The numbers compare as the names do."""
     return pc.rank(column.dictionary, tiebreaker="dense").view(pa.int64()).take(column.indices)

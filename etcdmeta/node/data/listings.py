@@ -112,6 +112,8 @@ class _SeriesListing(Listing):
 
     def result(self) -> pa.Table:
         pairs = self._make_pairs()
+        name_bytes = pc.binary_length(pairs["field"].dictionary).take(pairs["field"].indices)
+        check_answer_size(self.merged_bytes + pc.sum(name_bytes, min_count=0).as_py())
         pairs = pairs.take(pc.sort_indices(rank_series_and_field(pairs)))
         runs = pc.run_end_encode(pairs["series"].indices)
         fields = pa.ListArray.from_arrays(find_offsets(runs), pairs["field"].dictionary_decode())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.data.batches import mark_places
+from etcdmeta.node.data.batches import mark_places, spread_over_rows
 
 _MAX_JOINED_BYTES = 2_000_000
 _TEXT = pa.string()
@@ -40,11 +40,7 @@ class NameTable:
         """Adds the names in the dictionaries. Returns the number of each row's name, for one column after another."""
         distinct = pa.concat_arrays([column.dictionary for column in columns]).dictionary_encode()
         of_entries = self.add(distinct.dictionary).take(distinct.indices)
-        of_rows = []
-        for column in columns:
-            of_rows.append(of_entries.take(column.indices))
-            of_entries = of_entries[len(column.dictionary) :]
-        return pa.concat_arrays(of_rows)
+        return pa.concat_arrays(spread_over_rows(of_entries, columns))
 
     def spell(self, numbers: pa.Array) -> pa.DictionaryArray:
         """The name for each number. The dictionary has no others."""

@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.routing import may_be_series_key
-from etcdmeta.node.data.batches import TRUE
+from etcdmeta.node.data.batches import FALSE, TRUE
 from etcdmeta.node.data.series_keys import escape_name, has_measurement, has_tag
 
 _Texts: TypeAlias = str | Iterable[str]
@@ -75,10 +75,12 @@ class Selection:
         """For each series key, whether it meets the conditions on the measurement, the tags and the series."""
         if isinstance(keys, pa.ChunkedArray):
             keys = keys.combine_chunks()
+        elif not isinstance(keys, pa.Array):
+            keys = pa.array(keys, pa.string())
         matches = pa.repeat(TRUE, len(keys))
         # Each condition sees only the keys that have met the earlier ones. So a more exact selection costs no more.
         for condition in _put_strictest_first(self._conditions, keys):
-            is_met = condition(keys)
+            is_met = pc.coalesce(condition(keys), FALSE)
             if is_met.false_count:
                 keys = keys.filter(is_met)
                 matches = pc.replace_with_mask(matches, matches, is_met)

@@ -273,7 +273,7 @@ class CheckedShard:
         if not self.open_for_reading() or self.has_failed:
             return False
         if question.is_listing:
-            return self.form().storage is self.storage
+            return self.form().storage is self.storage  # A storage does not know the series in its `row_storage`.
         return isinstance(self.form(), ColumnShard)
 
     def confirm_query(self, failure: EtcdMetaError | None) -> None:

@@ -6,8 +6,8 @@ the disk; both use `sorting`. `overwritten` finds the files that are mostly obso
 out of the files.
 
 `series_index` keeps a `file_index` of each file that was read, and a `key_table` for many of those. With it,
-`selecting` reads the selected rows of a file, and `listing` lists series. `querying` reads the rows of a query, while
-`pins` keeps its files on the disk.
+`selecting` reads the selected rows of a file, and `listing` lists series. `searching` does without it. `querying` reads
+the rows of a query, while `pins` keeps its files on the disk.
 """
 
 from etcdmeta.reference.parquet.storage import ParquetStorage

@@ -69,15 +69,14 @@ class KeyTable:
         if selection.measurement is not None:
             conditions[MEASUREMENTS] = (selection.measurement,)
         matches = pa.repeat(TRUE, len(keys))
-        # The tag with the most values probably leaves the fewest keys.
-        for name in sorted(conditions, key=self._count_values, reverse=True):
-            if matches.true_count <= _FEW_KEYS:
-                break
+        unchecked = sorted(conditions, key=self._count_values)
+        while unchecked and matches.true_count > _FEW_KEYS:
+            name = unchecked.pop()  # The tag with the most values probably leaves the fewest keys.
             column = self._get_column(name).slice(first, len(keys))
-            wanted = pa.array(conditions.pop(name), pa.string())
+            wanted = pa.array(conditions[name], pa.string())
             is_met = [pc.is_in(chunk.dictionary, value_set=wanted).take(chunk.indices) for chunk in column.chunks]
             matches = pc.and_(matches, pa.concat_arrays(is_met))
-        if matches.true_count and (conditions or selection.series is not None):
+        if matches.true_count and (unchecked or selection.series is not None):
             candidates = keys.filter(matches) if matches.false_count else keys
             is_met = list(map(selection.match_series, candidates.chunks))
             matches = pc.replace_with_mask(matches, matches, pa.concat_arrays(is_met))

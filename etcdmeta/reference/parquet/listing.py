@@ -1,4 +1,4 @@
-"""Lists a shard's series from its index. Only the files that reach beyond the range of time are read."""
+"""Lists a shard's series from its index. It reads only files that are not in that, or reach beyond the range."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def list_pairs(selected: SelectedFiles, query: ShardQuery) -> Iterator[pa.Record
         if not isinstance(found, SelectedRuns):
             yield found
             continue
-        keys, pairs = found.file.keys, found.file.find_pairs(found.runs)
+        keys, pairs = found.index.keys, found.index.find_pairs(found.runs)
         known = seen.setdefault(keys, NameTable(pa.int64()))
         first_new = int64(len(known))
         is_new = pc.greater_equal(known.add(pairs), first_new)
@@ -41,23 +41,25 @@ def list_names(selected: SelectedFiles, query: ShardQuery, only: str) -> Iterato
         if not isinstance(found, SelectedRuns):
             names = find_names_of_rows(found, only)
         elif only == FIELDS:
-            stored = found.file.keys.fields.take(found.file.fields.filter(found.runs).flatten().unique())
+            stored = found.index.keys.fields.take(found.index.fields.filter(found.runs).flatten().unique())
             names = unescape_fields(stored.filter(query.selection.match_fields(stored)))
         else:
-            names = found.file.keys.find_names(selected.take_series(found), only)
+            names = found.index.keys.find_names(selected.claim_series(found), only)
         yield pa.record_batch([names], schema=NAME_SCHEMA)
 
 
 def _visit_files(selected: SelectedFiles, query: ShardQuery) -> Iterator[SelectedRuns | pa.RecordBatch]:
-    """Yields the runs of the files inside the range. Then it yields the series and fields of the others' rows."""
-    at_edges = []
+    """Yields the runs of the indexed files inside the range, and then the series and fields of the others' rows."""
+    others = []
     for file in select_files(selected.folder.files, query.start, query.end - 1):
         raise_if_ended(query)
-        if file.first_time < query.start or file.last_time >= query.end:
-            at_edges.append(file)
-        elif found := selected.find_runs(file):
+        is_inside = query.start <= file.first_time and file.last_time < query.end
+        index = selected.find_index(file) if is_inside else None
+        if index is None:
+            others.append(file)
+        elif found := selected.find_runs(index):
             yield found
-    for file in at_edges:
+    for file in others:
         raise_if_ended(query)
         if rows := selected.read_between(file, PAIR_SCHEMA.names, query.start, query.end):
             yield drop_unused_names(rows.select(PAIR_SCHEMA.names).cast(PAIR_SCHEMA))

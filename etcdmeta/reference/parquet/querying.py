@@ -29,7 +29,7 @@ from etcdmeta.reference.parquet.sorting import BY_TIME, sort_newest
 _PAGE_ROWS = 131_072
 _MAX_UNCROWDED_FILES = 3
 _MERGES_PER_FILE = 20
-"""Rows wait until they have this part of a full file, because even a merge of a few takes its time."""
+"""Rows wait until they have the size of a full file divided by this, because each merge has a fixed cost."""
 
 _crowded_scan = threading.Lock()
 """Where many files share a time, a scan briefly needs the memory of several. So queries take turns there."""
@@ -167,13 +167,16 @@ def _split_at_crowds(files: Iterable[ListedFile], start: int, end: int, max_byte
     """A time is crowded if the files that cover it have more than so many bytes."""
     changes = Counter[int]()
     for file in select_files(files, start, end - 1):
-        changes[max(file.first_time, start)] += file.memory_bytes
-        changes[min(file.last_time + 1, end)] -= file.memory_bytes
+        size = min(file.memory_bytes, max_bytes)  # One file alone is no crowd.
+        changes[max(file.first_time, start)] += size
+        changes[min(file.last_time + 1, end)] -= size
     spans: list[_Span] = []
     covering_bytes = 0
     for time, next_time in pairwise(sorted(changes)):
         covering_bytes += changes[time]
-        span = _Span(time, next_time, is_crowded=covering_bytes > max_bytes)
+        # Each span decodes its files again, so a crowd does not end in each short gap.
+        limit = max_bytes // 2 if spans and spans[-1].is_crowded else max_bytes
+        span = _Span(time, next_time, is_crowded=covering_bytes > limit)
         if spans and spans[-1].is_crowded == span.is_crowded:
             span = span._replace(start=spans.pop().start)
         spans.append(span)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Sequence
+from dataclasses import dataclass
 from itertools import accumulate
-from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 import pyarrow as pa
@@ -15,7 +15,6 @@ from etcdmeta.node.data.batches import (
     NAMES,
     NO_ROWS,
     ROW_SCHEMA,
-    TRUE,
     Batch,
     int64,
     join_batches,
@@ -26,6 +25,7 @@ from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.reference.parquet.file_index import FileIndex, Run
 from etcdmeta.reference.parquet.file_list import ListedFile
 from etcdmeta.reference.parquet.key_table import KeyTable
+from etcdmeta.reference.parquet.searching import match_fields, search_file
 from etcdmeta.reference.parquet.series_index import SeriesIndex
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 
@@ -34,10 +34,11 @@ _FEW_RUNS = 100
 """Up to this number, Python goes through the runs in less time than Arrow goes through their row groups."""
 
 
-class SelectedRuns(NamedTuple):
+@dataclass(frozen=True)
+class SelectedRuns:
     """``runs`` says for each run of a file whether it has a selected row."""
 
-    file: FileIndex
+    index: FileIndex
     runs: pa.BooleanArray
 
 
@@ -77,9 +78,11 @@ class SelectedFiles(AllFiles):
             rows = rows.filter(pc.less(rows["time"], int64(end)))
         return rows
 
-    def find_runs(self, file: ListedFile) -> SelectedRuns | None:
+    def find_index(self, file: ListedFile) -> FileIndex | None:
+        return self._index.find(self.folder, file)
+
+    def find_runs(self, index: FileIndex) -> SelectedRuns | None:
         """None if the file has no selected row."""
-        index = self._index.find(self.folder, file)
         matches = self._match(index.keys)
         if not matches[index.key_range].true_count:
             return None
@@ -88,12 +91,12 @@ class SelectedFiles(AllFiles):
             runs = index.keep_runs_with_fields(runs, self.selection.match_fields(index.keys.fields))
         return SelectedRuns(index, runs) if runs.true_count else None
 
-    def take_series(self, found: SelectedRuns) -> pa.BooleanArray:
+    def claim_series(self, found: SelectedRuns) -> pa.BooleanArray:
         """Returns for each key of the file's table whether it is in these runs. Later calls may leave those out."""
-        matches = self._match(found.file.keys)
-        is_taken = mark_places(found.file.series.filter(found.runs), len(matches))
-        self._matches[found.file.keys] = pc.and_not(matches, is_taken)
-        return is_taken
+        matches = self._match(found.index.keys)
+        is_claimed = mark_places(found.index.series.filter(found.runs), len(matches))
+        self._matches[found.index.keys] = pc.and_not(matches, is_claimed)
+        return is_claimed
 
     def _match(self, keys: KeyTable) -> pa.BooleanArray:
         matches = self._matches.get(keys, _NO_MATCHES)
@@ -102,36 +105,40 @@ class SelectedFiles(AllFiles):
         return matches
 
     def _read_columns(self, file: ListedFile, columns: Sequence[str]) -> pa.RecordBatch:
-        found = self.find_runs(file)
+        needs_names = self.selection != EVERYTHING or "series" in columns
+        index = self.find_index(file) if needs_names else None
+        if index is None:
+            return search_file(self.folder.load(file), self.selection, columns)
+        found = self.find_runs(index)
         if found is None:
             return NO_ROWS
         read = self._cut_out_runs if found.runs.true_count <= _FEW_RUNS else self._filter_groups
         return read(file, found, columns)
 
     def _cut_out_runs(self, file: ListedFile, found: SelectedRuns, columns: Sequence[str]) -> pa.RecordBatch:
-        runs = found.file.list_runs(found.runs)
+        runs = found.index.list_runs(found.runs)
         groups = sorted({run.group for run in runs})
         table = self._decode(file, groups, columns)
-        group_starts = accumulate((found.file.group_rows[group] for group in groups), initial=0)
+        group_starts = accumulate((found.index.group_rows[group] for group in groups), initial=0)
         start_of = dict(zip(groups, group_starts, strict=False))
         parts = [table.slice(start_of[run.group] + run.start, run.length) for run in runs]
         rows = join_batches(pa.concat_tables(parts).to_batches())
         if "series" in columns:
-            rows = rows.append_column("series", _make_series_column(runs, found.file.keys))
+            rows = rows.append_column("series", _make_series_column(runs, found.index.keys))
         if self.selection.fields is not None:
-            rows = rows.filter(self._match_fields(rows["field"]))
+            rows = rows.filter(match_fields(self.selection, rows["field"]))
         return rows
 
     def _filter_groups(self, file: ListedFile, found: SelectedRuns, columns: Sequence[str]) -> pa.RecordBatch:
-        groups = found.file.groups.filter(found.runs).unique().to_pylist()
+        groups = found.index.groups.filter(found.runs).unique().to_pylist()
         table = self._decode(file, groups, columns)
-        is_selected = is_in_run = found.file.mark_rows(found.runs, groups)
+        is_selected = is_in_run = found.index.mark_rows(found.runs, groups)
         if self.selection.fields is not None:
-            is_selected = pc.and_(is_in_run, self._match_fields(table["field"].combine_chunks()))
+            is_selected = pc.and_(is_in_run, match_fields(self.selection, table["field"].combine_chunks()))
         table = table.select([name for name in columns if name != "series"])
         rows = join_batches(table.filter(is_selected).to_batches())
         if "series" in columns:
-            series = found.file.make_series_column(found.runs)
+            series = found.index.make_series_column(found.runs)
             rows = rows.append_column("series", series.filter(is_selected.filter(is_in_run)))
         return rows
 
@@ -141,12 +148,6 @@ class SelectedFiles(AllFiles):
         if self.selection.fields is not None:
             names.add("field")
         return self.folder.load(file, groups).read_columns(groups, sorted(names))
-
-    def _match_fields(self, column: pa.DictionaryArray) -> pa.BooleanArray:
-        is_wanted = self.selection.match_fields(column.dictionary)
-        if is_wanted.true_count == 1:  # To compare numbers is several times faster than to look them up.
-            return pc.equal(column.indices, pc.index(is_wanted, TRUE).cast(pa.int32()))
-        return is_wanted.take(column.indices)
 
 
 def _make_series_column(runs: Sequence[Run], keys: KeyTable) -> pa.DictionaryArray:

@@ -17,6 +17,7 @@ from etcdmeta.node.data.batches import (
     int64,
     keep_newest,
     sort_and_reduce,
+    spread_over_rows,
 )
 
 BY_TIME = KEY_COLUMNS
@@ -54,10 +55,7 @@ def _join_dictionaries(parts: Sequence[pa.DictionaryArray]) -> pa.DictionaryArra
     """The new dictionary is sorted, and has each entry once. Sorting finds the equal entries, which saves hashing."""
     entries = pa.concat_arrays([part.dictionary for part in parts])
     ranks = pc.subtract(pc.rank(entries, tiebreaker="dense").view(pa.int64()), int64(1)).cast(pa.int32())
-    indices, offset = [], 0
-    for part in parts:
-        indices.append(ranks[offset:].take(part.indices))
-        offset += len(part.dictionary)
+    indices = spread_over_rows(ranks, parts)
     dictionary = entries.take(pc.inverse_permutation(ranks).drop_null())
     return pa.DictionaryArray.from_arrays(pa.concat_arrays(indices), dictionary, safe=False)
 

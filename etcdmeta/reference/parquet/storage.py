@@ -105,7 +105,7 @@ class ParquetStorage(ColumnStorage):
     def scan_selected(
         self, shard_id: int, after: RowKey, end: int, limit: int, selection: Selection
     ) -> pa.RecordBatch | RowKey:
-        if selection == EVERYTHING or self._overrides("scan"):
+        if selection == EVERYTHING or _overrides(self, "scan"):
             return self.scan(shard_id, after, end, limit)
         with self._open(shard_id) as folder:
             return self._scanner.scan_selected(SelectedFiles(folder, selection, self._file_indexes), after, end, limit)
@@ -125,7 +125,7 @@ class ParquetStorage(ColumnStorage):
     def answer_query(self, query: ShardQuery) -> pa.Table:
         aggregation = Aggregation.decode(query.request)
         columns = ["time", "series", "value"] if aggregation.by else ["time", "value"]
-        if aggregation.edges and query.shard_id is not None and not self._overrides("scan", "open_rows"):
+        if aggregation.edges and query.shard_id is not None and not _overrides(self, "scan", "open_rows"):
             with self._open_pinned(query.shard_id, query.selection) as selected:
                 return aggregation.summarize(
                     QueryReader(selected, query, self.file_bytes).read(columns, aggregation.edges)
@@ -135,7 +135,7 @@ class ParquetStorage(ColumnStorage):
 
     def list_series(self, query: ShardQuery) -> pa.RecordBatchReader:
         shard_id, only = query.shard_id, query.request.decode()
-        if shard_id is None or self._overrides("scan"):
+        if shard_id is None or _overrides(self, "scan"):
             return query.rows
 
         def read() -> Iterator[pa.RecordBatch]:
@@ -147,7 +147,7 @@ class ParquetStorage(ColumnStorage):
     @contextmanager
     def open_rows(self, query: ShardQuery, columns: Sequence[str]) -> Iterator[Iterator[pa.RecordBatch]]:
         """These columns of ``query.rows``, but faster, and in any order. In some batches ``value`` is a dictionary."""
-        if query.shard_id is None or self._overrides("scan"):
+        if query.shard_id is None or _overrides(self, "scan"):
             yield (rows.select(columns) for rows in query.rows)
             return
         with self._open_pinned(query.shard_id, query.selection) as selected:
@@ -262,10 +262,6 @@ class ParquetStorage(ColumnStorage):
         sync_folder(folder.path)  # Otherwise a power failure could bring deleted files back.
         return folder.has_old_files()
 
-    def _overrides(self, *methods: str) -> bool:
-        """The rows of such a subclass may differ from those in its files, for example if it encrypts values."""
-        return any(getattr(type(self), name) is not getattr(ParquetStorage, name) for name in methods)
-
     def _forget(self, shard_id: int) -> None:
         self._scanner.forget(shard_id)
         self._file_indexes.forget(shard_id)
@@ -279,6 +275,11 @@ class ParquetStorage(ColumnStorage):
 
     def _has_sqlite_file(self, shard_id: int) -> bool:
         return os.path.lexists(f"{self.folder}/{shard_id}.sqlite")
+
+
+def _overrides(storage: ParquetStorage, *methods: str) -> bool:
+    """The rows of such a subclass may differ from those in its files, for example if it encrypts values."""
+    return any(getattr(type(storage), name) is not getattr(ParquetStorage, name) for name in methods)
 
 
 def _delete(path: Path) -> None:
