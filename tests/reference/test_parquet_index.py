@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pyarrow as pa
 import pytest
-from hypothesis import given, settings
+from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from etcdmeta.errors import ShardDamaged
@@ -144,7 +144,7 @@ def erase(storage, rows):
 
 
 @pytest.mark.long
-@settings(max_examples=examples(20))
+@settings(max_examples=examples(20), phases=[Phase.generate])  # A smaller seed is no simpler example.
 @given(seed=st.integers())
 def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
     rng = Random(seed)
@@ -155,7 +155,8 @@ def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
         patch.object(data_file, "_TINY_BYTES", rng.choice([0, 2500])),
         patch.object(key_table, "_FEW_KEYS", rng.choice([0, 3])),
         patch.object(scanning, "_SEARCH_SECONDS", rng.choice([0, 1000])),
-        patch.object(series_index, "_IDLE_SECONDS", rng.choice([0, 1000])),
+        patch.object(series_index, "_FULL_AT_FILES", rng.choice([0, 6, 6])),
+        patch.object(series_index, "_IDLE_SECONDS", rng.choice([0, 1000, 1000])),
         patch.object(selecting, "_FEW_RUNS", rng.choice([0, 3, 100])),
     ):
         storage, model = make_storage(folder, file_bytes), {}
@@ -236,6 +237,18 @@ def test_only_the_rows_of_shared_times_are_merged(storage):
     assert not {time for part in merged for time in part["time"].to_pylist()} & set(range(4, 11))
 
 
+def test_a_key_counts_once_where_two_files_touch(storage):
+    write(storage, [row(time, "cpu,host=a", version=2) for time in (11, 12)])
+    assert count(storage) == 29
+
+
+def test_a_file_without_room_in_the_index_is_selected_all_the_same(storage, monkeypatch):
+    monkeypatch.setattr(series_index.SeriesIndex, "find", lambda *_: None)
+    write(storage, [row(20, f"cpu,host={host}", field) for host in "ab" for field in "vw"])
+    assert select(storage, replace(HOST_B, fields="w")) == [row(20, "cpu,host=b", "w")]
+    assert list_series(storage, make_query(HOST_B), "tag.host") == ["b"]
+
+
 def test_the_first_row_is_decoded_once_until_it_changes(storage):
     def find_first_time():
         return storage.scan(SHARD, FIRST_KEY, MAX_TIME, 1)["time"].to_pylist()
@@ -290,7 +303,7 @@ def test_long_files_are_not_read_again_for_each_short_one_among_them(tmp_path):
     first, *_ = folder.add(long + short, COMPACTED)
     with noting_loads() as loads:
         assert count(make_storage(tmp_path, first.memory_bytes)) == 319
-    assert loads.count((0, None)) < len(short)
+    assert [time for time, _ in loads].count(0) < len(short)
 
 
 def test_the_index_stays_small_while_series_come_and_go(tmp_path):
