@@ -247,6 +247,9 @@ def test_a_file_without_room_in_the_index_is_selected_all_the_same(storage, monk
     write(storage, [row(20, f"cpu,host={host}", field) for host in "ab" for field in "vw"])
     assert select(storage, replace(HOST_B, fields="w")) == [row(20, "cpu,host=b", "w")]
     assert list_series(storage, make_query(HOST_B), "tag.host") == ["b"]
+    in_two_groups = [row(time, f"cpu,host={host}") for time, host in enumerate("abbbbb", 30)]
+    ShardFolder(storage.shard_path(SHARD), SHARD).add([from_rows(in_two_groups)], SMALL_GROUPS)
+    assert select(storage, HOST_B, key_before(30)) == in_two_groups[1:]
 
 
 def test_the_first_row_is_decoded_once_until_it_changes(storage):

@@ -24,6 +24,8 @@ def search_file(file: DataFile, selection: Selection, columns: Sequence[str]) ->
         is_selected = pc.and_(is_selected, match_fields(selection, table["field"].combine_chunks()))
     if not is_selected.false_count:
         return join_batches(table.to_batches())
+    # A column that loses names also loses the file's "not null", and only batches with equal schemas can be joined.
+    table = pa.table(table.columns, names=table.column_names)
     batches = table.filter(is_selected).to_batches()
     return join_batches(list(map(drop_unused_names, batches)) if "series" in columns else batches)
 
