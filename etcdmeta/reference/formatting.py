@@ -81,7 +81,9 @@ def names_to_strings(names: pa.Table) -> list[str]:
     return list(names["name"].to_pylist())
 
 
-async def format_json(tables: AsyncIterable[pa.Table], to_items: ToItems) -> AsyncGenerator[bytes, None]:
+async def format_json(
+    tables: AsyncIterable[pa.Table], to_items: ToItems = groups_to_objects
+) -> AsyncGenerator[bytes, None]:
     """Yields one list with an item for each row, each on its own line."""
     separator, has_begun = b",\n ", False
     yield b"["
