@@ -26,6 +26,7 @@ from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, 
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.allocator import share_memory_between_threads
+from etcdmeta.node.node import WriteCheck
 from etcdmeta.node.storage.base import AnyStorage, ColumnStorage
 from etcdmeta.quoting import quote_word
 
@@ -93,7 +94,10 @@ def _expand_flag(word: str) -> str:
 
 
 def run_node_program(
-    make_storage: Callable[[Path], AnyStorage], routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]]
+    make_storage: Callable[[Path], AnyStorage],
+    routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]],
+    *,
+    check_write: WriteCheck | None = None,
 ) -> int:
     """Runs a node with the arguments of this process, and returns the exit code."""
     app = single_command()
@@ -122,6 +126,7 @@ def run_node_program(
                 shard_files=options.shard_files,
                 default_services=False,
                 verify_every=verify_every,
+                check_write=check_write,
             )
             _run_node(session, node, _own_url(completed))
 

@@ -82,6 +82,9 @@ class _Serving(NamedTuple):
     calls: LoopCalls
 
 
+WriteCheck = Callable[["DatabaseNode", str, pa.RecordBatch], None]
+
+
 class DatabaseNode(Agent):
     """A node of a clustered database that keeps its rows in ``storage``.
 
@@ -102,6 +105,8 @@ class DatabaseNode(Agent):
     - ``shard_files``: only after `GateFileLost`. See `Gate`.
     - ``default_services``: if ``config`` names no ``services``, run those of ``etcdmeta agent run``. Without them, no
       plan moves a shard and no shard expires, so turn this off only if other agents run them.
+    - ``check_write``: gets the node, the database and the rows that this node is asked to write, before any owner gets
+      them, and may raise `PointsRefused`. It runs in a thread, and may see a row more than once.
     - ``times``: for etcdmeta's own tests.
 
     The start raises the errors of `Agent` and of `Gate`.
@@ -119,6 +124,7 @@ class DatabaseNode(Agent):
         shard_files: ShardFiles | None = None,
         default_services: bool = True,
         verify_every: float | None = DEFAULT_VERIFY_EVERY_SECONDS,
+        check_write: WriteCheck | None = None,
         times: NodeTimes = DEFAULT_TIMES,
     ) -> None:
         _check_arguments(config, storage, grace)
@@ -130,6 +136,7 @@ class DatabaseNode(Agent):
         self._gate_file = storage.folder / "gate"
         self._disk = self._disk or WatchedDisk(storage.folder, has_all_shards=False)
         self._own_routes = routes
+        self._check_write = None if check_write is None else partial(check_write, self)
         self._grace = grace
         self._verify_every = verify_every
         self._shard_files = shard_files
@@ -601,7 +608,8 @@ class DatabaseNode(Agent):
         router = BatchRouter(AsyncMetaStore(store), send, node_id, self._times.send_timeout)
         versions = Versions(self._clock.version_time)
         admit, choose_budget = partial(self._intake.admit_call, node_id), peers.known.choose_write_budget
-        writer = PointWriter(store, router, versions, admit, choose_budget, self._node_metrics.count_written)
+        count_written = self._node_metrics.count_written
+        writer = PointWriter(store, router, versions, admit, choose_budget, count_written, self._check_write)
         parts.callback(writer.close)
         calls = LoopCalls()
         parts.push_async_callback(calls.close, self._times.drain)

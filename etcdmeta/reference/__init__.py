@@ -33,6 +33,7 @@ from aiohttp import web
 
 from etcdmeta.errors import ConfigurationInvalid
 from etcdmeta.node import ColumnStorage, DatabaseNode, ShardStorage
+from etcdmeta.node.node import WriteCheck
 from etcdmeta.quoting import quote_word
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
@@ -46,11 +47,12 @@ def main(
     storage: Callable[[Path], ColumnStorage | ShardStorage] = ParquetStorage,
     *,
     routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]] = lambda _: (),
+    check_write: WriteCheck | None = None,
 ) -> NoReturn:
     """Runs a node with the options of this process until SIGINT or SIGTERM, and ends the process.
 
     ``storage``: a subclass of `ColumnStorage` or `ShardStorage`, or a function that gets the folder for the shards.
-    ``routes``: returns more routes, as for `DatabaseNode`.
+    ``routes``: returns more routes, as for `DatabaseNode`. That also explains ``check_write``.
     """
     from etcdmeta.cli.node_program import run_node_program  # noqa: PLC0415 - importers of the parts need no typer
 
@@ -60,7 +62,9 @@ def main(
             _refuse_parquet_shards(folder)
         return opened
 
-    raise SystemExit(run_node_program(open_storage, lambda node: [*routes(node), *make_routes(node)]))
+    raise SystemExit(
+        run_node_program(open_storage, lambda node: [*routes(node), *make_routes(node)], check_write=check_write)
+    )
 
 
 def _refuse_parquet_shards(folder: Path) -> None:

@@ -73,7 +73,9 @@ class PointWriter:
         admit: Callable[[Sender, float], AbstractContextManager[None]],
         choose_budget: Callable[[], PageBudget],
         on_acknowledged: Callable[[str, int], None],
+        check: Callable[[str, pa.RecordBatch], None] | None = None,
     ) -> None:
+        self._check = check
         self._on_acknowledged = on_acknowledged
         self._store = store
         self._router = router
