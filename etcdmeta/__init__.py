@@ -15,6 +15,7 @@ from etcdmeta._compat import finder as _finder
 if TYPE_CHECKING:
     from etcdmeta import errors
     from etcdmeta.cache.changes import Change, Lagged
+    from etcdmeta.model.custom_records import CustomRecord
     from etcdmeta.model.durations import Duration
     from etcdmeta.model.routing import MissingGroup, Route, point_hash, series_key
     from etcdmeta.model.snapshot import Position, Snapshot
@@ -33,6 +34,7 @@ __version__ = "0.5.0"
 __all__ = [
     "AsyncMetaStore",
     "Change",
+    "CustomRecord",
     "Duration",
     "Freshness",
     "HistoryEntry",
@@ -53,6 +55,7 @@ __all__ = [
 _MODULES = {
     "AsyncMetaStore": "etcdmeta.store.async_store",
     "Change": "etcdmeta.cache.changes",
+    "CustomRecord": "etcdmeta.model.custom_records",
     "Duration": "etcdmeta.model.durations",
     "Freshness": "etcdmeta.store",
     "HistoryEntry": "etcdmeta.store",

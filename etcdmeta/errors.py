@@ -26,6 +26,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── NodeNotFound
     │   ├── QueryNotFound
     │   ├── SubscriptionNotFound
+    │   ├── RecordNotFound
     │   ├── PlanNotFound
     │   ├── ImportNotFound
     │   └── UserNotFound
@@ -57,6 +58,8 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── HistoryCompacted
     │   ├── CommandTooLarge
     │   ├── RecordUnreadable
+    │   ├── RecordChanged
+    │   ├── TooManyRecords
     │   ├── OldAgentsRunning
     │   ├── QueriesUnsupported
     │   ├── DeletionUnsupported
@@ -178,7 +181,7 @@ class InvalidQuery(InvalidInput):
 
 
 class RecordTooLarge(InvalidInput):
-    """One record is larger than an etcd transaction may be (1 MiB)."""
+    """One record is larger than an etcd transaction may be (1 MiB), or a custom record is above its limit."""
 
 
 class UnreadableRequest(InvalidInput):
@@ -250,6 +253,10 @@ class SubscriptionNotFound(NotFound):
 
 class UserNotFound(NotFound):
     """There is no user with this name."""
+
+
+class RecordNotFound(NotFound):
+    """The database, or the cluster, has no custom record with this name."""
 
 
 class PlanNotFound(NotFound):
@@ -377,7 +384,18 @@ class CommandTooLarge(Refused):
 
 
 class RecordUnreadable(Refused):
-    """A stored record that the command needs cannot be decoded. ``etcdmeta shard status`` lists such records."""
+    """A stored record that the command needs cannot be decoded. ``etcdmeta shard status`` lists such records.
+
+    It is also raised if the value of a custom record does not fit the model with which a program reads it.
+    """
+
+
+class RecordChanged(Refused):
+    """A custom record does not have the required version. ``value`` is its version; 0 if it does not exist."""
+
+
+class TooManyRecords(Refused):
+    """The custom records of the cluster would exceed the limit for their number or their bytes."""
 
 
 class OldAgentsRunning(Refused):

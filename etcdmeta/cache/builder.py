@@ -22,8 +22,9 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from etcdmeta.cache.changes import Change, RowChange
+from etcdmeta.model.custom_records import count_change
 from etcdmeta.model.owner_counts import OwnerCounts, PolicyKey
-from etcdmeta.model.persistentmap import PersistentMap
+from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tables import DatabaseTable, GenerationRecord, PolicyChildRow, PolicyTable, Row, Tables
 from etcdmeta.model.timeindex import Entry
@@ -232,6 +233,8 @@ class TablesBuilder:
             self._index_size_page(int(ids[0]), int(ids[1]), exists=row is not None)
         if kind in PAGED_TABLES:
             return self._set_in_table(PAGED_TABLES[kind], (ids[0], ids[1]), row)
+        if kind is RecordKind.CUSTOM:
+            return self._set_custom(int(ids[0]), str(ids[1]), row)
         database = self._copy_database(ids[0])
         if kind is RecordKind.DATABASE:
             before, database.info = database.info, row
@@ -258,6 +261,18 @@ class TablesBuilder:
             setattr(self._tables, table, rows.set(key, row))
         elif before is not None:
             setattr(self._tables, table, rows.remove(key))
+        return before
+
+    def _set_custom(self, database_id: int, name: str, row: Row | None) -> Row | None:
+        tables = self._tables
+        rows: PersistentMap[str, Row] = tables.custom.get(database_id, EMPTY_MAP)
+        before = rows.get(name)
+        if row is not None:
+            rows = rows.set(name, row)
+        elif before is not None:
+            rows = rows.remove(name)
+        self._set_in_table("custom", database_id, rows or None)
+        tables.custom_usage = count_change(tables.custom_usage, _value_of(before), _value_of(row))
         return before
 
     def _index_size_page(self, node_id: int, page: int, *, exists: bool) -> None:
@@ -383,6 +398,10 @@ def index_entries(group: GroupSummary | None) -> Iterator[tuple[str, Entry]]:
         yield "serving", (group.start, group.effective_end, group.id)
     if group.is_truncated or group.effective_end <= group.start:
         yield "truncated", (group.start, group.end, group.id)
+
+
+def _value_of(row: Row | None) -> bytes | None:
+    return None if row is None else row[0]
 
 
 def _with_id(ids: tuple[int, ...], changed: int, *, is_present: bool) -> tuple[int, ...]:

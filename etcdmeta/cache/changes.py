@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
+from etcdmeta.model.custom_records import CLUSTER_SCOPE
 from etcdmeta.model.entities import Database, Record, RetentionPolicy
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.codec import RECORD_TYPES, decode_record
@@ -38,6 +39,7 @@ _KINDS_BELOW_DATABASE = frozenset(
         RecordKind.POLICY_NAME,
         RecordKind.POLICY,
         RecordKind.QUERY,
+        RecordKind.CUSTOM,
         RecordKind.GRANT,
         RecordKind.SUBSCRIPTION,
         RecordKind.GROUP,
@@ -81,9 +83,13 @@ class Change:
         This happens while an import loads its records, or removes them after an abort. When the database becomes
         visible, there is one change for its creation, and its contents are complete at that moment.
         """
-        if self.ref[0] not in _KINDS_BELOW_DATABASE:
+        kind, ids = self.ref
+        if kind not in _KINDS_BELOW_DATABASE:
             return False
-        tables = (s.tables.databases.get(int(self.ref[1][0])) for s in (self._old, self._new))
+        database_id = int(ids[0])
+        if kind is RecordKind.CUSTOM and database_id == CLUSTER_SCOPE:
+            return False
+        tables = (s.tables.databases.get(database_id) for s in (self._old, self._new))
         return not any(table is not None and table.info is not None for table in tables)
 
     @property
@@ -161,7 +167,9 @@ def display_name(ref: RecordRef, snapshot: Snapshot) -> str:
             return f"{_policy_name(snapshot, d, p)} group {g}"
         case RecordKind.SUBSCRIPTION, (int(d), int(p), name):
             return f"{_policy_name(snapshot, d, p)} {name}"
-        case ((RecordKind.QUERY | RecordKind.POLICY_NAME), (int(d), name)):
+        case RecordKind.CUSTOM, (d, str(name)) if d == CLUSTER_SCOPE:
+            return name
+        case ((RecordKind.QUERY | RecordKind.CUSTOM | RecordKind.POLICY_NAME), (int(d), name)):
             return f"{_database_name(snapshot, d)} {name}"
         case RecordKind.GRANT, (int(d), int(u)):
             return f"{_user_name(snapshot, u)} on {_database_name(snapshot, d)}"

@@ -93,6 +93,9 @@ def iter_rows(snapshot: Snapshot) -> Iterator[tuple[RecordRef, Any]]:
                 yield (RecordKind.POLICY, (d, p)), policy.info
             for key, row in policy.subscriptions.items():
                 yield (RecordKind.SUBSCRIPTION, (d, p, key)), row
+    for database_id, rows in tables.custom.items():
+        for name, row in rows.items():
+            yield (RecordKind.CUSTOM, (database_id, name)), row
     for group_id, row in tables.groups.items():
         yield (RecordKind.GROUP, (row[3], row[4], parse_group(row[0]).start, group_id)), row
     for key, row in tables.others.items():

@@ -117,7 +117,7 @@ class CreateDatabase(Command):
 
 
 class DropDatabase(Command):
-    """Drops a database with its policies, shard groups, continuous queries, subscriptions and grants.
+    """Drops a database with its policies, shard groups, continuous queries, subscriptions, grants and custom records.
 
     This takes three delete operations, however large the database is. Its id is not used again. Commands that write
     below a database compare that the database exists, so nothing can be added to it afterwards.

@@ -32,11 +32,13 @@ from etcdmeta.errors import (
     PlanNotFound,
     PolicyNotFound,
     QueryNotFound,
+    RecordNotFound,
     RecordUnreadable,
     ShardNotFound,
     SubscriptionNotFound,
     UserNotFound,
 )
+from etcdmeta.model.custom_records import CLUSTER_SCOPE, CustomRecord, describe_record
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import (
     ClusterRecord,
@@ -63,6 +65,7 @@ from etcdmeta.model.files_after_restore_record import FileReport
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.names import format_policy, is_same_address, quote_name
 from etcdmeta.model.owner_counts import OwnerCounts, PolicyKey
+from etcdmeta.model.persistentmap import EMPTY_MAP
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
 from etcdmeta.model.retention import group_window
 from etcdmeta.model.routing import AnySeries, MissingGroup, Point, Route, TimedPoint, to_series_hash, to_series_hashes
@@ -239,6 +242,38 @@ class Snapshot:
                 else "create a policy; `etcdmeta rp create --help` shows how",
             )
         return default
+
+    # --- Custom records
+
+    def records(self, database: str = "") -> tuple[CustomRecord, ...]:
+        """The custom records of a database, or those of the cluster itself, by name. Raises `DatabaseNotFound`."""
+        scope = self._scope_of(database)
+        rows = sorted(self.tables.custom.get(scope, EMPTY_MAP).items())
+        # Not through the cache: so many would push the shard groups out of it.
+        return tuple(self.decoder.record(CustomRecord, row, (scope, name)) for name, row in rows)
+
+    def record(self, name: str, database: str = "") -> CustomRecord:
+        """A custom record of a database, or of the cluster. Raises `RecordNotFound`, `DatabaseNotFound`."""
+        record = self.find_record(name, database)
+        if record is None:
+            raise RecordNotFound(
+                f"there is no {describe_record(name, database)}",
+                value=name,
+                remedy="`etcdmeta record list` shows the records",
+            )
+        return record
+
+    def find_record(self, name: str, database: str = "") -> CustomRecord | None:
+        """Like `record`, but None if the record does not exist. Raises `DatabaseNotFound`."""
+        scope = self._scope_of(database)
+        row = self.tables.custom.get(scope, EMPTY_MAP).get(name)
+        if row is None:
+            self.require_readable(describe_record(name, database), "custom record", scope, name)
+            return None
+        return self.decode(CustomRecord, row, scope, name)
+
+    def _scope_of(self, database: str) -> int:
+        return self.database(database).id if database else CLUSTER_SCOPE
 
     # --- Routing points
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Container, Hashable, Iterable,
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
+from etcdmeta.model.custom_records import CustomUsage
 from etcdmeta.model.entities import Record, ShardGroup
 from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
 from etcdmeta.model.plans import Move
@@ -151,6 +152,8 @@ class Tables(_Table):
     - ``size_pages``: the numbers of the pages in ``sizes``, by node id. A node without pages is left out.
     - ``progress``: the progress of copies, by shard id and node id.
     - ``live_node_ids``: the keys of ``liveness``, in ascending order.
+    - ``custom``: the custom records, by database id and name. They are not in ``databases``, so that what was computed
+      from that table stays valid when they change.
 
     ``unreadable`` has the keys of quarantined records, relative to the cluster's prefix, and why each could not be
     decoded. Their rows are in ``others``, together with keys that only a newer version knows.
@@ -180,6 +183,8 @@ class Tables(_Table):
     leftovers: PersistentMap[int, Row] = EMPTY_MAP
     sizes: PersistentMap[tuple[int, int], Row] = EMPTY_MAP
     size_pages: PersistentMap[int, tuple[int, ...]] = EMPTY_MAP
+    custom: PersistentMap[int, PersistentMap[str, Row]] = EMPTY_MAP
+    custom_usage: CustomUsage = CustomUsage()
 
     def policy(self, database_id: int, policy_id: int) -> PolicyTable | None:
         """The table of a retention policy. None if the record of the policy or of its database does not exist."""

@@ -18,6 +18,7 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
 
 from etcdmeta.errors import RecordTooLarge
+from etcdmeta.model.custom_records import CustomRecord
 from etcdmeta.model.entities import (
     ClockReport,
     ClusterRecord,
@@ -95,6 +96,7 @@ _FORMATS: dict[type[Record], _Format] = {
     Database: _Format(RecordKind.DATABASE, pb.Database, ("id",)),
     RetentionPolicy: _Format(RecordKind.POLICY, pb.RetentionPolicy, ("database_id", "id")),
     ContinuousQuery: _Format(RecordKind.QUERY, pb.ContinuousQuery, ("database_id", "name")),
+    CustomRecord: _Format(RecordKind.CUSTOM, pb.CustomRecord, ("database_id", "name")),
     Grant: _Format(RecordKind.GRANT, pb.Grant, ("database_id", "user_id")),
     Subscription: _Format(RecordKind.SUBSCRIPTION, pb.Subscription, ("database_id", "policy_id", "name")),
     ShardGroup: _Format(RecordKind.GROUP, pb.ShardGroup, ("database_id", "policy_id", "start", "id")),

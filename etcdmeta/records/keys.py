@@ -161,6 +161,11 @@ def query(database_id: int, name: str) -> bytes:
     return b"state/db/%016x/cq/" % database_id + encode_name(name)
 
 
+def custom(database_id: int, name: str) -> bytes:
+    """A custom record. Those of the cluster have the database id 0."""
+    return b"state/db/%016x/custom/" % database_id + encode_name(name)
+
+
 def grant(database_id: int, user_id: int) -> bytes:
     return b"state/db/%016x/grant/%016x" % (database_id, user_id)
 
@@ -317,6 +322,7 @@ class RecordKind(StrEnum):
     DATABASE = "database"
     POLICY_NAME = "policy name"
     QUERY = "query"
+    CUSTOM = "custom record"
     GRANT = "grant"
     POLICY = "policy"
     SUBSCRIPTION = "subscription"
@@ -361,6 +367,7 @@ _LAYOUTS = {
     RecordKind.DATABASE: b"state/db/%016x/info",
     RecordKind.POLICY_NAME: b"state/db/%016x/name/%b",
     RecordKind.QUERY: b"state/db/%016x/cq/%b",
+    RecordKind.CUSTOM: b"state/db/%016x/custom/%b",
     RecordKind.GRANT: b"state/db/%016x/grant/%016x",
     RecordKind.POLICY: b"state/db/%016x/rp/%016x/info",
     RecordKind.SUBSCRIPTION: b"state/db/%016x/rp/%016x/sub/%b",

@@ -70,6 +70,7 @@ from etcdmeta.store.operations import (
     operation_time,
 )
 from etcdmeta.store.passwords import is_valid_text
+from etcdmeta.store.record_methods import RecordMethods
 
 if TYPE_CHECKING:
     from etcdmeta.influxql.results import StatementResult
@@ -77,7 +78,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class MetaStore(CommandMethods):
+class MetaStore(CommandMethods, RecordMethods):
     """The metadata of one cluster: a local copy that is kept current, and the methods to change them.
 
     Reading is cheap: `snapshot` returns an immutable snapshot from memory. Writing commits a command in one etcd
@@ -323,7 +324,7 @@ class MetaStore(CommandMethods):
         """
         return self._cache.subscribe(since, timeout)
 
-    # --- Writing. The methods for the single commands are in `CommandMethods`.
+    # --- Writing. The methods for the single commands are in `CommandMethods` and `RecordMethods`.
 
     def execute(
         self,

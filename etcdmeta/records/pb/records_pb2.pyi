@@ -435,6 +435,14 @@ class ContinuousQuery(_message.Message):
     place: int
     def __init__(self, name: _Optional[bytes] = ..., query: _Optional[bytes] = ..., place: _Optional[int] = ...) -> None: ...
 
+class CustomRecord(_message.Message):
+    __slots__ = ("text", "version")
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    text: bytes
+    version: int
+    def __init__(self, text: _Optional[bytes] = ..., version: _Optional[int] = ...) -> None: ...
+
 class Subscription(_message.Message):
     __slots__ = ("name", "mode", "destinations", "place")
     NAME_FIELD_NUMBER: _ClassVar[int]

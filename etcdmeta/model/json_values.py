@@ -1,0 +1,128 @@
+"""Converts the values of custom records between JSON text, plain JSON and pydantic models.
+
+A value that would not come back as it was given is refused. No error repeats a value.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, Final, TypeVar
+
+from pydantic import BaseModel, ValidationError
+from pydantic_core import from_json, to_json
+
+from etcdmeta.errors import InvalidInput
+
+M = TypeVar("M", bound=BaseModel)
+
+MAX_DEPTH: Final = 32
+"""Of objects and lists within each other. The parsers of other languages have limits, too."""
+
+
+def parse_json(text: str) -> Any:
+    """Raises ValueError."""
+    return from_json(text.encode("utf-8", "surrogatepass"), allow_inf_nan=False)
+
+
+def format_json(value: Any) -> str:
+    """The text of a model, or of plain JSON. Raises `InvalidInput`."""
+    if isinstance(value, BaseModel):
+        plain = dump_model(value)
+        check_reads_back(plain, value)
+        return format_json(plain)
+    check_plain_json(value)
+    try:
+        return to_json(value).decode()
+    except ValueError:
+        raise _not_json("a text that is not valid UTF-8") from None
+
+
+def check_plain_json(value: Any, depth: int = 0) -> None:
+    """Raises `InvalidInput`."""
+    if depth > MAX_DEPTH:
+        raise InvalidInput(
+            "the value is nested too deeply", rule=f"it has at most {MAX_DEPTH} levels", remedy="flatten it"
+        )
+    match value:
+        case dict():
+            if not all(isinstance(key, str) for key in value):
+                raise _not_json("a key that is not a text")
+            for item in value.values():
+                check_plain_json(item, depth + 1)
+        case list() | tuple():
+            for item in value:
+                check_plain_json(item, depth + 1)
+        case float() if not math.isfinite(value):
+            raise _not_json("a number that is not finite")
+        case None | str() | int() | float():
+            pass
+        case _:
+            raise _not_json(f"an object of the type {type(value).__name__}")
+
+
+def _not_json(what: str) -> InvalidInput:
+    return InvalidInput(
+        f"the value has {what}",
+        rule="JSON has texts, finite numbers, booleans, null, lists, and objects with texts as keys",
+        remedy="convert that part, or store a pydantic model that does",
+    )
+
+
+def check_model(model: Any) -> None:
+    """Raises `InvalidInput` unless this is a subclass of pydantic's BaseModel."""
+    if not hasattr(model, "model_validate_json"):
+        raise InvalidInput(
+            "invalid value for model",
+            rule="it is a subclass of pydantic.BaseModel",
+            remedy="for plain JSON, read `record.value`, and pass no model",
+        )
+
+
+def parse_model(model: type[M], text: str) -> M:
+    """Unknown fields are no error, even if the model forbids them. Raises pydantic's ValidationError."""
+    check_model(model)
+    try:
+        return model.model_validate_json(text)
+    except ValidationError:
+        # This comes second, because it would hide the fields from a model that allows unknown ones.
+        return model.model_validate_json(text, extra="ignore")
+
+
+def dump_model(value: BaseModel) -> Any:
+    """A model as plain JSON. Raises `InvalidInput`."""
+    try:
+        # The warnings would show values. `check_reads_back` finds the same faults.
+        return value.model_dump(mode="json", by_alias=True, round_trip=True, warnings=False)
+    except ValueError:
+        raise _not_json(f"a part that {type(value).__name__} cannot write as JSON") from None
+
+
+def check_reads_back(plain: Any, value: BaseModel) -> None:
+    """Raises `InvalidInput` unless the model of ``value`` makes the same value from ``plain``.
+
+    pydantic checks neither an assignment nor ``model_copy``, so one wrong update could lock all readers out.
+    """
+    model = type(value)
+    try:
+        read = parse_model(model, format_json(plain))
+    except ValidationError as error:
+        problem = describe_misfit(error, model)
+    else:
+        if read == value or read.model_dump(warnings=False) == value.model_dump(warnings=False):
+            return
+        problem = "it would come back changed"
+    raise InvalidInput(
+        f"this {model.__name__} cannot be stored: {problem}",
+        value=model.__name__,
+        rule="a model reads back what it writes as JSON",
+        remedy="give each field a value of its declared type; use no secrets, and no alias for only one direction",
+    )
+
+
+def describe_misfit(error: ValidationError, model: type[BaseModel]) -> str:
+    """Names the first field at fault. The rest of its path, and pydantic's message, can have parts of the value."""
+    first = error.errors(include_url=False, include_input=False)[0]
+    problem = first["type"].replace("_", " ")
+    if model.__pydantic_root_model__ or not first["loc"]:
+        return problem
+    return f"field {first['loc'][0]!r} ({problem})"
