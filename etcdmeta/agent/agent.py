@@ -67,6 +67,7 @@ from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.clocks import is_clock_suspect
 from etcdmeta.model.entities import NodeLoad, StorageProblem, StorageProblemKind
 from etcdmeta.rpc.pb import agent_pb2 as pb
+from etcdmeta.services.base import ClusterService
 from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.threads import run_in_thread
@@ -559,10 +560,24 @@ class Agent:
                 log.warning("node %d is not live yet; the agent keeps trying", node_id)
             elif not await run_in_thread(self._clock.wait_until_checked, self._times.attempt):
                 log.warning("node %d uses its own clock until other nodes have answered with theirs", node_id)
-        if self._service_names and self._sources.etcd:
-            services = [SERVICE_CLASSES[name]() for name in self._service_names]
-            self._info.services = ServiceRunner(store, services, holder=f"agent {self.address}", node_id=self.node_id)
-            self._info.services.start()
+        self._start_services()
+
+    def _start_services(self) -> None:
+        names = self._service_names if self._sources.etcd else ()
+        if services := [*(SERVICE_CLASSES[name]() for name in names), *self._make_jobs()]:
+            runner = ServiceRunner(self.store, services, holder=f"agent {self.address}", node_id=self.node_id)
+            self._info.services = runner
+            runner.start()
+
+    def _make_jobs(self) -> list[ClusterService]:
+        """Only a subclass that reads and writes points has a builder's jobs."""
+        return []
+
+    async def _stop_services(self) -> None:
+        runner, self._info.services = self._info.services, None
+        if runner is not None:
+            stop = partial(runner.stop, REVOKE_TIMEOUT_SECONDS)
+            await self._run_with_timeout("stopping the services", stop, REVOKE_TIMEOUT_SECONDS)
 
     async def _start_disk_monitor(self) -> None:
         if self._disk is None:
@@ -700,13 +715,10 @@ class Agent:
         steps: list[Coroutine[Any, Any, None]] = []
         if self._server is not None:
             steps.append(self._server.stop(DRAIN_TIMEOUT_SECONDS))
-        for action, part in (
-            ("stopping the services", self._info.services),
-            ("revoking the lease", self._info.heartbeat),
-        ):
-            if part is not None:
-                stop = partial(part.stop, REVOKE_TIMEOUT_SECONDS)
-                steps.append(self._run_with_timeout(action, stop, REVOKE_TIMEOUT_SECONDS))
+        steps.append(self._stop_services())
+        if self._info.heartbeat is not None:
+            stop = partial(self._info.heartbeat.stop, REVOKE_TIMEOUT_SECONDS)
+            steps.append(self._run_with_timeout("revoking the lease", stop, REVOKE_TIMEOUT_SECONDS))
         if (files := self._incident_files) is not None:
             steps.append(self._run_with_timeout("keeping the lost metadata", files.save, DRAIN_TIMEOUT_SECONDS))
         steps.append(self._run_with_timeout("saving the targets", self._targets.save, DRAIN_TIMEOUT_SECONDS))

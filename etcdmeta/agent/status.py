@@ -39,7 +39,7 @@ class AgentInfo:
     store: MetaStore | None = None
     heartbeat: Heartbeat | None = None
     services: ServiceRunner | None = None
-    """Runs the cluster services that this agent may run."""
+    """Runs the cluster services and the jobs that this agent may run."""
     calls: Counter[str] = field(default_factory=Counter)
     """Open calls of each client."""
     streams: int = 0
@@ -105,7 +105,8 @@ class AgentInfo:
 
         While there is no open store, the state is ``closed``.
         """
-        fence = self.fence()
+        fence, runner = self.fence(), self.services
+        services = () if runner is None else runner.status()
         status = pb.StatusResponse(
             version=self.version,
             node_id=self.node_id,
@@ -115,7 +116,8 @@ class AgentInfo:
             streams=self.streams,
             requests=len(self.requests),
             started=self.started,
-            services=() if self.services is None else map(_service_to_wire, self.services.status()),
+            services=[_service_to_wire(service) for service in services if not service.is_job],
+            jobs=[_service_to_wire(service) for service in services if service.is_job],
             live_revision=0 if fence is None else fence.create_revision,
         )
         store = self.store
@@ -179,5 +181,7 @@ def _service_to_wire(status: ServiceStatus) -> pb.ServiceStatus:
         failing=status.last_error is not None,
         failures_in_a_row=status.failures_in_a_row,
         waits_for_etcd=status.waits_for_etcd,
+        obstacle=status.obstacle,
+        overdue=status.is_overdue,
         notes=[pb.ServiceStatus.Note(text=note.text, things=note.things) for note in status.notes],
     )

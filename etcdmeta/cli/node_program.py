@@ -24,9 +24,9 @@ from etcdmeta.cli.shared_settings import SharedSettings
 from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, WrongCluster
 from etcdmeta.model.durations import SECOND, Duration
-from etcdmeta.node import DatabaseNode
+from etcdmeta.node import DatabaseNode, Job
 from etcdmeta.node.allocator import share_memory_between_threads
-from etcdmeta.node.node import WriteCheck
+from etcdmeta.node.node import WriteCheck, check_jobs
 from etcdmeta.node.storage.base import AnyStorage, ColumnStorage
 from etcdmeta.quoting import quote_word
 
@@ -41,7 +41,7 @@ The node takes the options and the configuration file of `etcdmeta agent run`, i
   --disk      is the folder shards by default
   --data-url  is the node itself by default
   --join      as a flag implies --delegate, unless --user, --services or
-              --auto-repair is given
+              --auto-repair is given, or the program has jobs
   --ttl       also takes seconds without a unit
 
 `etcdmeta help reference` describes the node."""
@@ -98,6 +98,7 @@ def run_node_program(
     routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]],
     *,
     check_write: WriteCheck | None = None,
+    jobs: Iterable[Job] = (),
 ) -> int:
     """Runs a node with the arguments of this process, and returns the exit code."""
     app = single_command()
@@ -105,8 +106,9 @@ def run_node_program(
     @subcommand(app, "node", epilog=_EPILOG, cls=_NodeCommand)
     def run(session: CliSession, agent_options: AgentOptions, options: NodeOptions) -> None:
         """Run a database node with its agent, until SIGTERM or Ctrl-C."""
+        own_jobs = check_jobs(jobs)
         # This comes first, because the session reads its flags only once, at the first use of its settings.
-        given = _adapt_options(session, agent_options, options)
+        given = _adapt_options(session, agent_options, options, has_jobs=bool(own_jobs))
         shared = SharedSettings(session, given, lambda: _configure(session, given))
         shared.choose()
 
@@ -127,6 +129,7 @@ def run_node_program(
                 default_services=False,
                 verify_every=verify_every,
                 check_write=check_write,
+                jobs=own_jobs,
             )
             _run_node(session, node, _own_url(completed))
 
@@ -199,10 +202,10 @@ def _run_node(session: CliSession, node: DatabaseNode, url: str) -> None:
         raise
 
 
-def _adapt_options(session: CliSession, given: AgentOptions, node: NodeOptions) -> AgentOptions:
+def _adapt_options(session: CliSession, given: AgentOptions, node: NodeOptions, *, has_jobs: bool) -> AgentOptions:
     """Gives the flags of release 0.2.0 the meaning that they had there. The epilog lists the differences."""
     given = replace(given, join=[address for text in given.join or () for address in text.split()])
-    implies_delegate = _implies_delegate(session, given)
+    implies_delegate = _implies_delegate(session, given) and not has_jobs  # Only etcd can elect a node for a job.
     endpoints = session.flags.pop("endpoints", None)
     if endpoints is not None and (not implies_delegate or endpoints.startswith("agent")):
         session.flags["endpoints"] = ",".join(endpoints.replace(",", " ").split())

@@ -20,15 +20,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from etcdmeta.consensus.base import Ambiguous, Strategy
+from etcdmeta.consensus.lease import RELEASE_TIMEOUT_SECONDS, Lease
 from etcdmeta.errors import EtcdMetaError, Fenced, Unavailable
 from etcdmeta.records.keys import Keyspace
-from etcdmeta.records.transaction import Compare, Put, Read, ReadResult, Transaction
+from etcdmeta.records.transaction import Compare, Delete, Put, Read, ReadResult, Transaction
 
 log = logging.getLogger(__name__)
-
-RENEWALS_PER_LEASE = 4
-_MIN_REQUEST_SECONDS, _MAX_REQUEST_SECONDS = 1.0, 5.0
-_REVOKE_TIMEOUT_SECONDS = 1.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +36,7 @@ class Fence:
     """
 
     key: bytes
-    """``lead/<service>`` or ``state/live/<node>``, relative to the cluster's prefix."""
+    """``lead/<service>``, ``lead/job/<name>`` or ``state/live/<node>``, relative to the cluster's prefix."""
     create_revision: int
     description: str
     """Names the key in error messages, such as ``the liveness of node 3``."""
@@ -60,32 +57,37 @@ class LeasedKey:
         lease_seconds: int,
         *,
         monotonic: Callable[[], float] = time.monotonic,
+        shared_lease: Lease | None = None,
     ) -> None:
-        """``key`` and ``description``: see `Fence`. ``monotonic`` is replaced by tests."""
+        """``key`` and ``description``: see `Fence`. ``monotonic`` is replaced by tests.
+
+        With ``shared_lease``, the key has no lease of its own, and ``lease_seconds`` has no effect.
+        """
+        self.lease = shared_lease or Lease(strategy, lease_seconds, monotonic)
         self.lease_id = 0
         """0: no lease."""
-        self.next_renewal = 0.0
-        """When the next renewal is due, by ``monotonic``."""
-        self.renewals = 0
-        """Renewals of the lease since the start."""
         self._strategy = strategy
         self._relative_key = key
         self._key = keyspace.absolute(key)
         self._description = description
-        self._lease_seconds = lease_seconds
-        self._renewal_interval = lease_seconds / RENEWALS_PER_LEASE
-        # As long as possible, for a slow etcd. But two attempts must fit between a due renewal and the lease's end.
-        half_of_rest = (lease_seconds - self._renewal_interval) / 2
-        self._request_timeout = max(_MIN_REQUEST_SECONDS, min(_MAX_REQUEST_SECONDS, half_of_rest))
-        self._monotonic = monotonic
-        self._valid_until = 0.0  # the lease exists at least until then, by ``monotonic``
         self._create_revision = 0  # of the key; 0 while this process does not hold it
         self._mod_revision = 0
+        self._has_lost_answer = False  # such a write can arrive for as long as its lease exists
+
+    @property
+    def next_renewal(self) -> float:
+        """When the next renewal is due, by ``monotonic``."""
+        return self.lease.next_renewal
+
+    @property
+    def renewals(self) -> int:
+        """Renewals of the lease since the start."""
+        return self.lease.renewals
 
     def fence(self) -> Fence | None:
         """What every commit must compare. None unless it is certain that this process holds the key. Any thread."""
         create_revision = self._create_revision
-        if not create_revision or self._monotonic() >= self._valid_until:
+        if not create_revision or not self.lease.is_valid(self.lease_id):
             return None
         return Fence(self._relative_key, create_revision, self._description)
 
@@ -98,7 +100,7 @@ class LeasedKey:
             return None
         while True:
             # A read is cheaper for etcd than a lease that turns out to be of no use.
-            found = self._strategy.read(self._key, deadline=self._deadline())
+            found = self._strategy.read(self._key, deadline=self.lease.request_deadline())
             if found.kvs:
                 return found
             if self.write(value):
@@ -107,9 +109,7 @@ class LeasedKey:
     def write(self, value: bytes) -> bool:
         """Replaces the value. Returns False if the key was lost: it was deleted, or another process holds it."""
         if not self.lease_id:
-            sent_at = self._monotonic()
-            self.lease_id = self._strategy.grant_lease(self._lease_seconds, deadline=self._deadline())
-            self._extend_validity(sent_at, self._lease_seconds)
+            self.lease_id = self.lease.join()
         answer_lost = False
         while True:
             # Compares the mod revision, which is 0 for a key that does not exist.
@@ -119,8 +119,9 @@ class LeasedKey:
                 (Read(self._key),),
             )
             try:
-                result = self._strategy.transact(txn, deadline=self._deadline())
+                result = self._strategy.transact(txn, deadline=self.lease.request_deadline())
             except Fenced:  # the lease has expired
+                self.lease.forget(self.lease_id)
                 self._forget()
                 return False
             except Ambiguous as lost:
@@ -128,7 +129,7 @@ class LeasedKey:
                     raise lost.refusal from lost
                 if answer_lost:
                     raise Unavailable(f"etcd did not confirm {self._description}: {lost}") from lost
-                answer_lost = True
+                answer_lost = self._has_lost_answer = True
                 if not self.renew():  # two attempts in a row could outlast the lease
                     return False
                 continue
@@ -147,32 +148,36 @@ class LeasedKey:
 
     def renew(self) -> bool:
         """Renews the lease if that is due. Returns False if it has expired, and the key with it."""
-        sent_at = self._monotonic()
-        if sent_at < self.next_renewal:
+        if self.lease.renew(self.lease_id):
             return True
-        granted = self._strategy.keep_alive(self.lease_id, deadline=self._deadline())
-        if granted <= 0:
-            self._forget()
-            return False
-        self._extend_validity(sent_at, granted)
-        self.renewals += 1
-        return True
+        self._forget()
+        return False
 
     def release(self) -> None:
-        """Revokes the lease, so that etcd deletes the key at once. If that fails, the lease expires."""
-        lease_id = self.lease_id
-        self._forget()
-        if lease_id:
-            try:
-                self._strategy.revoke_lease(lease_id, deadline=time.monotonic() + _REVOKE_TIMEOUT_SECONDS)
-            except EtcdMetaError as error:
-                log.info("the lease of %s was not revoked and will expire: %s", self._description, error.message)
+        """Makes etcd delete the key at once. If that fails, its lease expires.
 
-    def _extend_validity(self, sent_at: float, seconds: int) -> None:
-        self.next_renewal, self._valid_until = sent_at + self._renewal_interval, sent_at + seconds
+        Other keys keep a shared lease only if this one is certainly gone. Otherwise their renewals would keep it for
+        ever, with nobody who acts as its holder.
+        """
+        lease_id, create_revision, has_lost_answer = self.lease_id, self._create_revision, self._has_lost_answer
+        self._forget()
+        if not lease_id or not self.lease.leave(lease_id):
+            return
+        if has_lost_answer or not self._delete(create_revision):
+            self.lease.revoke(lease_id)
+
+    def _delete(self, create_revision: int) -> bool:
+        """Returns whether the key that this process has created is certainly gone."""
+        if not create_revision:
+            return True
+        txn = Transaction((Compare.create_revision(self._key, create_revision),), (Delete(self._key),))
+        try:
+            self._strategy.transact(txn, deadline=time.monotonic() + RELEASE_TIMEOUT_SECONDS)
+        except (Ambiguous, EtcdMetaError) as error:
+            log.info("%s was not deleted: %s", self._description, error)
+            return False
+        return True
 
     def _forget(self) -> None:
         self.lease_id = self._create_revision = self._mod_revision = 0
-
-    def _deadline(self) -> float:
-        return time.monotonic() + self._request_timeout
+        self._has_lost_answer = False

@@ -15,7 +15,7 @@ from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.rows import DataPoint, KeyedPoint, Row, RowKey
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.node.data.series_keys import split_series_keys
-from etcdmeta.node.node import DatabaseNode
+from etcdmeta.node.node import DatabaseNode, Job, JobRun
 from etcdmeta.node.point_backups import check_points, restore_points, save_points
 from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
 from etcdmeta.node.tables.wide import TableLayout
@@ -26,6 +26,8 @@ __all__ = [
     "DataPoint",
     "DatabaseNode",
     "DeletionResult",
+    "Job",
+    "JobRun",
     "KeyedPoint",
     "RemainingFiles",
     "Row",

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, aclosing, closing, contextmanager, suppress
+from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple, Self
 
@@ -15,6 +18,7 @@ from aiohttp import web
 from etcdmeta.agent.agent import Agent
 from etcdmeta.agent.config import DEFAULT_SERVICES, AgentConfig, parse_host_port
 from etcdmeta.agent.disk_monitor import WatchedDisk
+from etcdmeta.agent.job_rules import check_job_function, check_job_name, parse_job_interval
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS, DEFAULT_MAX_COPIES, DROP_INTERVAL_SECONDS
@@ -60,6 +64,9 @@ from etcdmeta.page import page_routes
 from etcdmeta.replication import Destination, Gate
 from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
+from etcdmeta.services.base import ClusterService
+from etcdmeta.services.jobs import JobService
+from etcdmeta.store import Fence
 from etcdmeta.store.async_store import AsyncMetaStore
 from etcdmeta.threads import run_in_thread
 
@@ -85,6 +92,40 @@ class _Serving(NamedTuple):
 WriteCheck = Callable[["DatabaseNode", str, pa.RecordBatch], None]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobRun:
+    """What the function of a `Job` gets for one run."""
+
+    node: DatabaseNode
+    fence: Fence
+    """Pass it to each change of the metadata. Once the node has lost the job, such a change raises `Fenced`."""
+    version: int
+    """Give it to each point that the run writes. Later runs have greater ones, so a late write replaces nothing."""
+    now: int
+    """The cluster's time at the start of the run, in nanoseconds since 1970."""
+    stopping: threading.Event
+    """Is set when the node stops, or may have lost the job. A long run should return then."""
+
+
+class Job:
+    """A function that one live node of the cluster calls regularly. ``etcdmeta help jobs`` has the rules.
+
+    - ``name``: nodes that have a job of the same name elect one of them to run it.
+    - ``interval``: the pause between two runs: seconds, a text such as ``"1m"``, or a timedelta.
+    - ``function``: runs in a thread, and may block or be ``async``. If it returns a text, ``agent status`` shows that.
+
+    Raises `InvalidName`, `InvalidDuration` and `InvalidInput`.
+    """
+
+    def __init__(self, name: str, interval: float | str | timedelta, function: Callable[[JobRun], object]) -> None:
+        check_job_name(name)
+        self.name = name
+        self.interval = parse_job_interval(name, interval)
+        """In seconds."""
+        check_job_function(name, function)
+        self.function = function
+
+
 class DatabaseNode(Agent):
     """A node of a clustered database that keeps its rows in ``storage``.
 
@@ -107,6 +148,7 @@ class DatabaseNode(Agent):
       plan moves a shard and no shard expires, so turn this off only if other agents run them.
     - ``check_write``: gets the node, the database and the rows that this node is asked to write, before any owner gets
       them, and may raise `PointsRefused`. It runs in a thread, and may see a row more than once.
+    - ``jobs``: each `Job` runs on one of the nodes that have it, whichever services they run.
     - ``times``: for etcdmeta's own tests.
 
     The start raises the errors of `Agent` and of `Gate`.
@@ -125,10 +167,12 @@ class DatabaseNode(Agent):
         default_services: bool = True,
         verify_every: float | None = DEFAULT_VERIFY_EVERY_SECONDS,
         check_write: WriteCheck | None = None,
+        jobs: Iterable[Job] = (),
         times: NodeTimes = DEFAULT_TIMES,
     ) -> None:
         _check_arguments(config, storage, grace)
         check_period(verify_every)
+        self._own_jobs = check_jobs(jobs)
         super().__init__(config, routes=page_routes, times=times)
         if default_services and not config.services:
             self._service_names = DEFAULT_SERVICES
@@ -637,6 +681,51 @@ class DatabaseNode(Agent):
 
         self._parts.push_async_callback(stop_jobs)
 
+    def _make_jobs(self) -> list[ClusterService]:
+        if self._own_jobs and not self._sources.etcd:
+            names = ", ".join(job.name for job in self._own_jobs)
+            log.warning(
+                "this node delegates to agents, so a node that is connected to etcd must run the jobs %s", names
+            )
+        return [
+            JobService(
+                job.name,
+                job.interval,
+                partial(self._prepare_run, job, Versions(self._clock.version_time)),
+                find_obstacle=self._find_obstacle_to_jobs,
+                takeover_wait=self._times.job_takeover,
+                patience=self._times.job_patience,
+            )
+            for job in self._own_jobs
+        ]
+
+    def _start_services(self) -> None:
+        """With jobs, the elections begin only when the node can read and write."""
+        start = super()._start_services
+
+        async def start_when_serving() -> None:
+            await self._has_started.wait()
+            if not self._is_stopping:
+                start()
+
+        if self._own_jobs:
+            self._create_task(start_when_serving())
+        else:
+            start()
+
+    def _prepare_run(
+        self, job: Job, versions: Versions, fence: Fence, stopping: threading.Event
+    ) -> Callable[[], object]:
+        run = JobRun(node=self, fence=fence, version=versions.reserve(1), now=self.now(), stopping=stopping)
+        return partial(job.function, run)
+
+    def _find_obstacle_to_jobs(self) -> str:
+        if not self._sources.etcd:
+            return "it delegates to agents; start a node that has the job with the --endpoints of etcd"
+        if self.fence() is None:
+            return "it is not live"
+        return ""
+
     def _measure_load(self) -> NodeLoad:
         return self._load_meter.measure()
 
@@ -663,6 +752,8 @@ class DatabaseNode(Agent):
         self.health.is_ready = False
         self._is_stopping = True
         try:
+            if self._own_jobs:  # They end first, so that a run can still store its result.
+                await self._stop_services()
             await self._parts.aclose()
         finally:
             self._serving = None
@@ -691,6 +782,28 @@ async def _next_page(pages: Pages) -> Batch | None:
 def _iterate_rows(page: Batch) -> Iterator[Row]:
     for part in PageBudget.AS_ROWS.split(page):
         yield from to_rows(part)
+
+
+def check_jobs(jobs: Iterable[Job]) -> tuple[Job, ...]:
+    """Raises `ConfigurationInvalid`."""
+    listed = tuple(jobs) if isinstance(jobs, Iterable) else None
+    if listed is None or not all(isinstance(job, Job) for job in listed):
+        raise ConfigurationInvalid(
+            "invalid value for jobs",
+            value=type(jobs).__name__,
+            rule="it is a list of Job objects",
+            remedy="pass jobs=[Job(name, interval, function)]",
+        )
+    names = [job.name for job in listed]
+    for name in names:
+        if names.count(name) > 1:
+            raise ConfigurationInvalid(
+                f"two jobs have the name {name!r}",
+                value=name,
+                rule="the name identifies a job in the cluster",
+                remedy="rename one of them",
+            )
+    return listed
 
 
 def _check_arguments(config: AgentConfig, storage: AnyStorage, grace: float) -> None:

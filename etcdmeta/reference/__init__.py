@@ -32,7 +32,7 @@ from typing import NoReturn
 from aiohttp import web
 
 from etcdmeta.errors import ConfigurationInvalid
-from etcdmeta.node import ColumnStorage, DatabaseNode, ShardStorage
+from etcdmeta.node import ColumnStorage, DatabaseNode, Job, ShardStorage
 from etcdmeta.node.node import WriteCheck
 from etcdmeta.quoting import quote_word
 from etcdmeta.reference.front import make_routes
@@ -48,11 +48,12 @@ def main(
     *,
     routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]] = lambda _: (),
     check_write: WriteCheck | None = None,
+    jobs: Iterable[Job] = (),
 ) -> NoReturn:
     """Runs a node with the options of this process until SIGINT or SIGTERM, and ends the process.
 
     ``storage``: a subclass of `ColumnStorage` or `ShardStorage`, or a function that gets the folder for the shards.
-    ``routes``: returns more routes, as for `DatabaseNode`. That also explains ``check_write``.
+    ``routes``: returns more routes, as for `DatabaseNode`. That also explains ``check_write`` and ``jobs``.
     """
     from etcdmeta.cli.node_program import run_node_program  # noqa: PLC0415 - importers of the parts need no typer
 
@@ -63,7 +64,9 @@ def main(
         return opened
 
     raise SystemExit(
-        run_node_program(open_storage, lambda node: [*routes(node), *make_routes(node)], check_write=check_write)
+        run_node_program(
+            open_storage, lambda node: [*routes(node), *make_routes(node)], check_write=check_write, jobs=jobs
+        )
     )
 
 

@@ -75,6 +75,8 @@ class ClusterService(ABC):
 
     name: str
     interval: float
+    is_job = False
+    """Whether it runs a builder's function: see `etcdmeta.services.jobs`."""
 
     @abstractmethod
     def run(self, context: PassContext) -> str:
@@ -82,6 +84,14 @@ class ClusterService(ABC):
 
         Errors of `etcdmeta.errors` end the pass. The runner reports them and tries again later.
         """
+
+    def find_obstacle(self) -> str:
+        """Why this process must not lead now. Empty if it may. Any thread may call this."""
+        return ""
+
+    def is_overdue(self) -> bool:
+        """Whether the current pass takes so long that it may hang. Any thread may call this."""
+        return False
 
     def describe_progress(self) -> str:
         """What the current pass has done so far. Only services with long passes need this. Any thread may call it."""

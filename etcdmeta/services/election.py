@@ -11,6 +11,7 @@ from typing import NamedTuple
 from google.protobuf.message import DecodeError
 
 from etcdmeta.consensus.base import DelegatingStrategy
+from etcdmeta.consensus.lease import Lease
 from etcdmeta.consensus.leased_key import Fence, LeasedKey
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed
 from etcdmeta.records import keys
@@ -19,6 +20,7 @@ from etcdmeta.store import MetaStore
 
 log = logging.getLogger(__name__)
 
+READ_TIMEOUT_SECONDS = 5.0
 _POLL_INTERVAL_SECONDS = 0.2
 """How often a waiting process checks whether the lock is free."""
 _MIN_RENEWAL_PAUSE_SECONDS = 0.2
@@ -49,6 +51,12 @@ def has_leader(store: MetaStore, service: str, timeout: float) -> bool:
     return bool(store.strategy.read(key, deadline=time.monotonic() + timeout).kvs)
 
 
+def is_still_held(store: MetaStore, fence: Fence) -> bool:
+    """Ask etcd whether the fence's key still exists. Unlike `LeaderLock.fence`, this depends on no clock."""
+    found = store.strategy.read(store.keyspace.absolute(fence.key), deadline=time.monotonic() + READ_TIMEOUT_SECONDS)
+    return any(kv.create_revision == fence.create_revision for kv in found.kvs)
+
+
 def read_leaders(store: MetaStore, timeout: float) -> dict[str, LeaderRecord | None]:
     """The leaders of all services that have one, from one read. None stands for a record that cannot be decoded."""
     prefix = store.keyspace.absolute(keys.leader(""))
@@ -64,9 +72,12 @@ class LeaderLock:
     - ``name``: the name of the service.
     - ``holder``: the name of this process. Others show it as the name of the leader.
     - ``ttl``: if this process dies, another one can acquire the lock after this number of seconds.
+    - ``shared_lease``: replaces ``ttl``. All locks with this lease together cost etcd as many renewals as one.
     """
 
-    def __init__(self, store: MetaStore, name: str, *, holder: str = "", ttl: float = 10.0) -> None:
+    def __init__(
+        self, store: MetaStore, name: str, *, holder: str = "", ttl: float = 10.0, shared_lease: Lease | None = None
+    ) -> None:
         self.name = name
         self.last_seen_leader: LeaderRecord | None = None
         """The leader that was last seen, possibly this process. None if its record is unreadable."""
@@ -74,7 +85,12 @@ class LeaderLock:
         """When this process stopped being the leader (nanoseconds). 0 if it has seen a leader since, or never led."""
         self._strategy = store.strategy
         self._key = LeasedKey(
-            store.strategy, store.keyspace, keys.leader(name), f"the leader lock of {name}", math.ceil(ttl)
+            store.strategy,
+            store.keyspace,
+            keys.leader(name),
+            f"the leader lock of {name}",
+            math.ceil(ttl),
+            shared_lease=shared_lease,
         )
         self._holder = holder
         self._lock = threading.Lock()  # serialises acquire and release; the renewal thread never takes it
@@ -123,7 +139,7 @@ class LeaderLock:
                 target=self._renew_until_lost, name=f"etcdmeta-leader-{self.name}", daemon=True
             )
             self._renewal_thread.start()
-            log.info("this process is the leader of the service %s, lease %x", self.name, self._key.lease_id)
+            log.info("this process is the leader of %s, lease %x", self.name, self._key.lease_id)
             return True
 
     def release(self) -> None:
@@ -154,4 +170,4 @@ class LeaderLock:
             except EtcdMetaError as error:
                 reason = f"its lease could not be renewed: {error.message}"
         self.lost_at = time.time_ns()
-        log.warning("this process is no longer the leader of the service %s: %s", self.name, reason)
+        log.warning("this process is no longer the leader of %s: %s", self.name, reason)

@@ -3,7 +3,7 @@
 One thread reads the leaders of all services regularly. If a service has none and it is this process's turn
 (`etcdmeta.services.vacancies`), the service gets a thread. That tries to acquire the service's leader lock and, while
 it holds it, makes one pass after the other. So each service runs on one agent at a time, and another one takes over if
-that agent dies.
+that agent dies. A builder's jobs take part in the same way (`etcdmeta.services.jobs`).
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from etcdmeta.cache.state import FollowerState
+from etcdmeta.consensus.lease import Lease
 from etcdmeta.errors import EtcdMetaError, Fenced, NoSpace, StoreClosed
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.returning import find_longest_return, find_returning_nodes
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
-from etcdmeta.services.election import LeaderLock, LeaderRecord, read_leaders
+from etcdmeta.services.election import READ_TIMEOUT_SECONDS, LeaderLock, LeaderRecord, read_leaders
 from etcdmeta.services.failures import is_etcd_well, points_to_etcd, refuses_all_changes
 from etcdmeta.services.vacancies import Vacancy, find_wave
 from etcdmeta.store import MetaStore
@@ -33,7 +34,6 @@ log = logging.getLogger(__name__)
 MAX_RETRY_DELAY_SECONDS = 10.0
 STOP_TIMEOUT_SECONDS = 3.0
 _RETURN_CHECK_SECONDS = 0.2
-_READ_TIMEOUT_SECONDS = 5.0
 
 
 @dataclass
@@ -54,6 +54,7 @@ class ServiceStatus:
     - ``failures_in_a_row``: the failed passes since the last success, while this process is the leader. Those that a
       trouble of the whole cluster explains do not count: see `etcdmeta.services.failures`.
     - ``waits_for_etcd``: whether the last pass, or the election, failed because etcd is away or full.
+    - ``obstacle``: why this process does not compete. ``is_overdue``: whether the current pass may hang.
     """
 
     name: str
@@ -73,6 +74,9 @@ class ServiceStatus:
     notes: tuple[ServiceNote, ...] = ()
     failures_in_a_row: int = 0
     waits_for_etcd: bool = False
+    is_job: bool = False
+    obstacle: str = ""
+    is_overdue: bool = False
 
 
 @dataclass
@@ -88,6 +92,10 @@ class _Worker:
     """Runs while this process competes for the service or leads it. Only this thread changes the status meanwhile."""
     vacancy: Vacancy | None = None
     has_defect: bool = False
+
+    @property
+    def title(self) -> str:
+        return f"{'job' if self.service.is_job else 'service'} {self.service.name}"
 
     @property
     def is_standing_by(self) -> bool:
@@ -127,10 +135,14 @@ class ServiceRunner:
         self._starting = threading.Lock()  # no thread of a service starts after `stop` has begun
         self._elections = threading.Thread(target=self._follow_elections, name="etcdmeta-elections", daemon=True)
         self._workers = []
+        lease_of_jobs = Lease(store.strategy, math.ceil(ttl))
         for service in services:
-            status = ServiceStatus(service.name, service.interval)
-            worker = _Worker(service, LeaderLock(store, service.name, ttl=ttl, holder=holder), status)
-            self._workers.append(worker)
+            if service.is_job:  # The prefix keeps its lock apart from that of a service which a later release adds.
+                lock = LeaderLock(store, f"job/{service.name}", holder=holder, shared_lease=lease_of_jobs)
+            else:
+                lock = LeaderLock(store, service.name, holder=holder, ttl=ttl)
+            status = ServiceStatus(service.name, service.interval, is_job=service.is_job)
+            self._workers.append(_Worker(service, lock, status))
 
     def start(self) -> None:
         """Start to compete for the leadership of each service. Returns immediately."""
@@ -147,7 +159,7 @@ class ServiceRunner:
             if worker.thread is not None:
                 worker.thread.join(max(0.0, deadline - time.monotonic()))
                 if worker.thread.is_alive():
-                    log.warning("the service %s did not end within %g s", worker.service.name, timeout)
+                    log.warning("the %s did not end within %g s", worker.title, timeout)
         if self._elections.is_alive():
             self._elections.join(max(0.0, deadline - time.monotonic()))
 
@@ -179,8 +191,8 @@ class ServiceRunner:
             return math.inf
         asked_at = time.monotonic()
         try:
-            leaders = read_leaders(self._store, _READ_TIMEOUT_SECONDS)
-            is_complete = all(worker.service.name in leaders for worker in workers)
+            leaders = read_leaders(self._store, READ_TIMEOUT_SECONDS)
+            is_complete = all(worker.lock.name in leaders for worker in workers)
             wave = 0 if is_complete else find_wave(self._store.latest(), self._node_id)
         except StoreClosed:
             raise
@@ -191,11 +203,15 @@ class ServiceRunner:
             return math.inf
         now, next_turn = time.monotonic(), math.inf
         for worker in workers:
-            name = worker.service.name
+            name = worker.lock.name
             worker.show_leader(leaders.get(name))
             if name in leaders:
                 worker.vacancy = None
                 worker.lock.note_leader(leaders[name])
+                worker.forget_failures()
+                continue
+            if worker.service.find_obstacle():
+                worker.vacancy = None
                 worker.forget_failures()
                 continue
             vacancy = worker.vacancy = worker.vacancy or Vacancy(found_at=now)
@@ -210,29 +226,29 @@ class ServiceRunner:
         worker.vacancy = None
         with self._starting:
             if not self._stopping.is_set():
-                name = f"etcdmeta-service-{worker.service.name}"
+                name = f"etcdmeta-service-{worker.lock.name}"
                 worker.thread = threading.Thread(target=self._run_service, args=(worker,), name=name, daemon=True)
                 worker.thread.start()
 
     # --- The thread of one service.
 
     def _run_service(self, worker: _Worker) -> None:
-        """Ends when an attempt to get the leader lock fails."""
+        """Ends when an attempt to get the leader lock fails, or this process must not lead any more."""
         status = worker.status
 
         def is_status_wrong() -> bool:
             return (status.leads and worker.lock.fence() is None) or _current_notes(status) != status.notes
 
         try:
-            while not self._stopping.is_set():
+            while not self._stopping.is_set() and not worker.service.find_obstacle():
                 seconds = self._try_pass(worker)
                 if not status.leads and worker.lock.fence() is None:
                     return
                 self._wait(seconds, waits_for_etcd=status.waits_for_etcd, is_over=is_status_wrong)
         except StoreClosed:
-            log.info("the service %s ends, because the store was closed", worker.service.name)
+            log.info("the %s ends, because the store was closed", worker.title)
         except Exception as error:
-            log.exception("the service %s ended with an unexpected error", worker.service.name)
+            log.exception("the %s ended with an unexpected error", worker.title)
             self._record_defect(worker, error)
         finally:
             status.leads = False
@@ -275,7 +291,8 @@ class ServiceRunner:
         except Fenced as lost:
             status.leads = False
             worker.forget_failures()
-            log.warning("service %s: %s", service.name, lost.message)
+            worker.lock.release()  # Its lease may still be valid, if somebody has deleted the key.
+            log.log(logging.INFO if self._stopping.is_set() else logging.WARNING, "%s: %s", worker.title, lost.message)
             return 0.0
         except StoreClosed:
             raise
@@ -286,7 +303,8 @@ class ServiceRunner:
         status.passes += 1
         if did:
             status.did, status.did_at = did, status.pass_ended
-            log.info("service %s: %s", service.name, did)
+            # A service seldom has something to say, but a job may after each run.
+            log.log(logging.DEBUG if service.is_job else logging.INFO, "%s: %s", worker.title, did)
         return service.interval
 
     def _try_to_lead(self, worker: _Worker) -> bool:
@@ -298,7 +316,7 @@ class ServiceRunner:
         leads = worker.lock.try_acquire(0.0)
         worker.show_leader(worker.lock.last_seen_leader)
         if leads and not status.leads:
-            log.info("this process runs the service %s now", status.name)
+            log.info("this process runs the %s now", worker.title)
         status.leads = leads
         return leads
 
@@ -323,12 +341,15 @@ class ServiceRunner:
         waits_for_etcd = self._is_caused_by_etcd(worker, error)
         status.notes = _current_notes(status)
         if status.last_error is None or type(status.last_error) is not type(error):
-            log.warning("service %s: %s", service.name, error.message)
+            log.warning("%s: %s", worker.title, error.message)
         status.last_error, status.problem, status.problem_at = error, error.message, self._clock.now()
         is_explained = waits_for_etcd or refuses_all_changes(error)
         status.failures_in_a_row = 0 if is_explained else status.failures_in_a_row + 1
         status.waits_for_etcd = waits_for_etcd
         status.failures += 1
+        if service.is_job and not waits_for_etcd:
+            # A run may be expensive, so the pauses grow up to the interval. Only one node retries: it needs no jitter.
+            return backoff_delay(worker.failed_tries, 1.0, first=2.0, maximum=service.interval)
         maximum = min(MAX_RETRY_DELAY_SECONDS, service.interval or MAX_RETRY_DELAY_SECONDS)
         return backoff_delay(worker.failed_tries, random.random(), first=2.0, maximum=maximum)
 
@@ -358,6 +379,7 @@ def _current_status(worker: _Worker) -> ServiceStatus:
         status.notes, status.failures_in_a_row = (), 0
     if not status.leads and (lost_at := worker.lock.lost_at):
         status.leader, status.since = "", lost_at
+    status.obstacle, status.is_overdue = worker.service.find_obstacle(), worker.service.is_overdue()
     progress = worker.service.describe_progress() if status.leads else ""
     if progress:
         status.did, status.did_at = progress, 0

@@ -38,7 +38,7 @@ def main() -> None:
                     "losses": heartbeat.losses,
                     "lease": key.lease_id,
                     "instance": heartbeat.instance,
-                    "validUntil": key._valid_until,
+                    "validUntil": key.lease._valid_until,
                 }
                 print(json.dumps(line), flush=True)
             time.sleep(0.02)

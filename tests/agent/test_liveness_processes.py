@@ -148,7 +148,7 @@ def test_a_paused_process_gives_up_if_another_one_is_the_node_now(
     etcd_store.wait_for(lambda snapshot: snapshot.is_live(3), timeout=DEADLINE)
     process.process.send_signal(signal.SIGSTOP)
     other = Heartbeat(etcd_store, 3, host="copy:8088", version="1", ttl=TTL)
-    other.key._lease_seconds = 60  # it keeps the key on a busy machine; the process waits as long as the record says
+    other.key.lease._seconds = 60  # it keeps the key on a busy machine; the process waits as long as the record says
     other.start()
     try:
         assert other.wait_live(DEADLINE), "it becomes live after the old lease has expired"

@@ -89,7 +89,7 @@ class Heartbeats:
                 store, node_id, host="h:1", version="1", ttl=TTL, clock=self.clock, monotonic=self.clock,
                 disk=self._find_disk if node_id == 1 else lambda: None, load=lambda: self.load,
             )  # fmt: skip
-            heartbeat.key._lease_seconds = 600
+            heartbeat.key.lease._seconds = 600
             heartbeat._step()
             self._heartbeats[node_id] = heartbeat
             store.internal.read_with_liveness()

@@ -131,7 +131,7 @@ def test_a_key_that_was_changed_by_others_is_lost(key: LeasedKey, cluster: Local
 @pytest.mark.parametrize("answer_seconds", [3.0, 4.5])
 def test_a_node_stays_live_while_answers_are_slow(strategy, clock, monkeypatch, answer_seconds):
     calls = []
-    monkeypatch.setattr("etcdmeta.consensus.leased_key.time", SimpleNamespace(monotonic=clock))
+    monkeypatch.setattr("etcdmeta.consensus.lease.time", SimpleNamespace(monotonic=clock))
 
     def slow_down(name):
         method = getattr(strategy, name)

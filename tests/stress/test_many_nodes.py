@@ -13,7 +13,7 @@ import pytest
 from etcdmeta.agent.cluster_clock import _monotonic_ns
 from etcdmeta.agent.config import DEFAULT_SERVICES
 from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE
-from etcdmeta.consensus.leased_key import RENEWALS_PER_LEASE
+from etcdmeta.consensus.lease import RENEWALS_PER_LEASE
 from etcdmeta.records import keys
 from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.records.transaction import Put, Transaction

@@ -493,7 +493,7 @@ class StatusRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., ask_etcd: bool = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("version", "cluster", "cluster_id", "node_id", "host", "address", "position", "revision", "generation", "state", "freshness", "etcd_endpoints", "agents", "streams", "requests", "quarantined", "started", "problem", "participates", "counters", "services", "live_revision", "etcd_alarms")
+    __slots__ = ("version", "cluster", "cluster_id", "node_id", "host", "address", "position", "revision", "generation", "state", "freshness", "etcd_endpoints", "agents", "streams", "requests", "quarantined", "started", "problem", "participates", "counters", "services", "live_revision", "etcd_alarms", "jobs")
     class CountersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -524,6 +524,7 @@ class StatusResponse(_message.Message):
     SERVICES_FIELD_NUMBER: _ClassVar[int]
     LIVE_REVISION_FIELD_NUMBER: _ClassVar[int]
     ETCD_ALARMS_FIELD_NUMBER: _ClassVar[int]
+    JOBS_FIELD_NUMBER: _ClassVar[int]
     version: str
     cluster: str
     cluster_id: int
@@ -547,10 +548,11 @@ class StatusResponse(_message.Message):
     services: _containers.RepeatedCompositeFieldContainer[ServiceStatus]
     live_revision: int
     etcd_alarms: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, version: _Optional[str] = ..., cluster: _Optional[str] = ..., cluster_id: _Optional[int] = ..., node_id: _Optional[int] = ..., host: _Optional[str] = ..., address: _Optional[str] = ..., position: _Optional[bytes] = ..., revision: _Optional[int] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., etcd_endpoints: _Optional[_Iterable[str]] = ..., agents: _Optional[_Iterable[str]] = ..., streams: _Optional[int] = ..., requests: _Optional[int] = ..., quarantined: _Optional[int] = ..., started: _Optional[int] = ..., problem: _Optional[str] = ..., participates: bool = ..., counters: _Optional[_Mapping[str, int]] = ..., services: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ..., live_revision: _Optional[int] = ..., etcd_alarms: _Optional[_Iterable[str]] = ...) -> None: ...
+    jobs: _containers.RepeatedCompositeFieldContainer[ServiceStatus]
+    def __init__(self, version: _Optional[str] = ..., cluster: _Optional[str] = ..., cluster_id: _Optional[int] = ..., node_id: _Optional[int] = ..., host: _Optional[str] = ..., address: _Optional[str] = ..., position: _Optional[bytes] = ..., revision: _Optional[int] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., etcd_endpoints: _Optional[_Iterable[str]] = ..., agents: _Optional[_Iterable[str]] = ..., streams: _Optional[int] = ..., requests: _Optional[int] = ..., quarantined: _Optional[int] = ..., started: _Optional[int] = ..., problem: _Optional[str] = ..., participates: bool = ..., counters: _Optional[_Mapping[str, int]] = ..., services: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ..., live_revision: _Optional[int] = ..., etcd_alarms: _Optional[_Iterable[str]] = ..., jobs: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ...) -> None: ...
 
 class ServiceStatus(_message.Message):
-    __slots__ = ("name", "leads", "leader", "since", "every", "passes", "failures", "pass_began", "pass_ended", "did", "did_at", "problem", "problem_at", "failing", "notes", "failures_in_a_row", "waits_for_etcd")
+    __slots__ = ("name", "leads", "leader", "since", "every", "passes", "failures", "pass_began", "pass_ended", "did", "did_at", "problem", "problem_at", "failing", "notes", "failures_in_a_row", "waits_for_etcd", "obstacle", "overdue")
     class Note(_message.Message):
         __slots__ = ("text", "things")
         TEXT_FIELD_NUMBER: _ClassVar[int]
@@ -575,6 +577,8 @@ class ServiceStatus(_message.Message):
     NOTES_FIELD_NUMBER: _ClassVar[int]
     FAILURES_IN_A_ROW_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_ETCD_FIELD_NUMBER: _ClassVar[int]
+    OBSTACLE_FIELD_NUMBER: _ClassVar[int]
+    OVERDUE_FIELD_NUMBER: _ClassVar[int]
     name: str
     leads: bool
     leader: str
@@ -592,4 +596,6 @@ class ServiceStatus(_message.Message):
     notes: _containers.RepeatedCompositeFieldContainer[ServiceStatus.Note]
     failures_in_a_row: int
     waits_for_etcd: bool
-    def __init__(self, name: _Optional[str] = ..., leads: bool = ..., leader: _Optional[str] = ..., since: _Optional[int] = ..., every: _Optional[float] = ..., passes: _Optional[int] = ..., failures: _Optional[int] = ..., pass_began: _Optional[int] = ..., pass_ended: _Optional[int] = ..., did: _Optional[str] = ..., did_at: _Optional[int] = ..., problem: _Optional[str] = ..., problem_at: _Optional[int] = ..., failing: bool = ..., notes: _Optional[_Iterable[_Union[ServiceStatus.Note, _Mapping]]] = ..., failures_in_a_row: _Optional[int] = ..., waits_for_etcd: bool = ...) -> None: ...
+    obstacle: str
+    overdue: bool
+    def __init__(self, name: _Optional[str] = ..., leads: bool = ..., leader: _Optional[str] = ..., since: _Optional[int] = ..., every: _Optional[float] = ..., passes: _Optional[int] = ..., failures: _Optional[int] = ..., pass_began: _Optional[int] = ..., pass_ended: _Optional[int] = ..., did: _Optional[str] = ..., did_at: _Optional[int] = ..., problem: _Optional[str] = ..., problem_at: _Optional[int] = ..., failing: bool = ..., notes: _Optional[_Iterable[_Union[ServiceStatus.Note, _Mapping]]] = ..., failures_in_a_row: _Optional[int] = ..., waits_for_etcd: bool = ..., obstacle: _Optional[str] = ..., overdue: bool = ...) -> None: ...
