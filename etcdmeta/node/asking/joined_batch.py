@@ -6,7 +6,7 @@ Each shard's rows pass the router by themselves, and a write ends with its last 
 from __future__ import annotations
 
 from collections import Counter
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain, repeat
 
 import pyarrow as pa
@@ -20,6 +20,7 @@ from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.parallel import run_all
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
 from etcdmeta.node.asking.small_writes import JoinedRows
+from etcdmeta.node.asking.write_check import JoinedCheck, WriteChecker
 from etcdmeta.node.data.batches import int64, replace_column
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.wire.deletion_peers import RowsDeleted
@@ -49,18 +50,56 @@ class JoinedBatch:
         self._latest_deadline = 0.0
         """For rows that are sent again because of those of another write, which must not use up their time."""
 
-    async def write(self) -> None:
+    async def write(self, checker: WriteChecker | None) -> None:
         """Sets the outcome of each write, as soon as that is known."""
         for part in self._rows.parts:
             self._open_rows.update(self._count_rows(part))
         for index, write in enumerate(self._rows.writes):
             self._outcomes[index].begin_piece(write.total)
             self._end_rows(index, 0)  # A table of nulls has no rows.
-        deadline = clock.monotonic() + self._options.timeout
-        self._latest_deadline = deadline + self._options.timeout
-        await run_all(self._store(part, deadline) for part in self._rows.parts)
+        if checker is None:
+            await self._store_parts(self._rows.parts)
+        else:
+            check = JoinedCheck(partial(self._check, checker), self._store_writes, self._fail_check)
+            await check.run(range(len(self._rows.writes)))
+
+    # --- The program's check
+
+    async def _check(self, checker: WriteChecker, indexes: range) -> None:
+        first, last = indexes[0], indexes[-1]
+        start, end = self._rows.starts[first], self._rows.starts[last] + self._rows.writes[last].total
+        await checker.check(partial(self._rows.piece.make_rows_to_check, start, end), self._options)
+
+    async def _store_writes(self, indexes: list[int]) -> None:
+        has_all = len(indexes) == len(self._rows.writes)
+        await self._store_parts(self._rows.parts if has_all else await self._threads.run(self._select_parts, indexes))
+
+    def _select_parts(self, indexes: list[int]) -> list[RoutedRows]:
+        wanted = pa.array(indexes, pa.int64())
+        selected = []
+        for part in self._rows.parts:
+            rows = part.rows.filter(pc.is_in(self._find_writes(part), wanted))
+            if rows:
+                selected.append(part.with_rows(rows))
+        return selected
+
+    def _fail_check(self, index: int, error: Exception) -> None:
+        write, outcome = self._rows.writes[index], Outcome()
+        if write.outcome.done():  # Its caller has left.
+            return
+        try:
+            outcome.fail_check(write.total, error)
+        except Exception as raised:  # noqa: BLE001 - the caller raises it
+            write.outcome.set_exception(raised)
+        else:
+            write.outcome.set_result(outcome)
 
     # --- Sending
+
+    async def _store_parts(self, parts: list[RoutedRows]) -> None:
+        deadline = clock.monotonic() + self._options.timeout
+        self._latest_deadline = deadline + self._options.timeout
+        await run_all(self._store(part, deadline) for part in parts)
 
     async def _store(self, part: RoutedRows, deadline: float, *, is_patient: bool = False) -> EtcdMetaError | None:
         """Ends all rows of the part. Returns why its first try has failed."""

@@ -49,6 +49,17 @@ class Outcome:
         if positions and not isinstance(cause, InvalidInput | NotFound | ConcurrentDeletion):
             self.stopped_by = cause
 
+    def fail_check(self, end: int, error: Exception) -> None:
+        """Stops the write, because ``check_write`` has not passed its unsent points up to the position ``end``.
+
+        Raises the error if the caller gets it as it is: a refusal, as for an invalid point, or a fault of the program.
+        """
+        if isinstance(error, PointsRefused) or not isinstance(error, EtcdMetaError):
+            raise error
+        self.failures.append((range(self.read_points, end), error))
+        self.read_points = end
+        self.stopped_by = error
+
     def take_acknowledged(self) -> int:
         """Returns how many points have become safe since the last call. Call this only at the end of a piece."""
         acknowledged = self.read_points - sum(len(positions) for positions, _ in self.failures)

@@ -14,7 +14,7 @@ from etcdmeta.model.routing import may_be_series_key, to_series_hash
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.asking.routed_rows import ROUTED_SCHEMA, RoutedRows, split_parts
-from etcdmeta.node.data.batches import TRUE, int64, time_range
+from etcdmeta.node.data.batches import TRUE, drop_unused_names, int64, time_range
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, refuse_series, refuse_time
 from etcdmeta.node.data.series_memo import SeriesMemo
@@ -57,9 +57,7 @@ class Piece:
     def unsent(self) -> deque[pa.RecordBatch]:
         """The rows that no batch has taken, with `ROUTED_SCHEMA`."""
         points = self._points
-        lists = points["fields"].view(_LISTS_OF_FIELDS)
-        names, values = lists.flatten().flatten()
-        point_of_row = lists.value_parent_indices()
+        names, values, point_of_row = _flatten_fields(points)
         versions = pc.coalesce(points["version"], self.new_versions)
         columns = {
             "time": points["time"].take(point_of_row),
@@ -72,6 +70,19 @@ class Piece:
         }
         rows = pa.record_batch(columns, ROUTED_SCHEMA)
         return deque([rows] if rows else [])
+
+    def make_rows_to_check(self, start: int = 0, end: int | None = None) -> pa.RecordBatch:
+        """Returns what ``check_write`` gets for a slice of the piece's points."""
+        points = self._points[start:end]
+        names, values, point_of_row = _flatten_fields(points)
+        columns = {
+            "time": points["time"].take(point_of_row),
+            "series": points["series"].take(point_of_row),
+            "field": names.dictionary_encode(),
+            "value": values,
+        }
+        # A check may look only at the dictionary, so that must not have the series of other writes.
+        return drop_unused_names(pa.record_batch(columns))
 
     def number_versions(self, first: int) -> None:
         self.new_versions = pa.arange(first, first + len(self._points))
@@ -121,6 +132,13 @@ class Piece:
         return split_parts(policy, parts)
 
 
+def _flatten_fields(points: pa.RecordBatch) -> tuple[pa.Array, pa.Array, pa.Array]:
+    """Returns for each field of each point its name, its value, and the index of the point."""
+    lists = points["fields"].view(_LISTS_OF_FIELDS)
+    names, values = lists.flatten().flatten()
+    return names, values, lists.value_parent_indices()
+
+
 def _find_times_without_group(rows: pa.RecordBatch, policy: PolicyView, end: int) -> pa.BooleanArray:
     times = rows["time"]
     first, last = time_range(rows)
@@ -134,14 +152,15 @@ def _find_times_without_group(rows: pa.RecordBatch, policy: PolicyView, end: int
 def read_pieces(source: PointSource) -> Iterator[Piece]:
     """Unless the source is a stream, all its points are checked before the first piece comes."""
     if source.total is not None:
-        for piece in _check_pieces(source):
+        for piece in convert_pieces(source):
             if piece.end - piece.start == source.total:
                 yield piece
                 return
-    yield from _check_pieces(source)
+    yield from convert_pieces(source)
 
 
-def _check_pieces(source: PointSource) -> Iterator[Piece]:
+def convert_pieces(source: PointSource) -> Iterator[Piece]:
+    """Checks each piece only when it comes."""
     start = 0
     for points in filter(None, source.read()):
         yield Piece(points, start)

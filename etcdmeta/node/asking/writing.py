@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,10 +20,11 @@ from etcdmeta.node.asking.join_queue import JoinQueue
 from etcdmeta.node.asking.joined_batch import JoinedBatch
 from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.parallel import run_all
-from etcdmeta.node.asking.pieces import Piece, read_pieces
+from etcdmeta.node.asking.pieces import Piece, convert_pieces, read_pieces
 from etcdmeta.node.asking.routed_rows import RoutedRows
 from etcdmeta.node.asking.small_writes import GivenTable, SmallWrite, join_writes
 from etcdmeta.node.asking.versions import Versions
+from etcdmeta.node.asking.write_check import WriteChecker
 from etcdmeta.node.backlogs import Sender
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, open_points
@@ -57,12 +58,17 @@ class _LoneWrite:
     is_tiny: bool = False
     outcome: Outcome = field(default_factory=Outcome)
 
+    async def read_piece(self, pieces: Iterator[Piece]) -> Piece | None:
+        read = partial(next, pieces, None)
+        return read() if self.is_tiny else await self.threads.run(read)
+
 
 class PointWriter:
     """Writes the points of this node's callers.
 
     ``admit``: see `Intake.admit_call`. ``choose_budget`` returns the size of the next batch.
     ``on_acknowledged`` gets the database and a number of points whenever some are safe, also if others fail.
+    ``check``: the program's ``check_write``, without its first argument.
     """
 
     def __init__(
@@ -75,7 +81,7 @@ class PointWriter:
         on_acknowledged: Callable[[str, int], None],
         check: Callable[[str, pa.RecordBatch], None] | None = None,
     ) -> None:
-        self._check = check
+        self._checker = None if check is None else WriteChecker(store, check)
         self._on_acknowledged = on_acknowledged
         self._store = store
         self._router = router
@@ -146,18 +152,40 @@ class PointWriter:
         joined = await threads.run(join_writes, writes, self._find_policy(options), self._choose_budget())
         for write in joined.alone:
             write.leave_alone()
-        await run_all(JoinedBatch(rows, options, self._router, threads).write() for rows in joined.together)
+        await run_all(
+            JoinedBatch(rows, options, self._router, threads).write(self._checker) for rows in joined.together
+        )
 
     # --- Writes that are alone
 
     async def _write_alone(self, source: PointSource, first_version: int, write: _LoneWrite) -> Outcome:
-        read_piece = partial(next, read_pieces(source), None)
-        while piece := read_piece() if write.is_tiny else await write.threads.run(read_piece):
+        pieces = read_pieces(source) if self._checker is None else await self._check_whole(source, write)
+        while piece := await write.read_piece(pieces):
             piece.number_versions(first_version + piece.start)
             await self._write_piece(piece, write)
             if write.outcome.stopped_by is not None or piece.end == source.total:
                 break
         return write.outcome
+
+    async def _check_whole(self, source: PointSource, write: _LoneWrite) -> Iterator[Piece]:
+        """Returns the pieces if all of them pass the program's check, and otherwise none."""
+        pieces = read_pieces(source)
+        while piece := await write.read_piece(pieces):
+            if not await self._passes_check(piece, write):
+                return iter(())
+            if piece.end - piece.start == source.total:
+                return iter([piece])
+        return convert_pieces(source)  # To keep all pieces of a large table would take too much memory.
+
+    async def _passes_check(self, piece: Piece, write: _LoneWrite) -> bool:
+        if self._checker is None:
+            return True
+        try:
+            await self._checker.check(piece.make_rows_to_check, write.options)
+        except EtcdMetaError as error:
+            write.outcome.fail_check(piece.end, error)
+            return False
+        return True
 
     async def _write_stream(self, source: PointSource, options: WriteOptions) -> None:
         """Writes a stream, which gets versions as its points arrive. It may wait for long, so not in a batch thread."""
@@ -166,7 +194,8 @@ class PointWriter:
         try:
             while outcome.stopped_by is None and (piece := await run_in_thread(next, pieces, None)):
                 piece.number_versions(self._versions.reserve(piece.end - piece.start))
-                await self._write_piece(piece, write)
+                if await self._passes_check(piece, write):
+                    await self._write_piece(piece, write)
         except PointsRefused as refusal:
             if outcome.failures:
                 earlier = outcome.make_error(outcome.read_points)
