@@ -10,15 +10,21 @@ from etcdmeta.model.entities import ContinuousQuery
 from etcdmeta.model.names import check_printable_name
 from etcdmeta.records import keys
 
+ONLY_STORED_NOTICE = (
+    "continuous queries are only stored: running them is the database's job, and the reference node does not run them; "
+    "see `etcdmeta help jobs`"
+)
+"""A user who relies on a query that never runs is left without data when the raw points expire."""
+
 
 class CreateContinuousQuery(Command):
-    """Adds a continuous query to a database.
+    """Stores a continuous query in a database. etcdmeta never runs it.
 
     If a query with this name and the same text exists, nothing changes. Upper and lower case do not matter.
 
     Compares: ``create(db/D/cq/E)=0``, ``create(db/D/info)``.
     Writes: ``db/D/cq/E``.
-    Result: ``database_id``.
+    Result: ``database_id``. A notice says that the query is only stored.
     Errors: `DatabaseNotFound`, `QueryExists`, `InvalidName`, `InvalidInput` (an empty text), `RecordTooLarge`,
     `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE CONTINUOUS QUERY.
@@ -38,7 +44,7 @@ class CreateContinuousQuery(Command):
         existing = database.find_query(self.name)
         if existing is not None:
             if existing.query.lower() == self.query.lower():
-                return unchanged(f"continuous query {self.name!r} already exists", result)
+                return unchanged(f"continuous query {self.name!r} already exists", result, [ONLY_STORED_NOTICE])
             raise QueryExists(
                 f"continuous query {self.name!r} already exists in database {self.database!r}, with another text",
                 value=self.name,
@@ -48,7 +54,8 @@ class CreateContinuousQuery(Command):
         record = ContinuousQuery(database_id=database.id, name=self.name, query=self.query)
         builder = TransactionBuilder().create(record)
         builder.require_create_revision(keys.database_info(database.id), database.create_revision)
-        return builder.build(f"created continuous query {self.name!r} in database {self.database!r}", result)
+        summary = f"created continuous query {self.name!r} in database {self.database!r}"
+        return builder.build(summary, result, notices=[ONLY_STORED_NOTICE])
 
 
 class DropContinuousQuery(Command):

@@ -19,6 +19,7 @@ from etcdmeta.agent.http.query_forms import (
     parse_form,
     read_form,
 )
+from etcdmeta.commands.query import ONLY_STORED_NOTICE
 from etcdmeta.errors import (
     DeletionIncomplete,
     EtcdMetaError,
@@ -29,7 +30,7 @@ from etcdmeta.errors import (
 )
 from etcdmeta.influxql.deletions import DeletionScope, find_scope
 from etcdmeta.influxql.results import Series, StatementResult, format_json, result_to_dict
-from etcdmeta.influxql.statements import DataAccess, Statement
+from etcdmeta.influxql.statements import DataAccess, NewContinuousQuery, Statement
 from etcdmeta.model.times import MIN_TIME, CalendarTime, format_time
 from etcdmeta.node import DatabaseNode, DeletionResult, RemainingFiles, Selection
 from etcdmeta.node.data.tombstones import make_tombstone
@@ -87,6 +88,7 @@ def _parse_statement(statement: Statement, now: int, has_groups_before: Callable
     if not isinstance(statement.action, DataAccess):
         raise InvalidInput(
             "this port takes no statements about metadata",
+            rule=ONLY_STORED_NOTICE if isinstance(statement.action, NewContinuousQuery) else None,
             remedy="send them to /query at the port of --metrics, or see `etcdmeta query --help`",
         )
     if not statement.deletes_points:

@@ -19,7 +19,7 @@ from etcdmeta.commands.group import DeleteShardGroup
 from etcdmeta.commands.hold import ReleaseFiles
 from etcdmeta.commands.leftovers import DiscardShardFiles, MarkShardDropped
 from etcdmeta.commands.policy import AlterPolicy, DropPolicy
-from etcdmeta.commands.query import DropContinuousQuery
+from etcdmeta.commands.query import ONLY_STORED_NOTICE, DropContinuousQuery
 from etcdmeta.commands.subscription import CreateSubscription
 from etcdmeta.commands.user import CreateUser, SetPassword
 from etcdmeta.errors import InvalidInput, NotFound, SubscriptionExists, UnknownCommand
@@ -91,6 +91,8 @@ class StatementExecutor:
                 raise SubscriptionExists(outcomes[0].summary, value=action.name, remedy="drop it first")
             case AlterPolicy():
                 warnings = outcomes[0].notices
+            case NewContinuousQuery():
+                warnings = (ONLY_STORED_NOTICE,)  # An outcome from an older agent lacks this notice.
             case DropShard() if not commands:
                 return StatementResult(summary=f"shard {action.shard_id} does not exist")
             case DropShard() if not self.store.snapshot().group_of_shard(action.shard_id).is_deleted:

@@ -31,6 +31,12 @@ def cluster(cluster: SimulatedCluster) -> SimulatedCluster:
     return cluster
 
 
+def test_a_notice_says_that_a_new_or_existing_query_is_only_stored(cluster: SimulatedCluster) -> None:
+    for _ in range(2):
+        (notice,) = cluster.run(CreateContinuousQuery(database="m", name="q", query=TEXT)).notices
+        assert "only stored" in notice
+
+
 def test_create_compares_and_writes(cluster: SimulatedCluster) -> None:
     database = cluster.snapshot.database("m")
     transaction = cluster.run(CreateContinuousQuery(database="m", name="a/b", query=TEXT))

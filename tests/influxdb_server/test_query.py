@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.agent.http_client import StartAgent, ask, http_agent
+from etcdmeta.commands.query import ONLY_STORED_NOTICE
+from tests.agent.http_client import Answer, StartAgent, ask, http_agent
 from tests.influxdb_server.server import HOST, TIMEOUT, InfluxServer
 
 __all__ = ["http_agent"]
@@ -28,10 +29,18 @@ USERS = """CREATE DATABASE d; CREATE DATABASE e; CREATE USER nobody WITH PASSWOR
     CREATE USER writer WITH PASSWORD 'pw'; GRANT WRITE ON d TO writer"""
 
 
+def add_our_warning(query: str, answer: Answer) -> Answer:
+    """InfluxDB runs a continuous query that it has accepted. etcdmeta must say that it does not."""
+    if "CREATE CONTINUOUS" not in query.upper():
+        return answer
+    warned = f'{{"statement_id":0,"messages":[{{"level":"warning","text":"{ONLY_STORED_NOTICE}"}}]}}'
+    return answer._replace(text=answer.text.replace('{"statement_id":0}', warned))
+
+
 def assert_same_answers(server: InfluxServer, port: int, requests: list[dict[str, Any]]) -> None:
     differences = []
     for request in requests:
-        answers = (ask(server.http_port, **request), ask(port, **request))
+        answers = (add_our_warning(request["q"], ask(server.http_port, **request)), ask(port, **request))
         theirs, ours = ((answer.status, answer.headers["Content-Type"], answer.text) for answer in answers)
         if ours != theirs:
             differences.append(f"{request}\n  InfluxDB: {theirs}\n  etcdmeta: {ours}")
@@ -110,14 +119,16 @@ def test_the_influx_shell(start_server: StartServer, http_agent: StartAgent, tmp
     lines += ["format csv", "SHOW USERS", "format column", "DROP USER no"]
     env = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "INFLUX_USERNAME": "admin", "INFLUX_PASSWORD": "pw"}
 
-    def run(port: int) -> tuple[int, str, str]:
+    def run(port: int, lines: list[str]) -> tuple[int, str, str]:
         command = ["influx", "-host", HOST, "-port", str(port), "-execute", "\n".join(lines)]
         done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=TIMEOUT, check=False)
         return done.returncode, done.stdout, done.stderr
 
-    ours = run(port)
-    assert ours == run(server.http_port)
+    ours = run(port, lines)
+    assert ours == run(server.http_port, lines)
     assert "ERR: user not found" in ours[1]
+    code, printed, _ = run(port, ["CREATE CONTINUOUS QUERY q ON d BEGIN SELECT v INTO t FROM m END"])
+    assert (code, printed) == (0, f"warning: {ONLY_STORED_NOTICE}.\n")
 
 
 def test_databases_that_only_one_side_has(start_server: StartServer, http_agent: StartAgent) -> None:

@@ -140,6 +140,13 @@ def test_requests_that_delete_nothing(untouched, user, parameters, status, advic
     assert untouched.read() == POINTS
 
 
+@pytest.mark.parametrize(("user", "status"), [(None, 400), ("admin", 200)])
+def test_both_ports_say_that_no_continuous_query_runs(untouched, user, status):
+    statement = f"CREATE CONTINUOUS QUERY q ON {untouched.name} BEGIN SELECT v INTO t FROM m END"
+    answer = untouched.ask(user=user, q=statement)
+    assert (answer.status, "the reference node does not run them" in answer.text) == (status, True), answer.text
+
+
 @pytest.mark.long
 def test_a_huge_statement_is_refused_before_its_end_is_read(untouched):
     answer = untouched.ask(body=f"q=DELETE FROM m{',m' * 100_000}, nonsense nonsense".encode(), headers=FORM)

@@ -9,7 +9,7 @@ import typer
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.session import CliSession
-from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
+from etcdmeta.commands.query import ONLY_STORED_NOTICE, CreateContinuousQuery, DropContinuousQuery
 from etcdmeta.report.databases import make_query_listing
 
 app = command_group("cq")
@@ -46,9 +46,18 @@ def create(
     name: Name,
     query: Annotated[str, typer.Argument(metavar="QUERY", help="The query in InfluxQL.")],
 ) -> None:
-    """Create a continuous query."""
+    """Store a continuous query. etcdmeta does not run it.
+
+    Running it is the database's job, and the reference node does not run it. To add regular work to a node, see
+    `etcdmeta help jobs`.
+    """
     command = CreateContinuousQuery(database=database, name=name, query=query)
-    execute(session, command, show=lambda snap: make_query_listing(snap, [snap.database(database).query(name)]))
+    execute(
+        session,
+        command,
+        show=lambda snap: make_query_listing(snap, [snap.database(database).query(name)]),
+        notice=ONLY_STORED_NOTICE,
+    )
 
 
 @subcommand(app, "drop", YES, DRY_RUN)

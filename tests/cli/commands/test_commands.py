@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from etcdmeta.cli.runtime.exit_codes import PartlyDone
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.cluster import InitCluster
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
+from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import DatabaseNotFound
 from etcdmeta.model.times import parse_time
@@ -245,6 +247,21 @@ def test_precreate(metrics: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "nothing changed" in metrics("group", "precreate", "metrics", "--ahead", "1d").out
 
 
+@pytest.mark.parametrize("is_older_agent", [False, True])
+def test_continuous_queries_are_said_to_be_only_stored(
+    metrics: Cli, monkeypatch: pytest.MonkeyPatch, is_older_agent: bool
+) -> None:
+    if is_older_agent:
+        prepare = CreateContinuousQuery.prepare
+        monkeypatch.setattr(CreateContinuousQuery, "prepare", lambda *given: replace(prepare(*given), notices=()))
+    statement = "CREATE CONTINUOUS QUERY r ON metrics BEGIN SELECT v INTO t FROM m END"
+    for command in (("cq", "create", "metrics", "q", "SELECT 1"), ("query", statement)):
+        created = metrics(*command)
+        assert (created.code, created.err.count("only stored")) == (0, 1)
+        (warning,) = metrics(*command, "-o", "json").json["warnings"]
+        assert "the database's job, and the reference node does not" in warning
+
+
 def test_queries_and_subscriptions(metrics: Cli) -> None:
     assert metrics("cq", "create", "metrics", "q", "SELECT a\nFROM b").code == 0
     assert "nothing changed" in metrics("cq", "create", "metrics", "q", "select A\nfrom B").out
@@ -351,7 +368,7 @@ def test_every_list_in_every_format(metrics: Cli, forms: tuple[str, ...]) -> Non
 
 
 def test_quiet_and_verbose(metrics: Cli) -> None:
-    quiet = metrics("cq", "create", "metrics", "q", "SELECT 1", "-q")
+    quiet = metrics("sub", "create", "metrics.autogen", "s", "http://h:1", "-q")
     assert (quiet.code, quiet.out, quiet.err) == (0, "", "")
     verbose = metrics("db", "list", "-v").err
     assert "trying endpoints" in verbose
