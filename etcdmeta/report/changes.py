@@ -67,6 +67,8 @@ def describe_change(change: Change) -> str:
             return f"copy of {change.where}: {_format_progress(after)}"
         case "progress", _, _:
             return f"copy of {change.where}: ended"
+        case "custom record", _, _:  # Its value must not reach a log.
+            return f"{subject} {change.action}"
         case _, Record(), Record():
             return f"{subject}: {_describe_field_changes(before, after)}"
         case _:

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from etcdmeta.model.entities import ContinuousQuery, Subscription
 from etcdmeta.model.names import format_policy, mask_destination, quote_name
+from etcdmeta.model.persistentmap import EMPTY_MAP
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import Privilege
 from etcdmeta.report.items import GoDuration, Id, Item
@@ -32,6 +33,7 @@ class DatabaseItem(Item, kind="DatabaseList", plural="databases"):
     min_size_bytes: int = 0
     all_copies_bytes: int | None = None
     min_all_copies_bytes: int = 0
+    custom_records: int = 0
 
 
 def make_database_listing(views: Iterable[DatabaseView]) -> Listing[DatabaseItem]:
@@ -77,6 +79,7 @@ def make_database_item(view: DatabaseView) -> DatabaseItem:
         min_size_bytes=size.one_copy.min_bytes,
         all_copies_bytes=size.all_copies.bytes,
         min_all_copies_bytes=size.all_copies.min_bytes,
+        custom_records=len(view.snapshot.tables.custom.get(view.id, EMPTY_MAP)),
     )
 
 

@@ -22,7 +22,7 @@ from etcdmeta.quoting import quote_word
 COMMAND_NAMES = (
     "health", "check", "watch", "history", "query", "export", "import", "backup", "restore", "demo", "cluster",
     "node", "agent", "db", "rp", "group", "shard", "plan", "cq", "sub", "user", "etcd", "help", "config", "version",
-    "completion",
+    "completion", "record",
 )  # fmt: skip
 _CLUSTER_FLAGS = ("config", "context", "endpoints", "cluster")
 _TLS_FLAGS = ("cacert", "cert", "key")

@@ -90,11 +90,13 @@ def drop(session: CliSession, name: Name) -> None:
     snapshot, _ = session.read_snapshot()
     dropped = make_database_listing([snapshot.database(name)])
     (item,) = dropped.items
-    parts = (
+    parts = [
         pluralize(len(item.policies), "policy", "policies"),
         pluralize(item.shard_groups, "shard group"),
         pluralize(item.continuous_queries, "query", "queries"),
-    )
+    ]
+    if item.custom_records:
+        parts.append(pluralize(item.custom_records, "custom record"))
     affected = f"; {pluralize(item.granted_users, 'user')} would lose privileges" if item.granted_users else ""
     question = f"this drops database {item.name!r} with {', '.join(parts)}{affected}"
     execute(session, DropDatabase(name=name), show=dropped, question=question)
@@ -114,6 +116,8 @@ def format_details(view: DatabaseView) -> list[str]:
         ("Size", describe_total(size.one_copy, "shard", "shards")),
         ("All copies", describe_total(size.all_copies, "copy", "copies")),
     ]
+    if item.custom_records:
+        pairs.append(("Custom records", item.custom_records))
     for policy in view.policies():
         kept = "forever" if policy.duration == 0 else policy.duration.influxql()
         copies = pluralize(policy.replicas, "copy", "copies")

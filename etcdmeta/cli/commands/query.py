@@ -30,6 +30,7 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.reading import MAX_TEXT_BYTES, as_binary, read_text
+from etcdmeta.report.databases import make_database_item
 from etcdmeta.report.items import Item
 from etcdmeta.report.leftover_notices import (
     describe_deleted_files,
@@ -130,8 +131,9 @@ def _describe_loss(statement: Statement, snapshot: Snapshot) -> str:
     try:
         match statement.action:
             case DropDatabase(name=name):
-                count = sum(policy.group_count() for policy in snapshot.database(name).policies())
-                return f"deletes the database with {pluralize(count, 'shard group')}"
+                item = make_database_item(snapshot.database(name))
+                records = f" and {pluralize(item.custom_records, 'custom record')}" if item.custom_records else ""
+                return f"deletes the database with {pluralize(item.shard_groups, 'shard group')}{records}"
             case DropPolicy(database=database, name=name):
                 count = snapshot.database(database).policy(name).group_count()
                 return f"deletes the policy with {pluralize(count, 'shard group')}"

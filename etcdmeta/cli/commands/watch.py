@@ -23,7 +23,13 @@ from etcdmeta.store import MetaStore
 
 app = single_command()
 
-WATCHED_KINDS = tuple(kind.value for kind in RecordKind if kind not in INDEX_KINDS)
+
+def _to_word(kind: str) -> str:
+    """The value of ``--kind`` for a kind. It is one word, because a shell completes it without quotes."""
+    return "record" if kind == RecordKind.CUSTOM.value else kind
+
+
+WATCHED_KINDS = tuple(_to_word(kind.value) for kind in RecordKind if kind not in INDEX_KINDS)
 
 
 @subcommand(
@@ -51,10 +57,10 @@ def watch(
     """
     output = session.output
     for name in kind or ():
-        if name not in WATCHED_KINDS:
+        if _to_word(name) not in WATCHED_KINDS:
             raise InvalidInput(f"unknown kind {name!r}", value=name, rule=f"one of: {', '.join(WATCHED_KINDS)}")
     check_streaming_format(output)
-    kinds = frozenset(kind or ())
+    kinds = frozenset(map(_to_word, kind or ()))
     store = session.store()
     snapshot = store.snapshot()  # not `read_snapshot`: the cluster may still have to be created
     changes = session.watch_changes(snapshot)
@@ -92,7 +98,7 @@ def _is_shown(change: Change, kinds: frozenset[str]) -> bool:
     if change.is_hidden:
         return False
     if kinds:
-        return change.kind in kinds
+        return _to_word(change.kind) in kinds
     if change.kind == "liveness" and isinstance(change.before, Liveness) and isinstance(change.after, Liveness):
         return not change.before.has_same_problems(change.after)
     if isinstance(change.after, CopyProgress):

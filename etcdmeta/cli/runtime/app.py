@@ -251,7 +251,7 @@ class Subcommand(_GlobalOptionsMixin, TyperCommand):
         except NotFound as error:
             if ctx.obj.has_store:
                 with suppress(Unavailable):  # some commands do not wait for the data
-                    suggest_similar_names(error, ctx.obj.store().latest(), ctx.params.values())
+                    suggest_similar_names(error, ctx.obj.store().latest(), ctx.params)
             raise
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Literal
@@ -15,7 +15,7 @@ from etcdmeta.cli.runtime.session import CliSession
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import DatabaseView, Snapshot
 
-NameKind = Literal["db", "rp", "node", "plan", "user", "cq", "sub"]
+NameKind = Literal["db", "rp", "node", "plan", "user", "cq", "sub", "record"]
 """What a name refers to, called like the group of commands for it."""
 
 _NOT_FOUND: dict[NameKind, type[errors.NotFound]] = {
@@ -26,6 +26,7 @@ _NOT_FOUND: dict[NameKind, type[errors.NotFound]] = {
     "user": errors.UserNotFound,
     "cq": errors.QueryNotFound,
     "sub": errors.SubscriptionNotFound,
+    "record": errors.RecordNotFound,
 }
 _METAVARS: dict[str, NameKind] = {"DB": "db", "DBPOLICY": "rp", "NODE": "node", "OLD": "node", "NEW": "node"}
 _COMPLETION_TIMEOUT = "2s"
@@ -51,15 +52,14 @@ def complete_names(ctx: Any, kind: NameKind) -> list[str]:
     try:
         with closing(session):
             snapshot = session.store().latest()
-            databases = snapshot.databases() if kind == "rp" else _named_databases(snapshot, ctx.params.values())
-            names = _list_names(snapshot, kind, databases)
+            names = _list_names(snapshot, kind, {} if kind == "rp" else ctx.params)
     except errors.EtcdMetaError:  # a message would garble the line that is being typed; the command will report it
         return []
     # Shells insert a completion without quotes, so a name such as $(reboot) would be executed.
     return [name for name in names if _PLAIN_WORD.fullmatch(name)]
 
 
-def suggest_similar_names(error: errors.NotFound, snapshot: Snapshot, arguments: Iterable[object]) -> None:
+def suggest_similar_names(error: errors.NotFound, snapshot: Snapshot, arguments: Mapping[str, Any]) -> None:
     """Add "did you mean" to the error's remedy if similar names exist. ``arguments``: those of the failed command.
 
     The library does not do this, because a database looks up unknown names often, and must not wait for the search.
@@ -70,7 +70,7 @@ def suggest_similar_names(error: errors.NotFound, snapshot: Snapshot, arguments:
     typed = error.value
     if kind is None or not isinstance(typed, str) or typed.removeprefix("n").isdigit():  # a similar id means nothing
         return
-    names = _list_names(snapshot, kind, _named_databases(snapshot, arguments))
+    names = _list_names(snapshot, kind, arguments)
     if kind == "rp":
         names = [parse_policy(name)[1] for name in names]
     known = {name.casefold(): name for name in names if name != typed}
@@ -78,10 +78,11 @@ def suggest_similar_names(error: errors.NotFound, snapshot: Snapshot, arguments:
         error.remedy = f"did you mean {known[similar]!r}?\n{error.remedy or ''}".rstrip()
 
 
-def _list_names(snapshot: Snapshot, kind: NameKind, databases: Sequence[DatabaseView]) -> list[str]:
-    """``databases``: where to look for policies, queries and subscriptions."""
+def _list_names(snapshot: Snapshot, kind: NameKind, arguments: Mapping[str, Any]) -> list[str]:
+    """The command's ``arguments`` say where to look for policies, queries, subscriptions and records."""
     from etcdmeta.model.names import format_policy
 
+    databases = _named_databases(snapshot, arguments.values())
     match kind:
         case "db":
             return [database.name for database in snapshot.databases()]
@@ -97,6 +98,8 @@ def _list_names(snapshot: Snapshot, kind: NameKind, databases: Sequence[Database
             return [query.name for database in databases for query in database.queries()]
         case "sub":
             return [sub.name for db in databases for policy in db.policies() for sub in policy.subscriptions()]
+        case "record":
+            return [record.name for record in snapshot.records(arguments.get("db") or "")]
 
 
 def _named_databases(snapshot: Snapshot, arguments: Iterable[object]) -> Sequence[DatabaseView]:

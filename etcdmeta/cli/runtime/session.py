@@ -387,7 +387,7 @@ def _is_c_locale(environ: Mapping[str, str]) -> bool:
 
 # --- ``--at-generation``: the commands that can show the past.
 
-_PAST_GROUPS = frozenset({"node", "db", "rp", "group", "cq", "sub", "user", "shard", "plan"})
+_PAST_GROUPS = frozenset({"node", "db", "rp", "group", "cq", "sub", "record", "user", "shard", "plan"})
 _PAST_SUBCOMMANDS = frozenset({"list", "show"})
 _PAST_SCREENS = frozenset({("shard", "status"), ("shard", "map"), ("user", "grants")})
 

@@ -25,6 +25,8 @@ def named(etcd_cli: Cli) -> Cli:
         "node join beta:8088",
         "plan decommission 1",
         "user create annette",
+        "record set owner 1",
+        "record set limits 1 --db logs",
     ):
         result = etcd_cli(*line.split(), *["--password-file", "-"] * line.startswith("user"), stdin="secret\n")
         assert result.code == 0, result.err
@@ -69,6 +71,8 @@ def test_completion(
         "plan apply ": "1",
         "history --plan ": "1",
         "user drop ": "annette",
+        "record show ": "owner",
+        "record delete --db logs ": "limits",
         "sub drop logs.weekly ": "mirror",
         "--endpoints 127.0.0.1:1 --timeout 100ms db drop ": "",
         "--user ann db drop ": "",  # does not ask for the password
