@@ -16,6 +16,7 @@ from etcdmeta import errors
 PUBLIC_NAMES = {
     "AsyncMetaStore",
     "Change",
+    "CustomRecord",
     "Duration",
     "Freshness",
     "HistoryEntry",

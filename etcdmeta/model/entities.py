@@ -684,6 +684,8 @@ class Import(Record):
     - ``raised``: if ids are kept, the values to which the id counters were raised, by kind.
     - ``shown``: whether any part of the import is or was visible to readers.
     - ``planned_at``: the time (nanoseconds since 1970) that repairs of the source are based on.
+    - ``custom_records``: their total number. ``cluster_records`` of them belong to the cluster, and
+      ``published_cluster_records`` of those were written so far.
     """
 
     id: Id
@@ -708,6 +710,9 @@ class Import(Record):
     new_nodes: tuple[int, ...] = ()
     raised: Mapping[str, int] = Field(default_factory=dict)
     shown: bool = False
+    custom_records: int = 0
+    cluster_records: int = 0
+    published_cluster_records: int = 0
 
     @property
     def has_ended(self) -> bool:

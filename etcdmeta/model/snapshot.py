@@ -273,7 +273,11 @@ class Snapshot:
         return self.decode(CustomRecord, row, scope, name)
 
     def _scope_of(self, database: str) -> int:
-        return self.database(database).id if database else CLUSTER_SCOPE
+        if not database:
+            return CLUSTER_SCOPE
+        # A name is written and deleted together with its database, so the slower view is needed only for its error.
+        row = self.tables.database_names.get(database)
+        return self.database(database).id if row is None else self.decoder.named_id(row)
 
     # --- Routing points
 

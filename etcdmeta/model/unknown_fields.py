@@ -20,7 +20,7 @@ def keep_unknown_fields(stored: Any, known: Any, changed: Any) -> Any:
         case list(), list(), list():
             return _merge_lists(stored, known, changed)
     # A model may read a value less exactly than it is stored, such as a time with nanoseconds.
-    return stored if _spell(known) == _spell(changed) else changed
+    return stored if is_same_json(known, changed) else changed
 
 
 def is_same_json(one: Any, other: Any) -> bool:
@@ -69,7 +69,9 @@ def _find_origins(old: Sequence[Any], new: Sequence[Any]) -> dict[int, int]:
 
 def _iterate_marks(old: Sequence[Any], new: Sequence[Any]) -> Iterator[tuple[Sequence[Hashable], Sequence[Hashable]]]:
     """The ways to recognise an item, the surest first: by all of it, by a unique first field, and by its place."""
-    yield list(map(_spell, old)), list(map(_spell, new))
+    old_texts, new_texts = list(map(_spell, old)), list(map(_spell, new))
+    yield list(enumerate(old_texts)), list(enumerate(new_texts))  # Equal items must not change places.
+    yield old_texts, new_texts
     if new and all(isinstance(item, dict) and item for item in (*old, *new)):
         first_field = next(iter(new[0]))
         old_ids = [_spell(item.get(first_field)) for item in old]

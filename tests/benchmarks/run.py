@@ -15,6 +15,7 @@ from tests.benchmarks import (
     catching_up,
     cold_start,
     commands,
+    custom_records,
     deadlines,
     delivery,
     importing,
@@ -40,6 +41,7 @@ from tests.benchmarks.small_writes import goals as small_writes
 
 BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "commands": commands.run,
+    "custom_records": custom_records.run,
     "deadlines": deadlines.run,
     "delivery": delivery.run,
     "cold_start": cold_start.run,

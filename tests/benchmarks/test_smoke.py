@@ -37,6 +37,7 @@ ROWS[56] = 2
 ROWS[60] = 23
 ROWS[70] = 9
 ROWS[72] = 17
+ROWS[76] = 5
 ROWS[45] = 1  # `shards_between`, row 46, needs the history too
 
 _SPREAD = {

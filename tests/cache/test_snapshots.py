@@ -90,6 +90,7 @@ def records() -> Iterator[tuple[bytes, st.SearchStrategy[bytes]]]:
         )
         yield keys.database_name(name), reference
         yield keys.query(d, "q"), text
+        yield keys.custom(d, "r"), text
         yield keys.grant(d, 1), st.sampled_from([b"", b"\x0a\x04read"])
         for p in POLICIES:
             yield keys.policy_info(d, p), st.integers(1, 3).map(lambda n: b"\x08\x01\x18" + bytes([n]))

@@ -158,6 +158,20 @@ def test_execute_creates_a_database(agent, metadata, client, etcd_store):
     assert type(expect_error(lambda: execute(request.replace("30d", "7d")))[0]) is errors.DatabaseExists
 
 
+def test_a_custom_record_is_set_and_read(metadata, etcd_store):
+    def execute(**fields):
+        request = json.loads(block("set record").replace("NEW-UUIDV7", new_operation_id()))
+        request["operations"][0]["command"]["fields"] |= fields
+        return json.loads(metadata("Execute", **request).outcomes[0].result)
+
+    version = execute()["version"]
+    key = f"/etcdmeta/{etcd_store.cluster_name}/state/db/0000000000000000/custom/=limits".encode()
+    stored = records_pb2.CustomRecord.FromString(metadata("Read", key=key).kvs[0].value)
+    assert (json.loads(stored.text), stored.version) == ({"series": 1000}, version)
+    assert type(expect_error(execute)[0]) is errors.RecordChanged
+    assert execute(if_version=version)["version"] > version
+
+
 def test_verify_password_checks_a_password(metadata):
     request = json.loads(block('"password"'))
     assert metadata("VerifyPassword", **request).correct

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
+from etcdmeta.model.custom_records import CustomRecord
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import (
     ClockReport,
@@ -188,6 +189,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
     ),
     ShardGroup: groups,
     ContinuousQuery: st.builds(ContinuousQuery, database_id=ids, name=names, query=names, place=u32),
+    CustomRecord: st.builds(CustomRecord, database_id=ids, name=names, text=names, version=ids),
     Subscription: st.builds(
         Subscription,
         database_id=ids,

@@ -28,6 +28,7 @@ TABLE: list[tuple[bytes, bytes, RecordRef]] = [
     (keys.user(D), b"state/user/" + HEX_D, (RecordKind.USER, (D,))),
     (keys.database_info(A), b"state/db/" + HEX_A + b"/info", (RecordKind.DATABASE, (A,))),
     (keys.policy_name(A, ""), b"state/db/" + HEX_A + b"/name/=", (RecordKind.POLICY_NAME, (A, ""))),
+    (keys.custom(A, "a/b"), b"state/db/" + HEX_A + b"/custom/=a%2Fb", (RecordKind.CUSTOM, (A, "a/b"))),
     (keys.query(A, "."), b"state/db/" + HEX_A + b"/cq/=%2E", (RecordKind.QUERY, (A, "."))),
     (keys.grant(A, B), b"state/db/" + HEX_A + b"/grant/" + HEX_B, (RecordKind.GRANT, (A, B))),
     (keys.policy_info(A, B), b"state/db/" + HEX_A + b"/rp/" + HEX_B + b"/info", (RecordKind.POLICY, (A, B))),

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.node import Weight
 from etcdmeta.model.durations import Duration
+from etcdmeta.model.entities import Id
 from etcdmeta.model.names import text_from_bytes
 from etcdmeta.model.shares import MAX_WEIGHT, MIN_WEIGHT
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -55,6 +56,7 @@ def _values(annotation: Any) -> st.SearchStrategy[Any]:
         bool: st.booleans(),
         bytes: st.binary(max_size=70),
         int: INTS,
+        Id: st.integers(0, 2**64 - 1),
         float: WEIGHTS,
         Weight: WEIGHTS,
         str: TEXTS,

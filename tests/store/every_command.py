@@ -9,6 +9,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from etcdmeta.commands.cluster import AcceptRestore, InitCluster, RaiseLedgerFloor, SetReadOnly, UpgradeSchema
+from etcdmeta.commands.custom_record import DeleteRecord, SetRecord
 from etcdmeta.commands.damage import (
     AcceptDamage,
     CountStart,
@@ -131,6 +132,7 @@ BASE: tuple[Command, ...] = (
     CreateUser(name="ann", password_hash=HASH, admin=True),
     GrantPrivilege(user="bob", database="metrics", privilege=Privilege.ALL),
     CreateContinuousQuery(database="metrics", name="q", query=QUERY),
+    SetRecord(name="r", text="1"),
     CreateSubscription(database="metrics", name="s", mode=SubscriptionMode.ALL, destinations=("http://h:1",)),
 )
 
@@ -361,6 +363,7 @@ def _commands(shard: int, other: int, source: int, target: int, another: int, le
         ),
         CreateSubscription(database="metrics", name="new", mode=SubscriptionMode.ALL, destinations=("udp://h:1",)),
         DropSubscription(database="metrics", policy="autogen", name="s"),
+        SetRecord(database="metrics", name="new", text="1", if_version=0),
         SetReadOnly(read_only=True),
         CreateUser(name="new", password_hash=HASH),
         CreateUser(name="new", password_hash=HASH, admin=True),
@@ -403,6 +406,7 @@ BATCHES: tuple[tuple[Command, ...], ...] = (
     (BeginNodeRemoval(node_id=IMPORTED), FinishNodeRemoval(node_id=IMPORTED)),
     (UpdateNode(node_id=5, state=NodeState.JOINED), BeginNodeRemoval(node_id=5), FinishNodeRemoval(node_id=5)),
     (StartPlan(plan_id=6), FinishPlan(plan_id=6)),
+    (DeleteRecord(name="r"), SetRecord(database="metrics", name="new", text="2")),
     (AbortImport(import_id=1), AbortImport(import_id=1)),
     (DropDatabase(name="metrics"), CreateDatabase(name="metrics", replicas=3)),
     (CreateDatabase(name="new"), CreateShardGroup(database="new", at=NOW)),

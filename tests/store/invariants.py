@@ -109,6 +109,8 @@ def _check_roots(snapshot: Snapshot) -> None:
         assert database.info is not None or database_id in imported, f"orphans of database {database_id}"
         for policy_id, policy in database.policies.items():
             assert policy.info is not None, f"orphans of policy {policy_id}"
+    parents = {0, *imported, *(database.id for database in snapshot.databases())}
+    assert set(snapshot.tables.custom) <= parents, "custom records without a database"
     for group_id, row in snapshot.tables.groups.items():
         assert row[3] in imported or snapshot.tables.policy(row[3], row[4]), f"group {group_id} has no policy"
 

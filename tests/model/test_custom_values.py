@@ -1,0 +1,132 @@
+"""The values of custom records: what is refused, and what an older model keeps."""
+
+import json
+from datetime import datetime
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from pydantic import BaseModel, Field, RootModel, SecretStr
+
+from etcdmeta import CustomRecord, errors
+from etcdmeta.commands.custom_record import SetRecord
+from etcdmeta.model.custom_records import MAX_TEXT_BYTES, check_record_text
+
+
+class Rule(BaseModel, extra="forbid"):
+    name: str
+    days: int = 1
+
+
+class Settings(BaseModel):
+    main_rule: Rule = Field(alias="mainRule")
+    tenants: dict[str, Rule]
+    since: datetime
+
+
+class Loose(BaseModel):
+    number: float | None = 0
+    secret: SecretStr | None = None
+    anything: Any = None
+    one_way: int = Field(default=0, serialization_alias="oneWay")
+
+
+def record_of(value):
+    return CustomRecord(database_id=0, name="r", text=json.dumps(value), version=1)
+
+
+def test_an_older_model_keeps_unknown_fields_at_every_depth():
+    rule = {"name": "a", "days": 1, "new": [2**70]}
+    stored = {"mainRule": rule, "tenants": {"x": rule, "y": rule}, "since": "2026-01-01T00:00:00.123456789Z", "z": None}
+    settings = record_of(stored).parse(Settings)
+    settings.main_rule = Rule(name="a", days=2)
+    settings.tenants["x"].days = 3
+    del settings.tenants["y"]
+    changed = {"mainRule": rule | {"days": 2}, "tenants": {"x": rule | {"days": 3}}}
+    assert record_of(stored).merge(settings) == stored | changed
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "origins"),
+    [
+        ("a1 b1 c1", "c1 a1", [2, 0]),
+        ("a1 b1 c1", "d1 a1 b1 c1", [None, 0, 1, 2]),
+        ("a1 b1 c1", "c2 b2", [2, 1]),
+        ("a1 b1 c1", "a1 x1 c1", [0, 1, 2]),
+        ("a1 b1 c1", "b1 c1 d1", [1, 2, None]),
+        ("a1 a2 a3", "a2 a3 a4", [1, 2, None]),
+        ("a1 a1", "a1 a1 a1", [0, 1, None]),
+        ("a1 a1", "a2 a1", [0, 1]),
+        ("a1", "", []),
+    ],
+)
+def test_unknown_fields_stay_with_their_item_of_a_list(before, after, origins):
+    stored = [{"new": place, "name": name, "days": int(days)} for place, (name, days) in enumerate(before.split())]
+    changed = RootModel[list[Rule]]([Rule(name=name, days=int(days)) for name, days in after.split()])
+    assert [item.get("new") for item in record_of(stored).merge(changed)] == origins
+
+
+JSON = st.recursive(
+    st.sampled_from([None, True, False, 0, 1, 1.0, 2**70, "", "a"]),
+    lambda items: st.lists(items, max_size=3) | st.dictionaries(st.sampled_from("abc"), items),
+    max_leaves=8,
+)
+
+
+@given(JSON, JSON)
+def test_a_model_that_knows_everything_stores_exactly_its_value(stored, changed):
+    assert json.dumps(record_of(stored).merge(RootModel[Any](changed))) == json.dumps(changed)
+
+
+def make_cycle():
+    items = []
+    items.append(items)
+    return items
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        {1: "hidden"},
+        ["hidden", float("nan")],
+        {"hidden"},
+        b"hidden",
+        "hidden\ud800",
+        make_cycle(),
+        ["hidden" * MAX_TEXT_BYTES],
+        Rule(name="a").model_copy(update={"days": "hidden"}),
+        Loose(number=float("inf")),
+        Loose(secret="hidden"),
+        Loose(anything=object()),
+        Loose(one_way=1),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_a_value_that_would_not_come_back_is_refused_without_showing_it(value):
+    with pytest.raises(errors.InvalidInput) as caught:
+        SetRecord.of("r", value)
+    assert caught.value.remedy
+    assert "hidden" not in f"{caught.value} {caught.value.value}"
+
+
+@pytest.mark.parametrize(
+    "text", ["", "hidden", "{} {}", "NaN", "1e999", '"\\ud800"', '"\udcff"', "[" * 999, "9" * 5000]
+)
+def test_a_text_that_not_every_reader_takes_is_refused(text):
+    with pytest.raises(errors.InvalidInput) as caught:
+        check_record_text(text)
+    assert "hidden" not in str(caught.value)
+
+
+def test_the_limit_of_a_value_counts_bytes():
+    text = '"' + "é" * (MAX_TEXT_BYTES // 2 - 1) + '"'
+    assert check_record_text(text) == text
+    with pytest.raises(errors.RecordTooLarge):
+        check_record_text(text + " ")
+
+
+def test_a_reader_cannot_change_what_others_read():
+    record = record_of({"name": "a"})
+    record.value["name"] = record.parse(Rule).name = "b"
+    assert record.value["name"] == record.parse(Rule).name == "a"

@@ -1,0 +1,196 @@
+"""Custom records: conditions, updates, batches, fences and limits."""
+
+import asyncio
+from functools import partial
+
+import pytest
+from pydantic import BaseModel
+
+from etcdmeta import AsyncMetaStore, CustomRecord, errors, new_operation_id
+from etcdmeta.commands.custom_record import DeleteRecord, SetRecord
+from etcdmeta.model import custom_records
+from etcdmeta.records import keys
+from etcdmeta.records.pb import records_pb2 as pb
+from tests.store.conftest import runs_on
+from tests.store.invariants import check_cache, check_ledger
+from tests.store.worlds import TIMEOUT, run_concurrently, wait_for_revision
+
+
+class Counter(BaseModel):
+    count: int = 0
+
+
+def add_one(counter):
+    return Counter(count=counter.count + 1)
+
+
+@pytest.fixture
+def store(world):
+    store = world.open()
+    store.init_cluster()
+    store.create_database("metrics")
+    return store
+
+
+def values(store, database=""):
+    return {record.name: record.value for record in store.read_consistent().records(database)}
+
+
+@runs_on("etcd", "agent")
+def test_records_reach_other_stores_and_go_with_their_database(world, store):
+    other = world.open()
+    exact = {"id": 2**63 + 1, "ratio": 1.0, "text": "hidden é"}
+    with other.changes(timeout=TIMEOUT) as changes:
+        store.set_record("a/b", exact)
+        written = store.set_record("a/b", Counter(count=3), database="metrics")
+        first, second = next(changes), next(changes)
+    assert (first.kind, first.action, first.where, first.is_hidden) == ("custom record", "created", "a/b", False)
+    assert repr(first.after.value) == repr(exact)
+    assert (second.where, second.after.version) == ("metrics a/b", written.version)
+    assert other.snapshot().record("a/b", "metrics").parse(Counter).count == 3
+    assert store.history()[-1].summary == "created custom record 'a/b' of database 'metrics'"
+    assert "hidden" not in repr((world.ledger(), first.after))
+    check_cache(world, other)
+
+    store.drop_database("metrics")
+    with pytest.raises(errors.DatabaseNotFound):
+        store.set_record("a/b", 1, database="metrics")
+    store.create_database("metrics")
+    assert (values(other), values(other, "metrics")) == ({"a/b": exact}, {})
+    store.delete_record("a/b")
+    with pytest.raises(errors.RecordNotFound):
+        other.delete_record("a/b")
+    assert not [key for key, *_ in world.records() if b"/custom/" in key]
+
+
+@runs_on("etcd", "agent")
+def test_of_two_changes_of_one_version_exactly_one_wins(world, store):
+    stores, version = [store, world.open()], 0
+    for _ in range(3):
+        results = run_concurrently(partial(each.set_record, "r", "same", if_version=version) for each in stores * 2)
+        (winner,) = (result for result in results if isinstance(result, CustomRecord))
+        refusals = [result.value for result in results if isinstance(result, errors.RecordChanged)]
+        assert refusals == [winner.version] * 3
+        assert winner.version > version
+        version = winner.version
+
+
+@runs_on("etcd")
+def test_a_version_does_not_come_again_after_a_deletion(store):
+    old = store.set_record("r", 1).version
+    store.delete_record("r", if_version=old)
+    with pytest.raises(errors.RecordChanged, match="does not exist"):
+        store.set_record("r", Counter(), if_version=old)
+    store.set_record("r", 1)
+    with pytest.raises(errors.RecordChanged):
+        store.delete_record("r", if_version=old)
+
+
+@runs_on("etcd", "agent")
+def test_concurrent_updates_lose_nothing(world, store):
+    async def update_in_tasks():
+        other = AsyncMetaStore(world.open())
+        await asyncio.gather(*(other.update_record("r", add_one, default=Counter()) for _ in range(4)))
+        await other.close()
+
+    in_thread = partial(store.update_record, "r", add_one, default=Counter())
+    run_concurrently([lambda: asyncio.run(update_in_tasks()), *[in_thread] * 4])
+    assert values(store) == {"r": {"count": 8}}
+    check_ledger(world)
+
+
+@runs_on("etcd")
+def test_an_update_that_fails_or_changes_nothing_commits_nothing(world, store):
+    record = store.set_record("r", {"count": 1})
+    generation = world.generation()
+    assert store.update_record("r", lambda same: same, model=Counter).version == record.version
+    for name, change, error in (
+        ("missing", add_one, errors.RecordNotFound),
+        ("r", lambda _: None, errors.InvalidInput),
+        ("r", lambda _: {"count": 2}, errors.InvalidInput),
+        ("r", lambda counter: counter.model_copy(update={"count": "many"}), errors.InvalidInput),
+        ("r", lambda _: 1 / 0, ZeroDivisionError),
+    ):
+        with pytest.raises(error):
+            store.update_record(name, change, model=Counter)
+    assert world.generation() == generation
+    assert store.update_record("r", lambda _: {"count": True}).text == '{"count":true}'
+
+
+@runs_on("local")
+def test_an_update_that_always_loses_ends(store, monkeypatch):
+    monkeypatch.setattr("etcdmeta.store.record_methods.backoff_delay", lambda *_, **__: TIMEOUT)
+
+    def overtaken(_):
+        store.set_record("r", "faster")
+        return "slower"
+
+    with pytest.raises(errors.ConflictPersists):
+        store.update_record("r", overtaken, default=0)
+    assert values(store) == {"r": "faster"}
+
+
+@runs_on("etcd")
+def test_values_of_a_newer_program_stop_nothing_and_keep_their_fields(world, store):
+    store.set_record("r", {"count": 1, "new": 7})
+    updated = store.update_record("r", add_one, model=Counter)
+    assert store.set_record("r", Counter(count=5), if_version=updated.version).value == {"count": 5, "new": 7}
+
+    later_field = b"\xf8\x07\x01"
+    for text in (b'{"count": "hidden"}', b"\xff hidden"):
+        stored = pb.CustomRecord(text=text, version=2**52).SerializeToString() + later_field
+        wait_for_revision(store, world.put_record(keys.custom(0, "r"), stored))
+        with pytest.raises(errors.RecordUnreadable) as caught:
+            store.update_record("r", add_one, model=Counter)
+        assert "hidden" not in str(caught.value)
+        assert store.set_record("r", 1).version == 2**52 + 1
+        assert world.value(keys.custom(0, "r")).endswith(later_field)
+
+    snapshot = wait_for_revision(store, world.put_record(keys.custom(0, "r"), b"\xff\xff"))
+    with pytest.raises(errors.RecordUnreadable):
+        snapshot.find_record("r")
+    assert store.set_record("other", 1).value == 1
+
+
+@runs_on("etcd", "agent")
+def test_records_change_together_once_and_only_under_their_fence(store):
+    lease = store.acquire_lease("job", "me")
+    command, operation_id = SetRecord.of("old", 1, if_version=0), new_operation_id()
+    first, again = (store.execute(command, operation_id=operation_id) for _ in range(2))
+    assert first == again
+    with pytest.raises(errors.OperationIdReused):
+        store.execute(SetRecord.of("old", 2, if_version=0), operation_id=operation_id)
+
+    creations = [SetRecord.of(f"r{number}", number, database="metrics", if_version=0) for number in range(49)]
+    with pytest.raises(errors.RecordChanged):
+        store.execute_all([*creations, DeleteRecord(name="old", if_version=1)])
+    with pytest.raises((errors.CommandTooLarge, errors.InvalidInput)):
+        store.execute_all([SetRecord.of(f"r{number}", 1) for number in range(70)])
+    store.execute_all([*creations, DeleteRecord(name="old", if_version=first.result["version"])], fence=lease.fence)
+
+    store.release_lease(lease)
+    for late in (
+        partial(store.set_record, "r0", 0),
+        partial(store.update_record, "r0", lambda number: number + 1),
+        partial(store.delete_record, "r0"),
+    ):
+        with pytest.raises(errors.Fenced):
+            late(database="metrics", fence=lease.fence)
+    assert (values(store), values(store, "metrics")) == ({}, {f"r{number}": number for number in range(49)})
+
+
+@runs_on("etcd")
+def test_a_full_cluster_refuses_only_what_adds_to_it(world, store, monkeypatch):
+    store.set_record("a", "x" * 100)
+    store.set_record("b", "x" * 100, database="metrics")
+    store.set_record("c", 1, database="metrics")
+    monkeypatch.setattr(custom_records, "MAX_RECORDS", 2)
+    with pytest.raises(errors.TooManyRecords, match="4 custom records"):
+        world.open().set_record("d", 1)
+    monkeypatch.setattr(custom_records, "MAX_TOTAL_BYTES", 200)
+    with pytest.raises(errors.TooManyRecords):
+        store.set_record("a", "x" * 101)
+    store.set_record("a", "y" * 100)
+    store.drop_database("metrics")
+    store.set_record("d", 1)
+    assert values(store) == {"a": "y" * 100, "d": 1}
