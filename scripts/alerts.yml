@@ -267,6 +267,35 @@ groups:
         annotations:
           summary: "the service {{ $labels.service }} needs an operator for {{ $value }} items"
           description: "For example shard groups above the limit of retention, or unreadable entries of the ledger. `etcdmeta agent status` shows them and the commands to run."
+      # The label "name" is a builder's job. The label "job" is the cluster, as everywhere in this file.
+      - alert: EtcdmetaJobNotRun
+        expr: >-
+          max by (job, name) (etcdmeta_job_has_leader unless on (job, instance) instance:etcdmeta_cut_off) == 0
+          unless on (job) (job:etcdmeta_unsettled or etcdmeta_held == 1)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "no node runs the job {{ $labels.name }}"
+          description: "It needs a live node that has the job and is connected to etcd. See `etcdmeta agent status`."
+      - alert: EtcdmetaJobFails
+        expr: >-
+          max by (job, name) (etcdmeta_job_failing) >= 5
+          unless on (job) (job:etcdmeta_unsettled or etcdmeta_read_only == 1)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the job {{ $labels.name }} keeps failing"
+          description: "`etcdmeta agent status` shows the error and the node, whose log has the traceback."
+      - alert: EtcdmetaJobOverdue
+        expr: max by (job, name) (etcdmeta_job_overdue) == 1 unless on (job) job:etcdmeta_unsettled
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "a run of the job {{ $labels.name }} does not end"
+          description: "`etcdmeta agent status` shows the node. If the run hangs, restart that node."
       - alert: EtcdmetaAgentDown
         expr: >-
           up == 0 and on (job) instance:etcdmeta_node_id and on (job) up == 1

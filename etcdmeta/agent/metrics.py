@@ -140,6 +140,8 @@ class AgentMetrics(Collector):
             yield counter("lease_failures", "Failed attempts to get or renew the lease.", info.heartbeat.failures)
         if status.services:
             yield from _service_metrics(status.services)
+        if status.jobs:
+            yield from _job_metrics(status.jobs)
 
     def _cache_metrics(self, store: MetaStore, status: pb.StatusResponse) -> Iterator[Metric]:
         counters, age = status.counters, status.freshness.age if status.freshness.HasField("age") else math.inf
@@ -254,3 +256,22 @@ def _service_metrics(services: Sequence[pb.ServiceStatus]) -> Iterator[Metric]:
     text = "Items that the last run left for an operator, for example stuck copies."
     waiting = by_service(lambda service: sum(note.things for note in service.notes))
     yield gauge("service_waiting", text, waiting, "service")
+
+
+def _job_metrics(jobs: Sequence[pb.ServiceStatus]) -> Iterator[Metric]:
+    """Metrics of a builder's jobs. Their label is ``name``, because Prometheus sets ``job`` itself."""
+
+    def by_name(value: Callable[[pb.ServiceStatus], float]) -> dict[str, float]:
+        return {job.name: value(job) for job in jobs}
+
+    yield gauge("job_leads", "1: this node runs the job.", by_name(lambda job: job.leads), "name")
+    text = "1: some node ran the job at this one's last check."
+    yield gauge("job_has_leader", text, by_name(lambda job: job.leads or bool(job.leader)), "name")
+    text = "End of the last successful run at this node; 0: never."
+    yield gauge("job_success_timestamp_seconds", text, by_name(lambda job: job.pass_ended / 1e9), "name")
+    yield counter("job_runs", "Successful runs at this node.", by_name(lambda job: job.passes), "name")
+    yield counter("job_failures", "Failed runs and elections at this node.", by_name(lambda job: job.failures), "name")
+    text = "Failed runs in a row at the leader, except those that etcd explains."
+    yield gauge("job_failing", text, by_name(lambda job: job.failures_in_a_row), "name")
+    text = "1: the current run has lasted longer than a minute, and than the interval."
+    yield gauge("job_overdue", text, by_name(lambda job: job.overdue), "name")

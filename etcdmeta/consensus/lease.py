@@ -77,7 +77,7 @@ class Lease:
                 self._renew_if_due(lease_id)
             finally:
                 self._renewing.release()
-        return lease_id == self._id
+        return lease_id != 0 and lease_id == self._id
 
     def revoke(self, lease_id: int) -> None:
         """Makes etcd delete all keys of the lease at once. If that fails, the lease expires."""

@@ -724,6 +724,10 @@ class DatabaseNode(Agent):
             return "it delegates to agents; start a node that has the job with the --endpoints of etcd"
         if self.fence() is None:
             return "it is not live"
+        snapshot = self._info.snapshot()
+        if snapshot is not None and snapshot.is_held:
+            # Reads can lack points now, and a result from them would replace the right one.
+            return "the cluster is held after a restore; see `etcdmeta cluster files`"
         return ""
 
     def _measure_load(self) -> NodeLoad:
@@ -784,7 +788,7 @@ def _iterate_rows(page: Batch) -> Iterator[Row]:
         yield from to_rows(part)
 
 
-def check_jobs(jobs: Iterable[Job]) -> tuple[Job, ...]:
+def check_jobs(jobs: object) -> tuple[Job, ...]:
     """Raises `ConfigurationInvalid`."""
     listed = tuple(jobs) if isinstance(jobs, Iterable) else None
     if listed is None or not all(isinstance(job, Job) for job in listed):

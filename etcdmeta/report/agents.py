@@ -39,6 +39,7 @@ class AgentItem(Item, kind="AgentList", plural="agents"):
     - ``counters``: events since the agent was started.
     - ``services``: services that the agent runs or could run.
     - ``history``: generations and revisions of two agents are comparable only if this is equal. A restore changes it.
+    - ``jobs``: the jobs that the node's program has added.
     """
 
     address: Annotated[str, PlainSerializer(lambda address: address or None, return_type=str | None)]
@@ -66,6 +67,7 @@ class AgentItem(Item, kind="AgentList", plural="agents"):
     problem: OptionalText = None
     services: ListOf[ServiceItem] = Field(default_factory=list)
     history: OptionalId = None
+    jobs: ListOf[JobItem] = Field(default_factory=list)
 
 
 class ServiceItem(Item):
@@ -103,6 +105,17 @@ class ServiceItem(Item):
     notes: ListOf[ServiceNoteItem]
     waits_for_etcd: bool | None = None
     failures_in_a_row: int | None = None
+
+
+class JobItem(ServiceItem):
+    """A job that a node's program has added, as that node sees it. It has the fields of a service, and these:
+
+    - ``obstacle``: why this node cannot run the job now.
+    - ``overdue``: whether a run on this node has lasted longer than a minute, and than the interval.
+    """
+
+    obstacle: OptionalText
+    overdue: bool
 
 
 class ServiceNoteItem(Item):
@@ -169,12 +182,13 @@ def make_agent_listing(
             Column("STARTED", lambda item: item.started and format_time(item.started), wide=True),
         ),
         name=lambda item: item.address or "?",
-        csv_cells={"services": _services_cell},
+        csv_cells={"services": lambda item: _roles_cell(item.services), "jobs": lambda item: _roles_cell(item.jobs)},
         summary={"agents": len(items), "answering": sum(item.answers for item in items)},
         warnings=[
             *find_cluster_warnings(items, cluster_id),
             *find_history_warnings(items),
             *find_service_warnings(items),
+            *find_job_warnings(items),
         ],
     )
 
@@ -193,8 +207,8 @@ def _format_agent_problem(item: AgentItem) -> str:
     return shorten(item.problem or "", _MAX_PROBLEM_LENGTH, placeholder=" …")
 
 
-def _services_cell(item: AgentItem) -> str:
-    return ",".join(f"{service.name}={'leads' if service.leads else 'stands by'}" for service in item.services)
+def _roles_cell(services: Sequence[ServiceItem]) -> str:
+    return ",".join(f"{service.name}={'leads' if service.leads else 'stands by'}" for service in services)
 
 
 def _format_source(item: AgentItem) -> str:
@@ -270,7 +284,7 @@ class ServiceTrouble(NamedTuple):
 
 
 class ServiceRow(NamedTuple):
-    """A service of one cluster.
+    """A service or a job of one cluster.
 
     - ``cluster``: label of the cluster, "" if there is only one.
     - ``leader``: the node or agent that runs the service, "" if none is known.
@@ -286,6 +300,7 @@ class ServiceRow(NamedTuple):
     report: ServiceItem | None
     troubles: tuple[ServiceTrouble, ...] = ()
     is_leader_unknown: bool = False
+    is_job: bool = False
 
 
 def make_service_rows(agents: Sequence[AgentItem]) -> list[ServiceRow]:
@@ -297,6 +312,12 @@ def make_service_rows(agents: Sequence[AgentItem]) -> list[ServiceRow]:
         shown = label if len(clusters) > 1 else ""
         rows += [_make_service_row(shown, name, [*found, *unreachable]) for name in names]
     return rows
+
+
+def make_job_rows(agents: Sequence[AgentItem]) -> list[ServiceRow]:
+    """Return a row for each job of each cluster. Its leader is found in the same way as that of a service."""
+    with_jobs = [agent.model_copy(update={"services": agent.jobs}) for agent in agents]
+    return [row._replace(is_job=True) for row in make_service_rows(with_jobs)]
 
 
 def _make_service_row(cluster: str, name: str, agents: Sequence[AgentItem]) -> ServiceRow:
@@ -372,6 +393,48 @@ def find_service_warnings(agents: Sequence[AgentItem]) -> list[str]:
     return warnings
 
 
+def find_job_warnings(agents: Sequence[AgentItem]) -> list[str]:
+    """Return warnings about jobs that wait for etcd, have no leader, fail, or may hang."""
+    warnings, clusters = [], group_by_cluster(agents)
+    for cluster, members in clusters.items():
+        rows = make_job_rows(members)
+        waiting = [row for row in rows if _waits_for_etcd(row)]
+        others = [row for row in rows if not _waits_for_etcd(row)]
+        texts = [_describe_waiting(waiting)] if waiting else []
+        texts += [_describe_unattended_job(row.name, members) for row in others if not row.leader]
+        texts += [_describe_job_failure(row) for row in others if row.troubles]
+        # A run can also hang on a node that has lost the job. That node cannot take the job again until it ends.
+        texts += [_describe_overdue_run(agent, job) for agent in members for job in agent.jobs if job.overdue]
+        warnings += [f"cluster {cluster}: {text}" if len(clusters) > 1 else text for text in texts]
+    return warnings
+
+
+def _describe_unattended_job(name: str, agents: Sequence[AgentItem]) -> str:
+    for agent in agents:
+        for job in agent.jobs:
+            if job.name == name and job.obstacle:
+                return f"no node runs the job {name}: {_name_agent(agent)} cannot, because {job.obstacle}"
+    return f"no node runs the job {name}"
+
+
+def _describe_job_failure(row: ServiceRow) -> str:
+    trouble = row.troubles[0]
+    count = 0 if row.report is None else row.report.failures_in_a_row or 0
+    if count < 2:
+        return _describe_failures([row])[0]
+    return (
+        f"the job {row.name} has failed {count} times in a row on {trouble.agent}, whose log has the traceback: "
+        f"{trouble.reason}"
+    )
+
+
+def _describe_overdue_run(agent: AgentItem, job: JobItem) -> str:
+    return (
+        f"a run of the job {job.name} on {_name_agent(agent)} began at {format_time_to_second(job.pass_began or 0)} "
+        "and has not ended; if it hangs, restart that node"
+    )
+
+
 def _waits_for_etcd(row: ServiceRow) -> bool:
     return any(trouble.waits_for_etcd for trouble in row.troubles)
 
@@ -401,4 +464,5 @@ def _describe_failures(rows: Sequence[ServiceRow]) -> list[str]:
 
 
 def _name_services(rows: Sequence[ServiceRow]) -> str:
-    return f"the service{'' if len(rows) == 1 else 's'} {', '.join(row.name for row in rows)}"
+    noun = "job" if rows[0].is_job else "service"
+    return f"the {noun}{'' if len(rows) == 1 else 's'} {', '.join(row.name for row in rows)}"

@@ -139,7 +139,7 @@ class LeaderLock:
                 target=self._renew_until_lost, name=f"etcdmeta-leader-{self.name}", daemon=True
             )
             self._renewal_thread.start()
-            log.info("this process is the leader of %s, lease %x", self.name, self._key.lease_id)
+            log.info("this process holds the leader lock of %s, lease %x", self.name, self._key.lease_id)
             return True
 
     def release(self) -> None:
@@ -170,4 +170,4 @@ class LeaderLock:
             except EtcdMetaError as error:
                 reason = f"its lease could not be renewed: {error.message}"
         self.lost_at = time.time_ns()
-        log.warning("this process is no longer the leader of %s: %s", self.name, reason)
+        log.warning("this process has lost the leader lock of %s: %s", self.name, reason)

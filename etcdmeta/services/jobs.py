@@ -34,7 +34,7 @@ PrepareRun = Callable[[Fence, threading.Event], Callable[[], object]]
 class JobService(ClusterService):
     """One job.
 
-    - ``find_obstacle``: see the method.
+    - ``find_obstacle``: see `ClusterService.find_obstacle`.
     - ``takeover_wait``: seconds between an election and the first run. No former holder's clock may be further ahead.
     - ``patience``: a run is overdue after so many seconds, or after the interval if that is longer.
     """
@@ -76,9 +76,8 @@ class JobService(ClusterService):
                 raise self._make_loss()
             self._last_fence = fence
             context.store.read_consistent()
-        # After a restore, reads can lack points. A result from them would replace the right one.
-        if context.waits_for_release():
-            return ""
+        if self.find_obstacle():  # The runner has asked before the snapshot was proven to be current.
+            raise self._make_loss()
         # The version comes first. If etcd still has the lock afterwards, the version is older than the election of any
         # successor, wherever this process is paused. The lease's time would not do: it can stand still with a machine.
         call = self._prepare_run(fence, stopping)

@@ -39,6 +39,7 @@ def measured_store() -> Iterator[tuple[MetaStore, AgentMetrics]]:
         ),
         ServiceStatus("plans", failures=2, failures_in_a_row=1),
         ServiceStatus("ledger", leader="db-2:8188"),
+        ServiceStatus("means", is_job=True, leads=True, passes=3, failures_in_a_row=5, is_overdue=True),
     )
     runner = mock.Mock()
     runner.status.return_value = services
@@ -102,6 +103,9 @@ def test_metrics_of_cluster_services(measured_store: tuple[MetaStore, AgentMetri
     assert found["etcdmeta_service_waiting", "retention"] == 213
     assert found["etcdmeta_service_pass_ended_timestamp_seconds", "retention"] == 1795392000
     assert found["etcdmeta_service_pass_began_timestamp_seconds", "plans"] == 0
+    of_job = [found[f"etcdmeta_job_{name}", "means"] for name in ("has_leader", "runs_total", "failing", "overdue")]
+    assert of_job == [1, 3, 5, 1]
+    assert ("etcdmeta_service_leads", "means") not in found
 
 
 def test_metrics_without_a_store_and_with_a_closed_one(measured_store: tuple[MetaStore, AgentMetrics]) -> None:

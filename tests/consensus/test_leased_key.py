@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from etcdmeta.agent.heartbeat import lease_seconds
+from etcdmeta.consensus.lease import Lease
 from etcdmeta.consensus.leased_key import LeasedKey
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.errors import Unavailable
@@ -161,3 +162,44 @@ def test_a_write_whose_answer_is_lost_is_not_committed_again(key, strategy, clus
     strategy.lose_answer()
     assert key.acquire(b"once") is None
     assert cluster.revision == before + 1
+
+
+@pytest.fixture
+def sharing(strategy: LocalStrategy, clock: FakeClock) -> list[LeasedKey]:
+    """The key of `stored_value`, and another one that is held and has the same lease."""
+    lease = Lease(strategy, LEASE_SECONDS, clock)
+    both = [LeasedKey(strategy, KEYSPACE, name, "a lock", 0, shared_lease=lease) for name in (b"lead/x", b"lead/y")]
+    assert both[1].acquire(b"") is None
+    return both
+
+
+def test_keys_share_renewals_and_are_released_one_by_one(sharing, cluster, clock) -> None:
+    key, other = sharing
+    assert key.acquire(b"mine") is None
+    clock.seconds += LEASE_SECONDS / 2
+    assert (key.renew(), other.renew(), other.renewals) == (True, True, 1)
+    key.release()
+    assert (stored_value(cluster), key.fence()) == (None, None)
+    assert other.write(b"still held")
+    assert key.acquire(b"again") is None
+    clock.seconds += LEASE_SECONDS
+    assert not key.renew()
+    assert key.acquire(b"new lease") is None
+    assert other.fence() is None, "the new lease does not bring back a key of the old one"
+    other.release()
+    assert stored_value(cluster) == b"new lease"
+
+
+@pytest.mark.parametrize("unconfirmed", ["creation", "deletion"])
+def test_a_shared_lease_keeps_no_key_without_a_holder(sharing, strategy, cluster, unconfirmed) -> None:
+    key, other = sharing
+    if unconfirmed == "creation":
+        strategy.lose_answer()
+        strategy.lose_answer()
+        with pytest.raises(Unavailable):
+            key.acquire(b"mine")
+    else:
+        assert key.acquire(b"mine") is None
+        strategy.lose_request()
+    key.release()
+    assert (stored_value(cluster), other.fence()) == (None, None)

@@ -17,7 +17,7 @@ from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded.ports import PortLease
-from etcdmeta.node import ShardStorage
+from etcdmeta.node import Job, ShardStorage
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
@@ -33,7 +33,7 @@ def program(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(node_program, "DatabaseNode", lambda config, storage, **more: (config, storage, more))
 
-    def call(*arguments, storage=Storage):
+    def call(*arguments, storage=Storage, jobs=()):
         nodes = []
 
         def main(program):
@@ -42,7 +42,7 @@ def program(monkeypatch, tmp_path):
 
         monkeypatch.setattr(node_program, "_run_node", lambda _, node, url: nodes.append(node))
         monkeypatch.setattr(node_program, "main", main)
-        return node_program.run_node_program(storage, make_routes), *nodes
+        return node_program.run_node_program(storage, make_routes, jobs=jobs), *nodes
 
     return call
 
@@ -77,6 +77,13 @@ def test_flags_configure_the_agent(program, arguments, expected):
 def test_grace(program, text, seconds):
     _, (_, _, more) = program(*REQUIRED, "--grace", text)
     assert more["grace"] == seconds
+
+
+def test_with_jobs_join_does_not_imply_delegate(program):
+    job = Job("means", "1m", print)
+    _, (config, _, more) = program(*REQUIRED, "--join", "a:1", "--services", "none", jobs=[job])
+    assert (config.delegate, config.endpoints, config.services, more["jobs"]) == (False, (), (), (job,))
+    assert program(*REQUIRED, jobs=[job, job]) == (2,)
 
 
 def test_folders_and_defaults(program):
@@ -118,7 +125,7 @@ def test_an_incomplete_storage_is_not_a_defect_of_etcdmeta(program, capsys):
 def test_sqlite_does_not_start_on_parquet_shards(program, capsys, monkeypatch, tmp_path):
     ParquetStorage(tmp_path / "db" / "shards").create(7)
     with monkeypatch.context() as patch:
-        patch.setattr(node_program, "run_node_program", lambda make_storage, _: make_storage)
+        patch.setattr(node_program, "run_node_program", lambda make_storage, _, **__: make_storage)
         with pytest.raises(SystemExit) as ended:
             reference.main(Storage)
     assert program(*REQUIRED, storage=ended.value.code) == (2,)
@@ -208,7 +215,7 @@ def test_main_puts_own_routes_before_the_refusal_of_all_others(monkeypatch):
     async def count(_request):
         return web.json_response(0)
 
-    def find_paths(_storage, routes):
+    def find_paths(_storage, routes, **_):
         return [route.path for route in routes(None)]
 
     monkeypatch.setattr(node_program, "run_node_program", find_paths)

@@ -25,11 +25,13 @@ from etcdmeta.model.health import format_seconds
 from etcdmeta.model.names import pluralize
 from etcdmeta.report.agents import (
     AgentItem,
+    JobItem,
     ServiceItem,
     ServiceRow,
     find_dead_agents,
     format_agent_state,
     make_agent_listing,
+    make_job_rows,
     make_service_rows,
     warn_of_down_databases,
 )
@@ -198,6 +200,7 @@ def make_agent_item(address: str, answer: pb.StatusResponse | EtcdMetaError, nod
         source_address=freshness.source_address,
         history=history,
         services=[_make_service_item(service) for service in answer.services],
+        jobs=[JobItem.model_validate(job, from_attributes=True) for job in answer.jobs],
     )
 
 
@@ -214,21 +217,25 @@ _MAX_SERVICE_PROBLEM_LENGTH = 60
 
 
 def print_service_table(output: Output, agents: Sequence[AgentItem]) -> None:
-    """Print the table, or nothing if no agent runs services."""
-    rows = make_service_rows(agents)
-    if not rows:
-        return
+    """Print the tables of the services and of the jobs. An empty one is left out."""
+    for rows in (make_service_rows(agents), make_job_rows(agents)):
+        if rows:
+            _print_leaders(output, rows)
+
+
+def _print_leaders(output: Output, rows: Sequence[ServiceRow]) -> None:
+    is_job = rows[0].is_job
     output.print_lines([""])
     cluster: list[Column[ServiceRow]] = [Column("CLUSTER", lambda row: row.cluster)] if rows[0].cluster else []
     columns: tuple[Column[ServiceRow], ...] = (
         *cluster,
-        Column("SERVICE", lambda row: row.name),
+        Column("JOB" if is_job else "SERVICE", lambda row: row.name),
         Column("LEADER", _format_leader, style=lambda row: "" if row.leader else RED),
         Column("SINCE", lambda row: _format_time(row.since), drop_priority=1),
-        Column("LAST PASS", _format_last_pass),
+        Column("LAST RUN" if is_job else "LAST PASS", _format_last_pass),
         Column("DID", _format_last_change, min_width=MIN_REASON_WIDTH),
         problem_column(_format_service_problem),
-        Column("PASSES", lambda row: row.report.passes if row.report else None, wide=True),
+        Column("RUNS" if is_job else "PASSES", lambda row: row.report.passes if row.report else None, wide=True),
         Column("FAILURES", lambda row: row.report.failures if row.report else None, wide=True),
         Column("LAST PROBLEM", _format_last_problem, wide=True),
     )
@@ -259,6 +266,8 @@ def _format_service_problem(row: ServiceRow) -> str:
     parts = [shorten(reason, _MAX_SERVICE_PROBLEM_LENGTH, placeholder=" …") for reason in reasons]
     if waiting := sum(note.things for note in row.report.notes):
         parts.append(f"{waiting} waiting")
+    if isinstance(row.report, JobItem) and row.report.overdue:
+        parts.append("overdue")
     return "; ".join(parts)
 
 

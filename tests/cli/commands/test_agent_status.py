@@ -121,6 +121,7 @@ def test_json_output(cli: Cli, serve: Serve) -> None:
             "counters": {"relists": 2},
             "problem": None,
             "services": [],
+            "jobs": [],
             "history": None,
         }
     ]
