@@ -15,9 +15,9 @@ The functions here return keys relative to the cluster's prefix, such as ``state
 from __future__ import annotations
 
 import re
+from binascii import a2b_qp
 from dataclasses import dataclass, field
 from enum import StrEnum
-from urllib.parse import unquote_to_bytes
 
 from etcdmeta.errors import InvalidName
 from etcdmeta.model.names import text_from_bytes, text_to_bytes
@@ -31,6 +31,7 @@ GENERATION = b"state/generation"
 
 _SIGN_BIT = 1 << 63
 _UNESCAPED = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_-")
+_ESCAPES = [chr(byte) if byte in _UNESCAPED else f"%{byte:02X}" for byte in range(256)]
 _CLUSTER_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
 
 
@@ -77,12 +78,13 @@ def prefix_end(prefix: bytes) -> bytes:
 
 
 def encode_name(name: str) -> bytes:
-    return b"=" + b"".join(bytes([b]) if b in _UNESCAPED else b"%%%02X" % b for b in text_to_bytes(name))
+    return b"=" + text_to_bytes(name).decode("latin-1").translate(_ESCAPES).encode()
 
 
 def decode_name(text: bytes) -> str:
     """Raises ValueError if `encode_name` cannot have produced the text: another program wrote the key."""
-    name = text_from_bytes(unquote_to_bytes(text[1:]))
+    # Quoted-printable differs only in its escape sign. Its decoder is much faster than that of urllib.
+    name = text_from_bytes(a2b_qp(text[1:].replace(b"%", b"=")))
     if encode_name(name) != text:
         raise ValueError(f"{text!r} is not an encoded name")
     return name

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import random
+import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 from pydantic import BaseModel
 
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
     from etcdmeta.commands import catalog as commands
 else:
     commands = LazyModule("etcdmeta.commands.catalog")
+
+_TURNS: WeakValueDictionary[Hashable, threading.Lock] = WeakValueDictionary()
 
 
 class RecordMethods(ABC):
@@ -90,8 +94,9 @@ class RecordMethods(ABC):
         """
         if model is None and isinstance(default, BaseModel):
             model = type(default)
-        deadline, conflicts = self._deadline(timeout), 0
-        while True:
+        deadline = self._deadline(timeout)
+
+        def attempt() -> CustomRecord | None:
             snapshot = self.read_consistent(timeout)
             old = snapshot.record(name, database) if default is None else snapshot.find_record(name, database)
             value = _apply(change, old, model, default)
@@ -100,17 +105,18 @@ class RecordMethods(ABC):
                 return old
             try:
                 return self._commit_record(command, fence, timeout)
-            except RecordChanged as changed:
-                conflicts += 1
-                pause = backoff_delay(conflicts, random.random(), first=0.004, maximum=0.2)
-                if pause >= seconds_until(deadline):
-                    raise ConflictPersists(
-                        f"other writers kept changing the {describe_record(name, database)}",
-                        value=name,
-                        rule="this update has changed nothing",
-                        remedy="try again with a longer timeout, or give each writer a record of its own",
-                    ) from changed
-            time.sleep(pause)
+            except RecordChanged:
+                return None
+
+        record = attempt() or _repeat_in_turn(attempt, (self, database, name), deadline)
+        if record is None:
+            raise ConflictPersists(
+                f"other writers kept changing the {describe_record(name, database)}",
+                value=name,
+                rule="this update has changed nothing",
+                remedy="try again with a longer timeout, or give each writer a record of its own",
+            )
+        return record
 
     def delete_record(
         self,
@@ -135,6 +141,26 @@ class RecordMethods(ABC):
             version=outcome.result["version"],
             mod_revision=outcome.revision,
         )
+
+
+def _repeat_in_turn(attempt: Callable[[], CustomRecord | None], key: Hashable, deadline: float) -> CustomRecord | None:
+    """Repeats an update that has lost, until the deadline.
+
+    Only one writer wins each round, so the threads with one ``key`` take turns. That only saves attempts.
+    """
+    turn = _TURNS.setdefault(key, threading.Lock())
+    if not turn.acquire(timeout=min(seconds_until(deadline), threading.TIMEOUT_MAX)):
+        return None
+    try:
+        conflicts = 0
+        while seconds_until(deadline) > 0:
+            if (record := attempt()) is not None:
+                return record
+            conflicts += 1
+            time.sleep(backoff_delay(conflicts, random.random(), first=0.002, maximum=0.1))
+        return None
+    finally:
+        turn.release()
 
 
 def _apply(change: Callable[[Any], Any], old: CustomRecord | None, model: type[BaseModel] | None, default: Any) -> Any:

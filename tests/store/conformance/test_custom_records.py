@@ -119,10 +119,11 @@ def test_an_update_that_fails_or_changes_nothing_commits_nothing(world, store):
 
 @runs_on("local")
 def test_an_update_that_always_loses_ends(store, monkeypatch):
-    monkeypatch.setattr("etcdmeta.store.record_methods.backoff_delay", lambda *_, **__: TIMEOUT)
+    seconds_left = iter([3, 2, 1, 0])
+    monkeypatch.setattr("etcdmeta.store.record_methods.seconds_until", lambda _: next(seconds_left))
 
     def overtaken(_):
-        store.set_record("r", "faster")
+        store.execute(SetRecord.of("r", "faster"))
         return "slower"
 
     with pytest.raises(errors.ConflictPersists):
