@@ -16,7 +16,7 @@ from tests.docs.shell import PATIENCE_SECONDS, Shell
 TUTORIAL = ROOT / "etcdmeta" / "docs" / "tutorial.md"
 ETCD_PORT = "12379"
 PORT = re.compile(rf"\b(?:{ETCD_PORT}|180\d\d)\b")
-SCREEN_COMMAND = re.compile(r"etcdmeta (node list|shard status|shard explain|shard wait)")
+SCREEN_COMMAND = re.compile(r"etcdmeta (agent status|node list|record list|shard status|shard explain|shard wait)")
 """These commands change nothing. A reader runs them some seconds after a step, so the test may repeat them."""
 
 VARIABLE_PARTS = (
@@ -25,6 +25,8 @@ VARIABLE_PARTS = (
     (r"generation \d+", "generation N"),
     (r'"temperature", \d+, "-3", \d+', '"temperature", VERSION, "-3", CHECKSUM'),
     (r" +[\d.]+ (?:Ki)?B\b", " BYTES"),
+    (r"\b\d{16}\b", "VERSION"),
+    (r"^means +n\d", "means LEADER"),
     (r" +SIZE$", " SIZE"),
     (r"passed +\d+\.\d s", "passed"),
     (r"(?<=cpu,host=h0 a=-1i )\d+", "TIME"),
