@@ -128,15 +128,25 @@ def read_json(path: str | os.PathLike[str]) -> Any:
 def parse_json(content: bytes) -> Any:
     """Raises `ValueError`, also for a key that is given twice, and for numbers that are not finite."""
     # Parsed, an empty object takes 25 times its size. Those of real files take at least 10 bytes.
-    if content.count(b"{") + content.count(b"[") > 100_000 + len(content) // 8:
+    most = 100_000 + len(content) // 8
+    text = decode_text(content)
+    brackets = _count_brackets(text)
+    if brackets > most:
+        # Those in strings, such as the values of custom records, cost nothing. Finding them is too slow for every file.
+        brackets -= sum(_count_brackets(string[0]) for string in _JSON_STRING.finditer(text))
+    if brackets > most:
         raise ValueError("it consists of empty objects or lists")
     try:
-        text = decode_text(content)
         return json.loads(text, object_pairs_hook=_to_object, parse_float=_to_finite, parse_constant=_to_finite)
     except RecursionError:
         raise ValueError(_TOO_DEEP) from None
 
 
+def _count_brackets(text: str) -> int:
+    return text.count("{") + text.count("[")
+
+
+_JSON_STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 _TOO_DEEP: Final = f"it is nested deeper than the limit of {MAX_NESTING} levels"
 
 

@@ -107,7 +107,8 @@ def run_import(
         if report is None:
             return
         if len(sizes) == 1:
-            record = [found for found in store.snapshot().imports() if found.digest == request.digest][-1]
+            digests = request.stored_digests()
+            record = [found for found in store.snapshot().imports() if found.digest in digests][-1]
             for step in importer.make_steps(request.metadata, record):
                 for key, value in step.records:
                     sizes.append(sizes[-1] + len(key) + len(value))

@@ -7,6 +7,8 @@ other programs.
 - Durations are given twice, as Go's text and as nanoseconds. null is "unset".
 - A name that is not UTF-8 is ``{"base64": "…"}``. JSON could encode it with lone surrogates, but other programs lose
   them.
+- The value of a custom record is a string that contains JSON. As a part of the document, its numbers would be rounded
+  by the programs with which people edit it.
 - The same snapshot always gives the same bytes.
 
 A new field of a record needs one line here: the field of the same name, with a default value, in the class of the
@@ -20,7 +22,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager, suppress
 from dataclasses import field, is_dataclass
 from functools import cache
@@ -31,8 +33,9 @@ from pydantic import BeforeValidator, FailFast, Field, PlainSerializer, Validati
 from pydantic.alias_generators import to_camel
 from pydantic.dataclasses import dataclass
 
-from etcdmeta.cache.metadata import ClusterMetadata, load_metadata
-from etcdmeta.errors import InvalidInput
+from etcdmeta.cache.metadata import ClusterMetadata, custom_records_of, load_metadata
+from etcdmeta.errors import EtcdMetaError, InvalidInput
+from etcdmeta.model.custom_records import CLUSTER_SCOPE, CustomRecord, check_record_name, check_record_text
 from etcdmeta.model.entities import (
     ClusterRecord,
     ContinuousQuery,
@@ -100,6 +103,12 @@ def _refuse_boolean(value: Any) -> Any:
     return value
 
 
+def _require_quoted_json(value: Any) -> Any:
+    if not isinstance(_name_from_json(value), str):
+        raise ValueError(r'write the JSON inside a string, such as "5" or "{\"limit\": 5}"')
+    return value
+
+
 Name = Annotated[
     str,
     BeforeValidator(_name_from_json),
@@ -118,6 +127,7 @@ Name = Annotated[
         }
     ),
 ]
+_JsonText = Annotated[Name, BeforeValidator(_require_quoted_json)]
 _Time = Annotated[Time, BeforeValidator(_time_from_json)]
 _EventTime = Annotated[_Time, BeforeValidator(_refuse_zero)]
 _Weight = Annotated[float, Field(ge=MIN_WEIGHT, le=MAX_WEIGHT, allow_inf_nan=False), BeforeValidator(_refuse_boolean)]
@@ -226,14 +236,23 @@ class DocumentQuery:
 
 
 @dataclass(slots=True, config=Item.model_config)
+class DocumentCustomRecord:
+    """``text``: a string with the JSON of the value, as it was written. An import gives the record a new version."""
+
+    name: Name
+    text: _JsonText = field(repr=False)
+
+
+@dataclass(slots=True, config=Item.model_config)
 class DocumentDatabase:
-    """``defaultPolicy`` is null if the database has none."""
+    """``defaultPolicy`` is null if the database has none. ``customRecords`` is missing if it has none."""
 
     id: Id
     name: Name
     default_policy: Name | None = None
     queries: _List[DocumentQuery] = field(default_factory=list)
     policies: _List[DocumentPolicy] = field(default_factory=list)
+    custom_records: _List[DocumentCustomRecord] = field(default_factory=list)
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -276,7 +295,8 @@ class ClusterDocument(Item):
     """All metadata of a cluster at one generation.
 
     ``counters``: for each kind of object, the highest id that was ever assigned. Lists are in order of creation, shard
-    groups in order of time.
+    groups in order of time, and custom records in order of their names. ``customRecords``: those of the cluster
+    itself; missing if it has none.
     """
 
     api_version: str = Field(pattern="^etcdmeta/v1$")
@@ -287,6 +307,7 @@ class ClusterDocument(Item):
     nodes: _List[DocumentNode] = Field(default_factory=list)
     databases: _List[DocumentDatabase] = Field(default_factory=list)
     users: _List[DocumentUser] = Field(default_factory=list)
+    custom_records: _List[DocumentCustomRecord] = Field(default_factory=list)
 
 
 def _convert(source: object, target: type[_T], **others: object) -> _T:
@@ -307,7 +328,7 @@ def _common_fields(*models: Any) -> Set[str]:
 
 _UNUSED_KEYS: Final = re.compile(
     r',\n +"(?:damage": "",\n +"damageAccepted": false|weight": 1\.0\b|agentWeight": null|shardsPerGroup": 0'
-    r'|dropAttempt": 0)'
+    r'|dropAttempt": 0|customRecords": \[\])'
 )
 """These keys are left out, so that older releases find nothing unknown in the document of a cluster that does not use
 them. No value can match, because JSON escapes its line breaks. A serializer in Python would be called for each of
@@ -326,6 +347,7 @@ def write_document(metadata: ClusterMetadata) -> bytes:
         nodes=[_node_to_document(node) for node in snapshot.nodes(include_removed=True)],
         databases=[_database_to_document(view) for view in snapshot.databases()],
         users=[_user_to_document(snapshot, user, metadata.password_hashes) for user in snapshot.users()],
+        custom_records=[_convert(record, DocumentCustomRecord) for record in snapshot.records()],
     )
     text = _UNUSED_KEYS.sub("", document.model_dump_json(by_alias=True, indent=1))
     return escape_json(text).encode() + b"\n"
@@ -350,6 +372,7 @@ def _database_to_document(view: DatabaseView) -> DocumentDatabase:
         default_policy=None if view.default_policy is None else view.default_policy.name,
         queries=[_convert(query, DocumentQuery) for query in view.queries()],
         policies=[_policy_to_document(policy) for policy in view.policies()],
+        custom_records=[_convert(record, DocumentCustomRecord) for record in custom_records_of(view.snapshot, view.id)],
     )
 
 
@@ -490,7 +513,8 @@ def _to_records(document: ClusterDocument) -> Iterator[KeyValue]:
         yield from _store(_convert(node, Node, joined_at=node.joined_at or 0))
     ids_seen: set[tuple[str, int]] = set()
     nodes = {node.id for node in document.nodes}
-    for database in document.databases:
+    yield from _store_custom_records(document.custom_records, CLUSTER_SCOPE, "customRecords")
+    for index, database in enumerate(document.databases):
         policies = {policy.name: policy.id for policy in database.policies}
         if len(policies) < len(database.policies):
             raise _invalid_error(f"database {database.name!r} has two policies with the same name")
@@ -499,6 +523,7 @@ def _to_records(document: ClusterDocument) -> Iterator[KeyValue]:
         yield from _store(
             _convert(database, Database, default_policy_id=policies.get(database.default_policy or "", 0))
         )
+        yield from _store_custom_records(database.custom_records, database.id, f"databases[{index}].customRecords")
         for place, query in enumerate(database.queries):
             yield from _store(_convert(query, ContinuousQuery, database_id=database.id, place=place))
         for policy in database.policies:
@@ -525,6 +550,18 @@ def _to_records(document: ClusterDocument) -> Iterator[KeyValue]:
             if grant.database not in database_ids:
                 raise _invalid_error(f"user {user.name!r} has a privilege on {grant.database!r}, which does not exist")
             yield from _store(_convert(grant, Grant, database_id=database_ids[grant.database], user_id=user.id))
+
+
+def _store_custom_records(records: Iterable[DocumentCustomRecord], database_id: int, path: str) -> Iterator[KeyValue]:
+    """Raises `InvalidInput` for a name or a value that no command would store."""
+    for index, record in enumerate(records):
+        try:
+            check_record_name(record.name)
+            check_record_text(record.text)
+        except EtcdMetaError as error:
+            message = f"{path}[{index}]: {error.message}"
+            raise InvalidInput(message, value=error.value, rule=error.rule, remedy=error.remedy) from None
+        yield from _store(_convert(record, CustomRecord, database_id=database_id, version=1))
 
 
 def _shard_from_document(shard: DocumentShard) -> Shard:

@@ -31,7 +31,8 @@ class ImportItem(Item, kind="ImportList", plural="imports"):
     - ``oddities``: problems in the source.
     - ``idMap``: old and new ids, if new ones were assigned.
 
-    The fields from ``names`` (of databases) on, and ``sourceKind``, are null for earlier imports (``--list``).
+    The fields from ``names`` (of databases) to ``idMap``, and ``sourceKind``, are null for earlier imports
+    (``--list``).
     """
 
     id: Id | None
@@ -57,6 +58,7 @@ class ImportItem(Item, kind="ImportList", plural="imports"):
     notices: list[str] | None = None
     oddities: list[OddityItem] | None = None
     id_map: list[IdRunItem] | None = None
+    custom_records: int = 0
 
 
 class OddityItem(Item):

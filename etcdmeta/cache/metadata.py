@@ -11,9 +11,10 @@ from dataclasses import dataclass, field, replace
 
 from etcdmeta.cache.builder import SnapshotLoader, TablesBuilder
 from etcdmeta.errors import DatabaseNotFound, InvalidInput, RecordUnreadable
+from etcdmeta.model.custom_records import CLUSTER_SCOPE, CustomRecord, CustomUsage
 from etcdmeta.model.entities import Record
 from etcdmeta.model.names import check_name
-from etcdmeta.model.persistentmap import PersistentMap
+from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.codec import (
@@ -111,9 +112,22 @@ def iterate_groups(snapshot: Snapshot) -> Iterator[pb.ShardGroup]:
             yield from group_messages(snapshot, database.id, policy.id)
 
 
+def list_custom_records(snapshot: Snapshot) -> list[CustomRecord]:
+    """Returns those of the cluster, then those of each database, but none that an unfinished import still hides."""
+    scopes = [CLUSTER_SCOPE, *(database.id for database in snapshot.databases())]
+    return [record for scope in scopes for record in custom_records_of(snapshot, scope)]
+
+
+def custom_records_of(snapshot: Snapshot, database_id: int) -> list[CustomRecord]:
+    """Like `Snapshot.records`, but by id: in a source, the name of a database can be empty or lack its key."""
+    rows = sorted(snapshot.tables.custom.get(database_id, EMPTY_MAP).items())
+    return [snapshot.decoder.record(CustomRecord, row, (database_id, name)) for name, row in rows]
+
+
 def select_databases(metadata: ClusterMetadata, names: Mapping[str, str]) -> ClusterMetadata:
     """Removes all databases but these, and renames them. ``names`` maps old names to new ones.
 
+    The databases keep their custom records. Those of the cluster are removed.
     Raises `DatabaseNotFound`, `InvalidInput` and `InvalidName`.
     """
     snapshot = metadata.snapshot
@@ -140,4 +154,7 @@ def select_databases(metadata: ClusterMetadata, names: Mapping[str, str]) -> Clu
     tables = snapshot.tables.copy()
     tables.databases = PersistentMap.from_dict(databases)
     tables.database_names = PersistentMap.from_dict(refs)
+    tables.custom = PersistentMap.from_dict({i: rows for i, rows in tables.custom.items() if i in databases})
+    values = [row[0] for rows in tables.custom.values() for row in rows.values()]
+    tables.custom_usage = CustomUsage(records=len(values), bytes=sum(map(len, values)))
     return replace(metadata, snapshot=snapshot.with_tables(tables, snapshot.revision))

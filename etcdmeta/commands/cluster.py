@@ -73,7 +73,8 @@ def _all_tables(snapshot: Snapshot) -> tuple[Sized, ...]:
     t = snapshot.tables
     names = (t.database_names, t.user_names, t.host_names, t.identity_names)
     plans = (t.plans, t.plan_moves, t.imports)
-    return (*names, *plans, t.nodes, t.users, t.databases, t.groups, t.liveness, t.progress, t.others, t.unreadable)
+    contents = (t.databases, t.groups, t.custom)
+    return (*names, *plans, *contents, t.nodes, t.users, t.liveness, t.progress, t.others, t.unreadable)
 
 
 class AcceptRestore(Command):

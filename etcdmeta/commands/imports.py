@@ -3,14 +3,16 @@
 `BeginImport` stores an `Import` record. `LoadImport` writes everything below the databases, such as policies and shard
 groups. These records stay invisible, because caches ignore records below a database that does not exist (invariant I2,
 schemas/README.md). `PublishImport` writes nodes, users and databases, and with them everything becomes visible.
-`AbortImport` removes it all again. `etcdmeta.store.importer` runs the commands.
+`AbortImport` removes it all again. `etcdmeta.store.importer` runs the commands. For custom records, see
+`etcdmeta.commands.imported_records`.
 
 Agents only accept `AbortImport`, so the others need not check the records that they are given.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
 from typing import ClassVar, Final
 
 from pydantic import Field
@@ -25,9 +27,12 @@ from etcdmeta.commands.base import (
     unchanged,
 )
 from etcdmeta.commands.cluster import init_cluster
+from etcdmeta.commands.imported_records import find_published_records
 from etcdmeta.commands.node import finish_node_removal, owned_shards, set_node_state
 from etcdmeta.errors import ImportConflict
+from etcdmeta.model.custom_records import CLUSTER_SCOPE, CustomRecord
 from etcdmeta.model.entities import Import, ImportState
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.records import keys
@@ -38,6 +43,9 @@ MAX_ENDED_IMPORTS: Final = 50
 """Imports that have ended and are kept for display. `BeginImport` deletes older ones with their id maps."""
 
 MAX_IMPORTS_DELETED_AT_ONCE: Final = 10
+
+MAX_STEP_RECORDS: Final = 96
+"""A transaction may have 100 operations (I5). The others are for the import's own record."""
 
 PRESERVED_ID_KINDS: Final = ("node", "group", "shard")
 """The kinds whose ids also name things outside etcd, such as directories. An empty cluster keeps the ids of the
@@ -56,6 +64,7 @@ class BeginImport(Command):
     - ``counters``: for each kind in ``record.raised``, the mod revision of the id counter when it was read; 0 if it did
       not exist.
     - ``cluster_id``, ``epoch``: candidates in case there is no cluster, see `InitCluster`.
+    - ``record_names``: see `find_same_import`.
 
     Compares: ``create(import/I)=0``, that no import changed, and ``mod(ids/<kind>)`` of raised counters.
     Writes: ``import/I``, ``ids/<kind>``; if there is no cluster ``cluster``; deletes the oldest ended imports if there
@@ -72,6 +81,7 @@ class BeginImport(Command):
     counters: Mapping[str, int] = Field(default_factory=dict)
     cluster_id: int = 0
     epoch: int = 0
+    record_names: tuple[str, ...] = ()
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
@@ -79,7 +89,7 @@ class BeginImport(Command):
         check_reason(record.source)
         check_reason(record.author)
         require_readable_range(snapshot, *keys.IMPORTS_RANGE, "cannot check whether another import is active")
-        same = find_same_import(snapshot, record.digest)
+        same = find_same_import(snapshot, record.digest, self.record_names)
         if same is not None:
             return unchanged(f"import {same.id} is already {same.state}", {"import_id": same.id})
         builder = TransactionBuilder()
@@ -94,9 +104,10 @@ class BeginImport(Command):
         return builder.build(f"began import {record.id} of {record.source}", {"import_id": record.id})
 
 
-def find_same_import(snapshot: Snapshot, digest: bytes) -> Import | None:
+def find_same_import(snapshot: Snapshot, digest: bytes, record_names: Sequence[str] = ()) -> Import | None:
     """Finds the active import with this digest, or a finished one from which everything still exists.
 
+    ``record_names``: those of the custom records that the source has for the cluster.
     Raises `ImportConflict` if another import is active, or if this one is being aborted.
     """
     active = snapshot.active_import()
@@ -107,7 +118,10 @@ def find_same_import(snapshot: Snapshot, digest: bytes) -> Import | None:
     for record in reversed(snapshot.imports()):
         if record.digest == digest and record.state == ImportState.DONE:
             published = record.databases + record.users + len(record.new_nodes)
-            return record if published and count_published(snapshot, record) == published else None
+            if not published and not record_names:
+                return None
+            has_records = all(snapshot.find_record(name) is not None for name in record_names)
+            return record if has_records and count_published(snapshot, record) == published else None
     return None
 
 
@@ -116,7 +130,7 @@ def active_import_error(record: Import) -> ImportConflict:
         f"import {record.id} of {record.source} is {record.state}",
         value=record.id,
         rule="only one import can be active at a time",
-        remedy="run the command that began it again to finish it, or abort it: `etcdmeta import --abort`",
+        remedy="run the command that began it again, with the same release, or abort it: `etcdmeta import --abort`",
     )
 
 
@@ -145,7 +159,7 @@ class LoadImport(Command):
     NAME: ClassVar[str] = "load import"
 
     import_id: int
-    records: tuple[EncodedRecord, ...]
+    records: tuple[EncodedRecord, ...] = Field(repr=False)
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         record = context.snapshot.import_by_id(self.import_id)
@@ -166,6 +180,9 @@ class PublishImport(Command):
     nothing changes. The first such command is refused if records from `LoadImport` are missing. With the last one, the
     import is done. Each node of the source must have a node in the cluster that was not removed.
 
+    The custom records of the cluster are published in the same way. ``cluster_records``: how many of them this step
+    and the earlier ones write together; 0 if this one has none.
+
     Compares: ``mod(import/I)``, ``create=0`` of each record, and that no node changed.
     Writes: the records, ``import/I``.
     Result: ``import_id``, ``state``.
@@ -177,8 +194,9 @@ class PublishImport(Command):
     SECRET_FIELDS: ClassVar[frozenset[str]] = frozenset({"secrets"})
 
     import_id: int
-    records: tuple[EncodedRecord, ...] = ()
+    records: tuple[EncodedRecord, ...] = Field(default=(), repr=False)
     secrets: tuple[EncodedRecord, ...] = Field(default=(), repr=False)
+    cluster_records: int = 0
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
@@ -190,7 +208,7 @@ class PublishImport(Command):
             raise _wrong_state(record, "publish")
         if record.state == ImportState.LOADING:
             _check_all_loaded(snapshot, record)
-        elif any(_is_published(snapshot, key) for key, _ in self.records):
+        elif self._was_committed(snapshot, record):
             return unchanged(f"these records of import {record.id} already exist", result)
         _check_mapped_nodes(snapshot, record)
         builder = TransactionBuilder().require_unchanged_range(*keys.NODES_RANGE, snapshot.revision)
@@ -202,16 +220,35 @@ class PublishImport(Command):
         for key, value in self.secrets:
             builder.put(key, value)
         total = record.databases + record.users + len(record.new_nodes)
-        state = ImportState.DONE if published == total else ImportState.PUBLISHING
-        builder.update(keys.import_(record.id), record, state=state, changed_at=context.now, shown=True)
+        cluster_records = self.cluster_records or record.published_cluster_records
+        is_done = published == total and cluster_records == record.cluster_records
+        state = ImportState.DONE if is_done else ImportState.PUBLISHING
+        builder.update(
+            keys.import_(record.id),
+            record,
+            state=state,
+            changed_at=context.now,
+            shown=True,
+            published_cluster_records=cluster_records,
+        )
         if state == ImportState.DONE:
             summary = (
                 f"imported {record.source}: {record.databases} databases, {record.users} users, "
                 f"{record.groups} shard groups"
             )
+            if record.custom_records:
+                summary += f", {pluralize(record.custom_records, 'custom record')}"
+        elif not published:
+            summary = f"import {record.id}: published {cluster_records} of {record.cluster_records} custom records"
         else:
             summary = f"import {record.id}: published {published} of {total} databases, users and nodes"
         return builder.build(summary, result | {"state": str(state)})
+
+    def _was_committed(self, snapshot: Snapshot, record: Import) -> bool:
+        if self.cluster_records:
+            # The keys do not tell, because a program may have created or deleted records with these names.
+            return self.cluster_records <= record.published_cluster_records
+        return any(_is_published(snapshot, key) for key, _ in self.records)
 
 
 def _check_all_loaded(snapshot: Snapshot, record: Import) -> None:
@@ -235,10 +272,15 @@ def _check_name_free(snapshot: Snapshot, key: bytes) -> None:
         RecordKind.USER_NAME: tables.user_names,
         RecordKind.DATABASE_NAME: tables.database_names,
     }
-    if kind in taken and str(ids[0]) in taken[kind]:
+    name = str(ids[-1])
+    if kind is RecordKind.CUSTOM:
+        is_taken = snapshot.find_record(name) is not None
+    else:
+        is_taken = kind in taken and name in taken[kind]
+    if is_taken:
         raise ImportConflict(
-            f"{kind.removesuffix(' name')} {ids[0]!r} was created by another client in the meantime",
-            value=ids[0],
+            f"{kind.removesuffix(' name')} {name!r} was created by another client in the meantime",
+            value=name,
             rule="an import does not replace anything that exists",
             remedy="drop or rename it and run the same command again, or `etcdmeta import --abort`",
         )
@@ -275,6 +317,7 @@ def count_loaded(snapshot: Snapshot, record: Import) -> int:
     """Returns the number of records that `LoadImport` has written, without the id map."""
     count = 0
     for database_id in range(record.first_database, record.first_database + record.databases):
+        count += len(snapshot.tables.custom.get(database_id, ()))
         table = snapshot.tables.databases.get(database_id)
         if table is None:
             continue
@@ -323,8 +366,8 @@ class AbortImport(Command):
 
     Nodes are removed in two steps, as `etcdmeta.commands.node` explains.
 
-    Compares: ``mod(import/I)``; ``mod`` of names and nodes.
-    Writes: deletes ``db/D/``, users, their names and secrets; writes ``node/N``, ``import/I``.
+    Compares: ``mod(import/I)``; ``mod`` of names and nodes; ``create`` of the cluster's custom records.
+    Writes: deletes those records, ``db/D/``, users, their names and secrets; writes ``node/N``, ``import/I``.
     Result: ``import_id``, ``state``. ``more`` is set until everything is removed.
     Errors: `ImportNotFound`, `ImportConflict`, and those of `FinishNodeRemoval`.
     """
@@ -349,12 +392,15 @@ class AbortImport(Command):
                 rule="imported metadata is like any other once the import is done",
                 remedy="drop its databases and users one by one",
             )
+        if published := list(islice(find_published_records(snapshot, record), MAX_STEP_RECORDS)):
+            return _remove_cluster_records(record, published, context.now)
         tables = snapshot.tables
         databases = range(record.first_database, record.first_database + record.databases)
         users = range(record.first_user, record.first_user + record.users)
         nodes = [node for node_id in record.new_nodes if (node := snapshot.find_node(node_id)) is not None]
+        written = [i for i in databases if i in tables.databases or i in tables.custom]
         visible: list[tuple[_Remove, int]] = [
-            *((_remove_database, database_id) for database_id in databases if database_id in tables.databases),
+            *((_remove_database, database_id) for database_id in written),
             *((_remove_user, user_id) for user_id in users if user_id in tables.users),
         ]
         # Each list is only worked on when the ones before are empty. Then nodes own no shards of this import any more.
@@ -380,6 +426,23 @@ class AbortImport(Command):
             more=not is_complete,
             notices=notices,
         )
+
+
+def _remove_cluster_records(record: Import, published: Sequence[CustomRecord], now: int) -> PreparedTransaction:
+    """A step of an abort that only removes custom records of the cluster."""
+    builder = TransactionBuilder()
+    for custom in published:
+        key = keys.custom(CLUSTER_SCOPE, custom.name)
+        builder.require_create_revision(key, custom.create_revision).delete(key)
+    state = ImportState.ABORTING
+    builder.update(keys.import_(record.id), record, state=state, changed_at=now)
+    is_first_step = record.state != state
+    return builder.build(
+        f"import {record.id} of {record.source} is {state}",
+        {"import_id": record.id, "state": str(state)},
+        more=True,
+        notices=["removed custom records of the cluster, which were already visible"] if is_first_step else (),
+    )
 
 
 _LEAVING_STATES: Final = frozenset({NodeState.REMOVING, NodeState.REMOVED})

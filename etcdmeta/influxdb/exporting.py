@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
-from etcdmeta.cache.metadata import ClusterMetadata
+from etcdmeta.cache.metadata import ClusterMetadata, custom_records_of
 from etcdmeta.errors import Refused
 from etcdmeta.influxdb.pb.meta_pb2 import (
     ContinuousQueryInfo,
@@ -93,6 +93,8 @@ class _Exporter:
         nodes = snapshot.nodes()
         for node in nodes:
             self._note_losses(node)
+        for record in snapshot.records():
+            self._lose("custom record", record.name)
         infos = [self._node(node) for node in nodes] if self.dialect is not Dialect.V1 else []
         return Data(
             Term=1,
@@ -131,6 +133,8 @@ class _Exporter:
         return NodeInfo(ID=node.id, Host=host)
 
     def _database(self, view: DatabaseView) -> DatabaseInfo:
+        for record in custom_records_of(view.snapshot, view.id):
+            self._lose("custom record", f"{view.name}, {record.name}")
         default = view.default_policy
         return DatabaseInfo(
             Name=text_to_bytes(view.name),

@@ -3,8 +3,9 @@
 1. `BeginImport` writes the import's own record. It holds the ids that the import will use, and prevents other imports.
 2. `LoadImport` writes everything below the databases, up to 96 records at a time. These records are not visible yet,
    because their databases do not exist.
-3. `PublishImport` writes nodes, users and databases, up to 96 records at a time. With at most 48 databases or 32 users,
-   everything becomes visible in one generation. With more, each step leaves valid metadata.
+3. `PublishImport` writes the cluster's custom records, nodes, users and databases, up to 96 records at a time. With at
+   most 48 databases or 32 users, everything becomes visible in one generation. With more, each step leaves valid
+   metadata.
 
 Every step compares the import's record, so a late one changes nothing. The same source and the same import record give
 the same steps. So an interrupted import is continued by the same call, from any machine: it repeats them all.
@@ -20,9 +21,11 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
-from etcdmeta.cache.metadata import ClusterMetadata, iterate_groups
+from etcdmeta.cache.metadata import ClusterMetadata, custom_records_of, iterate_groups, list_custom_records
 from etcdmeta.commands.base import MAX_REASON_BYTES
+from etcdmeta.commands.imported_records import encode_imported_record, find_limit_conflicts
 from etcdmeta.commands.imports import (
+    MAX_STEP_RECORDS,
     PRESERVED_ID_KINDS,
     AbortImport,
     BeginImport,
@@ -33,6 +36,7 @@ from etcdmeta.commands.imports import (
 )
 from etcdmeta.consensus.base import DelegatingStrategy
 from etcdmeta.errors import ImportConflict, InvalidInput
+from etcdmeta.model.custom_records import CLUSTER_SCOPE
 from etcdmeta.model.entities import Import, ImportState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
@@ -64,6 +68,13 @@ class ImportRequest:
     """Digests under which earlier versions stored the same import."""
     earlier_order: tuple[str, ...] = ()
     """Names of all databases in the order in which those versions gave them ids, if it is not that of the source."""
+
+    def stored_digests(self) -> tuple[bytes, ...]:
+        """The digest that the import's record gets, followed by the others under which it is continued."""
+        if list_custom_records(self.metadata.snapshot):
+            # Releases up to 0.4.0 leave these records out. They must not finish this import, nor this release theirs.
+            return (hashlib.sha256(self.digest + b"with custom records").digest(),)
+        return (self.digest, *self.earlier_digests)
 
 
 def compute_digests(
@@ -118,7 +129,7 @@ class ImportPreview:
         raise ImportConflict(
             f"the import conflicts with existing metadata: {shown}",
             value=self.conflicts,
-            rule="an import never changes existing databases, users or nodes",
+            rule="an import never changes existing databases, users, nodes or custom records, and keeps the limits",
             remedy="import single databases under new names with `--db NAME --as NEW`, or drop what exists",
         )
 
@@ -146,8 +157,11 @@ def run_import(
         preview.check_no_conflicts()
         import_id = store.execute(begin, timeout=timeout).result["import_id"]
         record = store.snapshot().import_by_id(int(import_id))  # perhaps another process has begun the same import
+    else:
+        ImportPreview(record, True, 0, _find_record_conflicts(snapshot, request, record)).check_no_conflicts()
     if record.state != ImportState.DONE:
-        steps = make_steps(request.metadata, record, () if record.digest == request.digest else request.earlier_order)
+        is_earlier = record.digest != request.stored_digests()[0]
+        steps = make_steps(request.metadata, record, request.earlier_order if is_earlier else ())
         done, total = 0, sum(len(step.records) for step in steps)
         for step in steps:
             store.execute(step, timeout=timeout)
@@ -164,9 +178,8 @@ def preview_import(store: MetaStore, request: ImportRequest, *, timeout: float |
     snapshot = _read_target(store, timeout)
     record = _find_begun(snapshot, request)
     if record is not None:
-        return ImportPreview(
-            record, True, 0 if record.state == ImportState.DONE else len(make_steps(request.metadata, record))
-        )
+        steps = 0 if record.state == ImportState.DONE else len(make_steps(request.metadata, record))
+        return ImportPreview(record, True, steps, _find_record_conflicts(snapshot, request, record))
     return _prepare_import(store, snapshot, request, timeout, reserve_ids=False)[0]
 
 
@@ -189,9 +202,14 @@ def abort_import(store: MetaStore, reason: str = "") -> tuple[Import, tuple[str,
 
 def _find_begun(snapshot: Snapshot, request: ImportRequest) -> Import | None:
     """Like `find_same_import`, whichever version began the import."""
-    digests = {request.digest, *request.earlier_digests}
+    digests = request.stored_digests()
     stored = [record.digest for record in snapshot.imports() if record.digest in digests]
-    return find_same_import(snapshot, stored[-1] if stored else request.digest)
+    return find_same_import(snapshot, stored[-1] if stored else digests[0], _list_record_names(request))
+
+
+def _list_record_names(request: ImportRequest) -> tuple[str, ...]:
+    """The names of the custom records that the source has for the cluster."""
+    return tuple(custom.name for custom in request.metadata.snapshot.records())
 
 
 def _read_target(store: MetaStore, timeout: float | None) -> Snapshot:
@@ -251,11 +269,12 @@ def _prepare_import(
     first = {kind: reserved[kind][0] if needed[kind] else 0 for kind in needed}
     new_ids = new_nodes if "node" in kept else reserved.get("node", [])
     nodes |= dict(zip(new_nodes, new_ids, strict=True))
+    record_names = _list_record_names(request)
     record = Import(
         id=first["import"],
         state=ImportState.LOADING,
         source=_to_printable_line(request.source),
-        digest=request.digest,
+        digest=request.stored_digests()[0],
         author=store.actor,
         first_database=first["database"],
         databases=needed["database"],
@@ -269,6 +288,8 @@ def _prepare_import(
         nodes=nodes,
         new_nodes=tuple(new_ids),
         raised=raised,
+        custom_records=len(list_custom_records(source)),
+        cluster_records=len(record_names),
     )
     record = record.model_copy(update={"records": sum(1 for _ in _ImportedRecords(request.metadata, record).loaded())})
     begin = BeginImport(
@@ -276,6 +297,7 @@ def _prepare_import(
         counters={kind: counters[kind][1] for kind in raised},
         cluster_id=(source.cluster.cluster_id if source.cluster else 0) or secrets.randbits(63) + 1,
         epoch=secrets.randbits(63) + 1,
+        record_names=record_names,
     )
     steps = 0 if reserve_ids else 1 + len(make_steps(request.metadata, record))
     return ImportPreview(record, False, steps, conflicts, notices), begin
@@ -324,13 +346,23 @@ def _find_conflicts(snapshot: Snapshot, request: ImportRequest) -> tuple[str, ..
     users = [user.name for user in source.users() if user.name in tables.user_names]
     conflicts += [f"database {name!r} already exists" for name in databases]
     conflicts += [f"user {name!r} already exists" for name in users]
-    return tuple(conflicts)
+    return (*conflicts, *_find_record_conflicts(snapshot, request, begun=None))
+
+
+def _find_record_conflicts(snapshot: Snapshot, request: ImportRequest, begun: Import | None) -> tuple[str, ...]:
+    """Returns why the custom records that are still to be written cannot be imported."""
+    if begun is not None and begun.state == ImportState.DONE:
+        return ()
+    published = begun.published_cluster_records if begun else 0
+    taken = [name for name in _list_record_names(request)[published:] if snapshot.find_record(name) is not None]
+    return (
+        *find_limit_conflicts(snapshot, list_custom_records(request.metadata.snapshot), begun),
+        *(f"custom record {name!r} already exists" for name in taken),
+    )
 
 
 # --- The records that an import writes
 
-MAX_STEP_RECORDS: Final = 96
-"""A transaction may have 100 operations (I5). The others are for the import's own record."""
 MAX_STEP_BYTES: Final = 700_000
 MAX_RUNS_PER_RECORD: Final = 5_000
 """In a stored id map. Such a record has about 60 KB."""
@@ -348,10 +380,16 @@ def make_steps(
         LoadImport(import_id=record.id, records=tuple(page))
         for page in _fill_pages([pair] for pair in chain(records.id_maps(), records.loaded()))
     ]
+    cluster_records = 0
     for page in [*_fill_pages(records.published())] or [[]]:  # at least one, because the last step ends the import
         secret_records = tuple(pair for pair in page if pair[0].startswith(b"secret/"))
         others = tuple(pair for pair in page if pair not in secret_records)
-        steps.append(PublishImport(import_id=record.id, records=others, secrets=secret_records))
+        in_page = sum(keys.parse_key(key)[0] is keys.RecordKind.CUSTOM for key, _ in others)
+        cluster_records += in_page
+        reached = cluster_records if in_page else 0
+        steps.append(
+            PublishImport(import_id=record.id, records=others, secrets=secret_records, cluster_records=reached)
+        )
     return steps
 
 
@@ -420,6 +458,8 @@ class _ImportedRecords:
                     self._change_ids(group)
                     key = keys.group(new["database_id"], policy_id, group.start, group.id)
                     yield key, group.SerializeToString()
+            for custom in custom_records_of(self._source, database.id):
+                yield encode_imported_record(custom, new["database_id"], self._record)
 
     def _change_ids(self, group: pb.ShardGroup) -> None:
         group.id = self._groups.get(group.id, group.id)
@@ -435,10 +475,13 @@ class _ImportedRecords:
                 loss.node_id = self._nodes.get(loss.node_id, 0)
 
     def published(self) -> Iterator[Sequence[EncodedRecord]]:
-        """Yields the records of one node, user or database at a time.
+        """Yields the records of one custom record of the cluster, node, user or database at a time.
 
-        The nodes that own shards and the users with privileges come before the databases.
+        The nodes that own shards and the users with privileges come before the databases. So do the custom
+        records, which a program may need as soon as it sees a database.
         """
+        for custom in self._source.records():
+            yield [encode_imported_record(custom, CLUSTER_SCOPE, self._record)]
         for node in self._source.nodes(include_removed=True):
             if (node_id := self._nodes[node.id]) in self._record.new_nodes:
                 # The node has no agent and no gate in this cluster yet.

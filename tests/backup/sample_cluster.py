@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from etcdmeta.cache.metadata import list_custom_records
+from etcdmeta.commands.custom_record import SetRecord
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -13,13 +15,16 @@ NOW = 1_795_392_000 * 10**9
 """2026-11-23T00:00:00Z"""
 DAY = 86_400 * 10**9
 UNUSUAL_NAMES = ("with space", "тест", 'quo"te', "tab-less=%2F", "😀")
+EXACT_JSON = '{"z": 18446744073709551617,\n "a": [1.10, 1E2, -0, 0.12345678901234567890123, null, "é\\u00e9\x9b"]}'
+"""A program that parses this and writes it again changes it."""
 
 
 def fill_cluster(store: MetaStore, *, groups: int = 3) -> None:
     """Adds records of every kind by commands.
 
     There are nodes with labels, one draining and one removed; databases with unusual names; owners of each status;
-    users with passwords and grants; and queries and subscriptions that were not created in alphabetical order.
+    users with passwords and grants; custom records; and queries and subscriptions that were not created in alphabetical
+    order.
     """
     for number in range(1, 5):
         store.add_node(f"h{number}:8088", labels={"zone": "ab"[number % 2], "пояс": "é"})
@@ -48,6 +53,9 @@ def fill_cluster(store: MetaStore, *, groups: int = 3) -> None:
     store.grant("ann", "metrics", "read")
     store.grant("ann", "тест", "all")
     store.grant('O\'Hara "q"', "metrics", "write")
+    store.execute(SetRecord(name="limits/ü", text=EXACT_JSON))
+    store.set_record("types", {"load": "float"}, database="metrics")
+    store.set_record("types", None, database="тест")
     store.drain_node(3)
 
 
@@ -74,6 +82,7 @@ def visible_lists(snapshot: Snapshot) -> object:
     return (
         [(n.id, n.host, str(n.state), dict(n.labels)) for n in snapshot.nodes(include_removed=True)],
         [(u.id, u.name, u.admin, snapshot.privileges(u)) for u in snapshot.users()],
+        [(r.database_id, r.name, r.text) for r in list_custom_records(snapshot)],
         [
             (
                 d.id,

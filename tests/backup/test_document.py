@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 from etcdmeta.backup import document as cluster_document
 from etcdmeta.backup.create import read_metadata
 from etcdmeta.backup.document import is_document, read_document, write_document
-from etcdmeta.cache.metadata import ClusterMetadata, load_metadata
+from etcdmeta.cache.metadata import ClusterMetadata, load_metadata, select_databases
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.custom_records import CustomRecord
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import (
     ClusterRecord,
@@ -69,6 +70,17 @@ def test_a_document_is_complete_and_reproducible(store: MetaStore, content: byte
     assert is_document(content[:100])
     assert is_document(json.dumps(json.loads(content), indent=4, sort_keys=True).encode()[:100])
     assert not is_document(b"{}")
+
+
+def test_only_what_has_custom_records_has_their_key(store: MetaStore, content: bytes) -> None:
+    assert content.count(b'"customRecords"') == 3
+    assert b"customRecords" not in write_document(select_databases(read_metadata(store), {"😀": "😀"}))
+
+
+def test_brackets_in_custom_records_are_not_taken_for_empty_lists(content: bytes) -> None:
+    records = [{"name": name, "text": json.dumps("[" * 60_000)} for name in "abc"]
+    metadata, _ = read_document(json.dumps(json.loads(content) | {"customRecords": records}).encode())
+    assert len(metadata.snapshot.records()) == 3
 
 
 def test_only_a_damaged_owner_has_the_keys_of_damage(content: bytes) -> None:
@@ -225,6 +237,7 @@ def test_any_metadata_is_written_and_read_again(metadata: ClusterMetadata) -> No
         (ShardGroup, cluster_document.DocumentGroup, set()),
         (Shard, cluster_document.DocumentShard, set()),
         (ShardOwner, cluster_document.DocumentOwner, {"retries", "faulty_source", "healing_problem"}),
+        (CustomRecord, cluster_document.DocumentCustomRecord, {"version"}),
         (User, cluster_document.DocumentUser, set()),
         (Grant, cluster_document.DocumentGrant, set()),
         (
@@ -321,6 +334,12 @@ GROUP_PATH = "databases[0].policies[0].groups[0]"
         (f"{GROUP}.shards", {}, f"{GROUP_PATH}.shards: "),
         (f"{GROUP}.shards.0.id", "2", "the shard 2 is not unique"),
         (f"{GROUP}.shards.0.owners.0.nodeId", "99", "shard 1 has the owner 99, but there is no such node"),
+        ("customRecords.0.text", {"a": 1}, "customRecords[0].text: Value error, write the JSON inside a string"),
+        ("customRecords.0.text", ..., "customRecords[0].text: Field required"),
+        ("customRecords.0.name", "", "customRecords[0]: "),
+        ("customRecords", [{"name": "a", "text": "1"}] * 2, "the custom record 'a' is not unique"),
+        ("databases.0.customRecords.0.text", "{a: 1}", "databases[0].customRecords[0]: the value is not JSON"),
+        pytest.param("customRecords.0.text", " " * 70_000, "customRecords[0]: the value has 70,000 bytes", id="large"),
         ("users.0.hash", None, "users[0].hash: "),
         ("users.1.grants.0.database", "nope", "a privilege on 'nope', which does not exist"),
         ("users.1.admin", "perhaps", "users[1].admin: "),

@@ -17,6 +17,7 @@ from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.commands.shard import FailOwner
 from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
+from etcdmeta.model.custom_records import CLUSTER_SCOPE, CustomRecord
 from etcdmeta.model.entities import ClockReport, DiskUsage, Liveness, NodeLoad, OtherEtcdReport, StorageProblem
 from etcdmeta.placement import plan_decommission
 from etcdmeta.records import codec, keys
@@ -25,6 +26,7 @@ from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.store.importer import ImportRequest, run_import
 from etcdmeta.store.ledger import encode_generation
 from tests.backup.sample_cluster import DAY, NOW, fill_cluster
+from tests.importing.sample_sources import make_metadata, make_request
 from tests.influxdb.fixture_files import FIXTURES
 from tests.store.worlds import new_deadline
 
@@ -40,6 +42,8 @@ def fill_newest_cluster(store):
     source = read_source(str(FIXTURES / "v0.9.6" / "small.bin"), None, now=NOW, timeout=1)
     source.select_databases({source.metadata.snapshot.databases()[0].name: "imported"})
     run_import(store, ImportRequest(source.name, source.digest, source.metadata, {}))
+    custom = CustomRecord(database_id=CLUSTER_SCOPE, name="imported", text="1", version=1)
+    run_import(store, make_request(make_metadata(databases=0, users=0, nodes=(), more=(custom,))))
     _damage_shards(store)
     store.query(f"DROP SHARD {store.create_shard_group('sharded', 'autogen', NOW).shards[0].id}")
     store.propose(plan_decommission(store.snapshot(), [3]))

@@ -24,6 +24,9 @@ import etcdmeta
 from etcdmeta import MetaStore, new_operation_id
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.backup.file import EPHEMERAL_PREFIXES
+from etcdmeta.backup.sources import read_source
+from etcdmeta.cache.metadata import list_custom_records
+from etcdmeta.commands.custom_record import SetRecord
 from etcdmeta.commands.group_maintenance import ExpireShardGroups
 from etcdmeta.commands.subscription import CreateSubscription
 from etcdmeta.consensus.etcd import EtcdStrategy
@@ -34,7 +37,7 @@ from etcdmeta.influxdb import decode
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.records import keys
 from etcdmeta.rpc.commands import COMMANDS, command_to_wire
-from tests.backup.sample_cluster import DAY, NOW, read_records
+from tests.backup.sample_cluster import DAY, EXACT_JSON, NOW, read_records
 from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
@@ -333,6 +336,7 @@ def test_its_export_of_the_newest_cluster_opens_today(old, new, newest):
     then, _ = old.run("export - -o table", "export old.json")
     (now,) = new.run("export - -o table")
     assert_same_values(then.json, now.json, ignore=VOLATILE)
+    assert ("customRecords" in then.out, "customRecords" in now.out) == (False, True)
     assert_same_import(new, "old.json", then)
 
 
@@ -368,6 +372,52 @@ def test_either_continues_a_restore_that_the_other_has_begun(old, new, newest, w
         continuing.run(line)
     assert find_lost(expected, lasting_records(new, "-up")) == []
     assert find_lost(without_file_reports(expected), lasting_records(new, "-down")) == []
+
+
+# --- Custom records. The newest cluster has some, so the tests above cover backups and exports.
+
+
+@only(FIRST, NEWEST)
+def test_it_works_beside_custom_records(old, new):
+    new.run("cluster init")
+    with MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store:
+        store.create_database("d")
+        store.execute(SetRecord(name="listed", text=EXACT_JSON))
+        with (
+            old.agent("db-1") as older,
+            MetaStore.open(f"agent://{older.address}", cluster=new.cluster, timeout=SECONDS) as client,
+        ):
+            store.set_record("watched", 1, database="d")
+            assert list_custom_records(client.read_consistent()) == list_custom_records(store.snapshot())
+            with pytest.raises(etcdmeta.errors.UnknownCommand, match="set record") as caught:
+                client.set_record("refused", 1)
+            assert "newer than the agent" in str(caught.value), caught.value
+
+            databases, *_ = old.run("db list", "db show d", "shard status", "history", "health")
+            assert [item["name"] for item in databases.json["items"]] == ["d"]
+            old.run("db drop d --yes")
+            assert client.read_consistent().tables.custom_usage.records == 1
+        cached = read_source(old.directory / "db-1" / "picture.cache", new.cluster)
+        assert cached.state.snapshot.records() == store.snapshot().records()
+
+
+@only(FIRST, NEWEST)
+def test_no_import_loses_custom_records_because_another_release_finishes_it(old, new):
+    new.run("cluster init")
+    with MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store:
+        store.create_database("d")
+        store.set_record("limit", 1)
+        for number in range(50):  # too many for one transaction
+            store.create_policy("d", f"p{number}", duration="INF", replicas=1)
+    new.run("backup it.backup")
+    for name, beginning, continuing in (("up", old, new), ("down", new, old)):
+        line = f"import it.backup --yes --cluster {new.cluster}-{name}"
+        _, imports = beginning.run("interrupt=25", line, f"import --list --cluster {new.cluster}-{name}", check=False)
+        assert imports.json["items"][0]["state"] == "loading"
+        (refused,) = continuing.run(line, check=False)
+        assert refused.code == 4, refused.err
+        assert "--abort" in refused.out + refused.err
+        beginning.run(line)
 
 
 # --- Operation ids
@@ -485,7 +535,7 @@ def test_it_names_the_weights_in_a_document(release, old, new):
     lines = (f"import {name}.json --yes --cluster {new.cluster}-{name}" for name in ("plain", "weights"))
     plain, weights = old.run(*lines, check=False)
     assert (plain.code, weights.code) == (0, 2 if release == FIRST else 0)
-    assert not re.search(r"weight|shardsPerGroup", plain.err + str(plain.json["items"]), re.IGNORECASE)
+    assert not re.search(r"weight|shardsPerGroup|customRecords", plain.err + str(plain.json["items"]), re.IGNORECASE)
     assert "nodes[0].weight" in weights.out + weights.err
 
 

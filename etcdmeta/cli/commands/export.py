@@ -11,7 +11,7 @@ import typer
 
 from etcdmeta.backup.create import create_output_file, read_metadata
 from etcdmeta.backup.document import write_document
-from etcdmeta.cache.metadata import select_databases
+from etcdmeta.cache.metadata import list_custom_records, select_databases
 from etcdmeta.cli.display.table import RenderOptions, render_table
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, single_command, subcommand
 from etcdmeta.cli.runtime.exit_codes import REFUSED
@@ -59,6 +59,7 @@ _COUNT_NAMES = {
     "policies": ("policy", "policies"),
     "shardGroups": ("shard group",),
     "users": ("user",),
+    "customRecords": ("custom record",),
 }
 
 
@@ -125,7 +126,7 @@ def export(
                 f"InfluxDB {dialect} cannot store everything: {counts}",
                 value=tuple(loss.kind for loss in losses),
                 rule="metadata is only left out with --lossy",
-                remedy="choose another --dialect, or add --lossy",
+                remedy="choose another --dialect or --format json, or add --lossy",
             )
     if not session.dry_run:
         _write_export(session, file, content, overwrite=overwrite)
@@ -136,7 +137,7 @@ def export(
         written=not session.dry_run,
         bytes=len(content),
         sha256=hashlib.sha256(content).hexdigest(),
-        counts=_count_records(metadata.snapshot),
+        counts=_count_records(metadata.snapshot, format_),
         losses=[LossItem(what=loss.kind, count=loss.number, first=loss.first_location) for loss in losses],
     )
     _print_result(session, item, info)
@@ -171,7 +172,7 @@ def _write_export(session: CliSession, file: str, content: bytes, *, overwrite: 
         binary.flush()
 
 
-def _count_records(snapshot: Snapshot) -> dict[str, int]:
+def _count_records(snapshot: Snapshot, format_: ExportFormat) -> dict[str, int]:
     policies = [policy for view in snapshot.databases() for policy in view.policies()]
     return {
         "nodes": len(snapshot.nodes()),
@@ -179,6 +180,7 @@ def _count_records(snapshot: Snapshot) -> dict[str, int]:
         "policies": len(policies),
         "shardGroups": sum(policy.group_count(include_deleted=True) for policy in policies),
         "users": len(snapshot.users()),
+        "customRecords": len(list_custom_records(snapshot)) if format_ == "json" else 0,
     }
 
 
@@ -195,7 +197,8 @@ def _print_losses(session: CliSession, losses: Sequence[Loss]) -> None:
 
 
 def _print_result(session: CliSession, item: ExportItem, info: SnapshotInfo) -> None:
-    counts = ", ".join(pluralize(count, *_COUNT_NAMES[kind]) for kind, count in item.counts.items())
+    shown = {kind: count for kind, count in item.counts.items() if count or kind != "customRecords"}
+    counts = ", ".join(pluralize(count, *_COUNT_NAMES[kind]) for kind, count in shown.items())
     content = f"generation {info.generation}: {counts}; {format_size(item.bytes)}, SHA-256 {item.sha256}"
     message = f"exported {content}" if item.written else f"would export {content}"
     if item.file is None and session.output.is_table:

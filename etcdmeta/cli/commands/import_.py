@@ -26,6 +26,7 @@ from etcdmeta.cli.runtime.app import DRY_RUN, YES, Reason, single_command, subco
 from etcdmeta.cli.runtime.exit_codes import REFUSED
 from etcdmeta.cli.runtime.keep_expired import KeepExpired
 from etcdmeta.cli.runtime.session import CliSession, confirm
+from etcdmeta.commands.imported_records import find_published_records
 from etcdmeta.commands.imports import PRESERVED_ID_KINDS, count_loaded, count_published
 from etcdmeta.errors import ImportConflict, InvalidInput
 from etcdmeta.influxdb.rules import ProblemList, Rule
@@ -171,9 +172,10 @@ def _import(session: CliSession, name: str, options: ImportOptions, *, every_pro
         try:
             record = run_import(store, request, timeout=session.remaining_seconds(), report=progress.update)
         except KeyboardInterrupt:
-            if store.snapshot().active_import() is not None:
+            if (active := store.snapshot().active_import()) is not None:
+                visible = "a part of it is visible" if active.shown else "nothing of it is visible yet"
                 session.note(
-                    "the import is not finished, and nothing of it is visible yet: run the same command again to "
+                    f"the import is not finished, and {visible}: run the same command again to "
                     "finish it, or `etcdmeta import --abort` to remove what it has written"
                 )
             raise
@@ -248,6 +250,8 @@ def _print_result(session: CliSession, record: Import, source: ImportSource) -> 
         f"{pluralize(record.databases, 'database')}, {pluralize(record.users, 'user')}, "
         f"{pluralize(record.groups, 'shard group')}"
     )
+    if record.custom_records:
+        counts += f", {pluralize(record.custom_records, 'custom record')}"
     output.print_message(f"imported {record.source}: {counts} (generation {snapshot.generation})")
     if id_runs:
         cut = f"; first {MAX_ID_RUNS_SHOWN} of {len(id_runs)} lines" if len(id_runs) > MAX_ID_RUNS_SHOWN else ""
@@ -281,6 +285,8 @@ def _abort(session: CliSession, reason: str) -> None:
         loaded, published = count_loaded(snapshot, record), count_published(snapshot, record)
         visible = f"; {published} nodes, users and databases of it are already visible" if published else ""
         consequence = f"this removes import {record.id} of {record.source}: {pluralize(loaded, 'record')}{visible}"
+        if custom := sum(1 for _ in find_published_records(snapshot, record)):
+            consequence += f"; also {pluralize(custom, 'custom record')} of the cluster, already visible"
         if session.dry_run:
             session.output.print_message(consequence)
             session.note("dry run: nothing was written")
@@ -314,6 +320,8 @@ def format_preview(preview: ImportPreview, source: ImportSource) -> str:
         method = f"nothing to do: import {record.id} has already imported all of this"
     elif preview.is_begun:
         method = f"continues import {record.id}"
+    elif record.cluster_records:
+        method = f"in {preview.steps} transactions; the cluster's records can appear first"
     else:
         method = f"in {preview.steps} transactions; nothing is visible before the last ones"
     fields = [
@@ -324,6 +332,9 @@ def format_preview(preview: ImportPreview, source: ImportSource) -> str:
     ]
     if without_owner and 0 not in record.nodes:
         fields.append(("no owner", f"{pluralize(without_owner, 'shard')}; --owner NODE assigns one"))
+    if record.custom_records:
+        total = pluralize(record.custom_records, "custom record")
+        fields.append(("records", f"{total}, {record.cluster_records} of the cluster itself"))
     lines = format_fields(
         [
             *fields,

@@ -436,12 +436,14 @@ class ContinuousQuery(_message.Message):
     def __init__(self, name: _Optional[bytes] = ..., query: _Optional[bytes] = ..., place: _Optional[int] = ...) -> None: ...
 
 class CustomRecord(_message.Message):
-    __slots__ = ("text", "version")
+    __slots__ = ("text", "version", "import_id")
     TEXT_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    IMPORT_ID_FIELD_NUMBER: _ClassVar[int]
     text: bytes
     version: int
-    def __init__(self, text: _Optional[bytes] = ..., version: _Optional[int] = ...) -> None: ...
+    import_id: int
+    def __init__(self, text: _Optional[bytes] = ..., version: _Optional[int] = ..., import_id: _Optional[int] = ...) -> None: ...
 
 class Subscription(_message.Message):
     __slots__ = ("name", "mode", "destinations", "place")
@@ -676,7 +678,7 @@ class Move(_message.Message):
     def __init__(self, shard_id: _Optional[int] = ..., from_node: _Optional[int] = ..., to_node: _Optional[int] = ..., source: _Optional[int] = ..., size: _Optional[int] = ...) -> None: ...
 
 class Import(_message.Message):
-    __slots__ = ("id", "state", "digest", "source", "author", "started_at", "changed_at", "first_database", "databases", "first_policy", "policies", "first_user", "users", "groups", "records", "nodes", "new_nodes", "first_group", "first_shard", "planned_at", "raised", "shown")
+    __slots__ = ("id", "state", "digest", "source", "author", "started_at", "changed_at", "first_database", "databases", "first_policy", "policies", "first_user", "users", "groups", "records", "nodes", "new_nodes", "first_group", "first_shard", "planned_at", "raised", "shown", "custom_records", "cluster_records", "published_cluster_records")
     class NodesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -713,6 +715,9 @@ class Import(_message.Message):
     PLANNED_AT_FIELD_NUMBER: _ClassVar[int]
     RAISED_FIELD_NUMBER: _ClassVar[int]
     SHOWN_FIELD_NUMBER: _ClassVar[int]
+    CUSTOM_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    PUBLISHED_CLUSTER_RECORDS_FIELD_NUMBER: _ClassVar[int]
     id: int
     state: str
     digest: bytes
@@ -735,7 +740,10 @@ class Import(_message.Message):
     planned_at: int
     raised: _containers.ScalarMap[str, int]
     shown: bool
-    def __init__(self, id: _Optional[int] = ..., state: _Optional[str] = ..., digest: _Optional[bytes] = ..., source: _Optional[str] = ..., author: _Optional[str] = ..., started_at: _Optional[int] = ..., changed_at: _Optional[int] = ..., first_database: _Optional[int] = ..., databases: _Optional[int] = ..., first_policy: _Optional[int] = ..., policies: _Optional[int] = ..., first_user: _Optional[int] = ..., users: _Optional[int] = ..., groups: _Optional[int] = ..., records: _Optional[int] = ..., nodes: _Optional[_Mapping[int, int]] = ..., new_nodes: _Optional[_Iterable[int]] = ..., first_group: _Optional[int] = ..., first_shard: _Optional[int] = ..., planned_at: _Optional[int] = ..., raised: _Optional[_Mapping[str, int]] = ..., shown: bool = ...) -> None: ...
+    custom_records: int
+    cluster_records: int
+    published_cluster_records: int
+    def __init__(self, id: _Optional[int] = ..., state: _Optional[str] = ..., digest: _Optional[bytes] = ..., source: _Optional[str] = ..., author: _Optional[str] = ..., started_at: _Optional[int] = ..., changed_at: _Optional[int] = ..., first_database: _Optional[int] = ..., databases: _Optional[int] = ..., first_policy: _Optional[int] = ..., policies: _Optional[int] = ..., first_user: _Optional[int] = ..., users: _Optional[int] = ..., groups: _Optional[int] = ..., records: _Optional[int] = ..., nodes: _Optional[_Mapping[int, int]] = ..., new_nodes: _Optional[_Iterable[int]] = ..., first_group: _Optional[int] = ..., first_shard: _Optional[int] = ..., planned_at: _Optional[int] = ..., raised: _Optional[_Mapping[str, int]] = ..., shown: bool = ..., custom_records: _Optional[int] = ..., cluster_records: _Optional[int] = ..., published_cluster_records: _Optional[int] = ...) -> None: ...
 
 class IdRuns(_message.Message):
     __slots__ = ("runs",)

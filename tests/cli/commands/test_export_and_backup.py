@@ -18,7 +18,7 @@ from etcdmeta.model.epochs import ID_KINDS
 from etcdmeta.records import keys
 from etcdmeta.store import MetaStore
 from etcdmeta.store.metastore import open_strategy
-from tests.backup.sample_cluster import fill_cluster, read_records, read_store_records, visible_lists
+from tests.backup.sample_cluster import EXACT_JSON, fill_cluster, read_records, read_store_records, visible_lists
 from tests.cli.conftest import SCHEMAS, Cli
 from tests.cli.processes import run_until_killed
 from tests.sizes import soak
@@ -60,6 +60,7 @@ def test_export_as_json(cli: Cli, env: dict[str, str], filled_cluster: tuple[str
     groups = [group for policy in policies for group in policy["groups"]]
     assert any(group["deletedAt"] for group in groups), "otherwise this test proves nothing"
     assert item["counts"]["shardGroups"] == len(groups)
+    assert item["counts"]["customRecords"] == 3
     assert f" {len(groups)} shard groups, " in cli("export", str(tmp_path / "again.json"), env=env).out
     names = [view.name for view in snapshot.databases()]
     assert [database.name for database in metadata.snapshot.databases()] == names
@@ -75,7 +76,27 @@ def test_export_as_json(cli: Cli, env: dict[str, str], filled_cluster: tuple[str
     (database,) = chosen.snapshot.databases()
     assert database.name == "тест"
     assert [str(grant.privilege) for grant in database.grants()] == ["all"]
+    assert ([record.text for record in chosen.snapshot.records("тест")], chosen.snapshot.records()) == (["null"], ())
     assert cli("export", str(one), "--db", "nope", "--yes", env=env).code == 3
+
+
+@pytest.mark.parametrize("command", ["export", "backup"])
+def test_an_import_keeps_custom_records(
+    command: str, cli: Cli, env: dict[str, str], etcd_store: MetaStore, tmp_path: Path
+) -> None:
+    file = str(tmp_path / "file")
+    assert cli(command, file, env=env).code == 0
+    line = "import", file, "--yes", "--cluster", etcd_store.cluster_name
+    assert "3 custom records, 1 of the cluster itself" in cli(*line, "--dry-run", env=env).out
+
+    (item,) = cli(*line, "--db", "metrics", "--as", "copy", "-o", "json", env=env).items
+    snapshot = etcd_store.read_consistent()
+    assert (item["customRecords"], snapshot.records()) == (1, ())
+    assert snapshot.record("types", "copy").value == {"load": "float"}
+
+    assert "3 custom records" in cli(*line, env=env).out
+    snapshot = etcd_store.read_consistent()
+    assert (snapshot.record("limits/ü").text, snapshot.record("types", "тест").text) == (EXACT_JSON, "null")
 
 
 @pytest.mark.parametrize("dialect", [name if name == "1.x" else soak(name) for name in DIALECTS])
@@ -95,7 +116,7 @@ def test_export_for_influxdb(
     lost = {loss["what"]: loss["count"] for loss in item["losses"]}
     always = {
         "node's label": 6, "node's state": 1, "owner's status leaving": 1, "owner's status failed": 1,
-        "owner's status copying": 1, "owner that does not serve": 2,
+        "owner's status copying": 1, "owner that does not serve": 2, "custom record": 3,
     }  # fmt: skip
     by_dialect: dict[str, dict[str, int]] = {
         "0.9.4": {"subscription": 3, "truncation of a shard group": 2},
