@@ -120,7 +120,7 @@ def check_record_text(text: str) -> str:
         raise InvalidInput(
             f"the value is not JSON: {error}",
             rule="a custom record holds one JSON value",
-            remedy='write texts and keys in double quotes, as in {"unit": "ms"}',
+            remedy='correct it there; examples are 5, "text" and {"unit": "ms"}',
         ) from None
     check_plain_json(value)
     return text

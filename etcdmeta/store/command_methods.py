@@ -238,8 +238,8 @@ class CommandMethods(ABC):
     def create_continuous_query(
         self, database: str, name: str, query: str, *, timeout: float | None = None
     ) -> ContinuousQuery:
-        """Create a continuous query, or return the existing one if its text is the same (ignoring case, as in
-        InfluxDB 1.x)."""
+        """Store a continuous query, or return the existing one if its text is the same (ignoring case, as in
+        InfluxDB 1.x). Running it is the database's job, and the reference node does not run it."""
         outcome = self.execute(
             commands.CreateContinuousQuery(database=database, name=name, query=query), timeout=timeout
         )

@@ -34,6 +34,7 @@ from etcdmeta.commands.imports import (
     PublishImport,
     find_same_import,
 )
+from etcdmeta.commands.query import ONLY_STORED_NOTICE
 from etcdmeta.consensus.base import DelegatingStrategy
 from etcdmeta.errors import ImportConflict, InvalidInput
 from etcdmeta.model.custom_records import CLUSTER_SCOPE
@@ -248,6 +249,8 @@ def _prepare_import(
     highest = {kind: max(counters[kind][0], request.metadata.max_ids.get(kind, 0), *used[kind], 0) for kind in kept}
     raised = {kind: number for kind, number in highest.items() if number}
     nodes, notices = _find_existing_nodes(snapshot, request)
+    if any(database.queries() for database in request.metadata.snapshot.databases()):
+        notices += (ONLY_STORED_NOTICE,)
     new_nodes = sorted(used["node"] - nodes.keys())
     databases = source.databases()
     needed = {
