@@ -6,16 +6,9 @@ from pydantic import BaseModel, Field, ValidationError
 
 from etcdmeta.errors import InvalidInput, RecordTooLarge, RecordUnreadable, TooManyRecords
 from etcdmeta.model.entities import Id, Record
-from etcdmeta.model.json_values import (
-    check_plain_json,
-    check_reads_back,
-    describe_misfit,
-    dump_model,
-    parse_json,
-    parse_model,
-)
+from etcdmeta.model.json_values import check_plain_json, describe_misfit, parse_json, parse_model
 from etcdmeta.model.names import check_printable_name
-from etcdmeta.model.unknown_fields import keep_unknown_fields
+from etcdmeta.model.unknown_fields import UnknownFields
 
 M = TypeVar("M", bound=BaseModel)
 
@@ -67,10 +60,7 @@ class CustomRecord(Record):
 
         Raises `RecordUnreadable`, `InvalidInput`.
         """
-        known = dump_model(self.parse(type(changed)))
-        merged = keep_unknown_fields(self.value, known, dump_model(changed))
-        check_reads_back(merged, changed)
-        return merged
+        return UnknownFields(self.value, self.parse(type(changed))).add_to(changed)
 
 
 class CustomUsage(NamedTuple):

@@ -5,10 +5,13 @@ A value that would not come back as it was given is refused. No error repeats a 
 
 from __future__ import annotations
 
+import json
 import math
+from collections.abc import Mapping
+from datetime import datetime
 from typing import Any, Final, TypeVar
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, RootModel, ValidationError
 from pydantic_core import from_json, to_json
 
 from etcdmeta.errors import InvalidInput
@@ -35,6 +38,16 @@ def format_json(value: Any) -> str:
         return to_json(value).decode()
     except ValueError:
         raise _not_json("a text that is not valid UTF-8") from None
+
+
+def spell_json(value: Any) -> str:
+    """The same text for all equal values of plain JSON."""
+    return json.dumps(value, sort_keys=True)
+
+
+def is_same_json(one: Any, other: Any) -> bool:
+    """Unlike ``==``, this tells true from 1, and 1 from 1.0."""
+    return spell_json(one) == spell_json(other)
 
 
 def check_plain_json(value: Any, depth: int = 0) -> None:
@@ -70,7 +83,7 @@ def _not_json(what: str) -> InvalidInput:
 
 def check_model(model: Any) -> None:
     """Raises `InvalidInput` unless this is a subclass of pydantic's BaseModel."""
-    if not hasattr(model, "model_validate_json"):
+    if not isinstance(model, type) or BaseModel not in model.__mro__[1:]:
         raise InvalidInput(
             "invalid value for model",
             rule="it is a subclass of pydantic.BaseModel",
@@ -108,15 +121,46 @@ def check_reads_back(plain: Any, value: BaseModel) -> None:
     except ValidationError as error:
         problem = describe_misfit(error, model)
     else:
-        if read == value or read.model_dump(warnings=False) == value.model_dump(warnings=False):
+        if _is_kept(value, read):
             return
-        problem = "it would come back changed"
+        problem = f"field {_find_changed_field(value, read)!r} would come back changed"
     raise InvalidInput(
         f"this {model.__name__} cannot be stored: {problem}",
         value=model.__name__,
         rule="a model reads back what it writes as JSON",
         remedy="give each field a value of its declared type; use no secrets, and no alias for only one direction",
     )
+
+
+def _is_kept(given: Any, read: Any) -> bool:
+    match given, read:
+        case BaseModel(), BaseModel():
+            return not _find_changed_field(given, read) or not _find_changed_field(_validate_again(given), read)
+        case Mapping(), Mapping():
+            return given.keys() == read.keys() and all(_is_kept(item, read[key]) for key, item in given.items())
+        case ((list() | tuple()), (list() | tuple())):
+            return len(given) == len(read) and all(map(_is_kept, given, read))
+        case datetime(), datetime():
+            # In the hour that the end of summer time repeats, Python calls the times of two zones unequal.
+            return given == read or given.isoformat() == read.isoformat()
+    return bool(given == read)
+
+
+def _find_changed_field(given: BaseModel, read: BaseModel) -> str:
+    """Empty if there is none. A model's author has decided that its excluded fields are not stored."""
+    for name, info in type(given).model_fields.items():
+        if not info.exclude and not _is_kept(getattr(given, name, None), getattr(read, name, None)):
+            return name
+    return ""
+
+
+def _validate_again(value: BaseModel) -> BaseModel:
+    """What the model's validators make of a changed value, for example by sorting a list. That is no loss."""
+    fields = value.root if isinstance(value, RootModel) else dict(value)
+    try:
+        return value.model_validate(fields, by_alias=False, by_name=True)
+    except ValidationError:
+        return value
 
 
 def describe_misfit(error: ValidationError, model: type[BaseModel]) -> str:

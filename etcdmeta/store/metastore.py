@@ -34,6 +34,7 @@ from etcdmeta.errors import (
     ConfigurationInvalid,
     Defect,
     EtcdMetaError,
+    InvalidInput,
     NotInitialised,
     TooStale,
     Unavailable,
@@ -363,6 +364,7 @@ class MetaStore(CommandMethods, RecordMethods):
     def _submit_own(
         self, commands: Sequence[Command], timeout: float | None, operation_id: str | None, fence: Fence | None = None
     ) -> tuple[Outcome, ...]:
+        _check_fence(fence)
         now, real_time = self._clock.now(), self.internal.clock.now()
         # The history sorts operations of one revision by id. Sorted ids keep the order of the commands.
         ids = sorted(make_operation_id(real_time) for _ in commands) if operation_id is None else [operation_id]
@@ -607,6 +609,16 @@ class Batch:
     ) -> None:
         if kind is None:
             self._outcomes = self._commit(self._commands)
+
+
+def _check_fence(fence: object) -> None:
+    """In the committing thread, a wrong one would also fail the commands that share its transaction."""
+    if fence is not None and not hasattr(fence, "create_revision"):
+        raise InvalidInput(
+            f"invalid type of fence: {type(fence).__name__}",
+            rule="it is a Fence, or None",
+            remedy="pass run.fence, lease.fence or node.fence()",
+        )
 
 
 def _login() -> str:

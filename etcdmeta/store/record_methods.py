@@ -18,9 +18,9 @@ from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import ConflictPersists, InvalidInput, RecordChanged
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.custom_records import CustomRecord, describe_record
-from etcdmeta.model.json_values import format_json
+from etcdmeta.model.json_values import format_json, is_same_json
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.unknown_fields import is_same_json
+from etcdmeta.model.unknown_fields import UnknownFields
 from etcdmeta.store.listeners import seconds_until
 from etcdmeta.store.operations import Outcome
 
@@ -92,6 +92,7 @@ class RecordMethods(ABC):
         ``timeout`` holds for each request, and no attempt begins after it. Raises `ConflictPersists` then,
         `RecordNotFound` without a default, `RecordUnreadable`, the errors of `set_record`, and those of ``change``.
         """
+        commands.SetRecord(name=name, text="", database=database)  # It refuses arguments of other types.
         if model is None and isinstance(default, BaseModel):
             model = type(default)
         deadline = self._deadline(timeout)
@@ -170,17 +171,26 @@ def _apply(change: Callable[[Any], Any], old: CustomRecord | None, model: type[B
             "invalid value for change", rule="it is a function", remedy="to store a given value, use set_record"
         )
     base = old or CustomRecord(database_id=0, name="default", text=format_json(default), version=0)
-    changed = change(base.value if model is None else base.parse(model))
+    if model is not None:
+        return _apply_to_model(change, base, model)
+    changed = change(base.value)
     if changed is None:
         raise InvalidInput(
             "the function for update_record has returned None",
             rule="it returns the new value, also if it has changed its argument",
             remedy="add a return statement; to store null, use set_record",
         )
-    if model is not None and not isinstance(changed, model):
-        raise InvalidInput(
-            f"the function for update_record has returned a {type(changed).__name__}",
-            rule=f"it returns a {model.__name__}, so that unknown fields can be kept",
-            remedy="return the model, or pass no model",
-        )
     return base.merge(changed) if isinstance(changed, BaseModel) else changed
+
+
+def _apply_to_model(change: Callable[[Any], Any], base: CustomRecord, model: type[BaseModel]) -> Any:
+    parsed = base.parse(model)
+    unknown = UnknownFields(base.value, parsed)
+    changed = change(parsed)
+    if not isinstance(changed, model):
+        raise InvalidInput(
+            f"the function for update_record has returned the type {type(changed).__name__}",
+            rule=f"it returns a {model.__name__}, so that unknown fields can be kept",
+            remedy="return the model, also if the function has changed its argument",
+        )
+    return unknown.add_to(changed)

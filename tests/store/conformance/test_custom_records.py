@@ -169,6 +169,8 @@ def test_records_change_together_once_and_only_under_their_fence(store):
         store.execute_all([SetRecord.of(f"r{number}", 1) for number in range(70)])
     store.execute_all([*creations, DeleteRecord(name="old", if_version=first.result["version"])], fence=lease.fence)
 
+    with pytest.raises(errors.InvalidInput, match="fence"):
+        store.set_record("r", 1, fence=lease)
     store.release_lease(lease)
     for late in (
         partial(store.set_record, "r0", 0),
