@@ -95,11 +95,13 @@ class LeaderLock:
         self._holder = holder
         self._lock = threading.Lock()  # serialises acquire and release; the renewal thread never takes it
         self._released = threading.Event()
+        self._is_lost = False
+        """Its renewals have ended. A shared lease can still become valid again, by a late answer to another lock."""
         self._renewal_thread: threading.Thread | None = None
 
     def fence(self) -> Fence | None:
         """What every commit of the leader must compare. None while it is not certain that the lock is held."""
-        return self._key.fence()
+        return None if self._is_lost else self._key.fence()
 
     def note_leader(self, leader: LeaderRecord | None) -> None:
         """Take note that the lock has a holder. None if its record is unreadable."""
@@ -135,6 +137,7 @@ class LeaderLock:
                 time.sleep(min(left, _POLL_INTERVAL_SECONDS))
             self.note_leader(leader)
             self._released.clear()
+            self._is_lost = False
             self._renewal_thread = threading.Thread(
                 target=self._renew_until_lost, name=f"etcdmeta-leader-{self.name}", daemon=True
             )
@@ -169,5 +172,6 @@ class LeaderLock:
                 break
             except EtcdMetaError as error:
                 reason = f"its lease could not be renewed: {error.message}"
+        self._is_lost = True
         self.lost_at = time.time_ns()
         log.warning("this process has lost the leader lock of %s: %s", self.name, reason)

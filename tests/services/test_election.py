@@ -14,6 +14,7 @@ from typing import IO
 import pytest
 
 from etcdmeta.commands.database import CreateDatabase
+from etcdmeta.consensus.lease import Lease
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import ConfigurationInvalid, Fenced
 from etcdmeta.records import keys
@@ -183,3 +184,17 @@ def test_paused_leader_cannot_commit(
         etcd_store.execute(CreateDatabase(name="after"), fence=lock.fence())
     names = [database.name for database in etcd_store.read_consistent().databases()]
     assert names == ["before", "after"]
+
+
+def test_a_lost_lock_stays_lost_when_its_shared_lease_turns_out_to_be_valid(etcd_store, monkeypatch) -> None:
+    """The late answer to another lock's renewal does that. Nothing would renew the lease for this one."""
+    lease = Lease(etcd_store.strategy, 60)
+    lock = LeaderLock(etcd_store, "job/a", shared_lease=lease)
+    with monkeypatch.context() as patched:
+        patched.setattr(lease, "is_valid", lambda _: False)
+        assert lock.try_acquire(0)
+        wait_until(lambda: lock.lost_at, "the lock is lost")
+    assert lock.fence() is None
+    assert lock.try_acquire(0)
+    assert lock.fence() is not None
+    lock.release()
