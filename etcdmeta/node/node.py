@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
@@ -172,6 +173,7 @@ class DatabaseNode(Agent):
     ) -> None:
         _check_arguments(config, storage, grace)
         check_period(verify_every)
+        _check_write_check(check_write)
         self._own_jobs = check_jobs(jobs)
         super().__init__(config, routes=page_routes, times=times)
         if default_services and not config.services:
@@ -808,6 +810,19 @@ def check_jobs(jobs: object) -> tuple[Job, ...]:
                 remedy="rename one of them",
             )
     return listed
+
+
+def _check_write_check(check_write: object) -> None:
+    if check_write is None:
+        return
+    # Nothing would await a coroutine, so it would let every write pass.
+    if not callable(check_write) or inspect.iscoroutinefunction(check_write):
+        raise ConfigurationInvalid(
+            "invalid value for check_write",
+            value=type(check_write).__name__,
+            rule="it is a plain function, which runs in a thread",
+            remedy="define it as `def check(node, database, rows): …`, without async",
+        )
 
 
 def _check_arguments(config: AgentConfig, storage: AnyStorage, grace: float) -> None:

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 from etcdmeta import MetaStore
-from etcdmeta.errors import NotAcknowledged, PointsRefused, Unavailable, WaitTimedOut
+from etcdmeta.errors import ConfigurationInvalid, NotAcknowledged, PointsRefused, Unavailable, WaitTimedOut
 from etcdmeta.node import DataPoint, restore_points, save_points
 from etcdmeta.reference.arrow_bodies import LEFT_OUT_HEADER
 from etcdmeta.reference.front import make_routes
@@ -184,3 +184,9 @@ def test_a_write_waits_for_its_check_only_until_its_timeout(node, database):
     with pytest.raises(NotAcknowledged, match="check of the write") as caught:
         node.write(database, make_points(1, value=BLOCKING), timeout=0.05)
     assert isinstance(caught.value.__cause__, WaitTimedOut)
+
+
+@pytest.mark.parametrize("function", [5, asyncio.sleep])
+def test_a_check_that_would_never_run_is_refused(site, function):
+    with pytest.raises(ConfigurationInvalid, match="check_write"):
+        site.start_nodes(1, check_write=function)
