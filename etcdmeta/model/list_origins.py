@@ -15,22 +15,15 @@ _Marks = Mapping[int, Hashable]
 def find_origins(old: Sequence[Any], new: Sequence[Any]) -> dict[int, int]:
     """For the places in the new list, where their items were in the old one. Added items are left out.
 
-    An item is recognised by all of it, then by the field that tells most items apart, and last by its place.
+    An item is recognised by all of it, then by the field that names it, and last by its place.
     """
     old_texts, new_texts = dict(enumerate(map(spell_json, old))), dict(enumerate(map(spell_json, new)))
     origins: dict[int, int] = {}
     if len(old) == len(new):  # Equal items must not change places because one of them was edited.
         origins = {place: place for place, text in new_texts.items() if old_texts.get(place) == text}
     _add_matches(origins, old_texts, new_texts)
-
-    old_ids, new_ids = _find_unique_values(old), _find_unique_values(new)
-
-    def count_matches(field: str) -> int:
-        return len({*new_ids[field].values()} & {*old_ids.get(field, {}).values()})
-
-    if new_ids:
-        field = max(new_ids, key=count_matches)
-        _add_matches(origins, old_ids.get(field, {}), new_ids[field])
+    if (field := _choose_naming_field(new)) is not None:
+        _add_matches(origins, _find_unique_values(old, field), _find_unique_values(new, field))
     _add_matches(origins, {place: place for place in old_texts}, {place: place for place in new_texts})
     return origins
 
@@ -46,15 +39,16 @@ def _add_matches(origins: dict[int, int], old: _Marks, new: _Marks) -> None:
             origins[place] = free[mark].popleft()
 
 
-def _find_unique_values(items: Sequence[Any]) -> dict[str, _Marks]:
-    """For each field, the values that only one item has."""
-    columns: defaultdict[str, dict[int, str]] = defaultdict(dict)
-    for place, item in enumerate(items):
-        if isinstance(item, dict):
-            for field, value in item.items():
-                columns[field][place] = spell_json(value)
-    unique: dict[str, _Marks] = {}
-    for field, column in columns.items():
-        counts = Counter(column.values())
-        unique[field] = {place: text for place, text in column.items() if counts[text] == 1}
-    return unique
+def _choose_naming_field(items: Sequence[Any]) -> str | None:
+    """A text comes before a number, which is more often a limit or a count that two items have by chance."""
+    example = next((item for item in items if isinstance(item, dict)), {})
+    if "id" in example:
+        return "id"
+    texts = [field for field, value in example.items() if isinstance(value, str)]
+    return next(iter(texts or example), None)
+
+
+def _find_unique_values(items: Sequence[Any], field: str) -> _Marks:
+    texts = {place: spell_json(item.get(field)) for place, item in enumerate(items) if isinstance(item, dict)}
+    counts = Counter(texts.values())
+    return {place: text for place, text in texts.items() if counts[text] == 1}

@@ -177,7 +177,7 @@ def _apply(change: Callable[[Any], Any], old: CustomRecord | None, model: type[B
     if changed is None:
         raise InvalidInput(
             "the function for update_record has returned None",
-            rule="it returns the new value, also if it has changed its argument",
+            rule="it must return the new value, also if it has changed its argument",
             remedy="add a return statement; to store null, use set_record",
         )
     return base.merge(changed) if isinstance(changed, BaseModel) else changed
@@ -190,7 +190,7 @@ def _apply_to_model(change: Callable[[Any], Any], base: CustomRecord, model: typ
     if not isinstance(changed, model):
         raise InvalidInput(
             f"the function for update_record has returned the type {type(changed).__name__}",
-            rule=f"it returns a {model.__name__}, so that unknown fields can be kept",
+            rule=f"it must return an instance of {model.__name__}, so that unknown fields can be kept",
             remedy="return the model, also if the function has changed its argument",
         )
     return unknown.add_to(changed)

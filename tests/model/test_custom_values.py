@@ -59,7 +59,8 @@ def test_an_older_model_keeps_unknown_fields_at_every_depth():
         ("a1 a1", "a1 a1 a1", [0, 1, None]),
         ("a1 a1", "a2 a1", [0, 1]),
         ("a1 b1 c1 c1", "b2 c1 c1", [1, 2, 3]),
-        ("a1 b2", "b1 c2", [0, 1]),
+        ("a1 b2", "a2 b3", [0, 1]),
+        ("a1 b2", "b2 c1", [1, None]),
         ("a1", "", []),
     ],
 )
