@@ -28,6 +28,8 @@ SUPPORTED = {
     ("shard", "show"): ("1",),
     ("shard", "map"): (),
     ("cq", "list"): ("metrics",),
+    ("record", "list"): (),
+    ("record", "show"): ("limit",),
     ("sub", "list"): ("metrics",),
     ("user", "list"): (),
     ("user", "grants"): (),
@@ -54,7 +56,10 @@ def store(etcd_cluster: Cluster, etcd_prefix: str) -> Iterator[MetaStore]:
 
 
 def test_lists_and_screens_show_the_past(etcd_cli: Cli, store: MetaStore, etcd_cluster: Cluster) -> None:
+    store.init_cluster()
+    store.set_record("limit", 1)
     change_everything(store)
+    store.delete_record("limit")
     generation = next(entry for entry in store.history() if entry.command == "truncate shard groups").generation
     assert generation is not None
     commands = {words: given for words, given in SUPPORTED.items() if words in list_commands() and given is not None}

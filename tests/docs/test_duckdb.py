@@ -149,7 +149,7 @@ def test_a_shard_with_mixed_types_heals_and_can_be_restored(rig, node, program, 
 def test_the_job_catches_up_in_steps_beside_a_database_that_fails(rig, node, program):
     def run_job(now):
         run = JobRun(node=node, fence=node.fence(), version=node.now(), now=now, stopping=threading.Event())
-        with pytest.raises(ExceptionGroup, match="'broken'"):
+        with pytest.raises(ExceptionGroup, match=r"'broken'.*does not fit Progress"):
             program["keep_means"](run)
         return node.store.latest().record("progress", "old")
 

@@ -44,7 +44,7 @@ def create(
     session: CliSession,
     database: Database,
     name: Name,
-    query: Annotated[str, typer.Argument(metavar="QUERY", help="The query in InfluxQL.")],
+    query: Annotated[str, typer.Argument(metavar="QUERY", help="The query in InfluxQL. It is not checked.")],
 ) -> None:
     """Store a continuous query. etcdmeta does not run it.
 

@@ -54,7 +54,8 @@ def create(
 ) -> None:
     """Create a subscription.
 
-    It forwards the points that are written to a retention policy to other servers.
+    It names other servers for the points that are written to a retention policy. It is only stored: forwarding the
+    points is the database's job, and the reference node does not forward them.
     """
     database, rp = parse_full_policy(policy)
     if mode.upper() not in list(SubscriptionMode):
