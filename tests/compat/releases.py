@@ -186,8 +186,11 @@ def has_snapshot(store):
 
 
 def test_stored_data(old, new):
-    with old.agent("db-1", "--services", "none"):
+    with old.agent("db-1", "--services", "none") as older:
         old.run(*FILL)
+        # The agent saves what it has when it stops, and on a busy machine it can lag behind the last commits.
+        with MetaStore.open(f"agent://{older.address}", cluster=old.cluster, timeout=SECONDS) as client:
+            client.read_consistent()
     written = old.run(*LISTINGS, "export old.json", "backup old.backup")
     opening = f"etcdmeta.MetaStore.open({old.endpoints}, cluster={old.cluster!r}, cache_file='old.cache')"
     old.python("-c", f"import etcdmeta; {opening}.close()")
