@@ -139,13 +139,25 @@ def _find_stored_keys(part: _Part, stored: Mapping[str, Any]) -> dict[str, str]:
         respelled = [key for key in part.parts if key not in found]
         return found | dict(zip(respelled, [key for key in stored if key not in found], strict=True))
     if isinstance(part.source, BaseModel):
-        config = part.source.model_config
-        for name, info in type(part.source).model_fields.items():
-            key, alias = info.serialization_alias or name, info.validation_alias
-            spellings = list(alias.choices) if isinstance(alias, AliasChoices) else [alias or name]
-            if config.get("validate_by_name") or config.get("populate_by_name"):
-                spellings.append(name)
-            present = [spelling for spelling in spellings if isinstance(spelling, str) and spelling in stored]
-            if present and key in part.parts:
-                found[key] = present[0]
+        return found | _find_stored_aliases(type(part.source), part.parts, stored)
     return found
+
+
+def _find_stored_aliases(model: type[BaseModel], written: Collection[str], stored: Collection[str]) -> dict[str, str]:
+    found = {}
+    for name, info in model.model_fields.items():
+        key = info.serialization_alias or name
+        present = [spelling for spelling in _list_spellings(model, name) if spelling in stored]
+        if present and key in written:
+            found[key] = present[0]
+    return found
+
+
+def _list_spellings(model: type[BaseModel], name: str) -> list[str]:
+    """The keys from which pydantic reads a field, in the order in which it tries them."""
+    alias = model.model_fields[name].validation_alias
+    aliases = alias.choices if isinstance(alias, AliasChoices) else [alias or name]
+    spellings = [spelling for spelling in aliases if isinstance(spelling, str)]
+    if model.model_config.get("validate_by_name") or model.model_config.get("populate_by_name"):
+        spellings.append(name)
+    return spellings

@@ -208,6 +208,11 @@ def _find_begun(snapshot: Snapshot, request: ImportRequest) -> Import | None:
     return find_same_import(snapshot, stored[-1] if stored else digests[0], _list_record_names(request))
 
 
+def _find_query_notices(source: Snapshot) -> tuple[str, ...]:
+    has_queries = any(database.queries() for database in source.databases())
+    return (ONLY_STORED_NOTICE,) if has_queries else ()
+
+
 def _list_record_names(request: ImportRequest) -> tuple[str, ...]:
     """The names of the custom records that the source has for the cluster."""
     return tuple(custom.name for custom in request.metadata.snapshot.records())
@@ -249,8 +254,7 @@ def _prepare_import(
     highest = {kind: max(counters[kind][0], request.metadata.max_ids.get(kind, 0), *used[kind], 0) for kind in kept}
     raised = {kind: number for kind, number in highest.items() if number}
     nodes, notices = _find_existing_nodes(snapshot, request)
-    if any(database.queries() for database in request.metadata.snapshot.databases()):
-        notices += (ONLY_STORED_NOTICE,)
+    notices += _find_query_notices(source)
     new_nodes = sorted(used["node"] - nodes.keys())
     databases = source.databases()
     needed = {
