@@ -146,6 +146,7 @@ def test_it_finds_a_new_database_in_a_cache_that_lags(site, node, monkeypatch):
 def test_joined_writes_share_calls_and_only_the_guilty_ones_fail(node, database, check, monkeypatch):
     monkeypatch.setattr("etcdmeta.node.asking.join_queue.PATIENCE_SECONDS", TIMEOUT)
     monkeypatch.setattr("etcdmeta.node.asking.write_check.PATIENCE_SECONDS", TIMEOUT)
+    monkeypatch.setattr("etcdmeta.node.asking.write_check.MAX_SEARCH_SECONDS", TIMEOUT)
     guilty = {50: REFUSED, 51: UNAVAILABLE, 70: FAULTY}
 
     async def write():

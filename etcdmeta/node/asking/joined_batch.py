@@ -6,6 +6,7 @@ Each shard's rows pass the router by themselves, and a write ends with its last 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from functools import cached_property, partial
 from itertools import chain, repeat
 
@@ -21,6 +22,7 @@ from etcdmeta.node.asking.parallel import run_all
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
 from etcdmeta.node.asking.small_writes import JoinedRows
 from etcdmeta.node.asking.write_check import JoinedCheck, WriteChecker
+from etcdmeta.node.bisection import Bisection
 from etcdmeta.node.data.batches import int64, replace_column
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.wire.deletion_peers import RowsDeleted
@@ -28,6 +30,7 @@ from etcdmeta.threads import Threads
 
 _SHORTEST_TIMEOUT = 1e-6
 """The router takes only a positive one."""
+_REFUSALS = (PointsRefused, InvalidTime)
 
 
 class _Divided(Exception):
@@ -61,11 +64,11 @@ class JoinedBatch:
             await self._store_parts(self._rows.parts)
         else:
             check = JoinedCheck(partial(self._check, checker), self._store_writes, self._fail_check)
-            await check.run(range(len(self._rows.writes)))
+            await check.run(range(len(self._rows.writes)), self._options.timeout)
 
     # --- The program's check
 
-    async def _check(self, checker: WriteChecker, indexes: range) -> None:
+    async def _check(self, checker: WriteChecker, indexes: Sequence[int]) -> None:
         first, last = indexes[0], indexes[-1]
         start, end = self._rows.starts[first], self._rows.starts[last] + self._rows.writes[last].total
         await checker.check(partial(self._rows.piece.make_rows_to_check, start, end), self._options)
@@ -75,13 +78,8 @@ class JoinedBatch:
         await self._store_parts(self._rows.parts if has_all else await self._threads.run(self._select_parts, indexes))
 
     def _select_parts(self, indexes: list[int]) -> list[RoutedRows]:
-        wanted = pa.array(indexes, pa.int64())
-        selected = []
-        for part in self._rows.parts:
-            rows = part.rows.filter(pc.is_in(self._find_writes(part), wanted))
-            if rows:
-                selected.append(part.with_rows(rows))
-        return selected
+        selected = [(part, self._select_rows(part, indexes)) for part in self._rows.parts]
+        return [part.with_rows(rows) for part, rows in selected if rows]
 
     def _fail_check(self, index: int, error: Exception) -> None:
         write, outcome = self._rows.writes[index], Outcome()
@@ -101,22 +99,24 @@ class JoinedBatch:
         self._latest_deadline = deadline + self._options.timeout
         await run_all(self._store(part, deadline) for part in parts)
 
-    async def _store(self, part: RoutedRows, deadline: float, *, is_patient: bool = False) -> EtcdMetaError | None:
-        """Ends all rows of the part. Returns why its first try has failed."""
-        is_shared = self._is_shared(part)
-        is_patient = is_patient or not is_shared
+    async def _store(self, part: RoutedRows, deadline: float, *, is_patient: bool = False) -> None:
+        """Ends all rows of the part."""
+        is_patient = is_patient or not self._is_shared(part)
         cause = await self._try_to_store(part, deadline, is_patient=is_patient)
-        if cause is None:
-            return None
+        if cause is not None:
+            await self._handle_failure(part, cause, deadline, was_patient=is_patient)
+
+    async def _handle_failure(
+        self, part: RoutedRows, cause: EtcdMetaError, deadline: float, *, was_patient: bool
+    ) -> None:
         if isinstance(cause, RowsDeleted):
             await self._leave_out_deleted(part, cause.tombstones)
-        elif isinstance(cause, PointsRefused | InvalidTime) and is_shared:
+        elif isinstance(cause, _REFUSALS) and self._is_shared(part):
             await self._look_for_refused_writes(part)
-        elif isinstance(cause, ShardUnavailable) and not is_patient and clock.monotonic() < deadline:
+        elif not was_patient and _may_try_halves(cause, deadline):
             await self._look_for_failing_write(part, deadline)
         else:
             self._fail(part, cause)
-        return cause
 
     async def _look_for_refused_writes(self, part: RoutedRows) -> None:
         """A refusal does not say which rows it means, so this tries fewer and fewer writes."""
@@ -125,24 +125,43 @@ class JoinedBatch:
             singles = map(part.with_rows, self._split_by_write(part).values())
             await run_all(self._store(single, self._latest_deadline) for single in singles)
             return
+        search = self._bisect(part)
+
+        async def try_half(writes: Sequence[int]) -> bool:
+            half, is_alone = part.with_rows(self._select_rows(part, writes)), len(writes) == 1
+            cause = await self._try_to_store(half, self._latest_deadline, is_patient=is_alone)
+            if isinstance(cause, _REFUSALS) and not is_alone:
+                search.split(writes)
+            elif cause is not None:
+                await self._handle_failure(half, cause, self._latest_deadline, was_patient=is_alone)
+            return cause is None
+
         # The halves go one after the other, or their owners would join them again.
-        first, second = self._halve(part)
-        has_first_passed = await self._store(first, self._latest_deadline) is None
-        if has_first_passed and self._is_shared(second):
-            await self._look_for_refused_writes(second)
-        else:
-            await self._store(second, self._latest_deadline)
+        for halves in search:
+            for first, second in zip(halves[::2], halves[1::2], strict=True):
+                has_first_passed = await try_half(first)
+                if has_first_passed and len(second) > 1:
+                    search.split(second)
+                else:
+                    await try_half(second)
 
     async def _look_for_failing_write(self, part: RoutedRows, deadline: float) -> None:
         """Owners have answered with errors. A storage may fail on one value without saying that it refuses it.
 
         If both halves fail, the cause is taken to be the owners. Trying each write alone would only add to their load.
         """
-        halves = self._halve(part)
-        causes = await run_all(self._try_to_store(half, deadline, is_patient=False) for half in halves)
-        failed = [half for half, cause in zip(halves, causes, strict=True) if cause is not None]
-        have_both_failed = len(failed) == len(halves)
-        await run_all(self._store(half, deadline, is_patient=have_both_failed) for half in failed)
+        search = self._bisect(part)
+        for halves in search:
+            parts = [part.with_rows(self._select_rows(part, writes)) for writes in halves]
+            causes = await run_all(self._try_to_store(half, deadline, is_patient=False) for half in parts)
+            if None not in causes:
+                await run_all(self._store(half, deadline, is_patient=True) for half in parts)
+                return
+            for writes, half, cause in zip(halves, parts, causes, strict=True):
+                if len(writes) > 1 and _may_try_halves(cause, deadline):
+                    search.split(writes)
+                elif cause is not None:
+                    await self._store(half, deadline)
 
     async def _try_to_store(self, part: RoutedRows, deadline: float, *, is_patient: bool) -> EtcdMetaError | None:
         """Returns why the rows are not stored, or None if nothing remains to be done for them."""
@@ -211,11 +230,15 @@ class JoinedBatch:
             start += count
         return by_write
 
-    def _halve(self, part: RoutedRows) -> list[RoutedRows]:
-        """The part must have rows of several writes. Those of each stay together."""
-        indexes = sorted(self._count_rows(part))
-        is_early = pc.less(self._find_writes(part), int64(indexes[len(indexes) // 2]))
-        return [part.with_rows(part.rows.filter(mask)) for mask in (is_early, pc.invert(is_early))]
+    def _select_rows(self, part: RoutedRows, indexes: Sequence[int]) -> pa.RecordBatch:
+        return part.rows.filter(pc.is_in(self._find_writes(part), pa.array(indexes, pa.int64())))
+
+    def _bisect(self, failed: RoutedRows) -> Bisection[int]:
+        return Bisection(sorted(self._count_rows(failed)), has_failed=True)
+
+
+def _may_try_halves(cause: EtcdMetaError | None, deadline: float) -> bool:
+    return isinstance(cause, ShardUnavailable) and clock.monotonic() < deadline
 
 
 def _keep_whole(policy: PolicyView, parts: list[RoutedRows]) -> list[RoutedRows]:

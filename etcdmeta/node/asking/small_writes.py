@@ -17,6 +17,7 @@ from etcdmeta.node.asking.batch_router import WriteOptions
 from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.pieces import Piece
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
+from etcdmeta.node.bisection import Bisection
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, open_points
 from etcdmeta.node.data.rows import AnyPoint
@@ -117,16 +118,14 @@ def _convert_alike(writes: Sequence[SmallWrite], policy: PolicyView, budget: Pag
 
 
 def _convert_by_halving(writes: Sequence[SmallWrite], policy: PolicyView, budget: PageBudget) -> Joined:
-    joined, unconverted = Joined([], []), [writes]
-    while unconverted:
-        some = unconverted.pop()
+    joined, search = Joined([], []), Bisection(writes)
+    for some in chain.from_iterable(search):
         if (rows := _try_to_convert(some, policy, budget)) is not None:
             joined.together.append(rows)
         elif len(some) == 1:
             joined.alone.extend(some)
         else:
-            middle = len(some) // 2
-            unconverted += [some[:middle], some[middle:]]
+            search.split(some)
     return joined
 
 

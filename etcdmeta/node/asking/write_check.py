@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 
 import pyarrow as pa
 
 from etcdmeta.errors import NotFound, WaitTimedOut
 from etcdmeta.node.asking.batch_router import WriteOptions
-from etcdmeta.node.asking.parallel import run_all
+from etcdmeta.node.bisection import Bisection
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import Threads
 
 PATIENCE_SECONDS = 0.1
 """How long joined writes wait for their common check, before their halves are checked beside it."""
+MAX_SEARCH_SECONDS = 3.0
+"""After this time, each undecided write is checked alone. Only that tells a slow check from several that block."""
 _MAX_THREADS = 1000
 """A check must not wait for those that block. The limit only keeps checks that never return from piling up."""
 
@@ -52,46 +55,66 @@ class WriteChecker:
 
 
 class JoinedCheck:
-    """Finds out by halving which of the joined writes pass. It knows them by their indexes.
+    """Finds out by halving which of the joined writes pass. It knows them by their consecutive indexes.
 
-    Each write goes either to ``store``, or to ``fail`` with the error of a check that has seen only its rows.
+    Each write goes either to ``store``, or to ``fail`` with the error of a check that has seen only its rows. A slow
+    call continues beside those for its halves, and the first one that passes a write decides.
     """
 
     def __init__(
         self,
-        check: Callable[[range], Awaitable[None]],
-        store: Callable[[list[int]], Awaitable[None]],
+        check: Callable[[Sequence[int]], Awaitable[None]],
+        store: Callable[[list[int]], Coroutine[None, None, None]],
         fail: Callable[[int, Exception], None],
     ) -> None:
         self._check = check
         self._store = store
         self._fail = fail
         self._decided: set[int] = set()
+        self._checked_alone: set[int] = set()
+        self._tasks = asyncio.TaskGroup()
 
-    async def run(self, writes: range) -> None:
-        has_ended = asyncio.Future[None]()
-        await run_all([self._check_together(writes, has_ended), self._check_halves(writes, has_ended)])
+    async def run(self, writes: range, timeout: float) -> None:
+        """Call this once. The search takes at most half of the writes' ``timeout``. Raises what ``store`` raises."""
+        try:
+            async with self._tasks:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(min(MAX_SEARCH_SECONDS, timeout / 2)):
+                        await self._search(writes)
+                for index in sorted(set(writes) - self._decided - self._checked_alone):
+                    self._begin_check([index])
+        except ExceptionGroup as group:
+            error = group.exceptions[0]
+            raise error from error.__cause__
 
-    async def _check_together(self, writes: range, has_ended: asyncio.Future[None]) -> None:
+    async def _search(self, writes: range) -> None:
+        search = Bisection(writes)
+        for parts in search:
+            calls = [self._begin_check(part) for part in parts]
+            if len(calls) > 1:
+                # While all halves are slow, nothing points to one write, and more calls would only add to the load.
+                await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(calls, timeout=PATIENCE_SECONDS)
+            for part in parts:
+                if not self._decided.issuperset(part):
+                    search.split(part)
+
+    def _begin_check(self, writes: Sequence[int]) -> asyncio.Task[None]:
+        if len(writes) == 1:
+            self._checked_alone.update(writes)
+        return self._tasks.create_task(self._check_together(writes))
+
+    async def _check_together(self, writes: Sequence[int]) -> None:
         try:
             await self._check(writes)
         except Exception as error:  # noqa: BLE001 - the write that causes it raises it
             if len(writes) == 1 and self._take_undecided(writes):
-                self._fail(writes.start, error)
-            return
-        finally:
-            has_ended.set_result(None)
-        if passed := self._take_undecided(writes):
-            await self._store(passed)
+                self._fail(writes[0], error)
+        else:
+            if passed := self._take_undecided(writes):
+                self._tasks.create_task(self._store(passed))
 
-    async def _check_halves(self, writes: range, has_ended: asyncio.Future[None]) -> None:
-        """Does not wait for the end of a slow check, or its timeout would pass once for each halving."""
-        await asyncio.wait([has_ended], timeout=PATIENCE_SECONDS)
-        if len(writes) > 1 and not self._decided.issuperset(writes):
-            middle = len(writes) // 2
-            await run_all([self.run(writes[:middle]), self.run(writes[middle:])])
-
-    def _take_undecided(self, writes: range) -> list[int]:
+    def _take_undecided(self, writes: Sequence[int]) -> list[int]:
         undecided = [index for index in writes if index not in self._decided]
         self._decided.update(undecided)
         return undecided

@@ -9,6 +9,7 @@ from functools import partial
 
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.hang_timer import HangTimer
+from etcdmeta.node.bisection import Bisection
 from etcdmeta.node.data.batches import NO_ROWS, Batch
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.storage.calls import StorageCalls, outlast
@@ -72,7 +73,7 @@ class JoinedMerges:
         write = _Write(rows)
         page = self._open.get(shard_id)
         if page is None or not page.try_to_add(write, self._find_budget(shard_id)):
-            self._open[shard_id] = self._begin(shard_id, [write])
+            self._open[shard_id] = self._begin(shard_id, write)
         try:
             await write.result
         except asyncio.CancelledError:
@@ -81,41 +82,47 @@ class JoinedMerges:
                 await outlast(write.call)
             raise
 
-    def _begin(self, shard_id: int, writes: list[_Write]) -> _Page:
-        page = _Page(writes)
+    def _begin(self, shard_id: int, write: _Write) -> _Page:
+        page = _Page([write])
         task = asyncio.create_task(self._run(shard_id, page))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return page
 
     async def _run(self, shard_id: int, page: _Page) -> None:
+        search = Bisection(await self._try_to_store(shard_id, page), has_failed=True)
+        for halves in search:
+            tries = [self._try_to_store(shard_id, _Page(list(half))) for half in halves]
+            for failed in await asyncio.gather(*tries):
+                search.split(failed)
+
+    async def _try_to_store(self, shard_id: int, page: _Page) -> list[_Write]:
+        """Returns the writes that have failed together. All others get their results."""
         turn = Call("merge", shard_id, Purpose.WRITE)
         try:
             await self._calls.take_turn(turn)
         except EtcdMetaError as refusal:
             _end(page.writes, refusal)
-            return
+            return []
         finally:
             if self._open.get(shard_id) is page:
                 del self._open[shard_id]
         if writes := [write for write in page.writes if not write.result.done()]:
-            await self._store_in_turn(shard_id, writes)
-        else:
-            self._calls.end_turn(turn)
+            return await self._store_in_turn(shard_id, writes)
+        self._calls.end_turn(turn)
+        return []
 
-    async def _store_in_turn(self, shard_id: int, writes: list[_Write]) -> None:
+    async def _store_in_turn(self, shard_id: int, writes: list[_Write]) -> list[_Write]:
         try:
             await self._call(shard_id, writes)
         except Exception as error:  # noqa: BLE001 - the callers raise it
-            if len(writes) == 1:
-                _end(writes, error)
-                return
-            # The rows of any one write may be the cause. An error for the others would get this owner marked.
-            middle = len(writes) // 2
-            self._begin(shard_id, writes[:middle])
-            self._begin(shard_id, writes[middle:])
+            if len(writes) > 1:
+                # The rows of any one write may be the cause. An error for the others would get this owner marked.
+                return writes
+            _end(writes, error)
         else:
             _end(writes, None)
+        return []
 
     async def _call(self, shard_id: int, writes: Sequence[_Write]) -> None:
         batches = [write.rows for write in writes]
