@@ -8,6 +8,7 @@ from etcdmeta.errors import InvalidInput, RecordTooLarge, RecordUnreadable, TooM
 from etcdmeta.model.entities import Id, Record
 from etcdmeta.model.json_values import check_plain_json, describe_misfit, parse_json, parse_model
 from etcdmeta.model.names import check_printable_name
+from etcdmeta.model.parse_marks import mark_models
 from etcdmeta.model.unknown_fields import UnknownFields
 
 M = TypeVar("M", bound=BaseModel)
@@ -47,20 +48,22 @@ class CustomRecord(Record):
         Raises `RecordUnreadable` if the value does not fit the model.
         """
         try:
-            return parse_model(model, self.text)
+            parsed = parse_model(model, self.text)
         except ValidationError as error:
             raise RecordUnreadable(
                 f"the custom record {self.name!r} does not fit {model.__name__}: {describe_misfit(error, model)}",
                 value=self.name,
                 remedy="use the model of the program that wrote it, or treat it as plain JSON",
             ) from None
+        mark_models(parsed, self.text)
+        return parsed
 
     def merge(self, changed: BaseModel) -> Any:
         """A changed value as plain JSON, with the fields of this record that its model does not know.
 
         Raises `RecordUnreadable`, `InvalidInput`.
         """
-        return UnknownFields(self.value, self.parse(type(changed))).add_to(changed)
+        return UnknownFields(self.name, self.value, self.parse(type(changed))).add_to(changed)
 
 
 class CustomUsage(NamedTuple):

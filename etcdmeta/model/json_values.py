@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import fields, is_dataclass
 from datetime import datetime
 from typing import Any, Final, TypeVar
 
@@ -20,6 +22,8 @@ M = TypeVar("M", bound=BaseModel)
 
 MAX_DEPTH: Final = 32
 """Of objects and lists within each other. The parsers of other languages have limits, too."""
+_SORTING_ENCODER: Final = json.JSONEncoder(sort_keys=True)
+_SIMPLE_TYPES: Final = frozenset({str, int, bool, type(None)})
 
 
 def parse_json(text: str) -> Any:
@@ -42,11 +46,13 @@ def format_json(value: Any) -> str:
 
 def spell_json(value: Any) -> str:
     """The same text for all equal values of plain JSON."""
-    return json.dumps(value, sort_keys=True)
+    return _SORTING_ENCODER.encode(value)
 
 
 def is_same_json(one: Any, other: Any) -> bool:
     """Unlike ``==``, this tells true from 1, and 1 from 1.0."""
+    if type(one) in _SIMPLE_TYPES:
+        return type(one) is type(other) and bool(one == other)
     return spell_json(one) == spell_json(other)
 
 
@@ -121,9 +127,9 @@ def check_reads_back(plain: Any, value: BaseModel) -> None:
     except ValidationError as error:
         problem = describe_misfit(error, model)
     else:
-        if _is_kept(value, read):
-            return
-        problem = f"field {_find_changed_field(value, read)!r} would come back changed"
+        problem = _Comparison().describe_loss(value, read)
+    if not problem:
+        return
     raise InvalidInput(
         f"this {model.__name__} cannot be stored: {problem}",
         value=model.__name__,
@@ -132,33 +138,81 @@ def check_reads_back(plain: Any, value: BaseModel) -> None:
     )
 
 
-def _is_kept(given: Any, read: Any) -> bool:
-    match given, read:
-        case BaseModel(), BaseModel():
-            return not _find_changed_field(given, read) or not _find_changed_field(_validate_again(given), read)
-        case Mapping(), Mapping():
-            return given.keys() == read.keys() and all(_is_kept(item, read[key]) for key, item in given.items())
-        case ((list() | tuple()), (list() | tuple())):
-            return len(given) == len(read) and all(map(_is_kept, given, read))
-        case datetime(), datetime():
-            # In the hour that the end of summer time repeats, Python calls the times of two zones unequal.
-            return given == read or given.isoformat() == read.isoformat()
-    return bool(given == read)
+class _Comparison:
+    """Compares a model with the one that was read from its JSON."""
+
+    def __init__(self) -> None:
+        self._losses: defaultdict[int, list[tuple[BaseModel, str]]] = defaultdict(list)
+        """The results so far, by the id of the model that was read. Each level can compare its fields twice, so without
+        them the time would double with each level."""
+
+    def describe_loss(self, given: BaseModel, read: BaseModel) -> str:
+        """Empty if there is none."""
+        for earlier, loss in self._losses[id(read)]:
+            if earlier is given or earlier == given:
+                return loss
+        loss = self._describe_change(given, read)
+        if loss and not self._describe_change(_validate_again(given), read):
+            loss = ""
+        self._losses[id(read)].append((given, loss))
+        return loss
+
+    def _describe_change(self, given: BaseModel, read: BaseModel) -> str:
+        for name, info in type(given).model_fields.items():
+            # A model's author has decided that its excluded fields are not stored.
+            if not info.exclude and not self._is_kept(getattr(given, name, None), getattr(read, name, None)):
+                return f"field {name!r} would come back changed"
+        # An extra field has no declared type, so a date may come back as a text. But pydantic writes NaN as null.
+        numbers = (nested for nested in iterate_nested(given.model_extra) if isinstance(nested, float))
+        if not all(map(math.isfinite, numbers)) and not self._is_kept(given.model_extra, read.model_extra):
+            return "an extra field has a number that is not finite"
+        return ""
+
+    def _is_kept(self, given: Any, read: Any) -> bool:
+        match given, read:
+            case BaseModel(), BaseModel():
+                return not self.describe_loss(given, read)
+            case Mapping(), Mapping():
+                return given.keys() == read.keys() and all(self._is_kept(given[key], read[key]) for key in given)
+            case ((list() | tuple()), (list() | tuple())):
+                return len(given) == len(read) and all(map(self._is_kept, given, read))
+            case datetime(), datetime():
+                # In the hour that the end of summer time repeats, Python calls the times of two zones unequal.
+                return given == read or given.isoformat() == read.isoformat()
+        return bool(given == read)
 
 
-def _find_changed_field(given: BaseModel, read: BaseModel) -> str:
-    """Empty if there is none. A model's author has decided that its excluded fields are not stored."""
-    for name, info in type(given).model_fields.items():
-        if not info.exclude and not _is_kept(getattr(given, name, None), getattr(read, name, None)):
-            return name
-    return ""
+def iterate_nested(value: Any) -> Iterator[Any]:
+    """Each object within a model or a container once, except for texts, integers, booleans and None."""
+    waiting, seen = [value], {id(value)}
+    while waiting:
+        for nested in _list_members(waiting.pop()):
+            if type(nested) not in _SIMPLE_TYPES and id(nested) not in seen:
+                seen.add(id(nested))
+                waiting.append(nested)
+                yield nested
+
+
+def _list_members(value: Any) -> Iterable[Any]:
+    match value:
+        case float():  # This comes first only because numbers are many, and the other checks are slow.
+            return ()
+        case BaseModel():
+            return (*vars(value).values(), value.model_extra)
+        case dict():
+            return value.values()
+        case list() | tuple() | set() | frozenset() | deque():
+            return value
+    if is_dataclass(value):
+        return [getattr(value, field.name, None) for field in fields(value)]
+    return ()
 
 
 def _validate_again(value: BaseModel) -> BaseModel:
     """What the model's validators make of a changed value, for example by sorting a list. That is no loss."""
-    fields = value.root if isinstance(value, RootModel) else dict(value)
+    values = value.root if isinstance(value, RootModel) else dict(value)
     try:
-        return value.model_validate(fields, by_alias=False, by_name=True)
+        return value.model_validate(values, by_alias=False, by_name=True)
     except ValidationError:
         return value
 

@@ -1,31 +1,32 @@
-"""Guesses which items of a JSON list stem from which items of an earlier one."""
+"""Works out which items of a JSON list stem from which items of an earlier one.
+
+An *origin* is the place that an item had in the earlier list. The results leave out the items that were added.
+"""
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict, deque
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Any
 
-from etcdmeta.model.json_values import spell_json
+from etcdmeta.model.json_values import is_same_json, spell_json
 
 _Marks = Mapping[int, Hashable]
 """What the items of a list are recognised by, for each place."""
 
+_ENDS_LIKE_A_NAME = re.compile(r"(_id|Id|ID|[nN]ame)$")
+_KIND_FIELDS = ("kind", "type")
 
-def find_origins(old: Sequence[Any], new: Sequence[Any]) -> dict[int, int]:
-    """For the places in the new list, where their items were in the old one. Added items are left out.
 
-    An item is recognised by all of it, then by the field that names it, and last by its place.
-    """
-    old_texts, new_texts = dict(enumerate(map(spell_json, old))), dict(enumerate(map(spell_json, new)))
+def find_equal_origins(old: Sequence[Any], new: Sequence[Any]) -> dict[int, int]:
     origins: dict[int, int] = {}
-    if len(old) == len(new):  # Equal items must not change places because one of them was edited.
-        origins = {place: place for place, text in new_texts.items() if old_texts.get(place) == text}
-    _add_matches(origins, old_texts, new_texts)
-    if (field := _choose_naming_field(new)) is not None:
-        _add_matches(origins, _find_unique_values(old, field), _find_unique_values(new, field))
-    _add_matches(origins, {place: place for place in old_texts}, {place: place for place in new_texts})
+    _add_matches(origins, _mark(old, spell_json), _mark(new, spell_json))
     return origins
+
+
+def _mark(items: Sequence[Any], make_mark: Callable[[Any], Hashable]) -> _Marks:
+    return dict(enumerate(map(make_mark, items)))
 
 
 def _add_matches(origins: dict[int, int], old: _Marks, new: _Marks) -> None:
@@ -39,16 +40,108 @@ def _add_matches(origins: dict[int, int], old: _Marks, new: _Marks) -> None:
             origins[place] = free[mark].popleft()
 
 
-def _choose_naming_field(items: Sequence[Any]) -> str | None:
-    """A text comes before a number, which is more often a limit or a count that two items have by chance."""
-    example = next((item for item in items if isinstance(item, dict)), {})
-    if "id" in example:
-        return "id"
-    texts = [field for field, value in example.items() if isinstance(value, str)]
-    return next(iter(texts or example), None)
+# --- A list that a program has changed
 
 
-def _find_unique_values(items: Sequence[Any], field: str) -> _Marks:
-    texts = {place: spell_json(item.get(field)) for place, item in enumerate(items) if isinstance(item, dict)}
-    counts = Counter(texts.values())
-    return {place: text for place, text in texts.items() if counts[text] == 1}
+def find_changed_origins(old: Sequence[Any], new: Sequence[Any], known: Mapping[int, int]) -> dict[int, int]:
+    """Completes the ``known`` origins. An item is recognised by all of it, then by its name, and last by its place.
+
+    It never stems from an item with another name.
+    """
+    origins = dict(known)
+    if len(origins) == len(new):
+        return origins
+    old_texts, new_texts = _mark(old, spell_json), _mark(new, spell_json)
+    _add_unmoved(origins, old_texts, new_texts)
+    _add_matches(origins, old_texts, new_texts)
+    _add_matches(origins, _keep_unique(_mark(old, _spell_key)), _keep_unique(_mark(new, _spell_key)))
+    _add_matches(origins, _add_places(_mark(old, _spell_name)), _add_places(_mark(new, _spell_name)))
+    return origins
+
+
+def _add_unmoved(origins: dict[int, int], old: _Marks, new: _Marks) -> None:
+    """Equal items must not change places because another one was edited, added or removed."""
+    first_change = next((place for place in new if old.get(place) != new[place]), len(new))
+    shift = len(old) - len(new)
+    expected = {place: (place if place < first_change else place + shift, mark) for place, mark in new.items()}
+    _add_matches(origins, _add_places(old), expected)
+
+
+def _add_places(marks: _Marks) -> _Marks:
+    return {place: (place, mark) for place, mark in marks.items()}
+
+
+def _keep_unique(marks: _Marks) -> _Marks:
+    counts = Counter(marks.values())
+    return {place: mark for place, mark in marks.items() if mark != "" and counts[mark] == 1}
+
+
+def select_id_and_name(item: Any) -> dict[str, Any]:
+    fields = item if isinstance(item, dict) else {}
+    return {field: value for field, value in fields.items() if field.lower() in ("id", "name")}
+
+
+def _spell_name(item: Any) -> str:
+    """Empty for an item without a name."""
+    if not isinstance(item, dict):
+        return ""
+    if name := select_id_and_name(item):
+        return spell_json(name)
+    texts = [field for field, value in item.items() if isinstance(value, str) and field not in _KIND_FIELDS]
+    ids = [field for field in item if _ENDS_LIKE_A_NAME.search(field)]
+    name = {field: item[field] for field in (*_KIND_FIELDS, *texts[:1], *ids[:1]) if field in item}
+    return spell_json(name) if name else ""
+
+
+def _spell_key(item: Any) -> str:
+    """The name, or else the first field. That can show where an item has moved, but it may also have been edited."""
+    if not isinstance(item, dict) or not item:
+        return ""
+    return _spell_name(item) or spell_json(next(iter(item.items())))
+
+
+# --- A stored list, and what a model has read of it
+
+
+def find_stored_origins(stored: Sequence[Any], read: Sequence[Any]) -> dict[int, int]:
+    """A model can skip, sort and simplify items. Each stems from the first stored item with all that it has kept."""
+    if is_same_json(stored, read):
+        return {place: place for place in range(len(read))}
+    stored_places, read_places = _index_traits(stored), _index_traits(read)
+    free = (1 << len(stored)) - 1
+    candidates = dict.fromkeys(range(len(read)), free)
+    for place, item in enumerate(read):
+        for trait in _iterate_traits(item):
+            # A trait that has become more frequent is a default or a fallback, and says nothing of the origin.
+            is_kept = read_places[trait].bit_count() <= stored_places[trait].bit_count()
+            if is_kept and candidates[place] & stored_places[trait]:
+                candidates[place] &= stored_places[trait]
+    origins = {}
+    for place in sorted(candidates, key=lambda place: candidates[place].bit_count()):
+        if choices := candidates[place] & free:
+            lowest_bit = choices & -choices
+            origins[place] = lowest_bit.bit_length() - 1
+            free -= lowest_bit
+    return origins
+
+
+def _index_traits(items: Sequence[Any]) -> Counter[Hashable]:
+    """The places that have each trait, as the bits of an integer. With sets, a list of thousands would take seconds."""
+    places: Counter[Hashable] = Counter()
+    for place, item in enumerate(items):
+        for trait in _iterate_traits(item):
+            places[trait] |= 1 << place
+    return places
+
+
+def _iterate_traits(value: Any, path: tuple[str, ...] = ()) -> Iterator[Hashable]:
+    """Each simple value and each type within a JSON value, with the keys that lead there."""
+    if isinstance(value, dict):
+        for key, item in value.items():
+            yield from _iterate_traits(item, (*path, key))
+    elif isinstance(value, list):
+        for item in value:
+            yield from _iterate_traits(item, path)
+    else:
+        yield path, value
+    yield path, type(value)

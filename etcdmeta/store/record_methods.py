@@ -23,6 +23,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.unknown_fields import UnknownFields
 from etcdmeta.store.listeners import seconds_until
 from etcdmeta.store.operations import Outcome
+from etcdmeta.store.preparation import before_commit
 
 if TYPE_CHECKING:
     from etcdmeta.commands import catalog as commands
@@ -65,7 +66,8 @@ class RecordMethods(ABC):
         deadline = self._deadline(timeout)
         command = commands.SetRecord.of(name, value, database=database, if_version=if_version)
         if command.if_version and isinstance(value, BaseModel):
-            snapshot = self.read_consistent(timeout)
+            with before_commit():
+                snapshot = self.read_consistent(timeout)
             what = describe_record(name, database)
             commands.check_version(snapshot.find_record(name, database), command.if_version, what)
             merged = snapshot.record(name, database).merge(value)
@@ -86,8 +88,8 @@ class RecordMethods(ABC):
         """Read a custom record, and store what ``change`` returns for its value. Repeats both after a conflict.
 
         ``change`` gets its own copy of the value, or of ``default`` if the record does not exist. That is an instance
-        of ``model``, or of the model of ``default``, or plain JSON without either. Fields that a model does not know
-        are kept. If the value stays the same, nothing is committed.
+        of ``model``, or of the model of ``default``, or plain JSON without either. What ``change`` leaves alone stays
+        as it is stored, also if a model does not know it. If the value stays the same, nothing is committed.
 
         ``timeout`` holds for each request, and no attempt begins after it. Raises `ConflictPersists` then,
         `RecordNotFound` without a default, `RecordUnreadable`, the errors of `set_record`, and those of ``change``.
@@ -98,9 +100,10 @@ class RecordMethods(ABC):
         deadline = self._deadline(timeout)
 
         def attempt() -> CustomRecord | None:
-            snapshot = self.read_consistent(timeout)
-            old = snapshot.record(name, database) if default is None else snapshot.find_record(name, database)
-            value = _apply(change, old, model, default)
+            with before_commit():
+                snapshot = self.read_consistent(timeout)
+                old = snapshot.record(name, database) if default is None else snapshot.find_record(name, database)
+                value = _apply(change, old, model, default)
             command = commands.SetRecord.of(name, value, database=database, if_version=old.version if old else 0)
             if old is not None and is_same_json(old.value, value):
                 return old
@@ -185,7 +188,7 @@ def _apply(change: Callable[[Any], Any], old: CustomRecord | None, model: type[B
 
 def _apply_to_model(change: Callable[[Any], Any], base: CustomRecord, model: type[BaseModel]) -> Any:
     parsed = base.parse(model)
-    unknown = UnknownFields(base.value, parsed)
+    unknown = UnknownFields(base.name, base.value, parsed)
     changed = change(parsed)
     if not isinstance(changed, model):
         raise InvalidInput(

@@ -1,13 +1,13 @@
 """The values of custom records: what is refused, and what an older model keeps."""
 
 import json
-from datetime import datetime
+from datetime import date, datetime
 from typing import Annotated, Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pydantic import AfterValidator, BaseModel, Field, RootModel, SecretStr, create_model
+from pydantic import AfterValidator, BaseModel, Field, RootModel, SecretStr, create_model, field_validator
 
 from etcdmeta import CustomRecord, MetaStore, errors
 from etcdmeta.commands.custom_record import SetRecord
@@ -32,6 +32,10 @@ class Loose(BaseModel):
     one_way: int = Field(default=0, serialization_alias="oneWay")
 
 
+class Open(BaseModel, extra="allow"):
+    pass
+
+
 def record_of(value):
     return CustomRecord(database_id=0, name="r", text=json.dumps(value), version=1)
 
@@ -53,7 +57,7 @@ def test_an_older_model_keeps_unknown_fields_at_every_depth():
         ("a1 b1 c1", "c1 a1", [2, 0]),
         ("a1 b1 c1", "d1 a1 b1 c1", [None, 0, 1, 2]),
         ("a1 b1 c1", "c2 b2", [2, 1]),
-        ("a1 b1 c1", "a1 x1 c1", [0, 1, 2]),
+        ("a1 b1 c1", "a1 x1 c1", [0, None, 2]),
         ("a1 b1 c1", "b1 c1 d1", [1, 2, None]),
         ("a1 a2 a3", "a2 a3 a4", [1, 2, None]),
         ("a1 a1", "a1 a1 a1", [0, 1, None]),
@@ -143,6 +147,9 @@ def make_cycle():
         ["hidden" * MAX_TEXT_BYTES],
         Rule(name="a").model_copy(update={"days": "hidden"}),
         Loose(number=float("inf")),
+        Open(hidden=float("nan")),
+        RootModel[list[Open]]([Open(more={"hidden": [float("-inf")]})]),
+        Open(more=Loose(anything=float("nan"))),
         Loose(secret="hidden"),
         Loose(anything=object()),
         Loose(one_way=1),
@@ -155,6 +162,33 @@ def test_a_value_that_would_not_come_back_is_refused_without_showing_it(value):
         SetRecord.of("r", value)
     assert caught.value.remedy
     assert "hidden" not in f"{caught.value} {caught.value.value}"
+
+
+def test_an_extra_field_may_be_whatever_pydantic_converts():
+    assert SetRecord.of("r", Open(day=date(2026, 1, 1))).text == '{"day":"2026-01-01"}'
+
+
+@pytest.mark.parametrize("revalidate", ["never", "always"])
+def test_the_cost_of_a_refusal_does_not_double_with_each_level(revalidate):
+    validations = []
+
+    class Tree(BaseModel, revalidate_instances=revalidate):
+        child: "Tree | None" = None
+        anything: Any = None
+
+        @field_validator("child")
+        @classmethod
+        def count(cls, child):
+            validations.append(1)
+            return child
+
+    levels, tree = 12, Tree(anything=date(2026, 1, 1))
+    for _ in range(levels):
+        tree = Tree(child=tree)
+    validations.clear()
+    with pytest.raises(errors.InvalidInput, match="'child' would come back changed"):
+        SetRecord.of("r", tree)
+    assert len(validations) < 2 * levels**2
 
 
 @pytest.mark.parametrize(
