@@ -591,7 +591,10 @@ class DeletionIncomplete(EtcdMetaError):
 
 
 class WaitTimedOut(EtcdMetaError, TimeoutError):
-    """The awaited state was not reached before the deadline. Commands that were already committed stay committed."""
+    """The awaited state was not reached before the deadline.
+
+    From a method of a store that commits a command, it means that the command is committed.
+    """
 
 
 class QueryTimedOut(WaitTimedOut):

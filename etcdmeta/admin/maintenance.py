@@ -13,11 +13,13 @@ from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.node_maintenance import EndMaintenance, StartMaintenance
 from etcdmeta.errors import InvalidInput, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import Node
+from etcdmeta.model.seconds import check_optional_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.etcd_alarms import read_alarms
 from etcdmeta.report.stop_check import FileFindings, StopCheck, check_stop, describe_absence
 from etcdmeta.store import MetaStore
 from etcdmeta.store.arguments import AnyDuration, to_duration
+from etcdmeta.store.preparation import before_commit
 from etcdmeta.store.reading import require_cluster, watch_snapshots
 
 DEFAULT_PERIOD = "1h"
@@ -55,6 +57,7 @@ class _StopInquiry:
     """One call of `ok_to_stop`."""
 
     def __init__(self, store: MetaStore, nodes: Sequence[int | str], min_copies: int, timeout: float | None) -> None:
+        check_optional_seconds(timeout)
         self._store = store
         self._nodes = nodes
         self._min_copies = min_copies
@@ -125,7 +128,8 @@ def start_maintenance(
     Raises `NodeNotFound`, `InvalidDuration`.
     """
     length, deadline = to_duration(duration), store.internal.deadline(timeout)
-    node_ids = find_node_ids(_read(store, timeout), nodes)
+    with before_commit():
+        node_ids = find_node_ids(_read(store, timeout), nodes)
     for node_id in node_ids:
         store.execute(StartMaintenance(node_id=node_id, duration=length, reason=reason), timeout=_left(deadline))
     return [store.latest().node(node_id) for node_id in node_ids]

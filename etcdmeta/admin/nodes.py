@@ -37,6 +37,7 @@ from etcdmeta.report.plan_review import (
 )
 from etcdmeta.services.follow_up import aborting_if_refused
 from etcdmeta.store import MetaStore
+from etcdmeta.store.preparation import before_commit
 from etcdmeta.store.reading import require_cluster
 
 _CONTINUABLE_STATES = frozenset({PlanState.RUNNING, PlanState.PAUSED})
@@ -151,7 +152,8 @@ def drain(
     See `prepare_drain`, and `run_plan` for the errors.
     """
     left = Operator(store, timeout).seconds_left
-    change = prepare_drain(store, *nodes, reason=reason, timeout=timeout)
+    with before_commit():
+        change = prepare_drain(store, *nodes, reason=reason, timeout=timeout)
     return change.run(timeout=left(), on_progress=on_progress, wait_for_space=wait_for_space)
 
 
@@ -167,7 +169,8 @@ def replace(
 ) -> list[MovePlan]:
     """Move the shards of ``old`` to ``new``, and remove ``old`` for good. See `prepare_replace` and `run_plan`."""
     left = Operator(store, timeout).seconds_left
-    change = prepare_replace(store, old, new, reason=reason, timeout=timeout)
+    with before_commit():
+        change = prepare_replace(store, old, new, reason=reason, timeout=timeout)
     return change.run(timeout=left(), on_progress=on_progress, wait_for_space=wait_for_space)
 
 
@@ -182,7 +185,8 @@ def remove(
 ) -> list[MovePlan]:
     """Move the shards of a node to others, and remove it for good. See `prepare_remove` and `run_plan`."""
     left = Operator(store, timeout).seconds_left
-    change = prepare_remove(store, node, reason=reason, timeout=timeout)
+    with before_commit():
+        change = prepare_remove(store, node, reason=reason, timeout=timeout)
     return change.run(timeout=left(), on_progress=on_progress, wait_for_space=wait_for_space)
 
 

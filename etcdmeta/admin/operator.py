@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from etcdmeta.admin.hints import add_cluster
 from etcdmeta.consensus.base import DelegatingStrategy
+from etcdmeta.model.seconds import check_optional_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.plan_progress import PlanProgress
 from etcdmeta.store import MetaStore
@@ -38,6 +39,7 @@ class Operator:
     tls = AgentTls()
 
     def __init__(self, store: MetaStore, timeout: float | None = None, on_progress: OnProgress | None = None) -> None:
+        check_optional_seconds(timeout)
         self.store = store
         self._deadline = None if timeout is None else time.monotonic() + timeout
         self._on_progress = on_progress

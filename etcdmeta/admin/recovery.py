@@ -22,6 +22,7 @@ from etcdmeta.errors import Refused
 from etcdmeta.model.epochs import ID_MARGIN, ClusterState
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.other_etcd import MOVE_STEPS
+from etcdmeta.model.seconds import check_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
 from etcdmeta.report.hold_notices import warn_of_undone_deletions
@@ -56,6 +57,7 @@ class AskedAgents:
 
         It does not wait for those ``elsewhere``, which need new endpoints first.
         """
+        check_seconds(timeout)
         addresses = [answer.name for answer in self.answers if answer.generation and answer.name not in self.elsewhere]
         store = self.store
         return wait_for_agents(

@@ -11,6 +11,7 @@ from etcdmeta.backup.create import read_metadata
 from etcdmeta.backup.document import write_document
 from etcdmeta.cache.metadata import select_databases
 from etcdmeta.model.health import Health
+from etcdmeta.model.seconds import check_optional_seconds, check_seconds
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth
 from etcdmeta.report.etcd_warnings import DEFAULT_QUOTA_BYTES
 from etcdmeta.report.health_check import collect_health
@@ -51,6 +52,7 @@ def health(
     ``lenient``: troubles of copies, plans, disks and storage are only warnings, as long as every shard is served.
     Raises `AccessRefused` and `SchemaTooNew`.
     """
+    check_seconds(timeout)
     found, troubles = collect_health(
         store, are_agents=uses_agents(store), timeout=timeout, quota=quota, lenient=lenient
     )
@@ -64,6 +66,7 @@ def shard_status(
 
     Raises `NotInitialised`, and `NotFound` if the filter names something that does not exist.
     """
+    check_optional_seconds(max_age, "max_age")
     snapshot = require_cluster(store, store.snapshot())
     return evaluate_current_shards(store, snapshot, only or ShardFilter(), max_age=max_age)
 

@@ -24,6 +24,7 @@ from etcdmeta.model.verification_results import find_current_record
 from etcdmeta.report.text import list_some
 from etcdmeta.report.verification import Difference, MissedDeletions, VerificationProgress, VerificationResult
 from etcdmeta.store import MetaStore
+from etcdmeta.store.preparation import before_commit
 from etcdmeta.store.reading import require_cluster
 
 PATIENCE_SECONDS = 60.0
@@ -51,7 +52,8 @@ def verify_shards(
     """
     _check_arguments(shard_ids, patience)
     operator = Operator(store, timeout)
-    snapshot = require_cluster(store, store.read_consistent(timeout))
+    with before_commit():
+        snapshot = require_cluster(store, store.read_consistent(timeout))
     return verify_in_rounds(
         operator, snapshot, shard_ids, read_after_round=store.read_consistent, report=report, patience=patience
     )

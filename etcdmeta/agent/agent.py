@@ -66,6 +66,7 @@ from etcdmeta.errors import Defect, EtcdMetaError, NodeAlreadyRunning, StoreClos
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.clocks import is_clock_suspect
 from etcdmeta.model.entities import NodeLoad, StorageProblem, StorageProblemKind
+from etcdmeta.model.seconds import check_optional_seconds
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.services.base import ClusterService
 from etcdmeta.services.runner import ServiceRunner
@@ -272,6 +273,7 @@ class Agent:
         It is ready when it serves clients and the node has joined, or when it serves the data of its cache file because
         etcd is unreachable. After ``timeout`` seconds, stops the agent and raises `WaitTimedOut`.
         """
+        check_optional_seconds(timeout)
         if self._thread is not None:
             raise StoreClosed("an agent can be started only once", remedy="create another Agent")
         self._thread = threading.Thread(target=self._run_thread, name="etcdmeta-agent", daemon=True)
@@ -290,6 +292,7 @@ class Agent:
 
         Raises `WaitTimedOut` after ``timeout`` seconds, and the error if the agent had already failed.
         """
+        check_optional_seconds(timeout)
         if self._thread is None:
             return
         self.end()

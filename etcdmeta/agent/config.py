@@ -17,6 +17,7 @@ from etcdmeta.cache.config import DEFAULT_RECONNECT_DELAY, FollowerConfig
 from etcdmeta.commands.node import check_weight
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress, InvalidInput
 from etcdmeta.model.names import check_node_address, is_loopback
+from etcdmeta.model.seconds import check_optional_seconds, check_seconds
 from etcdmeta.services.base import ClusterService
 from etcdmeta.services.downtime import DowntimeService
 from etcdmeta.services.ledger import LedgerService
@@ -166,6 +167,9 @@ class AgentConfig:
             )
         check_services(self.services)
         FollowerConfig(reconnect_delay=self.reconnect_delay)  # checks the value
+        check_seconds(self.ttl, "ttl")
+        check_optional_seconds(self.timeout)
+        check_optional_seconds(self.max_age, "max_age")
         for name, seconds in (("timeout", self.timeout), ("maximum age", self.max_age)):
             if seconds is not None and seconds <= 0:
                 raise ConfigurationInvalid(

@@ -28,6 +28,7 @@ from etcdmeta.store import MetaStore, Outcome, new_operation_id
 from etcdmeta.store.command_methods import check_owns_no_shards, join_command
 from etcdmeta.store.listeners import seconds_until
 from etcdmeta.store.operations import Operation
+from etcdmeta.store.preparation import before_commit
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -54,7 +55,7 @@ def join_node(
         weight=request.weight if request.HasField("weight") else None,
     )
     outcome = _submit(store, command, request.host + via, request.operation_id, deadline)
-    snapshot = store.snapshot()
+    snapshot = store.latest()
     node = check_secret(snapshot.node(int(outcome.result["node_id"])), request.secret)
     etcd_endpoints: tuple[str, ...] = ()
     if not request.delegate:
@@ -110,7 +111,8 @@ def leave_node(store: MetaStore, request: pb.LeaveRequest, *, via: str = "", tim
     if isinstance(strategy, DelegatingStrategy):
         left: pb.LeaveResponse = strategy.call("Leave", request, deadline=deadline)
         return left
-    snapshot = store.read_consistent(timeout)
+    with before_commit():
+        snapshot = store.read_consistent(timeout)
     node = snapshot.find_node(request.node_id)
     if node is None:
         raise NodeNotFound(
@@ -123,7 +125,7 @@ def leave_node(store: MetaStore, request: pb.LeaveRequest, *, via: str = "", tim
         check_owns_no_shards(snapshot, node.id)
         _submit(store, BeginNodeRemoval(node_id=node.id), node.host + via, "", deadline)
         _submit(store, FinishNodeRemoval(node_id=node.id), node.host + via, request.operation_id, deadline)
-    snapshot = store.snapshot()
+    snapshot = store.latest()
     return pb.LeaveResponse(position=encode_position(snapshot.position), generation=snapshot.generation)
 
 

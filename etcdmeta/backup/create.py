@@ -7,7 +7,6 @@ it reads it again and checks it, and only then gives it its final name.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -44,7 +43,7 @@ def read_records(store: MetaStore, timeout: float | None = None) -> tuple[int, l
 
 
 def _list_existing_cluster(store: MetaStore, timeout: float | None) -> tuple[int, list[KeyValue]]:
-    deadline = time.monotonic() + (READ_TIMEOUT if timeout is None else timeout)
+    deadline = store.internal.deadline(READ_TIMEOUT if timeout is None else timeout)
     revision, found = list_cluster_keys(store.strategy, store.keyspace, deadline)
     if not any(record.key == keys.CLUSTER and belongs_in_backup(record) for record in found):
         raise find_emptied_cluster(store.latest()) or NotInitialised(

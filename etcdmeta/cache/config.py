@@ -11,6 +11,7 @@ import math
 from dataclasses import dataclass
 
 from etcdmeta.errors import ConfigurationInvalid
+from etcdmeta.model.seconds import is_number
 
 DEFAULT_RECONNECT_DELAY = 1.0
 
@@ -63,10 +64,10 @@ class FollowerConfig:
     """The delays of costly attempts start over after the follower has been live for this time."""
 
     def __post_init__(self) -> None:
-        if not 0 < self.reconnect_delay < math.inf:
+        if not is_number(self.reconnect_delay) or not 0 < self.reconnect_delay < math.inf:
             raise ConfigurationInvalid(
-                f"invalid reconnect delay: {self.reconnect_delay:g} s",
+                f"invalid reconnect delay: {self.reconnect_delay!r}",
                 value=self.reconnect_delay,
-                rule="the reconnect delay must be finite and greater than 0",
+                rule="the reconnect delay is a number of seconds, finite and greater than 0",
                 remedy=f"leave it out to use {DEFAULT_RECONNECT_DELAY:g} s",
             )

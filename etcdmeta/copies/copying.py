@@ -29,6 +29,7 @@ from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.copies.times import DEFAULT_TIMES, MAX_RETRY_DELAY_SECONDS, CopyTimes
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
 from etcdmeta.errors import ConfigurationInvalid
+from etcdmeta.model.seconds import check_optional_seconds
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
 
@@ -121,6 +122,7 @@ class Copying:
 
     def stop(self, timeout: float = 10.0) -> None:
         """Interrupt all copies without changing the metadata. The next process starts them again."""
+        check_optional_seconds(timeout)
         self._must_stop = True
         if self._loop is not None:
             with suppress(RuntimeError):  # the loop is closed already

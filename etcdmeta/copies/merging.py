@@ -23,10 +23,12 @@ from etcdmeta.copies.transfer_calls import merge_shard
 from etcdmeta.errors import Refused, WaitTimedOut
 from etcdmeta.model.files_after_restore_record import FileReport, MergeState
 from etcdmeta.model.files_after_restore_rules import MergeStatus, MergeStep, is_merging, merge_status, merge_steps
+from etcdmeta.model.seconds import check_optional_seconds, check_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.marks import format_reason, shorten_reason
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
+from etcdmeta.store.preparation import before_commit
 
 log = logging.getLogger(__name__)
 
@@ -55,8 +57,11 @@ def merge_copies(
 
     Raises `Refused`, and `WaitTimedOut` after ``timeout`` seconds; the nodes continue then.
     """
+    check_optional_seconds(timeout)
+    check_seconds(patience, "patience")
     deadline = math.inf if timeout is None else clock.monotonic() + timeout
-    epoch = require_mergeable(store.read_consistent())
+    with before_commit():
+        epoch = require_mergeable(store.read_consistent())
     store.execute(HoldCluster(epoch=epoch))
     asked: set[int] = set()
     last_heard: dict[int, tuple[FileReport | None, float]] = {}

@@ -28,6 +28,7 @@ from etcdmeta.embedded.member import (
 )
 from etcdmeta.embedded.ports import PortLease, PortsTaken, is_free
 from etcdmeta.embedded.reaper import Reaper
+from etcdmeta.model.seconds import check_optional_seconds, check_seconds
 
 _MAX_PORT_TRIES = 5
 _PORTS_PER_MEMBER = 10
@@ -104,6 +105,7 @@ class Cluster:
 
         Raises `MemberDidNotStart`, `PortsTaken` or `DataDirectoryMismatch`. In this case no member stays running.
         """
+        check_seconds(timeout)
         if self.members:
             raise ValueError("the cluster has already been started")
         deadline = time.monotonic() + timeout
@@ -246,6 +248,7 @@ class Cluster:
 
         Raises `MemberDidNotStart`.
         """
+        check_optional_seconds(timeout)
         self.members[index].stop()
         self.members[index].start()
         if wait:
@@ -253,12 +256,14 @@ class Cluster:
 
     def wait_until_serving(self, *indices: int, timeout: float = START_TIMEOUT_SECONDS) -> None:
         """Wait until these members, or all, answer linearizable reads. Raises `MemberDidNotStart`."""
+        check_seconds(timeout)
         deadline = time.monotonic() + timeout
         for index in indices or range(self._count):
             self.members[index].wait_until_serving(deadline)
 
     def leader(self, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> int:
         """The index of the leader, according to a running member. Raises `MemberDidNotStart` if there is none."""
+        check_seconds(timeout)
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
             statuses = self._statuses()
@@ -298,6 +303,7 @@ class Cluster:
 
         By default it connects to the running members. ``timeout`` is in seconds. Raises `EtcdctlFailed`.
         """
+        check_optional_seconds(timeout)
         if endpoints is None:
             endpoints = [member.endpoint for member in self.members if member.state == "running"]
         return run_etcdctl(
@@ -332,6 +338,7 @@ class Cluster:
         The revision goes back to that of the backup. Raises `EtcdctlFailed`; then the cluster still runs with its old
         data. Raises `MemberDidNotStart`.
         """
+        check_seconds(timeout)
         if self._config is None:
             raise ValueError("the cluster was not started")
         program = self.binaries.etcdutl or self.binaries.etcdctl
@@ -356,6 +363,7 @@ class Cluster:
 
         Raises `MemberDidNotStart`.
         """
+        check_seconds(timeout)
         for member in self.members:
             member.kill()
             shutil.rmtree(member.data)

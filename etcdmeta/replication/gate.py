@@ -16,6 +16,7 @@ from etcdmeta import clock
 from etcdmeta.errors import ConfigurationInvalid, StaleRoute, StoreClosed, TooStale, WaitTimedOut
 from etcdmeta.model.damage import has_other_intact_copy, may_confirm_writes
 from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.seconds import check_optional_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication.gate_damage import KnownDamage, make_refusal
@@ -81,6 +82,7 @@ class Gate:
         shard_files: ShardFiles | None = None,
         timeout: float | None = None,
     ) -> None:
+        check_optional_seconds(timeout)
         self.node_id = node_id
         self.path = Path(path)
         self._store = store

@@ -15,6 +15,7 @@ from etcdmeta import clock
 from etcdmeta.errors import InvalidInput, NodeBusy
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.routing import TimedPoint
+from etcdmeta.model.seconds import is_number
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.backlog import Backlog, Entry
 from etcdmeta.replication.lateness import Lateness, LateSend, find_lateness, find_start_of_silence
@@ -294,6 +295,11 @@ class SendMisused(Exception):
 
 def check_positive(name: str, value: float) -> float:
     """Raises `InvalidInput`."""
-    if not 0 < value < math.inf:
-        raise InvalidInput(f"invalid value for {name}: {value}", value=value, rule="a finite number above 0")
+    if not is_number(value) or not 0 < value < math.inf:
+        raise InvalidInput(
+            f"invalid value for {name}: {value!r}",
+            value=value,
+            rule="a finite number above 0",
+            remedy=f"for example {name}=2",
+        )
     return value

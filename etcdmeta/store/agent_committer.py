@@ -57,7 +57,7 @@ from etcdmeta.store.commit_thread import LEDGER_RETENTION_NS
 from etcdmeta.store.committer import TEMPORARY_PROBLEMS, not_visible, preview_operation
 from etcdmeta.store.ledger import PruneResult, to_valid_utf8
 from etcdmeta.store.local_cache import LocalCache
-from etcdmeta.store.operations import Clock, Operation, Outcome, operation_time
+from etcdmeta.store.operations import Clock, Operation, Outcome, describe_commands, operation_time
 from etcdmeta.store.outcome_resolver import RESOLUTION_GRACE_SECONDS
 
 CALL_TIME_SHARE = 0.6
@@ -103,7 +103,7 @@ class AgentCommitter:
             actor=to_valid_utf8(operations[0].actor)[:MAX_SENT_ACTOR_LENGTH],
             once=not any(operation.repeatable for operation in operations),
         )
-        command_names = " + ".join(operation.command.NAME for operation in operations)
+        command_names = describe_commands(operations)
         try:
             response = self._send(request, command_names, deadline)
         except EtcdMetaError as problem:

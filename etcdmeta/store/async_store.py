@@ -14,6 +14,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from etcdmeta.cache.changes import Change, Lagged
+from etcdmeta.model.seconds import check_optional_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store.commit_requests import MAX_BATCH_REQUESTS
 from etcdmeta.store.listeners import ChangeStream, seconds_until
@@ -99,6 +100,7 @@ class AsyncMetaStore:
 
     def changes(self, since: Snapshot | None = None, *, timeout: float | None = None) -> AsyncIterator[Change | Lagged]:
         """Like `MetaStore.changes`, for ``async for``. It also ends when its task is cancelled."""
+        check_optional_seconds(timeout)
         return _follow(self.sync.changes(since), timeout)  # subscribes now, not at the first iteration
 
     async def wait_for(self, predicate: Callable[[Snapshot], T], timeout: float | None = None) -> T:

@@ -39,6 +39,7 @@ from etcdmeta.store.arguments import AnyDuration, parse_enum, to_duration, to_op
 from etcdmeta.store.listeners import seconds_until
 from etcdmeta.store.operations import Outcome
 from etcdmeta.store.passwords import hash_password
+from etcdmeta.store.preparation import before_commit
 
 if TYPE_CHECKING:
     from etcdmeta.commands import catalog as commands
@@ -64,7 +65,8 @@ class CommandMethods(ABC):
     def execute_all(self, commands: Sequence[Command], *, timeout: float | None = None) -> tuple[Outcome, ...]: ...
 
     @abstractmethod
-    def snapshot(self) -> Snapshot: ...
+    def latest(self) -> Snapshot:
+        """For the result of a commit. `snapshot` could raise `TooStale`, which says that nothing was changed."""
 
     @abstractmethod
     def read_consistent(self, timeout: float | None = None) -> Snapshot: ...
@@ -110,7 +112,7 @@ class CommandMethods(ABC):
             ),
             timeout=timeout,
         )
-        return _with_notices(self.snapshot().database(name), outcome)
+        return _with_notices(self.latest().database(name), outcome)
 
     def drop_database(self, name: str, *, timeout: float | None = None) -> Outcome:
         """Drop a database and everything in it, in one transaction. Raises `DatabaseNotFound`."""
@@ -147,7 +149,7 @@ class CommandMethods(ABC):
             ),
             timeout=timeout,
         )
-        return _with_notices(self.snapshot().policy(database, name), outcome)
+        return _with_notices(self.latest().policy(database, name), outcome)
 
     def alter_policy(
         self,
@@ -179,7 +181,7 @@ class CommandMethods(ABC):
             ),
             timeout=timeout,
         )
-        return _with_notices(self.snapshot().policy(database, new_name or name), outcome)
+        return _with_notices(self.latest().policy(database, new_name or name), outcome)
 
     def drop_policy(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:
         """Drop a retention policy with its shard groups and subscriptions. Raises `PolicyNotFound`."""
@@ -202,7 +204,7 @@ class CommandMethods(ABC):
         outcome = self.execute(
             commands.CreateShardGroup(database=database, policy=policy, at=to_time(at)), timeout=timeout
         )
-        return _with_notices(self.snapshot().group(int(outcome.result["group_id"])), outcome)
+        return _with_notices(self.latest().group(int(outcome.result["group_id"])), outcome)
 
     def delete_shard_group(self, group_id: int, *, timeout: float | None = None) -> Outcome:
         """Mark a shard group as deleted. `prune_shard_groups` deletes its record later."""
@@ -243,7 +245,7 @@ class CommandMethods(ABC):
         outcome = self.execute(
             commands.CreateContinuousQuery(database=database, name=name, query=query), timeout=timeout
         )
-        return _with_notices(self.snapshot().database(database).query(name), outcome)
+        return _with_notices(self.latest().database(database).query(name), outcome)
 
     def drop_continuous_query(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:
         """Drop a continuous query. Raises `NotFound` if there is none with this name."""
@@ -271,7 +273,7 @@ class CommandMethods(ABC):
             destinations=tuple(destinations),
         )
         outcome = self.execute(command, timeout=timeout)
-        return _with_notices(self.snapshot().policy(database, policy).subscription(name), outcome)
+        return _with_notices(self.latest().policy(database, policy).subscription(name), outcome)
 
     def drop_subscription(self, database: str, policy: str, name: str, *, timeout: float | None = None) -> Outcome:
         """Drop a subscription. Raises `SubscriptionNotFound`."""
@@ -282,7 +284,7 @@ class CommandMethods(ABC):
     def init_cluster(self, *, timeout: float | None = None) -> ClusterRecord:
         """Initialise the cluster, or return the existing one."""
         self.execute(commands.InitCluster(cluster_id=_random_id(), epoch=_random_id()), timeout=timeout)
-        cluster = self.snapshot().cluster
+        cluster = self.latest().cluster
         assert cluster is not None  # the local cache has the command that initialised it
         return cluster
 
@@ -309,7 +311,7 @@ class CommandMethods(ABC):
             weight=weight,
         )
         outcome = self.execute(command, timeout=timeout)
-        return _with_notices(self.snapshot().node(int(outcome.result["node_id"])), outcome)
+        return _with_notices(self.latest().node(int(outcome.result["node_id"])), outcome)
 
     def join_node(
         self,
@@ -332,7 +334,7 @@ class CommandMethods(ABC):
         """
         command = join_command(host, identity_hash, labels, node_id=node_id, cluster_id=cluster_id, weight=weight)
         outcome = self.execute(command, timeout=timeout, operation_id=operation_id)
-        return _with_notices(self.snapshot().node(int(outcome.result["node_id"])), outcome)
+        return _with_notices(self.latest().node(int(outcome.result["node_id"])), outcome)
 
     def update_node(
         self,
@@ -352,7 +354,7 @@ class CommandMethods(ABC):
         outcome = self.execute(
             commands.UpdateNode(node_id=node_id, host=host, labels=labels, state=state), timeout=seconds_until(deadline)
         )
-        return _with_notices(self.snapshot().node(node_id), outcome)
+        return _with_notices(self.latest().node(node_id), outcome)
 
     def label_node(
         self,
@@ -369,7 +371,7 @@ class CommandMethods(ABC):
             commands.LabelNode(node_id=node_id, labels=dict(labels or {}), without=tuple(without)),
             timeout=seconds_until(deadline),
         )
-        return _with_notices(self.snapshot().node(node_id), outcome)
+        return _with_notices(self.latest().node(node_id), outcome)
 
     def set_node_weight(self, node: int | str, weight: float, *, timeout: float | None = None) -> Node:
         """Set the weight of a node, from 0.01 to 10,000. Its share of the shards is in proportion to that.
@@ -379,7 +381,7 @@ class CommandMethods(ABC):
         deadline = self._deadline(timeout)
         node_id = self._wait_for_snapshot(deadline).node(node).id
         outcome = self.execute(commands.SetNodeWeight(node_id=node_id, weight=weight), timeout=seconds_until(deadline))
-        return _with_notices(self.snapshot().node(node_id), outcome)
+        return _with_notices(self.latest().node(node_id), outcome)
 
     def drain_node(self, node: int | str, reason: str = "", *, timeout: float | None = None) -> Node:
         """Place no new shards on a node. Its shards stay there until a plan moves them.
@@ -389,14 +391,14 @@ class CommandMethods(ABC):
         deadline = self._deadline(timeout)
         node_id = self._wait_for_snapshot(deadline).node(node).id
         outcome = self.execute(commands.DrainNode(node_id=node_id, reason=reason), timeout=seconds_until(deadline))
-        return _with_notices(self.snapshot().node(node_id), outcome)
+        return _with_notices(self.latest().node(node_id), outcome)
 
     def undrain_node(self, node: int | str, reason: str = "", *, timeout: float | None = None) -> Node:
         """Place new shards on a node again. Raises `NodeNotFound`, and `PlanConflict` if an active plan empties it."""
         deadline = self._deadline(timeout)
         node_id = self._wait_for_snapshot(deadline).node(node).id
         outcome = self.execute(commands.UndrainNode(node_id=node_id, reason=reason), timeout=seconds_until(deadline))
-        return _with_notices(self.snapshot().node(node_id), outcome)
+        return _with_notices(self.latest().node(node_id), outcome)
 
     def remove_node(
         self,
@@ -420,7 +422,7 @@ class CommandMethods(ABC):
             check_owns_no_shards(snapshot, node_id)
         self.execute(commands.BeginNodeRemoval(node_id=node_id), timeout=seconds_until(deadline))
         # Until now other clients could still place shards on the node. So look again at what it owns.
-        owned = [shard.id for _, shard, _ in self.snapshot().shards_of(node_id)] if force else []
+        owned = [shard.id for _, shard, _ in self.latest().shards_of(node_id)] if force else []
         for shard_id in owned:
             with suppress(OwnerNotFound, ShardNotFound):  # another client has removed it in the meantime
                 self.execute(
@@ -429,13 +431,13 @@ class CommandMethods(ABC):
                     ),
                     timeout=timeout,
                 )
-        new_owners = commands.choose_first_owners(self.snapshot(), set(owned)) if owned else {}
+        new_owners = commands.choose_first_owners(self.latest(), set(owned)) if owned else {}
         notices: list[str] = []
         for shard_id, owner in new_owners.items():
             with suppress(OwnerExists, ShardNotFound):  # another client has repaired or dropped it in the meantime
                 notices += self.execute(commands.AssignOwner(shard_id=shard_id, node_id=owner), timeout=timeout).notices
         outcome = self.execute(commands.FinishNodeRemoval(node_id=node_id), timeout=timeout)
-        return _with_notices(self.snapshot().node(node_id), replace(outcome, notices=(*notices, *outcome.notices)))
+        return _with_notices(self.latest().node(node_id), replace(outcome, notices=(*notices, *outcome.notices)))
 
     # --- Shard owners.
 
@@ -445,12 +447,12 @@ class CommandMethods(ABC):
         `finish_copy` needs the owner's ``attempt``.
         """
         self.execute(commands.BeginCopy(shard_id=shard_id, source=source, target=target), timeout=timeout)
-        return self.snapshot().shard(shard_id)
+        return self.latest().shard(shard_id)
 
     def finish_copy(self, shard_id: int, node_id: int, attempt: int, *, timeout: float | None = None) -> Shard:
         """Make a copying owner active. Raises `StaleAttempt` if a newer copy has begun since."""
         self.execute(commands.FinishCopy(shard_id=shard_id, node_id=node_id, attempt=attempt), timeout=timeout)
-        return self.snapshot().shard(shard_id)
+        return self.latest().shard(shard_id)
 
     def fail_owner(
         self,
@@ -471,7 +473,7 @@ class CommandMethods(ABC):
             commands.FailOwner(shard_id=shard_id, node_id=node_id, reason=reason, attempt=attempt, force=force),
             timeout=timeout,
         )
-        return self.snapshot().shard(shard_id)
+        return self.latest().shard(shard_id)
 
     def cancel_copy(
         self, shard_id: int, node_id: int, *, attempt: int | None = None, timeout: float | None = None
@@ -503,7 +505,7 @@ class CommandMethods(ABC):
             ),
             timeout=timeout,
         )
-        return self.snapshot().shard(shard_id)
+        return self.latest().shard(shard_id)
 
     def remove_owner(
         self,
@@ -563,7 +565,7 @@ class CommandMethods(ABC):
             self.execute(
                 commands.AddPlanMoves(plan_id=plan_id, page=begin // MOVES_PER_PAGE, moves=moves), timeout=timeout
             )
-        return self.snapshot().plan(plan_id)
+        return self.latest().plan(plan_id)
 
     def start_plan(self, plan_id: int, *, timeout: float | None = None, wait_for_space: bool = False) -> MovePlan:
         """Start a proposed plan, or resume a paused one. The service "plans" carries it out. Raises `PlanConflict`.
@@ -576,17 +578,18 @@ class CommandMethods(ABC):
         # `StartPlan` cannot check this, because an agent of an older release would refuse a field that overrides it.
         snapshot = self._wait_for_snapshot(self._deadline(timeout))
         if snapshot.find_plan(plan_id) is None:
-            snapshot = self.read_consistent(timeout)  # Another process may just have stored the plan.
+            with before_commit():
+                snapshot = self.read_consistent(timeout)  # Another process may just have stored the plan.
         plan = snapshot.find_plan(plan_id)
         if plan is not None and plan.state == PlanState.PROPOSED and not wait_for_space:
             require_space(snapshot, plan)
         outcome = self.execute(commands.StartPlan(plan_id=plan_id), timeout=timeout)
-        return _with_notices(self.snapshot().plan(plan_id), outcome)
+        return _with_notices(self.latest().plan(plan_id), outcome)
 
     def pause_plan(self, plan_id: int, reason: str = "", *, timeout: float | None = None) -> MovePlan:
         """Start no further moves of a plan. Running copies continue. Raises `PlanConflict` if it is not running."""
         outcome = self.execute(commands.PausePlan(plan_id=plan_id, reason=reason), timeout=timeout)
-        return _with_notices(self.snapshot().plan(plan_id), outcome)
+        return _with_notices(self.latest().plan(plan_id), outcome)
 
     def abort_plan(self, plan_id: int, reason: str = "", *, timeout: float | None = None) -> MovePlan:
         """End a plan early, after the service "plans" has settled the moves that have begun.
@@ -594,7 +597,7 @@ class CommandMethods(ABC):
         Raises `PlanConflict` if the plan has ended.
         """
         outcome = self.execute(commands.AbortPlan(plan_id=plan_id, reason=reason), timeout=timeout)
-        return _with_notices(self.snapshot().plan(plan_id), outcome)
+        return _with_notices(self.latest().plan(plan_id), outcome)
 
     def finish_plan(self, plan_id: int, *, timeout: float | None = None) -> MovePlan:
         """End a plan that has no moves left. Usually the service "plans" does this.
@@ -602,7 +605,7 @@ class CommandMethods(ABC):
         Raises `PlanConflict`, `NodeOwnsShards`.
         """
         outcome = self.execute(commands.FinishPlan(plan_id=plan_id), timeout=timeout)
-        return _with_notices(self.snapshot().plan(plan_id), outcome)
+        return _with_notices(self.latest().plan(plan_id), outcome)
 
     # --- Users and their privileges.
 
@@ -616,7 +619,7 @@ class CommandMethods(ABC):
         outcome = self.execute(command, timeout=timeout)
         if not outcome.changed:
             check_same_password(self.verify_password, name, password, seconds_until(deadline))
-        return _with_notices(self.snapshot().user(name), outcome)
+        return _with_notices(self.latest().user(name), outcome)
 
     def set_password(self, name: str, password: str, *, timeout: float | None = None) -> Outcome:
         """Replace a user's password. Raises `UserNotFound`, `InvalidInput`."""
@@ -717,7 +720,9 @@ def check_owns_no_shards(snapshot: Snapshot, node_id: int) -> None:
 
 def check_same_password(verify_password: Callable[..., bool], name: str, password: str, timeout: float | None) -> None:
     """Raises `UserExists` if the existing user has another password. `CreateUser` cannot see that: it has no hashes."""
-    if not verify_password(name, password, timeout=timeout):
+    with before_commit():
+        is_same = verify_password(name, password, timeout=timeout)
+    if not is_same:
         raise UserExists(
             f"user {name!r} already exists with another password",
             value=name,

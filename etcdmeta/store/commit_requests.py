@@ -30,7 +30,7 @@ from etcdmeta.records.codec import SCHEMA_VERSION
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import Compare, Delete, DeleteRange, Put, Read, Transaction, Write
 from etcdmeta.store.ledger import HistoryEntry, encode_entry, encode_generation
-from etcdmeta.store.operations import Operation, Outcome
+from etcdmeta.store.operations import Operation, Outcome, describe_commands
 
 _MADE_UP_IDS = range(2**62, 2**63)
 
@@ -97,8 +97,7 @@ class CommitRequest:
 
     @property
     def command_names(self) -> str:
-        """For messages, such as ``create database + create policy``."""
-        return " + ".join(operation.command.NAME for operation in self.operations)
+        return describe_commands(self.operations)
 
     @property
     def fences(self) -> list[Fence]:

@@ -70,6 +70,7 @@ from etcdmeta.store.operations import Clock, Operation, Outcome, check_operation
 from etcdmeta.store.outcome_resolver import (
     OutcomeResolver,
     deadline_passed,
+    explain_partial_commit,
     is_own_void,
     resolution_deadline,
     unknown_outcome,
@@ -460,8 +461,8 @@ class CommitThread:
                 self._answer(request, self.resolver.to_outcomes(request, attempt, snapshot))
                 return True
             if not all(entry.void for entry in attempt):
-                # The other entries were pruned. Another attempt would execute this operation a second time.
-                raise unknown_outcome(request, NotFound("the ledger has entries of only some of its operations"))
+                # Another attempt would execute an operation a second time.
+                raise explain_partial_commit(request, attempt, snapshot)
             request.begin_next_attempt(attempt)
         for operation in request.operations:
             check_operation_id(operation.id, self._clock.now())

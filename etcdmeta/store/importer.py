@@ -47,6 +47,7 @@ from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.store.command_methods import execute_all_steps
 from etcdmeta.store.ids import IdReserver, read_counters, read_next_ids
 from etcdmeta.store.metastore import MetaStore
+from etcdmeta.store.preparation import before_commit
 
 NO_OWNER: Final = 0
 """Stands for the missing owner of a shard in `ImportRequest.nodes`. No node has this id."""
@@ -151,13 +152,14 @@ def run_import(
     if the store is connected to agents; and the errors of `MetaStore.execute`. After an error, the steps that were
     committed remain.
     """
-    snapshot = _read_target(store, timeout)
+    with before_commit():
+        snapshot = _read_target(store, timeout)
     record = _find_begun(snapshot, request)
     if record is None:
         preview, begin = _prepare_import(store, snapshot, request, timeout, reserve_ids=True)
         preview.check_no_conflicts()
         import_id = store.execute(begin, timeout=timeout).result["import_id"]
-        record = store.snapshot().import_by_id(int(import_id))  # perhaps another process has begun the same import
+        record = store.latest().import_by_id(int(import_id))  # perhaps another process has begun the same import
     else:
         ImportPreview(record, True, 0, _find_record_conflicts(snapshot, request, record)).check_no_conflicts()
     if record.state != ImportState.DONE:
@@ -168,7 +170,7 @@ def run_import(
             store.execute(step, timeout=timeout)
             done += len(step.records)
             report(done, total)
-    return store.snapshot().import_by_id(record.id)
+    return store.latest().import_by_id(record.id)
 
 
 def preview_import(store: MetaStore, request: ImportRequest, *, timeout: float | None = None) -> ImportPreview:
@@ -189,7 +191,8 @@ def abort_import(store: MetaStore, reason: str = "") -> tuple[Import, tuple[str,
 
     Returns its record, and notices about records that were visible. Raises `ImportConflict` if no import is active.
     """
-    record = store.read_consistent().active_import()
+    with before_commit():
+        record = store.read_consistent().active_import()
     if record is None:
         raise ImportConflict(
             "no import is under way",
@@ -198,7 +201,7 @@ def abort_import(store: MetaStore, reason: str = "") -> tuple[Import, tuple[str,
         )
     outcomes = execute_all_steps(store, AbortImport(import_id=record.id, reason=reason))
     notices = tuple(notice for outcome in outcomes for notice in outcome.notices)
-    return store.snapshot().import_by_id(record.id), notices
+    return store.latest().import_by_id(record.id), notices
 
 
 def _find_begun(snapshot: Snapshot, request: ImportRequest) -> Import | None:

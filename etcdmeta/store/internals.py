@@ -15,12 +15,13 @@ from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore, is_resto
 from etcdmeta.consensus.base import Strategy
 from etcdmeta.errors import EtcdMetaError, InvalidInput, WaitTimedOut
 from etcdmeta.model.epochs import ID_MARGIN, KnownHistory
+from etcdmeta.model.seconds import check_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.store.actors import add_etcd_user
 from etcdmeta.store.committer import Committer
 from etcdmeta.store.ids import read_counters
-from etcdmeta.store.listeners import Publication, check_timeout
+from etcdmeta.store.listeners import Publication
 from etcdmeta.store.local_cache import LocalCache
 from etcdmeta.store.operations import Clock, Operation, Outcome, SystemClock, check_operation_id, operation_time
 
@@ -45,7 +46,7 @@ class StoreInternals:
 
     def choose_timeout(self, timeout: float | None) -> float:
         """Returns ``timeout``, or the store's default timeout for None. Raises `InvalidInput`."""
-        return check_timeout(self._timeout if timeout is None else timeout)
+        return check_seconds(self._timeout if timeout is None else timeout)
 
     def tap(self, callback: Callable[[Publication], None]) -> Callable[[], None]:
         """Call ``callback`` with every new snapshot and its raw events, starting with the current snapshot.

@@ -13,13 +13,12 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from numbers import Real
 from typing import NamedTuple, Self
 from weakref import WeakSet
 
 from etcdmeta.cache.changes import Change, Lagged
 from etcdmeta.cache.diff import changes_to_events, diff_snapshots
-from etcdmeta.errors import InvalidInput
+from etcdmeta.model.seconds import check_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.transaction import RawEvent
@@ -123,7 +122,7 @@ class ChangeStream(Iterator[Change | Lagged]):
         """Changes from before the subscription. They do not count towards the limit."""
         self.on_publication: Callable[[], None] = lambda: None
         """Called by the publishing thread with every snapshot, and at the end. It wakes a reader that is a task."""
-        self._timeout = math.inf if timeout is None else timeout
+        self._timeout = math.inf if timeout is None else check_seconds(timeout)
         self._mutex = threading.Lock()
         self._changed = Signal()
         self._items: deque[Change | Lagged] = deque()
@@ -310,24 +309,7 @@ def acquire_reporting_delay(lock: threading.Lock, deadline: float, on_late: Call
 
 def deadline_after(timeout: float) -> float:
     """The time in ``timeout`` seconds, on the clock ``time.monotonic()``. Raises `InvalidInput`."""
-    return time.monotonic() + check_timeout(timeout)
-
-
-def check_timeout(timeout: float) -> float:
-    """Returns the timeout. Raises `InvalidInput` if it is not a number."""
-    if not _is_number(timeout):
-        raise InvalidInput(
-            f"invalid timeout: {timeout!r}",
-            value=timeout,
-            rule="it is a number of seconds",
-            remedy="for example timeout=5, or math.inf to wait without a limit",
-        )
-    return timeout
-
-
-def _is_number(value: object) -> bool:
-    """NaN does not count, because such a deadline never passes."""
-    return isinstance(value, (float, int, Real)) and not math.isnan(value)  # `Real` alone is slow
+    return time.monotonic() + check_seconds(timeout)
 
 
 def seconds_until(deadline: float) -> float:

@@ -42,6 +42,7 @@ from etcdmeta.errors import (
 )
 from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.model.outages import describe_unreachable
+from etcdmeta.model.seconds import check_optional_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.store.actors import add_etcd_user
@@ -66,11 +67,13 @@ from etcdmeta.store.operations import (
     Operation,
     Outcome,
     SystemClock,
+    derive_operation_ids,
     make_operation_id,
     new_operation_id,
     operation_time,
 )
 from etcdmeta.store.passwords import is_valid_text
+from etcdmeta.store.preparation import before_commit
 from etcdmeta.store.record_methods import RecordMethods
 
 if TYPE_CHECKING:
@@ -103,6 +106,8 @@ class MetaStore(CommandMethods, RecordMethods):
         cache_file: str | Path | None = None,
     ) -> None:
         """Use an existing connection to etcd, which the store closes at the end. Most callers use `open` instead."""
+        check_optional_seconds(timeout)
+        check_optional_seconds(max_age, "max_age")
         keyspace = Keyspace(cluster)
         self._clock = clock or SystemClock()
         self._max_age = max_age
@@ -348,26 +353,31 @@ class MetaStore(CommandMethods, RecordMethods):
         return self._submit_own((command,), timeout, operation_id, fence)[0]
 
     def execute_all(
-        self, commands: Sequence[Command], *, timeout: float | None = None, fence: Fence | None = None
+        self,
+        commands: Sequence[Command],
+        *,
+        timeout: float | None = None,
+        fence: Fence | None = None,
+        operation_id: str | None = None,
     ) -> tuple[Outcome, ...]:
         """Commit several commands in one transaction: either all of them or none.
 
-        Each command sees the result of those before it. Raises `CommandTooLarge` if they exceed the limits of a
-        transaction.
+        Each command sees the result of those before it. ``operation_id`` is that of the first command, and makes the
+        whole call repeatable, as in `execute`. Raises `CommandTooLarge` if they exceed the limits of a transaction.
         """
-        return self._submit_own(tuple(commands), timeout, None, fence) if commands else ()
+        return self._submit_own(tuple(commands), timeout, operation_id, fence) if commands else ()
 
-    def batch(self, *, timeout: float | None = None) -> Batch:
+    def batch(self, *, timeout: float | None = None, operation_id: str | None = None) -> Batch:
         """Like `execute_all`, as a context manager: ``with store.batch() as batch: batch.execute(command)``."""
-        return Batch(lambda commands: self.execute_all(commands, timeout=timeout))
+        return Batch(lambda commands: self.execute_all(commands, timeout=timeout, operation_id=operation_id))
 
     def _submit_own(
         self, commands: Sequence[Command], timeout: float | None, operation_id: str | None, fence: Fence | None = None
     ) -> tuple[Outcome, ...]:
         _check_fence(fence)
         now, real_time = self._clock.now(), self.internal.clock.now()
-        # The history sorts operations of one revision by id. Sorted ids keep the order of the commands.
-        ids = sorted(make_operation_id(real_time) for _ in commands) if operation_id is None else [operation_id]
+        first_id = make_operation_id(real_time) if operation_id is None else operation_id
+        ids = derive_operation_ids(first_id, len(commands))
         operations = [
             Operation(own_id, command, ACTING_FOR.get() or self._actor, now, operation_id is not None, fence=fence)
             for own_id, command in zip(ids, commands, strict=True)
@@ -449,7 +459,9 @@ class MetaStore(CommandMethods, RecordMethods):
         """
         deadline = self.internal.deadline(timeout)
         snapshot = self._cache.wait_for_first_snapshot(deadline)
-        if snapshot.cluster is None and self._cache.read_consistent(deadline).cluster is None:
+        with before_commit():
+            has_cluster = snapshot.cluster is not None or self._cache.read_consistent(deadline).cluster is not None
+        if not has_cluster:
             raise NotInitialised("there is no cluster", remedy="check its name, or run `etcdmeta cluster init`")
         return acquire_lease(
             self._strategy,

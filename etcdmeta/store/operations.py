@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import secrets
 import time
 import uuid
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
@@ -41,6 +43,12 @@ class Operation(NamedTuple):
         return self.external and not self.is_first_submission
 
 
+def describe_commands(operations: Sequence[Operation]) -> str:
+    """For messages, such as ``create database + set record (40 times)``."""
+    counts = Counter(operation.command.NAME for operation in operations)
+    return " + ".join(name if count == 1 else f"{name} ({count:,} times)" for name, count in counts.items())
+
+
 @dataclass(frozen=True, slots=True)
 class Outcome:
     """The result of an operation that was committed, or that had nothing to change."""
@@ -69,8 +77,25 @@ def new_operation_id() -> str:
 
 def make_operation_id(now: int) -> str:
     """`new_operation_id` for the time ``now``, in nanoseconds since 1970."""
-    milliseconds = now // 1_000_000
-    value = (milliseconds & (2**48 - 1)) << 80 | secrets.randbits(80)
+    return _format_id(now // 1_000_000, secrets.randbits(80))
+
+
+def derive_operation_ids(first_id: str, count: int) -> list[str]:
+    """The ids for the commands of one transaction. Raises `InvalidInput`.
+
+    A retry knows only the first id, and may run on another release, so this derivation must never change. The ids
+    ascend, because the history sorts the operations of one revision by id. They are hashes, because a caller's own
+    generator may count upwards.
+    """
+    if count == 1:
+        return [first_id]
+    milliseconds = operation_time(first_id) // 1_000_000 + 1
+    hashes = (hashlib.sha256(f"{first_id}/{count}/{place}".encode()).digest() for place in range(1, count))
+    return [first_id, *sorted(_format_id(milliseconds, int.from_bytes(digest[:10])) for digest in hashes)]
+
+
+def _format_id(milliseconds: int, random_bits: int) -> str:
+    value = (milliseconds & (2**48 - 1)) << 80 | random_bits
     value = value & ~(0xF << 76) | 7 << 76  # version
     value = value & ~(0b11 << 62) | 0b10 << 62  # variant
     digits = f"{value:032x}"
@@ -83,14 +108,14 @@ def operation_time(operation_id: str) -> int:
     Raises `InvalidInput` if the id is not a UUIDv7 in canonical form.
     """
     try:
-        parsed = uuid.UUID(operation_id)
+        parsed = uuid.UUID(str(operation_id))
     except ValueError:
         parsed = None
     if parsed is None or parsed.version != 7 or str(parsed) != operation_id:
         raise InvalidInput(
             f"{operation_id!r} is not a valid operation id",
             value=operation_id,
-            rule="operation ids are UUIDv7 in lower case, with hyphens",
+            rule="operation ids are UUIDv7 as text in lower case, with hyphens",
             remedy="create one with etcdmeta.new_operation_id(), or leave it out",
         )
     return (parsed.int >> 80) * 1_000_000

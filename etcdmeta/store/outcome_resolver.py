@@ -15,7 +15,7 @@ import time
 from collections.abc import Sequence
 
 from etcdmeta.consensus.base import Ambiguous, Compacted, FutureRevision, Strategy
-from etcdmeta.errors import ConflictPersists, EtcdMetaError, OperationIdReused, OutcomeUnknown, Unavailable
+from etcdmeta.errors import ConflictPersists, EtcdMetaError, NotFound, OperationIdReused, OutcomeUnknown, Unavailable
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
@@ -264,6 +264,22 @@ def voided_by_other_submission(request: CommitRequest) -> OutcomeUnknown:
         value=operation_id,
         rule="an operation may be submitted several times; the result of the other submission is not known here",
         remedy=f"ask with store.outcome({operation_id!r}), or submit it again under the same id",
+    )
+
+
+def explain_partial_commit(
+    request: CommitRequest, entries: Sequence[HistoryEntry], snapshot: Snapshot
+) -> EtcdMetaError:
+    """The error for a request of which the ledger shows only some operations as committed."""
+    committed = next(entry for entry in entries if not entry.void)
+    may_be_pruned = snapshot.cluster is None or committed.revision < snapshot.cluster.ledger_floor
+    if may_be_pruned:
+        return unknown_outcome(request, NotFound("the ledger has entries of only some of its operations"))
+    return OperationIdReused(
+        f"operation {committed.operation_id} was committed with other commands than these",
+        value=committed.operation_id,
+        rule="a retry has the same commands in the same order",
+        remedy="create a new id for new commands",
     )
 
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
 
-from etcdmeta import errors
+from etcdmeta import errors, new_operation_id
+from etcdmeta.commands.custom_record import SetRecord
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.node import AddNode
@@ -15,11 +17,12 @@ from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
 from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.states import Privilege
+from etcdmeta.store.operations import derive_operation_ids
 from etcdmeta.store.passwords import hash_password
 from tests.sizes import each_value_once
 from tests.store.conftest import KINDS, runs_on
 from tests.store.invariants import check_cache, check_ledger
-from tests.store.worlds import DAY, HOUR, NOW, World, create_nodes
+from tests.store.worlds import DAY, HOUR, NOW, World, create_nodes, run_concurrently
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -212,3 +215,65 @@ def test_batch_that_is_too_large_is_refused(world: World) -> None:
     commit(store, (query("metrics", f"q{number}") for number in range(40)))
     assert len(store.snapshot().database("metrics").queries()) == 40
     check_cache(world, store)
+
+
+@runs_on("local")
+def test_refusal_of_many_commands_is_short(world: World) -> None:
+    store = world.open()
+    store.init_cluster()
+    with pytest.raises(errors.CommandTooLarge, match=r"1,?000.*at most") as caught:
+        store.execute_all([SetRecord.of(f"r{number}", 1) for number in range(1000)])
+    assert len(f"{caught.value} {caught.value.value}") < 300
+
+
+@runs_on("etcd", "agent")
+def test_repeated_batch_is_executed_once(world: World) -> None:
+    store, other = world.open(), world.open()
+    store.init_cluster()
+    commands = [SetRecord.of(name, 1) for name in "edcba"]
+    operation_id = new_operation_id()
+    retries = [partial(each.execute_all, commands, operation_id=operation_id) for each in (store, other)]
+    first, again = run_concurrently(retries)
+    assert first == again
+    assert store.outcome(operation_id) == first[0]
+    with other.batch(operation_id=operation_id) as batch:
+        for command in commands:
+            batch.execute(command)
+    assert batch.outcomes == first
+    assert [entry.result["name"] for entry in store.history()[1:]] == list("edcba")
+
+    extra = SetRecord.of("z", 1)
+    for others in ([*commands[:4], extra], [*commands, extra], commands[:2], commands[::-1], [extra]):
+        with pytest.raises(errors.OperationIdReused):
+            store.execute_all(others, operation_id=operation_id)
+    with pytest.raises(errors.InvalidInput):
+        store.execute_all(commands, operation_id="1")
+    assert world.generation() == 2
+
+
+@runs_on("etcd")
+def test_batch_can_be_repeated_under_the_id_that_the_store_has_chosen(world: World) -> None:
+    """`OutcomeUnknown` names only the id of the first command."""
+    store = world.open()
+    store.init_cluster()
+    commands = [SetRecord.of(name, 1) for name in "ab"]
+    first = store.execute_all(commands)
+    assert store.execute_all(commands, operation_id=first[0].operation_id) == first
+
+
+@runs_on("etcd", "agent")
+def test_refused_batch_is_tried_again_under_its_id(world: World) -> None:
+    store = world.open()
+    store.init_cluster()
+    commands, operation_id = [SetRecord.of("a", 1), query("metrics", "q")], new_operation_id()
+    with pytest.raises(errors.DatabaseNotFound):
+        store.execute_all(commands, operation_id=operation_id)
+    assert store.outcome(operation_id) is None
+    store.create_database("metrics")
+    outcomes = store.execute_all(commands, operation_id=operation_id)
+    assert [outcome.changed for outcome in outcomes] == [True, True]
+
+
+def test_every_release_derives_the_same_ids_for_a_batch() -> None:
+    first = "019b76da-a800-7000-8000-000000000000"
+    assert derive_operation_ids(first, 2) == [first, "019b76da-a801-7175-a726-50a04314dd91"]
