@@ -13,8 +13,9 @@ from etcdmeta.node.data.rows import Row, compute_checksum
 from etcdmeta.reference.schema import TIME_CHECK
 from tests.compat.counting_node import COUNTING_PROGRAM, count_stored_rows
 from tests.compat.mixed_nodes import MixedNodes, make_lines, open_sqlite, read_parquet
-from tests.compat.versions import REFERENCE_PROGRAM, ROOT, SECONDS, V0_2, V0_3, V0_4
+from tests.compat.versions import REFERENCE_PROGRAM, ROOT, SECONDS, V0_2, V0_3, V0_4, V0_5
 from tests.docs.pages import read_blocks
+from tests.sizes import soak
 
 
 @pytest.mark.parametrize("release", [V0_2, V0_3])
@@ -39,7 +40,7 @@ def test_reference_nodes_side_by_side(release, old, new):
             steps.go_back_from_parquet()
 
 
-@pytest.mark.parametrize("release", [V0_4])
+@pytest.mark.parametrize("release", [V0_4, soak(V0_5)])
 def test_nodes_with_parquet_and_deletions_side_by_side(release, old, new):
     """Each version opens the other's Parquet shards, tombstones, backups of points and sizes."""
     with (

@@ -42,7 +42,7 @@ from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
 from tests.compat.surface import read_surface
-from tests.compat.versions import FIRST, NEWEST, ROOT, SECONDS, V0_1, V0_2, V0_3, V0_4
+from tests.compat.versions import FIRST, NEWEST, ROOT, SECONDS, V0_1, V0_2, V0_3, V0_4, V0_5
 from tests.docs.pages import read_blocks, read_program, read_steps
 from tests.docs.reference import NOT_RUN, parse
 from tests.influxdb.fixture_files import FIXTURES
@@ -334,7 +334,7 @@ def assert_same_import(importer, file, expected):
         assert_same_values(expected.json[part], found.json[part], ignore=CHANGED_BY_IMPORT)
 
 
-@only(FIRST, NEWEST)
+@only(FIRST, V0_4)
 def test_its_export_of_the_newest_cluster_opens_today(old, new, newest):
     then, _ = old.run("export - -o table", "export old.json")
     (now,) = new.run("export - -o table")
@@ -380,7 +380,7 @@ def test_either_continues_a_restore_that_the_other_has_begun(old, new, newest, w
 # --- Custom records. The newest cluster has some, so the tests above cover backups and exports.
 
 
-@only(FIRST, NEWEST)
+@only(FIRST, V0_4)
 def test_it_works_beside_custom_records(old, new):
     new.run("cluster init")
     with MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store:
@@ -404,7 +404,7 @@ def test_it_works_beside_custom_records(old, new):
         assert cached.state.snapshot.records() == store.snapshot().records()
 
 
-@only(FIRST, NEWEST)
+@only(FIRST, V0_4)
 def test_no_import_loses_custom_records_because_another_release_finishes_it(old, new):
     new.run("cluster init")
     with MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store:
@@ -421,6 +421,36 @@ def test_no_import_loses_custom_records_because_another_release_finishes_it(old,
         assert refused.code == 4, refused.err
         assert "--abort" in refused.out + refused.err
         beginning.run(line)
+
+
+@only(V0_5)
+def test_its_custom_records_open_today_and_the_other_way_round(old, new):
+    """Version 1 of their format: in etcd, in a backup, in a JSON document and in a cache file."""
+
+    def list_texts(snapshot):
+        return [(record.name, record.text) for record in (*snapshot.records(), *snapshot.records("d"))]
+
+    expected = [("a/b", EXACT_JSON), ("count", "1")]
+    old.run("cluster init", "db create d", f"record set a/b {shlex.quote(EXACT_JSON)}", "record set count 1 --db d")
+    old.run("backup old.backup", "export old.json")
+    for number, line in enumerate(("restore old.backup", "import old.backup", "import old.json")):
+        target = replace(new, cluster=f"{new.cluster}-{number}")
+        target.run(f"{line} --yes")
+        with MetaStore.open(new.endpoints, cluster=target.cluster, timeout=SECONDS) as store:
+            assert list_texts(store.snapshot()) == expected
+
+    with MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store:
+        assert list_texts(store.snapshot()) == expected
+        version = store.update_record("count", lambda count: count + 1, database="d").version
+        batch = [SetRecord.of("count", 3, database="d", if_version=version), SetRecord.of("c", 4)]
+        with (
+            old.agent("db-1", "--services", "none") as older,
+            MetaStore.open(f"agent://{older.address}", cluster=new.cluster, timeout=SECONDS) as client,
+        ):
+            outcomes = client.execute_all(batch)
+        assert store.execute_all(batch, operation_id=outcomes[0].operation_id) == outcomes
+        cached = read_source(old.directory / "db-1" / "picture.cache", new.cluster)
+        assert list_texts(cached.state.snapshot) == list_texts(store.snapshot())
 
 
 # --- Operation ids
