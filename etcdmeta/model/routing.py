@@ -213,24 +213,28 @@ def reads_back(measurement: str, tags: Mapping[str, str]) -> bool:
 def is_series_key(text: str) -> bool:
     """Whether `series_key` gives this text for some measurement and tags: they are escaped, sorted and not empty.
 
-    The key of a name that ends with a backslash can be refused, because that backslash looks like an escape.
+    That includes the key of each series that `reads_back`.
     """
-    match = _KEY.fullmatch(text)
-    if match is None:
-        return False
-    tags = match["tags"]
+    if match := _KEY.fullmatch(text):
+        return _are_sorted(match["tags"])
+    # The pattern takes a backslash at the end of a name for an escape.
+    measurement, tags = split_series_key(text)
+    return bool(measurement) and series_key(measurement, tags) == text_to_bytes(text)
+
+
+def _are_sorted(tags: str) -> bool:
     # Without escapes, keys and values simply alternate. Splitting them is twice as fast as the pattern.
     tag_keys = _TAG.findall(tags) if "\\" in tags else tags.replace("=", ",").split(",")[1::2]
-    return tag_keys == sorted(set(tag_keys), key=None if text.isascii() else text_to_bytes)
+    return tag_keys == sorted(set(tag_keys), key=None if tags.isascii() else text_to_bytes)
 
 
 def may_be_series_key(text: str) -> bool:
-    """Like `is_series_key`, but it also accepts the keys of names that end with a backslash."""
-    if is_series_key(text):
-        return True
+    """Like `is_series_key`, but it also accepts keys that do not read back. Shards and backups can have those."""
+    if match := _KEY.fullmatch(text):
+        return _are_sorted(match["tags"])
     if " " in text.replace("\\ ", ""):
         return False
-    return _KEY.fullmatch(text) is None and ("\\," in text or "\\=" in text)
+    return "\\," in text or "\\=" in text
 
 
 def point_hash(measurement: str, tags: Mapping[str, str]) -> int:

@@ -30,6 +30,7 @@ ACCEPTED = [
     *(b"m a=9223372036854775807i,b=-9223372036854775808i,c=00000000000000000000007i 1", b"m v=1 -1"),
     *(b"m v=1 000000000000000000000001", b"m v=1 9223372036854775805", b"m v=1 -9223372036854775806"),
     *(b"m v=1,v=2 1", b"m v=2 1\nm v=1 1", b"m v=1 1\nm w=2 1", b"m,a=1,b=2 v=2 1\nm,b=2,a=1 v=1 1"),
+    *(rb"cpu\\,z=1,host=a v=1 1", rb"cpu\\,host=a,z=1 v=1 1"),
 ]
 REFUSED = [
     *(b"m", b"m 1", b"m v=", b"m =1", b",t=1 v=1", b"m, v=1", b"m,t v=1", b"m,t= v=1", b"m,t=1, v=1", b"m,t=a=b v=1"),
@@ -69,6 +70,7 @@ DIFFERENCES = {
     "tag time": (Write(b"m,time=1 v=1 1"), 400, 204),
     "field time": (Write(b"m time=1 1"), 400, 204),
     "backslashes at the end": (Write(rb"m,dir=C:\\ v=1 1"), 400, 204),
+    "backslashes before a tag": (Write(rb"disk,dir=C:\\,host=a v=1 1"), 400, 204),
     "long series": (Write(b"m" * 65_536 + b" v=1 1"), 400, 204),
     "deflate": (Write(zlib.compress(b"m v=1 1"), encoding="deflate"), 400, 204),
     "unknown consistency": (Write(b"m v=1 1", "&consistency=some"), 400, 204),
@@ -151,6 +153,15 @@ def test_documented_difference(servers: Servers, name: str) -> None:
     database, statuses = servers.write(write)
     assert statuses == (of_influxdb, of_node)
     assert bool(servers.read(database)) == (of_node == 204)
+
+
+def test_two_backslashes_after_a_measurement_escape_the_comma(servers: Servers) -> None:
+    """Neither sorts ``z=1`` as a tag. InfluxDB's index loses a backslash."""
+    line = rb"cpu\\,z=1,host=a v=1 1"
+    database, _ = servers.write(Write(line))
+    _, listed = servers.select(database)
+    assert listed["series"][0]["values"] == [[r"cpu\,z=1,host=a"]]
+    assert servers.read(database) == line + b"\n"
 
 
 def test_only_influxdb_stores_a_part_of_a_malformed_body(servers: Servers) -> None:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from etcdmeta import errors
 from etcdmeta.model.routing import reads_back, series_key
-from etcdmeta.node import DataPoint, Row
+from etcdmeta.node import DataPoint, KeyedPoint, Row
 from etcdmeta.node.asking.pieces import read_pieces
 from etcdmeta.node.asking.routed_rows import join_parts, split_parts
 from etcdmeta.node.data import batches, row_arrow
@@ -170,6 +170,7 @@ def test_any_names_that_read_back_give_a_key_that_is_accepted(measurement, tags)
     piece.number_versions(0)
     (row,) = to_rows(join_parts(piece.take_batch(None, PageBudget.AS_ROWS)))
     assert row.series.encode() == series_key(measurement, tags)
+    assert list(read_pieces(open_points([KeyedPoint(NOW, row.series, {"v": "1"})])))
 
 
 def test_a_full_memo_stays_bounded_and_learns_new_series(monkeypatch):

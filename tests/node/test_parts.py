@@ -145,6 +145,7 @@ def make_batches(points, version_base):
     [
         tuple(POINT),
         *(KeyedPoint(NOW, series, {"load": "1"}) for series in ("", b"cpu", None, 7, "cpu,b=1,a=2", "c pu", "\udc80")),
+        *(KeyedPoint(NOW, series, {"load": "1"}) for series in (r"m,z=C:\,a=1", r"m,a=1\,2,b=", r",a=1\,2")),
         KeyedPoint(NOW, "cpu", {}),
         KeyedPoint(MAX_TIME, "cpu", {"load": "1"}),
         POINT._replace(measurement=""),
