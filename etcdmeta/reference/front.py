@@ -39,6 +39,7 @@ from etcdmeta.errors import (
 )
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.asking.reading import WantedRows
+from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
 from etcdmeta.node.owner.write_queue import LOOK_SECONDS
 from etcdmeta.node.storage.answer_memory import AnswerMemory, Place
 from etcdmeta.node.wire.encoding import encode_error
@@ -154,6 +155,7 @@ class Front:
         as_arrow = wants_arrow(request, default_format="lines")
         batches = self._node.read_columns_async(**wanted._asdict())
         async with _answering(request, wanted), aclosing(batches):
+            await Questions(self._node, wanted, DEFAULT_QUERY_TIMEOUT_SECONDS).refuse_operators()
             checked = refuse_false_selections(request, batches)
             if as_arrow:
                 return await _stream(request, format_arrow(checked), _make_headers(wanted, ARROW_TYPE))
@@ -186,6 +188,7 @@ class Front:
         as_arrow = wants_arrow(request, default_format="json")
         with self._answer_memory.open_place() as place:
             async with _answering(request, wanted), _giving_way(request, place):
+                await questions.refuse_operators()
                 tables = _fetch_in_threads(to_parts(await ask(questions)))
                 if as_arrow:
                     return await _stream(request, format_arrow_tables(tables), _make_headers(wanted, ARROW_TYPE))

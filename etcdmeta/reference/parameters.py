@@ -17,6 +17,7 @@ from etcdmeta.node.asking.reading import WantedRows
 from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS, EDGES
 from etcdmeta.node.data.series_keys import find_tag
 from etcdmeta.reference.aggregates import FUNCTIONS, MAX_GROUPING_TAGS, Aggregation
+from etcdmeta.reference.operators import OPERATOR_RULE
 
 _Choice = TypeVar("_Choice", bound=str)
 
@@ -39,6 +40,7 @@ _SELECTING_WORDS = (
     *("every", "by", "function"),
 )
 _MIN_SIMILARITY = 0.8
+_COMPARISON = re.compile("[!<>]")
 
 
 def get_database(parameters: Mapping[str, str]) -> str:
@@ -218,15 +220,20 @@ def _find_unknown(request: web.Request, known: Collection[str]) -> list[str]:
 
 
 def _resembles_selection(name: str) -> bool:
-    """Such as ``Series``, ``feild``, ``tags``, ``tag[host]`` or ``_measurement``."""
+    """Such as ``Series``, ``feild``, ``tags``, ``tag[host]``, ``_measurement`` or ``load>1``."""
+    if _COMPARISON.search(name):
+        return True
     first_word, *_ = re.split("[^a-z]", name.lower().lstrip("_ "))
     return bool(difflib.get_close_matches(first_word, _SELECTING_WORDS, cutoff=_MIN_SIMILARITY))
 
 
 def _unknown(request: web.Request, name: str) -> InvalidInput:
+    rule = "points are chosen by db, rp, start, end, measurement, tag.NAME, series and field"
+    if _COMPARISON.search(name):
+        rule = f"{OPERATOR_RULE}; {rule}"
     return InvalidInput(
         f"{request.path} has no parameter {name!r}",
         value=name,
-        rule="points are chosen by db, rp, start, end, measurement, tag.NAME, series and field",
+        rule=rule,
         remedy="write it like &measurement=cpu&tag.host=a&field=load; `etcdmeta help reference` has all parameters",
     )
