@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from etcdmeta.model.json_values import is_same_json, spell_json
@@ -15,7 +16,8 @@ from etcdmeta.model.json_values import is_same_json, spell_json
 _Marks = Mapping[int, Hashable]
 """What the items of a list are recognised by, for each place."""
 
-_ENDS_LIKE_A_NAME = re.compile(r"(_id|Id|ID|[nN]ame)$")
+_ID_AND_NAME = ("id", "_id", "name")
+_ENDS_LIKE_A_NAME = re.compile(r"(_id|Id|ID|uid|[nN]ame|login|email)$")
 _KIND_FIELDS = ("kind", "type")
 
 
@@ -43,10 +45,13 @@ def _add_matches(origins: dict[int, int], old: _Marks, new: _Marks) -> None:
 # --- A list that a program has changed
 
 
-def find_changed_origins(old: Sequence[Any], new: Sequence[Any], known: Mapping[int, int]) -> dict[int, int]:
+def find_changed_origins(
+    old: Sequence[Any], new: Sequence[Any], known: Mapping[int, int], *, are_copies_known: bool
+) -> dict[int, int]:
     """Completes the ``known`` origins. An item is recognised by all of it, then by its name, and last by its place.
 
-    It never stems from an item with another name.
+    It never stems from an item with another name. Its first text may be a name, or a state that was edited. So another
+    text counts as another name only if the item is certainly not a copy.
     """
     origins = dict(known)
     if len(origins) == len(new):
@@ -55,7 +60,8 @@ def find_changed_origins(old: Sequence[Any], new: Sequence[Any], known: Mapping[
     _add_unmoved(origins, old_texts, new_texts)
     _add_matches(origins, old_texts, new_texts)
     _add_matches(origins, _keep_unique(_mark(old, _spell_key)), _keep_unique(_mark(new, _spell_key)))
-    _add_matches(origins, _add_places(_mark(old, _spell_name)), _add_places(_mark(new, _spell_name)))
+    spell_name = partial(_spell_name, counts_first_text=are_copies_known)
+    _add_matches(origins, _add_places(_mark(old, spell_name)), _add_places(_mark(new, spell_name)))
     return origins
 
 
@@ -78,18 +84,19 @@ def _keep_unique(marks: _Marks) -> _Marks:
 
 def select_id_and_name(item: Any) -> dict[str, Any]:
     fields = item if isinstance(item, dict) else {}
-    return {field: value for field, value in fields.items() if field.lower() in ("id", "name")}
+    return {field: value for field, value in fields.items() if field.lower() in _ID_AND_NAME}
 
 
-def _spell_name(item: Any) -> str:
+def _spell_name(item: Any, counts_first_text: bool = True) -> str:
     """Empty for an item without a name."""
     if not isinstance(item, dict):
         return ""
     if name := select_id_and_name(item):
         return spell_json(name)
-    texts = [field for field, value in item.items() if isinstance(value, str) and field not in _KIND_FIELDS]
-    ids = [field for field in item if _ENDS_LIKE_A_NAME.search(field)]
-    name = {field: item[field] for field in (*_KIND_FIELDS, *texts[:1], *ids[:1]) if field in item}
+    naming = [field for field in item if _ENDS_LIKE_A_NAME.search(field)][:1]
+    if counts_first_text:
+        naming += [field for field, value in item.items() if isinstance(value, str) and field not in _KIND_FIELDS][:1]
+    name = {field: item[field] for field in (*_KIND_FIELDS, *naming) if field in item}
     return spell_json(name) if name else ""
 
 

@@ -104,7 +104,8 @@ class _Origins:
     def _match_items(self, old: Part, new: Part) -> dict[int, Part]:
         places = {part.identity: place for place, part in old.parts.items() if part in self._remaining}
         known = {place: places[part.identity] for place, part in new.parts.items() if part.identity in places}
-        origins = find_changed_origins(old.plain, new.plain, known)
+        has_marks = any(isinstance(part.source, BaseModel) for part in old.parts.values())
+        origins = find_changed_origins(old.plain, new.plain, known, are_copies_known=has_marks)
         before = {place: old.parts[origin] for place, origin in origins.items()}
         self._note_new_items(old, new, before)
         self._note_equal_items(old, {before[place] for place in before if place not in known})
@@ -202,11 +203,19 @@ class _Merge:
         return new.plain
 
     def _write_object(self, old: Part, new: Part) -> dict[str, Any]:
-        # The keys of a mapping are values, too, which the model may read less exactly than they are stored.
         keeps_keys = isinstance(new.source, Mapping) and new not in self._rearranged
-        stored_keys = old.stored_keys if keeps_keys else {}
-        merged = {stored_keys.get(key, key): self._write(part) for key, part in new.parts.items()}
+        parts = self._restore_keys(old, new) if keeps_keys else new.parts
+        merged = {key: self._write(part) for key, part in parts.items()}
         return merged | {key: value for key, value in old.unknown.items() if key not in merged}
+
+    def _restore_keys(self, old: Part, new: Part) -> dict[str, Part]:
+        """A model can read the keys of a mapping less exactly than they are stored, and even several as one."""
+        parts = {}
+        for key, part in new.parts.items():
+            stands_for_unknown = bool(old.unknown) and key in old.parts and key not in old.stored_keys
+            if not stands_for_unknown or part not in self._origins.unchanged or part in self._rewritten:
+                parts[old.stored_keys.get(key, key)] = part
+        return parts
 
     def _write_list(self, old: Part, new: Part) -> list[Any]:
         unknown_after = self._place_unknown_items(old, new)

@@ -121,7 +121,7 @@ class OutcomeResolver:
         """
         for operation, entry in zip(request.operations, entries, strict=True):
             if not operation.command.has_fingerprint(entry.fingerprint):
-                raise _operation_id_reused(operation, entry)
+                raise _operation_id_reused(request.operations[0], entries[0])
         revision = entries[0].revision
         base = snapshot.cluster.generation_base if snapshot.cluster else 0
         now = time.monotonic()
@@ -287,6 +287,6 @@ def _operation_id_reused(operation: Operation, entry: HistoryEntry) -> Operation
     return OperationIdReused(
         f"operation {operation.id} is already recorded in the ledger as {entry.command!r}",
         value=operation.id,
-        rule="an operation id belongs to one command with one set of arguments",
+        rule="an operation id belongs to one command, or one batch, with one set of arguments",
         remedy="create a new id for a new command",
     )

@@ -4,6 +4,7 @@ import copy
 import json
 import pickle
 import uuid
+from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 from typing import Annotated, Literal
@@ -113,6 +114,9 @@ def test_nothing_is_logged_if_nothing_is_at_stake(update, caplog):
         ({"role": "dev", "name": "ann"}, {"role": "ops", "name": "ann"}, True),
         ({"role": "dev", "username": "ann"}, {"role": "dev", "username": "bob"}, False),
         ({"type": "user", "login": "ann"}, {"type": "user", "login": "bob"}, False),
+        ({"role": "dev", "email": "ann@"}, {"role": "dev", "email": "bob@"}, False),
+        ({"uid": 1}, {"uid": 2}, False),
+        ({"host": "a"}, {"host": "b"}, False),
         ({"user_id": 1}, {"user_id": 2}, False),
         ({"host": "a", "state": "up"}, {"host": "a", "state": "down"}, True),
         ({"limit": 1}, {"limit": 2}, True),
@@ -122,6 +126,21 @@ def test_what_names_an_item(update, old, new, inherits):
     item = create_model("Item", **{field: type(value) for field, value in old.items()})
     (result,) = update(list[item], [old | {"admin": True}], lambda _: [item(**new)])
     assert result == (new | {"admin": True} if inherits else new)
+
+
+def test_a_dataclass_keeps_unknown_fields_unless_its_name_differs(update):
+    @dataclass
+    class Session:
+        state: str
+        login: str
+
+    def close(sessions):
+        sessions[0].state = "closed"
+        return sessions
+
+    stored = {"state": "open", "login": "ann", "admin": True}
+    assert update(list[Session], [stored], close) == [stored | {"state": "closed"}]
+    assert update(list[Session], [stored], lambda _: [Session("open", "bob")]) == [{"state": "open", "login": "bob"}]
 
 
 def test_a_serializer_that_sorts_does_not_move_unknown_fields(update):
@@ -165,6 +184,7 @@ def test_what_the_function_has_not_touched_stays_as_it_is_stored(update, caplog,
         (list[Codec], ["zstd"], lambda _: [Codec.GZIP], ["gzip"]),
         (list[datetime], [EARLY, LATE], lambda items: items[::-1], [LATE, EARLY]),
         (dict[Codec, int], {"zstd": 1}, lambda items: items | {Codec.GZIP: 2}, {"zstd": 1, "gzip": 2}),
+        (dict[Codec, int], {"a": 1, "b": 2}, lambda items: items | {Codec.GZIP: 3}, {"a": 1, "b": 2, "gzip": 3}),
         (list[OnErrorOmit[int]], [1, "x", 2], lambda items: [*items[1:], 3], ["x", 2, 3]),
         (list[OnErrorOmit[datetime]], ["never", EARLY, LATE], lambda items: items[1:], ["never", LATE]),
         (list[OnErrorOmit[Sink]] | None, [BUCKET, FILE], lambda _: [], [BUCKET]),
