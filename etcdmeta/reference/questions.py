@@ -15,7 +15,7 @@ from etcdmeta.node.asking.reading import WantedRows
 from etcdmeta.node.data.listings import TAG_PREFIX
 from etcdmeta.node.data.queries import EDGES, Edge
 from etcdmeta.reference.aggregates import Aggregation
-from etcdmeta.reference.operators import Suspect, find_suspects
+from etcdmeta.reference.operators import find_suspect_tags, refuse_if_operator
 
 _MIN_TIMEOUT_SECONDS = 0.001
 _UPGRADE_REMEDY = "if the owners run release 0.4.0, which lacks first, last and a repeated by, upgrade the nodes"
@@ -36,8 +36,19 @@ class Questions:
 
     async def refuse_operators(self) -> None:
         """Raises `InvalidInput` for a condition such as ``tag.host!=a``. An ordinary selection costs no question."""
-        for suspect in find_suspects(self._wanted.selection):
-            await self._check_suspect(suspect)
+        suspects = find_suspect_tags(self._wanted.selection)
+        if not suspects:
+            return
+        # The whole policy decides, so that a real name is valid in each range of time. Cheaper lists come first.
+        whole_range = self._wanted._replace(selection=Selection())
+        whole_policy = whole_range._replace(start=MIN_TIME, end=MAX_TIME)
+        stored: set[str] = set()
+        for wanted in dict.fromkeys([self._wanted, whole_range, whole_policy]):
+            stored.update((await self._list_names_of(wanted, "tags"))["name"].to_pylist())
+            if suspects <= stored:
+                return
+        for name in sorted(suspects - stored):
+            refuse_if_operator(name, stored, self._wanted)
 
     async def list_tag_values(self, tag: str) -> pa.Table:
         if await self._find_misspelled([tag]):
@@ -68,20 +79,6 @@ class Questions:
 
     async def _list_names_of(self, wanted: WantedRows, only: str) -> pa.Table:
         return await self._node.list_series_async(only=only, timeout=self._seconds_left(), **wanted._asdict())
-
-    async def _check_suspect(self, suspect: Suspect) -> None:
-        """The whole policy decides, so that a real name is valid in each range of time. Cheaper lists come first."""
-        whole_range = self._wanted._replace(selection=Selection())
-        whole_policy = whole_range._replace(start=MIN_TIME, end=MAX_TIME)
-        stored = pa.chunked_array([], pa.string())
-        for wanted in dict.fromkeys([self._wanted, whole_range, whole_policy]):
-            stored = (await self._list_names_of(wanted, suspect.only))["name"]
-            if suspect.is_among(stored):
-                return
-        policy_parameters = {"db": self._wanted.database}
-        if self._wanted.policy:
-            policy_parameters["rp"] = self._wanted.policy
-        suspect.refuse_if_mistaken(stored, policy_parameters)
 
     async def _find_misspelled(self, tags: Iterable[str]) -> str | None:
         """A name such as ``host,region`` or ``tag.host``. A tag can really have such a name, so the series decide."""

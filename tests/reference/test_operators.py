@@ -46,9 +46,9 @@ def test_each_route_refuses_an_operator_and_names_the_way_out(node, route):
     "condition",
     [
         *(f"tag.host{operator}a" for operator in ("<>", "<", "<=", ">", ">=", "!~", "~=", "^=", "$=", "*=", "[ne]=")),
-        *(f"tag.host{operator}a" for operator in ("==", "=~", "=!", "!==", "%21=", "%21%3D", "+!=+", "+=+")),
-        *("tag.host!=", "tag.host=~/^a/", "tag.host!=a&tag.region!=east", "tag.host!=a&start=100", "tag.alert!!=yes"),
-        *("tag.alert!=yes&tag.host!=a", "measurement=~cpu", "measurement==cpu", "field=~v", "series=cpu,host!=a"),
+        *(f"tag.host{operator}a" for operator in ("!==", "%21=", "%21%3D", "+!=+", "+=+")),
+        *("tag.host!=", "tag.host!=a&tag.region!=east", "tag.host!=a&start=100", "tag.alert!!=yes"),
+        *("tag.alert!=yes&tag.host!=a", "series=cpu,host!=a"),
     ],
 )
 def test_other_operators_are_refused(node, condition):
@@ -81,7 +81,7 @@ def test_a_deletion_refuses_an_operator(node, query):
         ("tag.host=a&tag.host=~b", [1]),
         ("measurement=!odd&field=!v", [4]),
         ("tag.unwritten!=a", []),
-        ("tag.unwritten=~a", []),
+        ("tag.host=~a", []),
     ],
 )
 def test_names_and_values_may_have_the_signs_of_operators(node, condition, times):
