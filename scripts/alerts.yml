@@ -567,7 +567,7 @@ groups:
           severity: warning
         annotations:
           summary: "etcd keeps {{ $value | humanize }} revisions, and stops accepting writes when they fill it"
-          description: "Run its members with --auto-compaction-mode=revision --auto-compaction-retention=50000."
+          description: "Run its members with --auto-compaction-mode=revision --auto-compaction-retention=10000."
       # Before 3.6, etcd does not report its quota. If yours is not the default, replace 2 * 2^30.
       - alert: EtcdmetaEtcdNearlyFull
         expr: >-
@@ -579,7 +579,7 @@ groups:
           severity: warning
         annotations:
           summary: "etcd uses {{ $value | humanizePercentage }} of its quota"
-          description: "Compact and defragment it, or raise --quota-backend-bytes. See `etcdmeta health`."
+          description: "Compact and defragment it, or raise --quota-backend-bytes. `etcdmeta health` says if custom records are the cause."
       - alert: EtcdmetaEtcdAlarm
         expr: max by (job) (etcdmeta_etcd_alarms) > 0
         labels:

@@ -17,7 +17,16 @@ if TYPE_CHECKING:
 FIRST_COMPACTION_BY = 100_000
 MAX_REVISIONS = 1_000_000
 """Reports of liveness fill the default quota with about ten times as many."""
-COMPACTION_FLAGS = "--auto-compaction-mode=revision --auto-compaction-retention=50000"
+ADVISED_REVISIONS = 10_000
+"""If each holds a custom record of the largest size, they take a third of the default quota."""
+
+
+def format_compaction_flags(revisions: int) -> str:
+    """The flags with which etcd keeps this many revisions."""
+    return f"--auto-compaction-mode=revision --auto-compaction-retention={revisions}"
+
+
+COMPACTION_FLAGS = format_compaction_flags(ADVISED_REVISIONS)
 
 
 def read_kept_revisions(store: MetaStore, deadline: float) -> range | None:

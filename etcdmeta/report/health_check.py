@@ -41,6 +41,8 @@ def collect_health(
     ``any_version``: do not warn about etcd releases with known defects. ``lenient``: see `tolerate`.
     Raises `AccessRefused` and `SchemaTooNew`, because nothing can be judged then.
     """
+    from etcdmeta.report.record_space import find_record_warnings
+
     deadline = time.monotonic() + timeout
     members = store.members(timeout=timeout)
     _wait_for_cache(store, max(0.0, deadline - time.monotonic()))
@@ -63,7 +65,9 @@ def collect_health(
         found = _add_counts(found, snapshot, now)
         if cache.state is FollowerState.LIVE:
             newest = max([cache.revision, *(member.revision for member in found.answering)])
-            found = replace(found, warnings=[*found.warnings, *find_compaction_warnings(store, newest, deadline)])
+            of_history = find_compaction_warnings(store, newest, deadline)
+            of_records = find_record_warnings(store, found.answering, quota, deadline)
+            found = replace(found, warnings=[*found.warnings, *of_history, *of_records])
     troubles = find_health_troubles(found, snapshot, now)
     return found, tolerate(troubles) if lenient else troubles
 
