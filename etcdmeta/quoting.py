@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
 
-# What JSON leaves unescaped: DEL, the C1 controls, Unicode's line breaks, and marks that reorder the text behind them.
-_HIGH_CONTROLS = r"\x7f-\x9f\u2028-\u202e\u2066-\u2069"
+# What JSON leaves unescaped. The joiners U+200C and U+200D are not among these, because some scripts need them.
+_HIGH_CONTROLS = (
+    r"\x7f-\x9f"  # DEL and the C1 controls
+    r"\u2028\u2029"  # line breaks
+    r"\u061c\u200e\u200f\u202a-\u202e\u2066-\u206f"  # marks that reorder or reshape text
+    r"\xad\u180e\u200b\u2060-\u2064\ufeff\ufff9-\ufffb\U000e0000-\U000e007f"  # invisible characters
+    r"\ud800-\udfff"  # bytes of imported names that are not UTF-8
+)
 _JSON_CONTROL = re.compile(f"[{_HIGH_CONTROLS}]")
 _CONTROL = re.compile(rf"[\x00-\x1f{_HIGH_CONTROLS}]")
 _FORMULA = re.compile(r'[\s"]*[=+\-@]')  # spreadsheets may drop spaces and quotes first
+
+QUOTED_TEXT = r"""(?<!\w)(?:'(?:[^'\\\n]|\\.)*'|"(?:[^"\\\n]|\\.)*")(?!\w)"""
+"""A pattern for a text in quotes, as `repr` writes it. An apostrophe within a word, or behind it, begins none."""
+_NEEDS_QUOTES = re.compile(r"""`|etcdmeta |(?<!\w)['"]""")
 
 
 def escape_controls(text: str, keep: str = "") -> str:
@@ -24,7 +35,12 @@ def escape_json(text: str) -> str:
     """Return JSON of the same value, without control characters in its strings."""
     if text.isascii() and "\x7f" not in text:
         return text
-    return _JSON_CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return _JSON_CONTROL.sub(lambda found: json.dumps(found[0])[1:-1], text)
+
+
+def quote_text(text: str) -> str:
+    """A user's text for a message: in quotes if it could be taken for a suggested command, or leaves a quote open."""
+    return repr(text) if _NEEDS_QUOTES.search(re.sub(QUOTED_TEXT, " ", text)) else text
 
 
 def defuse_formula(text: str) -> str:

@@ -18,6 +18,7 @@ from etcdmeta.report.plan_review import (
 from etcdmeta.report.plan_view import (
     MoveCondition,
     evaluate_moves,
+    quote_plan_note,
 )
 from etcdmeta.throttle import Throttle
 
@@ -51,7 +52,7 @@ class PlanReporter:
 
     def update(self, snapshot: Snapshot, plan: MovePlan) -> None:
         """Print what is new in this snapshot."""
-        note = plan.note if plan.state in RUNNING_STATES else ""
+        note = quote_plan_note(plan.state, plan.note) if plan.state in RUNNING_STATES else ""
         aborting = " is aborting" if plan.state == PlanState.ABORTING else ""  # the note then says why
         self._print_if_new("note", note and f"plan {plan.id}{aborting}: {note}")
         if self._counts.is_resting and plan.state in RUNNING_STATES:

@@ -19,6 +19,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission
 from etcdmeta.placement.layout import NO_TARGET
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.advice import MAKE_ROOM
 from etcdmeta.report.leftover_notices import describe_plan_files
 from etcdmeta.report.plan_review import find_plan_obstacles, review_plan
@@ -26,6 +27,7 @@ from etcdmeta.report.plan_view import resume_command
 from etcdmeta.report.text import list_some
 from etcdmeta.services.follow_up import find_follow_ups, start_follow_up
 from etcdmeta.store import MetaStore
+from etcdmeta.store.preparation import before_commit
 
 _PAUSE_TIMEOUT = 10.0
 """Seconds to pause a plan after Ctrl-C."""
@@ -47,7 +49,8 @@ def run_plan(
     disks lack the space, unless ``wait_for_space`` lets the plan copy what fits and then wait.
     """
     operator = Operator(store, timeout, on_progress)
-    snapshot = store.read_consistent(timeout)
+    with before_commit():
+        snapshot = store.read_consistent(timeout)
     plan = snapshot.plan(plan_id)
     warnings = review_plan(snapshot, plan)[1] if plan.state == PlanState.PROPOSED else []
     run = PlanRun(operator, plan_id)
@@ -142,7 +145,7 @@ class PlanRun:
             if plan.state != PlanState.DONE:
                 raise PlanConflict(
                     f"plan {plan.id} ({name_kind(plan.kind)}) is {plan.state}"
-                    + (f": {plan.note}" if plan.note else ""),
+                    + (f": {quote_text(plan.note)}" if plan.note else ""),
                     value=plan.id,
                     remedy="make a new plan" if plan.has_ended else f"to continue it: `{resume_command(plan)}`",
                 )

@@ -27,6 +27,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import choose_first_owners
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.node_advice import part_to_start
 from etcdmeta.report.plan_disks import find_space_warnings
 from etcdmeta.report.plan_review import describe_missing_agents, describe_shard_data
@@ -179,7 +180,9 @@ def prepare_damage_acceptance(store: MetaStore, shards: Collection[int] | None =
     if down := sorted(node_id for node_id in others if snapshot.is_live(node_id) is False):
         nodes = list_some([f"n{node_id}" for node_id in down])
         warnings.append(f"owners that are down may have points that are damaged here: start {nodes} first, if you can")
-    causes = list_some(list(dict.fromkeys(f"n{owner.node_id}: {owner.damage}" for owner in chosen.values())))
+    causes = list_some(
+        list(dict.fromkeys(f"n{owner.node_id}: {quote_text(owner.damage)}" for owner in chosen.values()))
+    )
     question = (
         f"the only serving copy of {describe_shard_data(snapshot, chosen)} is damaged ({causes}); this removes the "
         f"damaged parts and merges all copies; points that no node has intact are lost; {_EXTENT_OF_DAMAGE}"
@@ -352,7 +355,8 @@ def _describe_forced_owner(snapshot: Snapshot, shard_id: int, node_id: int) -> s
     elif owner.since:
         text += f": at least all written since {format_time_to_second(owner.since)}"
     if owner.damage:
-        text += f"; its copy is damaged ({owner.damage}), and the damaged parts are given up, too; {_EXTENT_OF_DAMAGE}"
+        text += f"; its copy is damaged ({quote_text(owner.damage)}), "
+        text += f"and the damaged parts are given up, too; {_EXTENT_OF_DAMAGE}"
     others = [f"n{other.node_id} ({other.status})" for other in shard.owners if other.status != OwnerStatus.FAILED]
     return text + (f"; {', '.join(others)} will be set to failed" if others else "")
 

@@ -26,6 +26,7 @@ from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import MIN_TIME, check_time, format_time
 from etcdmeta.placement.new_groups import choose_group_owners, nodes_with_room, usable_nodes, without_failing_nodes
+from etcdmeta.quoting import quote_text
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 
@@ -296,4 +297,4 @@ def _cannot_create(policy: PolicyView) -> str:
 
 
 def _policy_name(policy: PolicyView) -> str:
-    return f"{policy.database.name}.{policy.name}"
+    return f"{quote_text(policy.database.name)}.{quote_text(policy.name)}"

@@ -36,6 +36,7 @@ from etcdmeta.model.expiry import expired_groups
 from etcdmeta.model.retention import group_window, is_expired
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, check_time, format_time
+from etcdmeta.quoting import quote_text
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 
@@ -432,7 +433,8 @@ def _quarantine_notices(snapshot: Snapshot, policies: Sequence[PolicyView]) -> l
         for policy in policies
     ]
     return [
-        f"skipped {count} unreadable shard group{'s' * (count != 1)} of {policy.database.name}.{policy.name}"
+        f"skipped {count} unreadable shard group{'s' * (count != 1)} of "
+        f"{quote_text(policy.database.name)}.{quote_text(policy.name)}"
         for policy, count in counts
         if count
     ]

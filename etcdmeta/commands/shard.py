@@ -35,6 +35,7 @@ from etcdmeta.model.leftover_files_rules import describe_discarded, find_discard
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.states import SERVING_STATUSES, NodeState, OwnerStatus, check_owner_transition
 from etcdmeta.model.times import format_time
+from etcdmeta.quoting import quote_text
 from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_owner, encode_message, parse_group, set_fields
 
@@ -377,7 +378,7 @@ def _force_active(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: boo
         state = "with an unfinished copy"
     else:
         state = "after it had failed" + (f" at {format_time(owner.since // SECOND * SECOND)}" if owner.since else "")
-    edit.record_data_loss(node_id, f"was forced to active {state} ({reason})")
+    edit.record_data_loss(node_id, f"was forced to active {state} ({quote_text(reason)})")
     edit.set_status(owner, OwnerStatus.ACTIVE)
     shard.last_attempt += 1  # the write set gains an owner, and delayed marks and failures must not apply to it
     edit.put_owner(node_id, attempt=shard.last_attempt, damage_accepted=bool(owner.damage))

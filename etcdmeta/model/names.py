@@ -24,7 +24,7 @@ _MAX_HOST_LENGTH: Final = 253  # the limit of DNS
 _MAX_URL_LENGTH: Final = 2048
 _SCHEMES: Final = ("http", "https", "udp")
 _HOST: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_.])?")
-_UNQUOTED_NAME: Final = re.compile(r'[^."\\\s]+')
+_UNQUOTED_NAME: Final = re.compile(r"""(?:[^."'\\\s]|(?<=\w)')+""")
 _PORT: Final = re.compile(r"[0-9]{1,5}")
 _PARAMETER_NAME: Final = re.compile(r"[?&;]([^?&;=]+)=(?=.)")
 _URL: Final = re.compile(r"\b(?:https?|udp)://\S*[^\s'\")]")

@@ -22,7 +22,13 @@ let only = {}; // what the map is narrowed to
 // --- Elements and words
 
 const $ = (id) => document.getElementById(id);
-const present = (children) => children.flat(Infinity).filter(Boolean);
+const present = (children) => children.flat(Infinity).filter(Boolean).map(reveal);
+
+/** Writes out the characters that would hide or reorder text. Some scripts need the two joiners. */
+function reveal(child) {
+  if (typeof child !== "string") return child;
+  return child.replace(/(?![\u200c\u200d])\p{Cf}/gu, (found) => `\\u{${found.codePointAt(0).toString(16)}}`);
+}
 
 function element(tag, { state, ...properties }, ...children) {
   const result = Object.assign(document.createElement(tag), properties);

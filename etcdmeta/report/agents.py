@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
 from pydantic import BeforeValidator, Field, PlainSerializer
 
 from etcdmeta.model.times import format_time
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.items import NULL_IF_EMPTY, Item, OptionalId, OptionalText, OptionalTime
 from etcdmeta.report.listing import RED, Column, Listing, problem_column
 from etcdmeta.report.text import MAX_NAMED, format_age, format_time_to_second, list_some
@@ -424,7 +425,7 @@ def _describe_job_failure(row: ServiceRow) -> str:
         return _describe_failures([row])[0]
     return (
         f"the job {row.name} has failed {count} times in a row on {trouble.agent}, whose log has the traceback: "
-        f"{trouble.reason}"
+        f"{quote_text(trouble.reason)}"
     )
 
 
@@ -446,7 +447,8 @@ def _describe_waiting(rows: Sequence[ServiceRow]) -> str:
     latest = max((trouble for trouble in troubles if trouble.reason), key=lambda found: found.failed_at, default=None)
     if latest is None:
         return text
-    return f"{text}; the last try failed at {format_time_to_second(latest.failed_at)}: {latest.reason}"
+    reason = _quote_error(rows[0], latest.reason)
+    return f"{text}; the last try failed at {format_time_to_second(latest.failed_at)}: {reason}"
 
 
 def _describe_failures(rows: Sequence[ServiceRow]) -> list[str]:
@@ -459,8 +461,13 @@ def _describe_failures(rows: Sequence[ServiceRow]) -> list[str]:
     for (agent, reason), failed in alike.items():
         latest = max(row.troubles[0].failed_at for row in failed)
         when = f" at {format_time_to_second(latest)}" if latest else ""
-        texts.append(f"{_name_services(failed)} failed on {agent}{when}: {reason}")
+        texts.append(f"{_name_services(failed)} failed on {agent}{when}: {_quote_error(failed[0], reason)}")
     return texts
+
+
+def _quote_error(row: ServiceRow, reason: str) -> str:
+    """The error of a job is its author's text. That of a service is our own."""
+    return quote_text(reason) if row.is_job else reason
 
 
 def _name_services(rows: Sequence[ServiceRow]) -> str:

@@ -20,6 +20,7 @@ from etcdmeta.model.other_etcd import find_move_away
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.advice import Advice, find_target_nodes
 from etcdmeta.report.leftover_notices import format_delete_on_nodes, name_shards
 from etcdmeta.report.silent_nodes import find_silent_nodes
@@ -159,7 +160,8 @@ def advise_on_catching_up(
         elif failures := failures_by_node[node_id]:
             text = (
                 f"n{node_id} ({node.host}) could not catch up at {pluralize(failures.total(), 'shard')}: "
-                f"{failures.most_common(1)[0][0]}. It tries again by itself; if this stays, remove the cause."
+                f"{quote_text(failures.most_common(1)[0][0])}. "
+                "It tries again by itself; if this stays, remove the cause."
             )
             advice.append(Advice(remark=text))
             hopeless = (s for s, o in owned if o.record.keeps_failing_by_itself and _has_free_node(snapshot, s))

@@ -27,6 +27,7 @@ class Column(NamedTuple, Generic[T]):
     - ``wide``: show the column only with ``-o wide``.
     - ``right``: align the cells to the right, as for numbers.
     - ``style`` returns the colour of an item's cell, or the colours of single words in it.
+    - ``has_advice``: the cells are our own words, so the commands in them get the connection flags.
 
     If a terminal is too narrow, the columns with the highest ``drop_priority`` are left out first. Those with 0 stay.
 
@@ -48,11 +49,20 @@ class Column(NamedTuple, Generic[T]):
     instead: Column[T] | None = None
     min_width: int = 0
     can_shorten: bool = False
+    has_advice: bool = False
 
 
-def problem_column(text: Callable[[T], str]) -> Column[T]:
+def problem_column(text: Callable[[T], str], *, has_advice: bool = True) -> Column[T]:
     """Return the column PROBLEM. It is the first to move below the rows."""
-    return Column("PROBLEM", text, style=lambda _: RED, drop_priority=9, min_width=MIN_REASON_WIDTH, below=text)
+    return Column(
+        "PROBLEM",
+        text,
+        style=lambda _: RED,
+        drop_priority=9,
+        min_width=MIN_REASON_WIDTH,
+        below=text,
+        has_advice=has_advice,
+    )
 
 
 API_VERSION = "etcdmeta/v1"

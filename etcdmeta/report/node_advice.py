@@ -15,6 +15,7 @@ from etcdmeta.model.other_etcd import MOVE_STEPS, find_etcd_split
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.advice import MAX_NODES_IN_COMMAND, Advice, find_target_nodes, show_nodes
 from etcdmeta.report.data_loss_advice import force_best_copy
 
@@ -145,7 +146,8 @@ def _start_node(snapshot: Snapshot, node: Node, now: int) -> Advice:
         since, seconds = format_time(down_since // SECOND * SECOND), (now - down_since) / SECOND
         state = f"has been down since {since} ({format_seconds(seconds)})"
     if problem := snapshot.database_problem(node.id):
-        text = f"The database of n{node.id} ({node.host}) {state}: {problem}. Its agent runs; start the database there."
+        text = f"The database of n{node.id} ({node.host}) {state}: {quote_text(problem)}. "
+        text += "Its agent runs; start the database there."
     else:
         text = f"n{node.id} ({node.host}) {state}: start its agent there."
     if shards := evaluate_node_shards(snapshot, node.id, now).of_kind(

@@ -13,6 +13,7 @@ from etcdmeta.model.retargeting import find_doubtful_moves
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.obstacles import Obstacle, ObstacleKind, find_obstacles
 from etcdmeta.placement.plan_space import describe_missing_bytes, describe_ways_to_space, find_missing_bytes
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.advice import Advice
 
 _EXPLAINED_BY_SHARD = (ObstacleKind.NO_SOURCE, ObstacleKind.SOURCE_DAMAGED, ObstacleKind.SHARDS_LEFT)
@@ -107,10 +108,10 @@ def _describe_failures(target: int, blamed_source: int, reasons: Collection[str]
     shards, reason = pluralize(len(reasons), "shard"), max(reasons) or "no reason given"
     if blamed_source:
         return (
-            f"n{blamed_source} could not send {shards} to n{target} ({reason}). "
+            f"n{blamed_source} could not send {shards} to n{target} ({quote_text(reason)}). "
             f"Check the disk of n{blamed_source} and the log of its database; the plan tries again"
         )
     return (
-        f"n{target} could not copy {shards} ({reason}). "
+        f"n{target} could not copy {shards} ({quote_text(reason)}). "
         "Check its disk and the log of its database; the plan tries again, then looks for another node"
     )

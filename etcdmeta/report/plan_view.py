@@ -32,6 +32,7 @@ from etcdmeta.model.plans import ENDED_PLAN_STATES, Move, MovePlan, PlanLimits, 
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.layout import LeftOutShard, PlanDraft
 from etcdmeta.placement.obstacles import find_obstacles
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.items import Id, Item, OptionalId, OptionalTime
 from etcdmeta.report.listing import Column, Listing, SnapshotInfo
 from etcdmeta.report.plan_balance import BalanceItem, describe_balance
@@ -321,7 +322,7 @@ def _evaluate_move(
         return MoveCondition.LEFT, ""
     if state is MoveState.FAILED:
         target = shard.owner(move.to_node)
-        reason = "copy failed" if target is None else f"copy failed: {target.reason or 'no reason given'}"
+        reason = "copy failed" if target is None else f"copy failed: {quote_text(target.reason or 'no reason given')}"
         blocked = assessment.blocked_reason
         return MoveCondition.BLOCKED, f"{reason}; {blocked}" if blocked else reason
     if assessment.blocked_reason:
@@ -352,10 +353,15 @@ def _describe_drift(snapshot: Snapshot, shard: Shard, move: Move) -> str:
 
 
 def _describe_owner(node_id: int, status: str, reason: str) -> str:
-    return f"the owner on node {node_id} is {status}" + (f" ({reason})" if reason else "")
+    return f"the owner on node {node_id} is {status}" + (f" ({quote_text(reason)})" if reason else "")
 
 
 # --- Plans
+
+
+def quote_plan_note(state: str, note: str) -> str:
+    """A running plan's note is our own, and says what blocks it. Any other can be the reason that a user has given."""
+    return note if state == PlanState.RUNNING else quote_text(note)
 
 
 def describe_plan(

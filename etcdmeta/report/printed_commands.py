@@ -1,10 +1,13 @@
 """Makes the commands that screens, notes and errors suggest act on the same cluster when they are pasted.
 
 The code that suggests a command does not know how the user connected; it may even run in an agent. It writes the plain
-command in one of two forms, and `add_connection_flags` completes it when the text is printed:
+command in one of two forms, and `add_connection_flags` completes it before the text is laid out:
 
 - within a sentence, between backticks;
 - on a line of its own, optionally after a label such as ``Next:``. A remark follows behind ``#``.
+
+Only our own words are completed. Messages and next steps are, but screens are not, except for the parts that ask for
+it. Within all of these, a user's text stands in quotes, by ``!r`` or `quote_text`, and quoted text is never changed.
 
 Arguments are real names, quoted by `etcdmeta.quoting`. A command is never cut or wrapped: the terminal continues a
 long line on the next row, and copies it as one line.
@@ -17,7 +20,7 @@ from collections.abc import Mapping
 from itertools import takewhile
 from typing import Any
 
-from etcdmeta.quoting import quote_word
+from etcdmeta.quoting import QUOTED_TEXT, quote_word
 
 COMMAND_NAMES = (
     "health", "check", "watch", "history", "query", "export", "import", "backup", "restore", "demo", "cluster",
@@ -29,7 +32,8 @@ _TLS_FLAGS = ("cacert", "cert", "key")
 _CREDENTIALS = re.compile(r"(^|,|//)(?:(?!//)[^,])*@")
 _WORD = re.compile(r"""(?:'[^']*'|"[^"]*"|\S)+""")
 _COMMAND = re.compile(
-    r"(?P<before>`|^ *(?:\S+: +)?)etcdmeta "
+    rf"{QUOTED_TEXT}|"
+    r"(?P<before>`|^ *(?:\w+: +)?)etcdmeta "
     rf"(?P<arguments>(?:-|(?:{'|'.join(COMMAND_NAMES)})\b)[^`\n]*)",
     re.MULTILINE,
 )
@@ -43,6 +47,8 @@ def add_connection_flags(text: str, flags: Mapping[str, Any]) -> str:
     """
 
     def complete(match: re.Match[str]) -> str:
+        if match["arguments"] is None:
+            return match[0]
         first, *others = _WORD.findall(match["arguments"])
         added = _select_flags([first, *takewhile(lambda word: word not in ("#", "--"), others)], flags)
         return f"{match['before']}{' '.join(['etcdmeta', *map(quote_word, added)])} {match['arguments']}"
@@ -52,7 +58,7 @@ def add_connection_flags(text: str, flags: Mapping[str, Any]) -> str:
 
 def has_command(text: str) -> bool:
     """Whether the text suggests a command, and therefore must not be cut."""
-    return _COMMAND.search(text) is not None
+    return any(match["arguments"] for match in _COMMAND.finditer(text))
 
 
 def without_password(name: str, value: str) -> str:

@@ -34,6 +34,7 @@ from etcdmeta.model.plans import PlanState, name_kind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.verification_results import last_verified
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.data_loss_advice import is_served_only_damaged
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.listing import Listing
@@ -409,7 +410,7 @@ def _describe_planned_move(planned: PlannedMove) -> str:
         case PlanState.RUNNING:
             progress = _describe_next_step(planned)
         case PlanState.PAUSED:
-            note = f" ({plan.note})" if plan.note else ""
+            note = f" ({quote_text(plan.note)})" if plan.note else ""
             progress = f"the plan is paused{note}, and this move is {planned.state}"
         case _:
             progress = f"the plan is being aborted, and this move is {planned.state}"
@@ -525,8 +526,9 @@ def read_shard_history(store: MetaStore, shard_id: int, timeout: float | None = 
     return ShardHistory(
         events,
         f"the owners after {len(unknown)} of {len(events)} changes are not known, because etcd has compacted them; "
-        f"the change at the end of this gap was made at {format_time_to_second(event.time)} by {event.actor}: "
-        f"{event.summary} (for all changes: `etcdmeta history --shard {shard_id}`)",
+        f"the change at the end of this gap was made at {format_time_to_second(event.time)} "
+        f"by {quote_text(event.actor)}: "
+        f"{quote_text(event.summary)} (for all changes: `etcdmeta history --shard {shard_id}`)",
     )
 
 

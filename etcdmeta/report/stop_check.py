@@ -15,6 +15,7 @@ from etcdmeta.model.plans import PlanState
 from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_node_shards, evaluate_statuses
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.etcd_alarms import describe_alarm
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.printed_commands import add_connection_flags
@@ -216,7 +217,8 @@ def _describe_doubtful_files(files: FileFindings, needed_ids: set[int]) -> Itera
     if silent := needed_ids & files.silent:
         yield f"no answer from {_names(silent)} to the check of its files; see `etcdmeta node show {min(silent)}`"
     for node_id in sorted(needed_ids.intersection(files.problems))[:_MAX_CAUSES]:
-        yield f"n{node_id} cannot check its files: {files.problems[node_id]}; see `etcdmeta node show {node_id}`"
+        problem = quote_text(files.problems[node_id])
+        yield f"n{node_id} cannot check its files: {problem}; see `etcdmeta node show {node_id}`"
 
 
 def _describe_unchecked_files(files: FileFindings, unchecked_ids: set[int]) -> Iterator[str]:

@@ -13,6 +13,7 @@ from etcdmeta.model.health import (
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.advice import Advice, find_target_nodes, show_nodes
 
 
@@ -97,5 +98,5 @@ def _first_step_for_full_disk(snapshot: Snapshot, node: Node) -> str:
 def _describe_storage_problem(problem: StorageProblem, now: int) -> str:
     """``disk full for 5 min (no space left on device)``."""
     duration = f" for {format_seconds((now - problem.since) / SECOND)}" if problem.since else ""
-    detail = f" ({problem.detail})" if problem.detail else ""
+    detail = f" ({quote_text(problem.detail)})" if problem.detail else ""
     return f"{problem.summary}{duration}{detail}"

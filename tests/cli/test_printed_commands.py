@@ -34,6 +34,8 @@ COMMAND = re.compile(rf"(?<![\w/.-])etcdmeta (?:-|(?:{'|'.join(command.name for 
         ("see `etcdmeta -v health`.", "see `etcdmeta --cluster 'a b' --user ann -v health`."),
         ("etcdmeta health --cluster c", "etcdmeta --user ann health --cluster c"),
         ("etcdmeta --endpoints agent://a health", "etcdmeta --cluster 'a b' --endpoints agent://a health"),
+        ("n1's `etcdmeta health`, nodes' ", "n1's `etcdmeta --cluster 'a b' --user ann health`, nodes' "),
+        ("'`etcdmeta db`': `etcdmeta health`", "'`etcdmeta db`': `etcdmeta --cluster 'a b' --user ann health`"),
         ("etcdmeta db create --help", None),
         ("etcdmeta never deletes these records", None),
         ("this is not an etcdmeta backup", None),

@@ -19,6 +19,7 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.model.entities import CopyProgress, NodeLoad, StorageProblemKind
 from etcdmeta.model.times import format_time
 from etcdmeta.store import MetaStore
+from etcdmeta.store.operations import ACTING_FOR
 from etcdmeta.testing.proxy import Proxy
 from etcdmeta.testing.transfers import DirectoryTransfer
 from tests.agent.disks import Disk
@@ -287,8 +288,13 @@ def test_names_are_text(page: Page, serve: Serve, etcd_store: MetaStore) -> None
     for host in ("db-1:8088", "db-2:8088"):
         etcd_store.add_node(host)
     create_groups(etcd_store, "<script>", 1)
-    etcd_store.fail_owner(1, 1, markup)
+    before = ACTING_FOR.set("ann\u202e")
+    try:
+        etcd_store.fail_owner(1, 1, markup)
+    finally:
+        ACTING_FOR.reset(before)
     page.open(serve(), "/#shard=1")
+    page.wait_for("#history", r"ann\u{202e}")
     for selector in ("#history", "#story"):
         page.wait_for(selector, "<script>")
         page.wait_for(selector, markup)

@@ -138,7 +138,7 @@ def print_shortened_agent_table(output: Output, listing: Listing[AgentItem]) -> 
     lines = [count_states(map(format_agent_state, listing.items), "agent")]
     if down:
         remedy = "start its agent" if len(down) == 1 else "start their agents; `etcdmeta node list` shows them all"
-        lines.append(f"down: {name_node_ids(down)}: {remedy}")
+        lines.append(f"down: {name_node_ids(down)}: {output.complete(remedy)}")
     if unreachable := [item.node_id for item in by_state.get("unreachable", ()) if item.node_id]:
         lines.append(f"unreachable: {name_node_ids(unreachable)}")
     if with_problem := sum(bool(item.answers and item.problem) for item in listing.items):
@@ -234,10 +234,10 @@ def _print_leaders(output: Output, rows: Sequence[ServiceRow]) -> None:
         Column("SINCE", lambda row: _format_time(row.since), drop_priority=1),
         Column("LAST RUN" if is_job else "LAST PASS", _format_last_pass),
         Column("DID", _format_last_change, min_width=MIN_REASON_WIDTH),
-        problem_column(_format_service_problem),
+        problem_column(_format_service_problem, has_advice=not is_job),
         Column("RUNS" if is_job else "PASSES", lambda row: row.report.passes if row.report else None, wide=True),
         Column("FAILURES", lambda row: row.report.failures if row.report else None, wide=True),
-        Column("LAST PROBLEM", _format_last_problem, wide=True),
+        Column("LAST PROBLEM", _format_last_problem, wide=True, has_advice=not is_job),
     )
     output.print_table(columns, rows)
 

@@ -154,6 +154,7 @@ def info(session: CliSession) -> None:
     snapshot, info = session.read_snapshot()
     shown = make_listing(session, snapshot)
     (item,) = shown.items
+    held = session.output.complete("yes, after a restore: see `etcdmeta cluster files`")
     details = format_fields(
         [
             ("Cluster", item.name),
@@ -163,7 +164,7 @@ def info(session: CliSession) -> None:
             ("Revision", info.revision),
             ("Behind", f"{info.age:.1f} s"),
             ("Read only", "yes" if item.read_only else "no"),
-            *([("Held", "yes, after a restore: see `etcdmeta cluster files`")] if item.held else []),
+            *([("Held", held)] if item.held else []),
             ("Nodes", item.nodes),
             ("Databases", item.databases),
             ("Users", item.users),

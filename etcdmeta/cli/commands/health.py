@@ -11,7 +11,7 @@ import typer
 
 from etcdmeta.cli.display.next_steps import next_lines
 from etcdmeta.cli.display.table import verdict_lines
-from etcdmeta.cli.display.text import to_ascii
+from etcdmeta.cli.display.text import escape_unprintable, to_ascii
 from etcdmeta.cli.runtime.app import single_command, subcommand
 from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.runtime.parse import parse_size
@@ -64,7 +64,7 @@ def health(
     output, cache = session.output, found.cache
     if output.is_table and not session.quiet:
         header = verdict_lines(verdict, list(_format_facts(found)), output.render_options())
-        lines = [*header, *output.fit(f"  {reason}" for reason in reasons), ""]
+        lines = [*header, *output.fit(f"  {output.complete(escape_unprintable(reason))}" for reason in reasons), ""]
         output.print_lines(lines if output.utf8 else map(to_ascii, lines))
     info = None
     if cache.cluster_id is not None and cache.age < math.inf:

@@ -255,7 +255,7 @@ def _print_result(session: CliSession, record: Import, source: ImportSource) -> 
     output.print_message(f"imported {record.source}: {counts} (generation {snapshot.generation})")
     if id_runs:
         cut = f"; first {MAX_ID_RUNS_SHOWN} of {len(id_runs)} lines" if len(id_runs) > MAX_ID_RUNS_SHOWN else ""
-        output.print_message(f"new ids were assigned (`etcdmeta import --map {record.id}`{cut}):")
+        output.print_message(output.complete(f"new ids were assigned (`etcdmeta import --map {record.id}`{cut}):"))
         output.print_listing(make_id_run_listing(id_runs[:MAX_ID_RUNS_SHOWN]))
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import starmap
 from typing import Annotated, Literal, NamedTuple
 
@@ -114,7 +114,10 @@ def show(
         elif shows_advice and (advice := advise_on_disks(snapshot, [item.id], reliefs, now)):
             below = ["", *next_lines(advice, options)]
         height = None if options.wide or options.height is None else options.height - options.count_rows(below)
-        return [*format_node_details(snapshot, item, height, is_current=is_current, silent=silent), *below]
+        details = format_node_details(
+            snapshot, item, height, is_current=is_current, silent=silent, complete=options.complete
+        )
+        return [*details, *below]
 
     if session.output.is_table:
         for warning in listing.warnings:
@@ -211,11 +214,12 @@ def format_node_details(
     *,
     is_current: bool = True,
     silent: Collection[int] | None = None,
+    complete: Callable[[str], str] = str,
 ) -> list[str]:
     """Format all facts about a node, one per line, and its shards.
 
     ``height``: number of lines of the terminal; None: no limit. ``is_current``: see `make_node_listing`.
-    ``silent``: the result of `find_all_silent_nodes`, if the caller has it.
+    ``silent``: the result of `find_all_silent_nodes`, if the caller has it. ``complete``: see `Output.complete`.
     """
     remark = "" if is_current else " (last known)"
     age_remark = remark or (" (can be minutes old)" if has_slow_reports(snapshot) else "")
@@ -249,7 +253,7 @@ def format_node_details(
         if plan.is_active and item.id in plan.subjects:
             fields.append(("Plan", f"{plan.id} ({name_kind(plan.kind)}, {plan.state}) moves all shards off this node"))
     max_shard_lines = None if height is None else height - len(fields) - 2  # an empty line, and the shell's prompt
-    fields += owned_shard_fields(snapshot, item.id, max_shard_lines)
+    fields += owned_shard_fields(snapshot, item.id, max_shard_lines, complete)
     return format_fields(fields)
 
 
@@ -294,7 +298,9 @@ class _OwnedShard(NamedTuple):
     text: str
 
 
-def owned_shard_fields(snapshot: Snapshot, node_id: int, max_lines: int | None = None) -> list[tuple[str, str]]:
+def owned_shard_fields(
+    snapshot: Snapshot, node_id: int, max_lines: int | None = None, complete: Callable[[str], str] = str
+) -> list[tuple[str, str]]:
     """Return (name, value) fields with the shards that a node owns.
 
     If they need more than ``max_lines`` lines (but at least `MIN_SHARD_LINES`), the shards are counted by policy and
@@ -316,7 +322,7 @@ def owned_shard_fields(snapshot: Snapshot, node_id: int, max_lines: int | None =
     fields += [("Of", text) for text in shown_policies]
     listed = unusual[: available - len(shown_policies)]
     fields += [("Shard", shard.text) for shard in listed]
-    hint = f"to list them: -o wide, or `etcdmeta shard status --node {node_id}`"
+    hint = complete(f"to list them: -o wide, or `etcdmeta shard status --node {node_id}`")
     return [*fields, ("", f"and {len(owned) - len(listed):,} more; {hint}" if listed else hint)]
 
 

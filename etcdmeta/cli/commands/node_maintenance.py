@@ -40,7 +40,7 @@ def ok_to_stop(
         session.note(warning, level="warning")
     if session.output.is_table:
         for line in (answer.headline, *(f"  {reason}" for reason in answer.reasons)):
-            session.output.print_message(line)
+            session.output.print_message(session.output.complete(line))
     else:
         listing = Listing(StopCheck, [answer.with_flags(session.flags)], name=lambda item: "yes" if item else "no")
         session.output.print_listing(listing, session.read_snapshot()[1])

@@ -48,6 +48,7 @@ from etcdmeta.model.plans import MovePlan, PlanState, name_kind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_replication, plan_undo
 from etcdmeta.placement.plan_space import require_space
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.leftover_notices import describe_cancelled_files
 from etcdmeta.report.listing import Listing, SnapshotInfo
 from etcdmeta.report.parse import parse_id, parse_policy
@@ -244,7 +245,7 @@ def _review_proposed(snapshot: Snapshot, plan: MovePlan) -> list[str]:
 
 def _force_start(session: CliSession, plan_id: int, reason: str) -> None:
     """The plan has its own reason already, so this one reaches the history as a note."""
-    store, note = session.store(), f"forced: {reason}"
+    store, note = session.store(), f"forced: {quote_text(reason)}"
     check_reason(note)
     store.start_plan(plan_id, timeout=session.remaining_seconds(), wait_for_space=True)
     with suppress(PlanConflict):  # An agent may have ended the plan already.

@@ -207,7 +207,7 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
         for warning in warnings:
             session.note(warning, level="warning")
         if dry_run is not None:
-            output.print_lines(["", *output.fit(format_dry_run(dry_run))])
+            output.print_lines(["", *format_dry_run(dry_run, output)])
             session.note("dry run: nothing was written")
         output.stream.flush()
     elif not will_run:  # otherwise the plan is printed when it has run

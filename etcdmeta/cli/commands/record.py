@@ -218,5 +218,4 @@ def _print_value(output: Output, text: str) -> None:
     text = escape_json(re.sub(r"\r\n?", "\n", text))
     if not output.utf8:
         text = re.sub(r"[^\x00-\x7f]+", lambda found: json.dumps(found[0]).strip('"'), text)
-    # `print_lines` would add connection flags to a command inside the value.
-    output.stream.write(escape_controls(text, keep="\n\t") + "\n")
+    output.print_lines([escape_controls(text, keep="\n\t")])

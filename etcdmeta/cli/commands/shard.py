@@ -27,6 +27,7 @@ from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.outages import describe_old_data
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.items import Item
 from etcdmeta.report.shard_status import AlarmCheck, ShardFilter, StatusView
 from etcdmeta.report.text import describe_copy, format_optional_time, format_size
@@ -252,4 +253,4 @@ def _describe_reached_goal(status: ShardStatus, goal: WaitGoal) -> str:
 
 
 def _describe_health(status: ShardStatus) -> str:
-    return f"shard {status.shard_id} is {status.health}" + (f" ({status.reason})" if status.reason else "")
+    return f"shard {status.shard_id} is {status.health}" + (f" ({quote_text(status.reason)})" if status.reason else "")

@@ -47,10 +47,10 @@ def explanation_lines(explanation: ShardExplanationItem, options: RenderOptions)
                 lines += wrap("    ", [f"{format_time_to_second(change.time)}  {change.what}, by {change.actor}"])
             lines += wrap("    ", owner.waits_for)
     if explanation.gap:
-        lines += ["", *wrap("", [f"The history is incomplete: {explanation.gap}."])]
+        lines += ["", *wrap("", [f"The history is incomplete: {options.complete(explanation.gap)}."])]
     lines += ["", options.paint("Verification", "1"), *wrap("  ", explanation.verification)]
     if explanation.plans:
-        lines += ["", options.paint("Plans", "1"), *wrap("  ", explanation.plans)]
+        lines += ["", options.paint("Plans", "1"), *wrap("  ", map(options.complete, explanation.plans))]
     advice = [Advice(step.command, step.remark) for step in explanation.advice] or [Advice(remark="nothing to do")]
     return [*lines, "", options.paint("Next", "1"), *next_lines(advice, options, label="  ")]
 

@@ -230,7 +230,7 @@ def timeline_lines(shard_id: int, history: ShardHistory, now: int, options: Rend
     lines += _draw_timeline(history.events, now, options) if history.events else []
     texts = [_describe_event(event) for event in history.events]
     if history.gap:
-        texts.append(f"The history is incomplete: {history.gap}.")
+        texts.append(f"The history is incomplete: {options.complete(history.gap)}.")
     for text in map(escape_unprintable, texts):
         lines += wrap_text(to_ascii(text) if options.ascii else text, options.width)
     return lines

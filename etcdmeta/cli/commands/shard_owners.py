@@ -44,6 +44,7 @@ from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, OwnerStatus
 from etcdmeta.placement import plan_repair
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.leftover_notices import describe_moved_files
 from etcdmeta.report.listing import Listing
 from etcdmeta.report.plan_review import describe_left_out, describe_shard_data
@@ -120,7 +121,7 @@ def _wait_for_copy(session: CliSession, shard_id: int, node_id: int) -> None:
             raise CopyCancelled(f"the copy of shard {shard_id} to node {node_id} was cancelled", value=node_id)
         if owner.status == OwnerStatus.FAILED:
             raise Refused(
-                f"the copy of shard {shard_id} to node {node_id} failed: {owner.reason}",
+                f"the copy of shard {shard_id} to node {node_id} failed: {quote_text(owner.reason)}",
                 value=node_id,
                 remedy=f"etcdmeta shard explain {shard_id}",
             )

@@ -16,7 +16,8 @@ def next_lines(advice: Iterable[Advice], options: RenderOptions, label: str = "N
     """
     indent, width, lines = " " * len(label), options.width, []
     for step in advice:
-        command, remark = (to_ascii(text) if options.ascii else text for text in map(escape_unprintable, step))
+        texts = (options.complete(escape_unprintable(text)) for text in step)
+        command, remark = map(to_ascii, texts) if options.ascii else texts
         line = f"{indent}{command}  # {remark}" if remark else indent + command
         if not command:
             lines += wrap_text(remark, width, indent)

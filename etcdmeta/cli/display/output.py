@@ -81,7 +81,7 @@ class Output:
             self._print_separated(listing)
         else:
             distinct = dict.fromkeys([*self.warnings, *listing.warnings])
-            warnings = [add_connection_flags(warning, self.flags) for warning in distinct]
+            warnings = list(map(self.complete, distinct))
             envelope = make_envelope(listing.model.KIND, (), info, listing.summary, warnings)
             (self._print_yaml if self.format == "yaml" else self._print_json)(envelope, listing)
 
@@ -117,16 +117,19 @@ class Output:
         if self.is_table and not self.quiet:
             self.print_lines(self.fit([escape_unprintable(text)]))
 
+    def complete(self, advice: str) -> str:
+        """Add the connection flags to the commands in our own words; see `etcdmeta.report.printed_commands`."""
+        return add_connection_flags(advice, self.flags)
+
     def fit(self, lines: Iterable[str]) -> list[str]:
         """Return the lines as they are printed, wrapped to the terminal. ``-o wide`` wraps nothing."""
-        lines = [add_connection_flags(line, self.flags) for line in lines]
+        lines = list(lines)
         return fit_to_terminal("\n".join(lines), self.stream).split("\n") if lines and self.format == "table" else lines
 
     def print_lines(self, lines: Iterable[str]) -> None:
-        """Print lines. In formats for people, the commands that they suggest get the connection flags."""
-        flags = self.flags if self.is_table else {}
+        """Print lines as they are."""
         for batch in _batches(lines):
-            self.stream.write("\n".join([add_connection_flags(line, flags) for line in batch]) + "\n")
+            self.stream.write("\n".join(batch) + "\n")
 
     def protect(self, text: str) -> str:
         """Return a text as a value of ``csv``, ``tsv`` or ``name``. A terminal never gets control characters."""
@@ -142,19 +145,24 @@ class Output:
 
     def _print_yaml(self, envelope: JsonObject, listing: Listing[ItemT]) -> None:
         """Print the items into the empty envelope, one by one."""
-        import yaml
-
-        def dump(value: object) -> None:
-            dumper = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
-            yaml.dump(value, self.stream, Dumper=dumper, sort_keys=False, allow_unicode=self.utf8, width=110)
-
         for key, value in envelope.items():
             if key == "items" and listing.items:
                 self.stream.write("items:\n")
                 for item in listing.dicts():
-                    dump([item])
+                    self.stream.write(self._to_yaml([item]))
             else:
-                dump({key: value})
+                self.stream.write(self._to_yaml({key: value}))
+
+    def _to_yaml(self, value: object) -> str:
+        """PyYAML escapes marks such as U+202E only together with all of Unicode. Its fast dumper needs valid UTF-8."""
+        import yaml
+
+        with suppress(UnicodeEncodeError):
+            dumper = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
+            text = yaml.dump(value, Dumper=dumper, sort_keys=False, allow_unicode=self.utf8, width=110)
+            if escape_controls(text, keep="\n") == text:
+                return text
+        return yaml.safe_dump(value, sort_keys=False, allow_unicode=False, width=110)
 
     def _print_json(self, envelope: JsonObject, listing: Listing[ItemT]) -> None:
         """Print the items into the empty envelope, a few at a time."""

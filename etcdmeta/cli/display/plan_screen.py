@@ -26,6 +26,7 @@ from etcdmeta.report.plan_view import (
     describe_move_counts,
     format_limits,
     format_policy_of,
+    quote_plan_note,
     resume_command,
 )
 from etcdmeta.report.text import format_rate, format_size, format_time_to_second, list_some, to_percent
@@ -61,7 +62,7 @@ def plan_lines(
         lines += ["", *_left_out_lines(plan.left_out, options, show_all=show_all)]
     command = "" if will_run else suggest_next_command(plan)
     if command and not options.quiet:
-        lines += ["", f"Next: {command}"]
+        lines += ["", f"Next: {options.complete(command)}"]
     return [to_ascii(line) for line in lines] if options.ascii else lines
 
 
@@ -115,7 +116,7 @@ def _header(plan: MovePlanItem, options: RenderOptions) -> list[str]:
     if plan.undone_by:
         facts.append(("undone", f"by plan {plan.undone_by}"))
     if plan.note:
-        facts.append(("note", plan.note))
+        facts.append(("note", options.complete(quote_plan_note(plan.state, plan.note))))
     lines = [first_line, *more_lines]
     for name, text in facts:
         first, *rest = wrap_text(escape_unprintable(text), None if options.width is None else options.width - 10)
@@ -159,7 +160,7 @@ def _left_out_lines(left_out: Sequence[LeftOutItem], options: RenderOptions, *, 
     for why, shards in sorted(by_reason.items(), key=lambda item: -len(item[1])):
         named = list_some(shards, len(shards) if show_all else _MAX_NAMED_SHARDS)
         noun = "shard" if len(shards) == 1 else "shards"
-        lines += wrap_text(f"{noun} {named}: {escape_unprintable(why)}", options.width, "  ")
+        lines += wrap_text(f"{noun} {named}: {options.complete(escape_unprintable(why))}", options.width, "  ")
     return lines
 
 
@@ -362,7 +363,9 @@ def _reason_lines(moves: Sequence[MoveItem], options: RenderOptions) -> list[str
     reasons = Counter(move.why for move in moves if move.agreement in {MoveCondition.BLOCKED, MoveCondition.DRIFTED})
     lines = []
     for why, count in reasons.most_common(_MAX_REASONS):
-        lines += wrap_text(f"{pluralize(count, 'move')}: {escape_unprintable(why)}", options.width, "  ")
+        lines += wrap_text(
+            f"{pluralize(count, 'move')}: {options.complete(escape_unprintable(why))}", options.width, "  "
+        )
     if len(reasons) > _MAX_REASONS:
         lines.append(f"  {len(reasons) - _MAX_REASONS:,} more reasons")
     return ["", "Problems:", *lines] if lines else []
@@ -395,5 +398,12 @@ _MOVE_COLUMNS: tuple[Column[MoveItem], ...] = (
     Column("STATE", _format_state, style=lambda _: WORD_COLOURS),
     Column("PROGRESS", _format_progress, drop_priority=1),
     Column("SIZE", lambda move: format_size(move.size_bytes), right=True, drop_priority=3),
-    Column("WHY", lambda move: move.why, drop_priority=5, min_width=MIN_REASON_WIDTH, below=lambda move: move.why),
+    Column(
+        "WHY",
+        lambda move: move.why,
+        drop_priority=5,
+        min_width=MIN_REASON_WIDTH,
+        below=lambda move: move.why,
+        has_advice=True,
+    ),
 )

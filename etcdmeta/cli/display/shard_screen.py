@@ -35,6 +35,7 @@ from etcdmeta.model.times import format_time
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.cluster_health import name_node_ids
 from etcdmeta.report.listing import MIN_REASON_WIDTH, Column
+from etcdmeta.report.printed_commands import has_command
 from etcdmeta.report.shard_overview import (
     CONDITION_NAMES,
     LABEL_WIDTH,
@@ -73,7 +74,9 @@ def status_lines(view: StatusView, options: RenderOptions) -> Iterable[str]:
     advice = [] if options.quiet else view.advise(max_nodes=1 if _is_small_terminal(options) else 3)
     # The shard of a copy that does not advance may well be ok.
     stalled = view.statuses.of_kind(lambda s: any(owner.stalled or is_copy_waiting(owner) for owner in s.owners))
-    summary = _overview_lines(view, options) if stalled or _lists_all_shards(view, options) else _plan_lines(view)
+    summary = (
+        _overview_lines(view, options) if stalled or _lists_all_shards(view, options) else _plan_lines(view, options)
+    )
     header = [] if options.quiet else _header(view, options)
     above = [] if options.quiet else [*header, *_fit_labelled_lines(summary, options)]
     below = _footer((status for status, _ in view.statuses.kinds()), advice, options)
@@ -114,9 +117,9 @@ def _header(view: StatusView, options: RenderOptions) -> list[str]:
         facts.append(f"{format_age(info.age)} behind")
     if view.snapshot.cluster is not None and view.snapshot.cluster.is_read_only_by_operator:
         facts.append("read-only")
-    facts += view.describe_causes()
+    facts += map(options.complete, view.describe_causes())
     if view.problem:
-        facts.append(view.problem)
+        facts.append(options.complete(view.problem))
         if view.is_from_agents:
             facts.append("showing what the agents know")
     if view.is_ok_without_nodes:
@@ -160,21 +163,21 @@ def _describe_counts(view: StatusView) -> list[str]:
 def _overview_lines(view: StatusView, options: RenderOptions) -> list[str]:
     """Return lines about all shards, for a table that may not fit on one page."""
     brief = _is_small_terminal(options) and not _lists_all_shards(view, options)
-    plans = _plan_lines(view, max_plans=1 if brief else 2)
+    plans = _plan_lines(view, options, max_plans=1 if brief else 2)
     copies = [] if brief and plans else running_copy_lines(view.statuses, after_plans=bool(plans))
     return [*problem_lines(view.statuses, brief=brief, width=options.width), *plans, *copies]
 
 
-def _plan_lines(view: StatusView, *, max_plans: int = 2) -> list[str]:
+def _plan_lines(view: StatusView, options: RenderOptions, *, max_plans: int = 2) -> list[str]:
     """With a filter, there are no lines about plans: they may move other shards than the selected ones."""
-    return [] if view.filtered else active_plan_lines(view.snapshot, max_plans=max_plans)
+    return [] if view.filtered else list(map(options.complete, active_plan_lines(view.snapshot, max_plans=max_plans)))
 
 
 def _fit_labelled_lines(lines: Sequence[str], options: RenderOptions) -> list[str]:
     """Cut the lines to the width of the terminal, and print their labels in bold."""
     fitted = []
     for line in map(escape_unprintable, lines):
-        text = line if options.width is None else options.shorten(line, options.width)
+        text = line if options.width is None or has_command(line) else options.shorten(line, options.width)
         label = text[:LABEL_WIDTH].rstrip()
         fitted.append(options.paint(label, "1") + text[len(label) :] if label else text)
     return fitted

@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 from etcdmeta.cli.display.text import count_rows, display_width, escape_unprintable, shorten, to_ascii, wrap_words
 from etcdmeta.model.health import Health
 from etcdmeta.report.listing import Column
-from etcdmeta.report.printed_commands import add_connection_flags, has_command
+from etcdmeta.report.printed_commands import add_connection_flags
 
 COLUMN_GAP = "  "
 MIN_NAME_WIDTH = 12
@@ -65,13 +65,15 @@ class RenderOptions:
     flags: Mapping[str, Any] = field(default_factory=dict)
 
     def count_rows(self, lines: Iterable[str]) -> int:
-        """Return how many rows of the terminal the lines take, once their commands have the connection flags."""
-        return sum(count_rows(add_connection_flags(line, self.flags), self.width) for line in lines)
+        """Return how many rows of the terminal the lines take."""
+        return sum(count_rows(line, self.width) for line in lines)
+
+    def complete(self, advice: str) -> str:
+        """Add the connection flags to the commands in our own words; see `etcdmeta.report.printed_commands`."""
+        return add_connection_flags(advice, self.flags)
 
     def shorten(self, text: str, width: int) -> str:
-        """Cut the text to ``width`` cells; see `etcdmeta.cli.display.text.shorten`. Never cuts a suggested command."""
-        if has_command(text):
-            return text
+        """Cut the text to ``width`` cells; see `etcdmeta.cli.display.text.shorten`."""
         return shorten(to_ascii(text), width, "...") if self.ascii else shorten(text, width)
 
     def paint(self, text: str, colour: str) -> str:
@@ -117,6 +119,8 @@ class _FilledColumn(Generic[T]):
     def __init__(self, spec: Column[T], items: Sequence[T], options: RenderOptions) -> None:
         self.spec = spec
         self.cells = _format_cells(list(map(spec.text, items)), only_ascii=options.ascii)
+        if spec.has_advice:
+            self.cells = list(map(options.complete, self.cells))
         widths = map(len, self.cells) if self._is_ascii else map(display_width, set(self.cells))
         self.width = max(display_width(spec.title), max(widths, default=0))
         self.is_wrapped = False

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import BeforeValidator, JsonValue
 
+from etcdmeta.cli.display.output import Output
 from etcdmeta.cli.runtime.exit_codes import PartlyDone
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.errors import EtcdMetaError
@@ -159,7 +160,7 @@ def print_dry_run(session: CliSession, items: Sequence[PreparedTransactionItem])
     """Print prepared transactions without sending them."""
     if session.output.is_table:
         for item in items:
-            session.output.print_lines(session.output.fit(format_dry_run(item)))
+            session.output.print_lines(format_dry_run(item, session.output))
         session.note("dry run: nothing was written")
         return
     session.output.print_listing(Listing(PreparedTransactionItem, items, name=lambda item: item.command))
@@ -194,7 +195,7 @@ def _make_written_item(write: Write) -> WrittenItem:
             return WrittenItem.of(write, action="deleteRange", key=write.start, range_end=write.end, bytes=None)
 
 
-def format_dry_run(item: PreparedTransactionItem) -> list[str]:
+def format_dry_run(item: PreparedTransactionItem, output: Output) -> list[str]:
     """Return the lines that describe a prepared transaction to people."""
     lines = [f"result would be: {item.summary}" if item.changed else f"{item.summary}; nothing would change"]
     for expected in item.expected:
@@ -205,10 +206,10 @@ def format_dry_run(item: PreparedTransactionItem) -> list[str]:
         size = "" if written.bytes is None else f"  {written.bytes} bytes"
         verb = "puts   " if written.action == "put" else "deletes"
         lines.append(f"  {verb}  {_format_key_range(written.key, written.range_end)}{size}")
-    lines.extend(f"  note     {notice}" for notice in item.notices)
+    lines.extend(f"  note     {output.complete(notice)}" for notice in item.notices)
     if item.more:
         lines.append("  more     another step would follow, which depends on the result of this one")
-    return lines
+    return output.fit(lines)
 
 
 def _format_key_range(key: str, range_end: str | None) -> str:

@@ -12,7 +12,7 @@ from typing import Any, TextIO
 from etcdmeta.cli.display.text import count_rows, display_width, escape_unprintable
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.report.listing import Listing, SnapshotInfo
-from etcdmeta.report.printed_commands import add_connection_flags, has_command
+from etcdmeta.report.printed_commands import has_command
 
 
 def print_screens(
@@ -32,7 +32,7 @@ def print_screens(
 
 def format_warning(session: CliSession, text: str) -> list[str]:
     """Return the lines that put a warning above a screen; none for an empty text."""
-    return [*session.output.fit([escape_unprintable(f"warning: {text}")]), ""] if text else []
+    return [*session.output.fit([escape_unprintable(f"warning: {session.output.complete(text)}")]), ""] if text else []
 
 
 def print_via_pager(session: CliSession, lines: Iterable[str]) -> None:
@@ -45,7 +45,7 @@ def print_via_pager(session: CliSession, lines: Iterable[str]) -> None:
     if not output.is_terminal:
         output.print_lines(lines)
         return
-    lines = [add_connection_flags(line, output.flags) for line in lines]
+    lines = list(lines)
     pager = session.environ.get("PAGER", "less" if shutil.which("less") else "")
     height = shutil.get_terminal_size().lines
     if len(lines) < height or pager in ("", "cat"):

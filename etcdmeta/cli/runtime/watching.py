@@ -14,7 +14,6 @@ from etcdmeta.cli.display.pipes import has_reader
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import live_screen
 from etcdmeta.report.listing import SnapshotInfo
-from etcdmeta.report.printed_commands import add_connection_flags
 
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Snapshot
@@ -83,7 +82,7 @@ class WatchedScreen(ABC, Generic[View, Row]):
         with live_screen(session.output.stream) as draw_screen:
             for snapshot in session.watch_snapshots():
                 view = self.evaluate(snapshot)
-                draw_screen([add_connection_flags(line, session.flags) for line in self.draw(view)])
+                draw_screen(self.draw(view))
         assert view is not None  # `watch_snapshots` always returns at least one
         return view
 
