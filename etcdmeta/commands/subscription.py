@@ -15,6 +15,12 @@ from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.states import SubscriptionMode
 from etcdmeta.records import keys
 
+NOT_FORWARDED_NOTICE = (
+    "subscriptions are only stored: forwarding the points is the database's job, and the reference node does not "
+    "forward them"
+)
+"""A user who relies on a subscription for alerts would never get one."""
+
 
 class CreateSubscription(Command):
     """Adds a subscription to a retention policy. An empty ``policy`` means the default policy.
@@ -25,7 +31,7 @@ class CreateSubscription(Command):
     Compares: ``create(rp/P/sub/E)=0``; ``mod(rp/P/info)``, which has the policy's name; for the default policy also
     ``mod(db/D/info)``, which says which one that is.
     Writes: ``rp/P/sub/E``.
-    Result: ``database_id``, ``policy_id``.
+    Result: ``database_id``, ``policy_id``. A notice says that the subscription is only stored.
     Errors: `DatabaseNotFound`, `PolicyNotFound`, `SubscriptionExists`, `InvalidName`, `InvalidAddress` (a destination),
     `InvalidInput` (no destination), `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE SUBSCRIPTION. Unlike there, creating the same subscription again is no error.
@@ -66,7 +72,7 @@ class CreateSubscription(Command):
         existing = policy.find_subscription(self.name)
         if existing is not None:
             if existing.mode == self.mode and sorted(existing.destinations) == sorted(self.destinations):
-                return unchanged(f"subscription {self.name!r} already exists", result)
+                return unchanged(f"subscription {self.name!r} already exists", result, [NOT_FORWARDED_NOTICE])
             raise SubscriptionExists(
                 f"subscription {self.name!r} already exists on {_policy_name(policy)}: {existing.mode} of "
                 f"{', '.join(map(mask_destination, existing.destinations))}",
@@ -83,7 +89,8 @@ class CreateSubscription(Command):
         )
         builder = TransactionBuilder().create(record)
         _require_policy_unchanged(builder, policy, is_default=not self.policy)
-        return builder.build(f"created subscription {self.name!r} on {_policy_name(policy)}", result)
+        summary = f"created subscription {self.name!r} on {_policy_name(policy)}"
+        return builder.build(summary, result, notices=[NOT_FORWARDED_NOTICE])
 
 
 class DropSubscription(Command):

@@ -20,7 +20,7 @@ from etcdmeta.commands.hold import ReleaseFiles
 from etcdmeta.commands.leftovers import DiscardShardFiles, MarkShardDropped
 from etcdmeta.commands.policy import AlterPolicy, DropPolicy
 from etcdmeta.commands.query import ONLY_STORED_NOTICE, DropContinuousQuery
-from etcdmeta.commands.subscription import CreateSubscription
+from etcdmeta.commands.subscription import NOT_FORWARDED_NOTICE, CreateSubscription
 from etcdmeta.commands.user import CreateUser, SetPassword
 from etcdmeta.errors import InvalidInput, NotFound, SubscriptionExists, UnknownCommand
 from etcdmeta.influxql.results import Series, StatementResult
@@ -35,6 +35,7 @@ from etcdmeta.store.command_methods import check_same_password
 from etcdmeta.store.local_cache import Freshness
 from etcdmeta.store.operations import Outcome
 from etcdmeta.store.passwords import hash_password
+from etcdmeta.store.preparation import before_commit
 
 IDEMPOTENT_DROPS = (DropDatabase, DropPolicy, DropContinuousQuery)
 """In InfluxQL these succeed if the object does not exist."""
@@ -51,6 +52,7 @@ class _Store(Protocol):
     """The methods of `MetaStore` that statements need. That class imports this module."""
 
     def snapshot(self) -> Snapshot: ...
+    def latest(self) -> Snapshot: ...
     def read_consistent(self, timeout: float | None = None) -> Snapshot: ...
     def freshness(self) -> Freshness: ...
     def counters(self) -> dict[str, int]: ...
@@ -75,7 +77,8 @@ class StatementExecutor:
         action = statement.action
         if isinstance(action, Show):
             return self._show(action)
-        commands = self.commands(statement, timeout)
+        with before_commit():
+            commands = self.commands(statement, timeout)
         try:
             outcomes = self._commit(commands, timeout)
         except NotFound as error:
@@ -93,9 +96,11 @@ class StatementExecutor:
                 warnings = outcomes[0].notices
             case NewContinuousQuery():
                 warnings = (ONLY_STORED_NOTICE,)  # An outcome from an older agent lacks this notice.
+            case CreateSubscription():
+                warnings = (NOT_FORWARDED_NOTICE,)
             case DropShard() if not commands:
                 return StatementResult(summary=f"shard {action.shard_id} does not exist")
-            case DropShard() if not self.store.snapshot().group_of_shard(action.shard_id).is_deleted:
+            case DropShard() if not self.store.latest().group_of_shard(action.shard_id).is_deleted:
                 warnings = (
                     f"shard {action.shard_id} stays in its group, without owners, and takes no points: "
                     "`etcdmeta shard repair` gives it an empty copy",

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from etcdmeta.commands.query import ONLY_STORED_NOTICE
+from etcdmeta.commands.subscription import NOT_FORWARDED_NOTICE
 from tests.agent.http_client import Answer, StartAgent, ask, http_agent
 from tests.influxdb_server.server import HOST, TIMEOUT, InfluxServer
 
@@ -30,11 +31,14 @@ USERS = """CREATE DATABASE d; CREATE DATABASE e; CREATE USER nobody WITH PASSWOR
 
 
 def add_our_warning(query: str, answer: Answer) -> Answer:
-    """InfluxDB runs a continuous query that it has accepted. etcdmeta must say that it does not."""
-    if "CREATE CONTINUOUS" not in query.upper():
+    """InfluxDB runs the continuous queries and subscriptions that it accepts. etcdmeta must say that it does not."""
+    notices = {"CREATE CONTINUOUS": ONLY_STORED_NOTICE, "CREATE SUBSCRIPTION": NOT_FORWARDED_NOTICE}
+    notice = next((text for words, text in notices.items() if words in query.upper()), None)
+    if notice is None:
         return answer
-    warned = f'{{"statement_id":0,"messages":[{{"level":"warning","text":"{ONLY_STORED_NOTICE}"}}]}}'
-    return answer._replace(text=answer.text.replace('{"statement_id":0}', warned))
+    messages = f'"messages":[{{"level":"warning","text":"{notice}"}}'
+    text = answer.text.replace('"messages":[', f"{messages},")
+    return answer._replace(text=text.replace('{"statement_id":0}', f'{{"statement_id":0,{messages}]}}'))
 
 
 def assert_same_answers(server: InfluxServer, port: int, requests: list[dict[str, Any]]) -> None:
@@ -129,6 +133,27 @@ def test_the_influx_shell(start_server: StartServer, http_agent: StartAgent, tmp
     assert "ERR: user not found" in ours[1]
     code, printed, _ = run(port, ["CREATE CONTINUOUS QUERY q ON d BEGIN SELECT v INTO t FROM m END"])
     assert (code, printed) == (0, f"warning: {ONLY_STORED_NOTICE}.\n")
+
+
+@pytest.mark.usefixtures("start_server")  # It skips the test if InfluxDB is not installed.
+def test_an_import_logs_what_is_only_stored(
+    http_agent: StartAgent, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    _, port = http_agent()
+    lines = [
+        "# DDL",
+        "CREATE DATABASE d",
+        "CREATE CONTINUOUS QUERY q ON d BEGIN SELECT v INTO t FROM m END",
+        "CREATE SUBSCRIPTION s ON d.autogen DESTINATIONS ALL 'http://ann:hush@h:1?token=hush'",
+        "# DML",
+    ]
+    (tmp_path / "dump").write_text("\n".join(lines) + "\n")
+    command = ["influx", "-host", HOST, "-port", str(port), "-import", "-path", str(tmp_path / "dump")]
+    subprocess.run(command, env={"PATH": os.environ["PATH"], "HOME": str(tmp_path)}, timeout=TIMEOUT, check=True)
+    query, subscription = (message for message in caplog.messages if "only stored" in message)
+    assert "continuous query 'q' in database 'd'" in query
+    assert "subscription 's'" in subscription
+    assert "hush" not in caplog.text
 
 
 def test_databases_that_only_one_side_has(start_server: StartServer, http_agent: StartAgent) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import ssl
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -56,6 +57,8 @@ from etcdmeta.store import MetaStore
 from etcdmeta.store.operations import Operation, Outcome, make_operation_id
 from etcdmeta.store.query import StatementExecutor
 from etcdmeta.threads import run_in_thread
+
+log = logging.getLogger("etcdmeta.agent")
 
 T = TypeVar("T")
 
@@ -221,6 +224,9 @@ class InfluxApi:
                     raise make_request_error(error, executed=len(results)) from None
                 results.append(influxdb_message(error, statement, store.latest()))
                 break
+            # Some clients discard warnings, as `influx -import` does. Unlike the statement, a summary has no secret.
+            for warning in result.warnings if result.changed else ():
+                log.warning("%s; %s", result.summary, warning)
             if request.method == "GET" and not statement.is_read_only:
                 text = f"deprecated use of '{statement.text}' in a read only context, please use a POST request instead"
                 result = replace(result, warnings=(*result.warnings, text))

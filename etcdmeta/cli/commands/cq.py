@@ -10,6 +10,7 @@ from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.query import ONLY_STORED_NOTICE, CreateContinuousQuery, DropContinuousQuery
+from etcdmeta.quoting import quote_text
 from etcdmeta.report.databases import make_query_listing
 
 app = command_group("cq")
@@ -28,9 +29,10 @@ def list_(
     """List continuous queries in order of creation."""
     snapshot, info = session.read_snapshot()
     views = [snapshot.database(name) for name in databases] if databases else snapshot.databases()
-    session.output.print_listing(
-        make_query_listing(snapshot, (query for view in views for query in view.queries())), info
-    )
+    listing = make_query_listing(snapshot, (query for view in views for query in view.queries()))
+    if listing.items:
+        session.note(ONLY_STORED_NOTICE, level="warning")
+    session.output.print_listing(listing, info)
 
 
 @subcommand(
@@ -65,6 +67,6 @@ def drop(session: CliSession, database: Database, name: Name) -> None:
     """Drop a continuous query. Asks for confirmation."""
     snapshot, _ = session.read_snapshot()
     query = snapshot.database(database).query(name)
-    question = f"this drops continuous query {name!r} of database {database!r}: {query.query}"
+    question = f"this drops continuous query {name!r} of database {database!r}: {quote_text(query.query)}"
     command = DropContinuousQuery(database=database, name=name)
     execute(session, command, show=make_query_listing(snapshot, [query]), question=question)

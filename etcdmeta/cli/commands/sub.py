@@ -11,7 +11,7 @@ from etcdmeta.cli.runtime.destinations import check_destination_arguments
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.parse import parse_full_policy, select_policies
 from etcdmeta.cli.runtime.session import CliSession
-from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
+from etcdmeta.commands.subscription import NOT_FORWARDED_NOTICE, CreateSubscription, DropSubscription
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.names import format_policy
 from etcdmeta.model.states import SubscriptionMode
@@ -34,9 +34,10 @@ def list_(
     """List subscriptions in order of creation."""
     snapshot, info = session.read_snapshot()
     views = select_policies(snapshot, policies or ())
-    session.output.print_listing(
-        make_subscription_listing(snapshot, (sub for view in views for sub in view.subscriptions())), info
-    )
+    listing = make_subscription_listing(snapshot, (sub for view in views for sub in view.subscriptions()))
+    if listing.items:
+        session.note(NOT_FORWARDED_NOTICE, level="warning")
+    session.output.print_listing(listing, info)
 
 
 @subcommand(app, "create", DRY_RUN)
@@ -72,6 +73,7 @@ def create(
         session,
         command,
         show=lambda snap: make_subscription_listing(snap, [snap.policy(database, rp).subscription(name)]),
+        notice=NOT_FORWARDED_NOTICE,
     )
 
 

@@ -262,6 +262,22 @@ def test_continuous_queries_are_said_to_be_only_stored(
         assert "the database's job, and the reference node does not" in warning
 
 
+def test_subscriptions_are_said_to_be_only_stored(metrics: Cli) -> None:
+    statement = "CREATE SUBSCRIPTION t ON metrics.autogen DESTINATIONS ALL 'udp://h:2'"
+    for command in (("sub", "create", "metrics.autogen", "s", "udp://h:2"), ("query", statement)):
+        created = metrics(*command)
+        assert (created.code, created.err.count("subscriptions are only stored")) == (0, 1)
+
+
+@pytest.mark.parametrize(("noun", "place"), [("cq", "metrics"), ("sub", "metrics.autogen")])
+def test_lists_say_what_is_only_stored(metrics: Cli, noun: str, place: str) -> None:
+    assert "only stored" not in metrics(noun, "list").err
+    metrics(noun, "create", place, "x", "udp://h:2")
+    assert metrics(noun, "list").err.count("only stored") == 1
+    (warning,) = metrics(noun, "list", "-o", "json").json["warnings"]
+    assert "only stored" in warning
+
+
 def test_queries_and_subscriptions(metrics: Cli) -> None:
     assert metrics("cq", "create", "metrics", "q", "SELECT a\nFROM b").code == 0
     assert "nothing changed" in metrics("cq", "create", "metrics", "q", "select A\nfrom B").out
@@ -368,7 +384,7 @@ def test_every_list_in_every_format(metrics: Cli, forms: tuple[str, ...]) -> Non
 
 
 def test_quiet_and_verbose(metrics: Cli) -> None:
-    quiet = metrics("sub", "create", "metrics.autogen", "s", "http://h:1", "-q")
+    quiet = metrics("record", "set", "limits", "1", "-q")
     assert (quiet.code, quiet.out, quiet.err) == (0, "", "")
     verbose = metrics("db", "list", "-v").err
     assert "trying endpoints" in verbose

@@ -2,6 +2,7 @@
 
 import pytest
 
+from etcdmeta.commands.subscription import NOT_FORWARDED_NOTICE
 from tests.cli.conftest import Cli
 from tests.sizes import soak
 
@@ -32,7 +33,8 @@ def test_a_parameter_that_is_named_like_a_secret_gets_a_warning(etcd_cli: Cli, u
     runs = subscribe(etcd_cli, url)
     assert [(run.code, "other users of this machine" in run.err) for run in runs] == [(0, True)] * 2
     assert not any("geheim" in run.out + run.err for run in [*runs, etcd_cli("sub", "list"), etcd_cli("history")])
-    assert "warning" not in etcd_cli("sub", "create", "d.autogen", "u", "http://h:1/write?db=d").err
+    harmless = etcd_cli("sub", "create", "d.autogen", "u", "http://h:1/write?db=d")
+    assert harmless.err == f"warning: {NOT_FORWARDED_NOTICE}\n"
 
 
 @pytest.mark.parametrize("url", ["http://ann:geheim@h:1", soak(PARAMETERS[0])])
