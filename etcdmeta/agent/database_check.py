@@ -16,13 +16,15 @@ import os
 import ssl
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 import aiohttp
 
 from etcdmeta.agent.times import AgentTimes
+from etcdmeta.callbacks import needs_await
 from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.agent")
@@ -98,7 +100,24 @@ class DatabaseMonitor:
             return f"{MAX_HANGING_CALLS} checks have not returned"
         if inspect.isawaitable(result):
             result = await result
+        while needs_await(result):
+            result = await result
+        # A generator is run and not refused, because some clients return the rows of a query in this way.
+        if isinstance(result, Generator):
+            return await self._call(partial(_exhaust, result))
+        if isinstance(result, AsyncGenerator):
+            async for _ in result:
+                await asyncio.sleep(0)  # The timeout must be able to end it.
         return "the check returned False" if result is False else ""
+
+
+def _exhaust(generator: Generator[object, None, object]) -> object:
+    """Runs a generator to its end, and returns its result."""
+    try:
+        while True:
+            next(generator)
+    except StopIteration as end:
+        return end.value
 
 
 async def _get(url: str) -> str:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 from etcdmeta.cache.state import FollowerState
+from etcdmeta.callbacks import await_callback
 from etcdmeta.clock import monotonic
 from etcdmeta.copies.commits import Commits
 from etcdmeta.copies.pace import CountWrites
@@ -107,12 +108,12 @@ class JobContext:
     async def salvage(self, shard_id: int) -> None:
         """`ShardTransfer.salvage`, if the transfer has it."""
         if (salvage := getattr(self.transfer, "salvage", None)) is not None:
-            await salvage(shard_id)
+            await await_callback("salvage", salvage(shard_id))
 
     async def drop(self, shard_id: int) -> None:
         """Deletes the files of a shard, which the caller has reserved."""
         async with nullcontext() if self.gate is None else self.gate.drop(shard_id):
-            await self.transfer.drop(shard_id)
+            await await_callback("drop", self.transfer.drop(shard_id))
 
     def read_as_member(self) -> Snapshot:
         """A snapshot that is proven to be current, of a cluster that has this node and in which its fence holds.

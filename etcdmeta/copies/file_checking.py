@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 
+from etcdmeta.callbacks import await_callback
 from etcdmeta.commands.file_check import AnswerFileCheck
 from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.context import DamageGate, JobContext
@@ -64,7 +65,7 @@ class FileChecking(NodeJob):
         """Has the database look at all shards that the node serves. Returns why it could not, or ""."""
         shard_ids = await self._context.threads.run(self._list_intact_copies, snapshot)
         try:
-            await fail_if_cancelled_within(self._context.transfer.check_files(shard_ids))
+            await fail_if_cancelled_within(await_callback("check_files", self._context.transfer.check_files(shard_ids)))
         except StoreClosed:
             raise
         except EtcdMetaError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from etcdmeta.callbacks import await_callback
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_requests import RequestedCopy
 from etcdmeta.copies.copy_room import Claim, CopyRoom, Report
@@ -46,7 +47,7 @@ async def copy_shard(context: JobContext, snapshot: Snapshot, copy: RequestedCop
     source = _find_source(snapshot, copy.source)
     ticket = make_destination(snapshot, copy.group, copy.shard, copy.source).ticket
     job = _ObservedJob(copy.shard, copy.group, source, copy.attempt, _with_pace(context, report), ticket)
-    await context.transfer.copy(job)
+    await await_callback("copy", context.transfer.copy(job))
     context.finished_copies += 1
     source_node = context.store.latest().find_node(copy.source)
     both_have_gates = context.gate is not None and source_node is not None and source_node.uses_gate
@@ -67,7 +68,8 @@ async def merge_shard(context: JobContext, step: MergeStep) -> None:
     ticket = make_destination(snapshot, group, shard, step.source).ticket._replace(token=MERGE_TOKEN)
 
     async def merge(report: Report) -> None:
-        await context.transfer.copy(CopyJob(shard, group, source, 0, _with_pace(context, report), ticket))
+        job = CopyJob(shard, group, source, 0, _with_pace(context, report), ticket)
+        await await_callback("copy", context.transfer.copy(job))
 
     await CopyRoom(context).run(Claim(shard.id, is_new=False), merge, _no_report)
     context.finished_copies += 1

@@ -15,6 +15,7 @@ import time
 import traceback
 from collections.abc import Awaitable, Callable
 
+from etcdmeta.callbacks import require_has_run
 from etcdmeta.errors import EtcdMetaError, Fenced, Unavailable
 from etcdmeta.services.base import ClusterService, PassContext
 from etcdmeta.services.election import is_still_held
@@ -138,8 +139,7 @@ def _call_to_end(call: Callable[[], object]) -> str:
     result = call()
     if inspect.isawaitable(result):
         result = asyncio.run(_await(result))
-    if inspect.isgenerator(result) or inspect.isasyncgen(result):
-        raise TypeError("the function has returned a generator, whose code nothing would run")
+    require_has_run("function", result)
     return _make_line(result) if isinstance(result, str) else ""
 
 

@@ -37,6 +37,7 @@ from tests.copies.shard_files import (
     rig_with_files,
     write_shard_files,
 )
+from tests.rigs.lazy_functions import forgets_await
 from tests.rigs.waiting import TIMEOUT
 from tests.store.conftest import runs_on
 from tests.store.worlds import World, etcd_world, new_deadline, wait_until
@@ -491,3 +492,13 @@ def test_files_stay_if_ownership_is_uncertain(local: World, tmp_path: Path, case
             assert unowned.find_expired([99]) == []
             seconds[0] = 120.0
             assert unowned.find_expired([99]) == [99]
+
+
+def test_copy_that_leaves_a_coroutine_unawaited_fails(local: World, tmp_path: Path) -> None:
+    place = rig_with_files(local, tmp_path)
+    transfer = make_transfer(place, 2)
+    transfer.copy = forgets_await
+    place.store.begin_copy(1, 1, 2)
+    with copying_node(place, 2, transfer):
+        wait_until(lambda: place.statuses()[2] in ("active", "failed"), "the copy has ended")
+    assert place.statuses()[2] == "failed"

@@ -13,6 +13,7 @@ from etcdmeta.node import DataPoint, restore_points, save_points
 from etcdmeta.reference.arrow_bodies import LEFT_OUT_HEADER
 from etcdmeta.reference.front import make_routes
 from tests.late import late_watch
+from tests.rigs.lazy_functions import LAZY_FUNCTIONS
 from tests.rigs.nodes import NOW, TIMEOUT, make_points, shared_rig, times
 from tests.rigs.waiting import wait_until
 
@@ -191,3 +192,18 @@ def test_a_write_waits_for_its_check_only_until_its_timeout(node, database):
 def test_a_check_that_would_never_run_is_refused(site, function):
     with pytest.raises(ConfigurationInvalid, match="check_write"):
         site.start_nodes(1, check_write=function)
+
+
+@pytest.mark.parametrize("function", LAZY_FUNCTIONS)
+def test_a_decorated_check_whose_body_has_not_run_lets_no_write_pass(node, database, monkeypatch, function):
+    monkeypatch.setattr(Check, "__call__", lambda *_: function())
+    with pytest.raises(TypeError, match=r"check_write\(\) has returned"):
+        node.write(database, make_points(1))
+    assert node.request("POST", f"/write?db={database}", "cpu v=1")[0].status == 500
+    assert not list(node.read(database))
+
+
+def test_other_results_of_a_check_are_ignored(node, database, monkeypatch):
+    for result in (True, False, [None], "fine"):
+        monkeypatch.setattr(Check, "__call__", lambda *_, result=result: result)
+        node.write(database, make_points(1), timeout=TIMEOUT)

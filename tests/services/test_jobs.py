@@ -28,6 +28,7 @@ from etcdmeta.node import DatabaseNode, DataPoint, Job
 from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Delete, Transaction
+from tests.rigs.lazy_functions import forgets_await
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, NodeRig
 from tests.rigs.times import patient_times
@@ -295,6 +296,12 @@ def test_any_exception_ends_only_its_run_and_counts(rig, caplog):
     mended.set()
     wait_until(lambda: job_of(node).passes)
     assert "warning" not in rig.do("agent status")
+
+
+def test_a_run_that_leaves_a_coroutine_unawaited_fails(rig):
+    node = start(rig, forgets_await)
+    wait_until(lambda: job_of(node).failures or job_of(node).passes)
+    assert job_of(node).failures
 
 
 @pytest.mark.long

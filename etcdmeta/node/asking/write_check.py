@@ -8,6 +8,7 @@ from contextlib import suppress
 
 import pyarrow as pa
 
+from etcdmeta.callbacks import run_callback
 from etcdmeta.errors import NotFound, WaitTimedOut
 from etcdmeta.node.asking.batch_router import WriteOptions
 from etcdmeta.node.bisection import Bisection
@@ -44,7 +45,7 @@ class WriteChecker:
     def _call(self, make_rows: Callable[[], pa.RecordBatch], options: WriteOptions) -> None:
         if rows := make_rows():
             self._require_policy(options)
-            self._check(options.database, rows)
+            run_callback("check_write", self._check, options.database, rows)
 
     def _require_policy(self, options: WriteOptions) -> None:
         """Brings a new database into the cache. Clients would discard their points if the check did not find it."""

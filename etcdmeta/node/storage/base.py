@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 
 import pyarrow as pa
 
+from etcdmeta.callbacks import run_callback
 from etcdmeta.durable_files import create_folder
 from etcdmeta.errors import QueriesUnsupported, ShardDamaged
 from etcdmeta.node.data.digests import RowDigest, digest_scans
@@ -88,7 +89,7 @@ class BaseStorage(ABC):
 
         By default this is `drop`. Override it, and `drop_set_aside`, to keep the files for an expert.
         """
-        self.drop(shard_id)
+        run_callback("drop", self.drop, shard_id)
 
     def drop_set_aside(self, shard_id: int) -> None:  # noqa: B027 - it is optional
         """Delete the files that `set_aside` has kept, if there are any. Leave the shard itself as it is.

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from etcdmeta import clock
+from etcdmeta.callbacks import run_callback
 from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.errors import EtcdMetaError, ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -134,7 +135,7 @@ class CheckedShard:
         """Asks the storage whether it has all files. A shard is still listed when one of several is missing."""
         if self.catalog.recorded.has(self.id) and isinstance(form := self.form(), ColumnShard):
             with self.noticing_damage(is_reading=True):
-                form.storage.check_files(self.id)
+                run_callback("check_files", form.storage.check_files, self.id)
 
     def check_not_emptied(self) -> None:
         """Looks whether a shard that had rows still has one. Some storages take an emptied file for an empty shard."""
@@ -174,7 +175,7 @@ class CheckedShard:
             files.presence = Presence.HAS_ROWS
         else:
             with self.noticing_damage(may_be_missing=True):
-                self.storage.create(self.id)
+                run_callback("create", self.storage.create, self.id)
             files.presence = Presence.EMPTY
 
     def open_for_reading(self) -> bool:
@@ -290,11 +291,11 @@ class CheckedShard:
     def set_aside(self) -> None:
         self.catalog.set_aside.add(self.id)
         self.state.has_files_aside = True
-        self.storage.set_aside(self.id)
+        run_callback("set_aside", self.storage.set_aside, self.id)
         self.catalog.note_change(self.id)
 
     def drop_set_aside(self) -> None:
-        self.storage.drop_set_aside(self.id)
+        run_callback("drop_set_aside", self.storage.drop_set_aside, self.id)
         self.state.has_files_aside = False
         # Without that method, the storage may still have the files, and list the shard for them.
         if type(self.storage).drop_set_aside is not BaseStorage.drop_set_aside:
@@ -354,7 +355,7 @@ class CheckedShard:
 
     def _drop_rows(self) -> None:
         self.unfinished_rescue.unlink(missing_ok=True)
-        self.storage.drop(self.id)
+        run_callback("drop", self.storage.drop, self.id)
         self.catalog.note_change(self.id, may_have_files=False)
         self.catalog.rescued.remove(self.id)
         self.catalog.set_aside.remove(self.id)

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from etcdmeta.callbacks import run_callback
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data import batches
@@ -37,11 +38,12 @@ class RowShard:
         self._reader = PageReader()
 
     def merge(self, rows: Batch) -> None:
-        self.storage.merge(self._id, batches.to_checked_rows(rows))
+        run_callback("merge", self.storage.merge, self._id, batches.to_checked_rows(rows))
 
     def erase(self, rows: Batch) -> bool:
         """See `ColumnStorage.erase_rows`. Only the keys and versions of ``rows`` count."""
-        return self.storage.erase_rows(self._id, {row.key: row.version for row in batches.to_rows(rows)}) is True
+        keys = {row.key: row.version for row in batches.to_rows(rows)}
+        return run_callback("erase_rows", self.storage.erase_rows, self._id, keys) is True
 
     def has_rows(self) -> bool:
         return bool(self._read(FIRST_KEY, MAX_TIME, 1))
@@ -88,11 +90,11 @@ class ColumnShard:
         self._limit = ScanLimit(self.budget)
 
     def merge(self, rows: Batch) -> None:
-        self.storage.merge(self._id, batches.prepare_to_store(rows))
+        run_callback("merge", self.storage.merge, self._id, batches.prepare_to_store(rows))
 
     def erase(self, rows: Batch) -> bool:
         keys = batches.drop_unused_names(rows).select([*batches.KEY_COLUMNS, "version"])
-        return self.storage.erase_rows(self._id, keys) is True
+        return run_callback("erase_rows", self.storage.erase_rows, self._id, keys) is True
 
     def has_rows(self) -> bool:
         return bool(self._read(FIRST_KEY, MAX_TIME, 1))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 from collections.abc import Iterable
 
+from etcdmeta.callbacks import run_callback
 from etcdmeta.durable_files import sync_folder, write_atomically
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
@@ -54,7 +55,7 @@ def salvage(shard: CheckedShard) -> SalvageSteps:
 def _fill(shard: CheckedShard, pages: Iterable[Batch]) -> SalvageSteps:
     storage = shard.storage
     with shard.freeing_space():
-        storage.create(shard.id)
+        run_callback("create", storage.create, shard.id)
     for rows in pages:
         if rows:
             with shard.freeing_space():
