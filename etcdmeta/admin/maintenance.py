@@ -13,10 +13,10 @@ from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.node_maintenance import EndMaintenance, StartMaintenance
 from etcdmeta.errors import InvalidInput, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import Node
-from etcdmeta.model.seconds import check_optional_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.etcd_alarms import read_alarms
 from etcdmeta.report.stop_check import FileFindings, StopCheck, check_stop, describe_absence
+from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.store import MetaStore
 from etcdmeta.store.arguments import AnyDuration, to_duration
 from etcdmeta.store.preparation import before_commit

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from etcdmeta.admin.hints import add_cluster
 from etcdmeta.consensus.base import DelegatingStrategy
-from etcdmeta.model.seconds import check_optional_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.plan_progress import PlanProgress
+from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.store import MetaStore
 from etcdmeta.store.reading import watch_snapshots
 

@@ -22,10 +22,10 @@ from etcdmeta.errors import Refused
 from etcdmeta.model.epochs import ID_MARGIN, ClusterState
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.other_etcd import MOVE_STEPS
-from etcdmeta.model.seconds import check_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
 from etcdmeta.report.hold_notices import warn_of_undone_deletions
+from etcdmeta.seconds import check_seconds
 from etcdmeta.store import MetaStore
 
 _GIVE_UP_OTHER_ETCD = "to give up the other etcd and its changes instead, stop it"

@@ -11,7 +11,6 @@ from etcdmeta.backup.create import read_metadata
 from etcdmeta.backup.document import write_document
 from etcdmeta.cache.metadata import select_databases
 from etcdmeta.model.health import Health
-from etcdmeta.model.seconds import check_optional_seconds, check_seconds
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth
 from etcdmeta.report.etcd_warnings import DEFAULT_QUOTA_BYTES
 from etcdmeta.report.health_check import collect_health
@@ -19,6 +18,7 @@ from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.shard_explain import ShardExplanationItem, explain_from_store
 from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards
 from etcdmeta.report.verdicts import judge, list_reasons, list_warnings
+from etcdmeta.seconds import check_optional_seconds, check_seconds
 from etcdmeta.store import MetaStore
 from etcdmeta.store.reading import require_cluster
 

@@ -66,8 +66,8 @@ from etcdmeta.errors import Defect, EtcdMetaError, NodeAlreadyRunning, StoreClos
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.clocks import is_clock_suspect
 from etcdmeta.model.entities import NodeLoad, StorageProblem, StorageProblemKind
-from etcdmeta.model.seconds import check_optional_seconds
 from etcdmeta.rpc.pb import agent_pb2 as pb
+from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.services.base import ClusterService
 from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.store import Fence, MetaStore

@@ -17,7 +17,7 @@ from etcdmeta.cache.config import DEFAULT_RECONNECT_DELAY, FollowerConfig
 from etcdmeta.commands.node import check_weight
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress, InvalidInput
 from etcdmeta.model.names import check_node_address, is_loopback
-from etcdmeta.model.seconds import check_optional_seconds, check_seconds
+from etcdmeta.seconds import check_optional_seconds, check_seconds
 from etcdmeta.services.base import ClusterService
 from etcdmeta.services.downtime import DowntimeService
 from etcdmeta.services.ledger import LedgerService

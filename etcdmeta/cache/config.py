@@ -11,7 +11,7 @@ import math
 from dataclasses import dataclass
 
 from etcdmeta.errors import ConfigurationInvalid
-from etcdmeta.model.seconds import is_number
+from etcdmeta.seconds import is_number
 
 DEFAULT_RECONNECT_DELAY = 1.0
 

@@ -29,7 +29,7 @@ from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.copies.times import DEFAULT_TIMES, MAX_RETRY_DELAY_SECONDS, CopyTimes
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
 from etcdmeta.errors import ConfigurationInvalid
-from etcdmeta.model.seconds import check_optional_seconds
+from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
 

@@ -23,9 +23,9 @@ from etcdmeta.copies.transfer_calls import merge_shard
 from etcdmeta.errors import Refused, WaitTimedOut
 from etcdmeta.model.files_after_restore_record import FileReport, MergeState
 from etcdmeta.model.files_after_restore_rules import MergeStatus, MergeStep, is_merging, merge_status, merge_steps
-from etcdmeta.model.seconds import check_optional_seconds, check_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.marks import format_reason, shorten_reason
+from etcdmeta.seconds import check_optional_seconds, check_seconds
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.preparation import before_commit

@@ -28,7 +28,7 @@ from etcdmeta.embedded.member import (
 )
 from etcdmeta.embedded.ports import PortLease, PortsTaken, is_free
 from etcdmeta.embedded.reaper import Reaper
-from etcdmeta.model.seconds import check_optional_seconds, check_seconds
+from etcdmeta.seconds import check_optional_seconds, check_seconds
 
 _MAX_PORT_TRIES = 5
 _PORTS_PER_MEMBER = 10

@@ -16,13 +16,13 @@ from etcdmeta import clock
 from etcdmeta.errors import ConfigurationInvalid, StaleRoute, StoreClosed, TooStale, WaitTimedOut
 from etcdmeta.model.damage import has_other_intact_copy, may_confirm_writes
 from etcdmeta.model.moves import find_live_shard
-from etcdmeta.model.seconds import check_optional_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication.gate_damage import KnownDamage, make_refusal
 from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.gate_start import ShardFiles, load_floor, read_current
 from etcdmeta.replication.tickets import MERGE_TOKEN, Ticket, require_trusted
+from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import Threads
 

@@ -15,11 +15,11 @@ from etcdmeta import clock
 from etcdmeta.errors import InvalidInput, NodeBusy
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.routing import TimedPoint
-from etcdmeta.model.seconds import is_number
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.backlog import Backlog, Entry
 from etcdmeta.replication.lateness import Lateness, LateSend, find_lateness, find_start_of_silence
 from etcdmeta.replication.tickets import Destination
+from etcdmeta.seconds import is_number
 
 P = TypeVar("P", bound=TimedPoint)
 

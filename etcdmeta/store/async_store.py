@@ -14,8 +14,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from etcdmeta.cache.changes import Change, Lagged
-from etcdmeta.model.seconds import check_optional_seconds
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.store.commit_requests import MAX_BATCH_REQUESTS
 from etcdmeta.store.listeners import ChangeStream, seconds_until
 from etcdmeta.store.metastore import MetaStore

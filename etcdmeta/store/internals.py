@@ -15,9 +15,9 @@ from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore, is_resto
 from etcdmeta.consensus.base import Strategy
 from etcdmeta.errors import EtcdMetaError, InvalidInput, WaitTimedOut
 from etcdmeta.model.epochs import ID_MARGIN, KnownHistory
-from etcdmeta.model.seconds import check_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
+from etcdmeta.seconds import check_seconds
 from etcdmeta.store.actors import add_etcd_user
 from etcdmeta.store.committer import Committer
 from etcdmeta.store.ids import read_counters

@@ -18,10 +18,10 @@ from weakref import WeakSet
 
 from etcdmeta.cache.changes import Change, Lagged
 from etcdmeta.cache.diff import changes_to_events, diff_snapshots
-from etcdmeta.model.seconds import check_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.transaction import RawEvent
+from etcdmeta.seconds import check_seconds
 
 MAX_QUEUED_CHANGES = 10_000
 """For each listener."""

@@ -42,9 +42,9 @@ from etcdmeta.errors import (
 )
 from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.model.outages import describe_unreachable
-from etcdmeta.model.seconds import check_optional_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
+from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.store.actors import add_etcd_user
 from etcdmeta.store.command_methods import CommandMethods
 from etcdmeta.store.committer import Committer, EtcdCommitter
