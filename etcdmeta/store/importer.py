@@ -35,6 +35,7 @@ from etcdmeta.commands.imports import (
     find_same_import,
 )
 from etcdmeta.commands.query import ONLY_STORED_NOTICE
+from etcdmeta.commands.subscription import NOT_FORWARDED_NOTICE
 from etcdmeta.consensus.base import DelegatingStrategy
 from etcdmeta.errors import ImportConflict, InvalidInput
 from etcdmeta.model.custom_records import CLUSTER_SCOPE
@@ -211,9 +212,13 @@ def _find_begun(snapshot: Snapshot, request: ImportRequest) -> Import | None:
     return find_same_import(snapshot, stored[-1] if stored else digests[0], _list_record_names(request))
 
 
-def _find_query_notices(source: Snapshot) -> tuple[str, ...]:
-    has_queries = any(database.queries() for database in source.databases())
-    return (ONLY_STORED_NOTICE,) if has_queries else ()
+def _find_only_stored_notices(source: Snapshot) -> tuple[str, ...]:
+    notices = []
+    if any(database.queries() for database in source.databases()):
+        notices.append(ONLY_STORED_NOTICE)
+    if any(policy.subscriptions() for database in source.databases() for policy in database.policies()):
+        notices.append(NOT_FORWARDED_NOTICE)
+    return tuple(notices)
 
 
 def _list_record_names(request: ImportRequest) -> tuple[str, ...]:
@@ -257,7 +262,7 @@ def _prepare_import(
     highest = {kind: max(counters[kind][0], request.metadata.max_ids.get(kind, 0), *used[kind], 0) for kind in kept}
     raised = {kind: number for kind, number in highest.items() if number}
     nodes, notices = _find_existing_nodes(snapshot, request)
-    notices += _find_query_notices(source)
+    notices += _find_only_stored_notices(source)
     new_nodes = sorted(used["node"] - nodes.keys())
     databases = source.databases()
     needed = {

@@ -38,6 +38,7 @@ def test_preview_confirmation_and_import(etcd_cli: Cli) -> None:
     assert "transactions; nothing is visible before the last" in dry.out
     assert "time-unset" in dry.out
     assert "continuous queries are only stored" in dry.out
+    assert "subscriptions are only stored" in dry.out
     assert "dry run: nothing was written" in dry.err
     assert etcd_cli("cluster", "id").code == 3  # there is no cluster yet
     unasked = etcd_cli("import", RICH)
