@@ -31,6 +31,11 @@ def require_has_run(name: str, result: T) -> T:
     """
     if isinstance(result, Generator | AsyncGenerator):
         raise TypeError(f"{name}() has returned a generator, whose code nothing would run; define it without yield")
+    return refuse_awaitable(name, result)
+
+
+def refuse_awaitable(name: str, result: T) -> T:
+    """Like `require_has_run`, for a function that may return a generator as its value."""
     if needs_await(result):
         if isinstance(result, Coroutine):
             result.close()  # Otherwise Python would report the same mistake again.

@@ -14,6 +14,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from etcdmeta.cache.changes import Change, Lagged
+from etcdmeta.callbacks import refuse_awaitable
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.store.commit_requests import MAX_BATCH_REQUESTS
@@ -110,7 +111,7 @@ class AsyncMetaStore:
             stream.on_publication = published.set
             if not self.sync.internal.has_snapshot:
                 await self._read_threads.run(lambda: self.sync.wait_for(lambda _: True, seconds_until(deadline)))
-            while not (value := predicate(self.latest())):
+            while not (value := refuse_awaitable("predicate", predicate(self.latest()))):
                 if not await published.wait(seconds_until(deadline)):
                     return self.sync.wait_for(predicate, timeout=0)
         return value

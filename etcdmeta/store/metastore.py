@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 from etcdmeta.cache.config import DEFAULT_RECONNECT_DELAY, FollowerConfig
 from etcdmeta.cache.state import FollowerState
+from etcdmeta.callbacks import refuse_awaitable
 from etcdmeta.commands.base import Command, PreparedTransaction
 from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.consensus.base import DelegatingStrategy, MemberStatus, Strategy
@@ -266,7 +267,7 @@ class MetaStore(CommandMethods, RecordMethods):
         deadline = self.internal.deadline(timeout)
         while True:
             snapshot = self._cache.wait_for_first_snapshot(deadline)
-            value = predicate(snapshot)
+            value = refuse_awaitable("predicate", predicate(snapshot))
             if value:
                 return value
             if not self._cache.wait_for_newer(snapshot, deadline):

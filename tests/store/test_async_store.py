@@ -96,3 +96,13 @@ def test_another_thread_stops_changes(etcd_store: MetaStore) -> None:
         wait_until(lambda: received, "the thread reads")
         changes.close()
         reading.result(TIMEOUT)
+
+
+def test_an_async_predicate_is_not_taken_for_true(meta_store):
+    async def never(_):
+        return False
+
+    with pytest.raises(TypeError, match="without async"):
+        meta_store.wait_for(never)
+    with pytest.raises(TypeError, match="without async"):
+        asyncio.run(AsyncMetaStore(meta_store).wait_for(never))
