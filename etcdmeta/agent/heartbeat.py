@@ -193,6 +193,7 @@ class Heartbeat:
     def start(self) -> None:
         """Starts the thread and returns at once; see `wait_live`. May be called once. Raises `StoreClosed`."""
         self._unsubscribe = self._store.internal.tap(self._on_publication)
+        self._pace_sign_ins(self._count_returning_nodes)
         self._thread.start()
 
     def wait_live(self, timeout: float) -> bool:
@@ -246,6 +247,23 @@ class Heartbeat:
         if self._speaks_for_cluster and not spoke_for_cluster:
             self.wake()
 
+    def _pace_sign_ins(self, count_competitors: Callable[[], int] | None) -> None:
+        if pace := getattr(self._store.strategy, "pace_sign_ins", None):  # only a connection to etcd itself signs in
+            pace(count_competitors)
+
+    def _count_returning_nodes(self) -> int:
+        """The nodes that this one lets sign in first. It must not wait while it has a lease to lose.
+
+        Whatever has ended its lease may have ended all others, and without a token its cache cannot learn of that.
+        """
+        if self.is_live:
+            return 0
+        try:
+            nodes = self._store.latest().nodes()
+        except EtcdMetaError:  # The first snapshot needs this sign-in.
+            return 0
+        return sum(node.id != self._node_id for node in nodes)
+
     # --- the heartbeat's thread
 
     def _run(self) -> None:
@@ -265,6 +283,7 @@ class Heartbeat:
         finally:
             if self._unsubscribe is not None:
                 self._unsubscribe()
+            self._pace_sign_ins(None)
             self.key.release()
             with self._changed:
                 self._refusal, self._stopping = refusal, True

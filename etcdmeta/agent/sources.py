@@ -290,6 +290,10 @@ class FallbackStrategy:
 
     # --- operations that need etcd
 
+    def pace_sign_ins(self, count_competitors: Callable[[], int] | None) -> None:
+        if pace := getattr(self._etcd, "pace_sign_ins", None):
+            pace(count_competitors)
+
     def transact(self, txn: Transaction, *, deadline: float) -> TxnResult:
         return self._etcd.transact(txn, deadline=deadline)
 

@@ -8,17 +8,21 @@ import threading
 import time
 import urllib.request
 from collections import Counter
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
 
-from etcdmeta import errors
+from etcdmeta import MetaStore, errors
+from etcdmeta.agent.heartbeat import Heartbeat
+from etcdmeta.agent.sources import FallbackStrategy
 from etcdmeta.consensus.etcd import EtcdStrategy, tokens
 from etcdmeta.consensus.transport import Transport
 from etcdmeta.embedded import Cluster
 from etcdmeta.testing.stores import make_certificates
+from tests.rigs.waiting import TIMEOUT
 from tests.sizes import soak
 
 if TYPE_CHECKING:
@@ -121,9 +125,10 @@ def test_calls_that_time_out_cause_no_further_sign_in(
     assert count_sign_ins(etcd_with_users) - before == (1 if is_signed_in else 2)
 
 
-def test_a_connection_signs_in_again_only_when_the_member_is_not_busy(etcd_with_users, root, monkeypatch):
+def test_one_of_many_clients_signs_in_only_when_the_member_is_not_busy(etcd_with_users, root, monkeypatch):
     root.put("a")
     transport, before = root.strategy._transport, count_sign_ins(etcd_with_users)
+    root.strategy.pace_sign_ins(lambda: 1000)
     sign_ins_at_pauses = []
 
     def pause(_):
@@ -138,26 +143,98 @@ def test_a_connection_signs_in_again_only_when_the_member_is_not_busy(etcd_with_
     assert sign_ins_at_pauses == [0, 0, 0]
 
 
-def test_sign_ins_at_a_member_that_stays_busy_do_not_come_together(root, monkeypatch):
-    """The pauses of each renewal pass at once, on a clock that only its own thread sees."""
-    root.put("a")
-    transport, waited = root.strategy._transport, Counter()
+@pytest.fixture
+def waited(monkeypatch):
+    """The member always seems busy. Returns the seconds that each renewal has paused, on a clock of its own."""
+    waited, real_pause = Counter(), Transport.pause
 
-    def pause(seconds):
-        waited[threading.current_thread()] += seconds
+    def pause(transport, seconds):
+        if threading.current_thread().name == "etcdmeta-sign-in":
+            waited[threading.current_thread()] += seconds
+        else:
+            real_pause(transport, seconds)
 
     def monotonic():
         return time.monotonic() + waited[threading.current_thread()]
 
     monkeypatch.setattr(tokens, "_BUSY_SECONDS", -60)
     monkeypatch.setattr(tokens, "time", SimpleNamespace(monotonic=monotonic))
-    monkeypatch.setattr(transport, "pause", pause)
+    monkeypatch.setattr(Transport, "pause", pause)
+    return waited
+
+
+def read_with_expired_token(strategy):
+    strategy._transport.tokens.token = "expiredLongBefore.1"
+    strategy.read(b"x", deadline=time.monotonic() + TIMEOUT)
+
+
+def test_sign_ins_at_a_member_that_stays_busy_do_not_come_together(root, waited):
+    root.put("a")
+    root.strategy.pace_sign_ins(lambda: 1000)
     for _ in range(12):
-        transport.tokens.token = "expiredLongBefore.1"
-        assert root.names() == ["a"]
+        read_with_expired_token(root.strategy)
     assert len(waited) == 12
     assert max(waited.values()) - min(waited.values()) > 40
     assert max(waited.values()) < 400
+
+
+def test_a_client_signs_in_at_once_at_a_slow_member(root, waited):
+    root.put("a")
+    read_with_expired_token(root.strategy)
+    assert not waited
+
+
+@pytest.mark.parametrize("was_silent", [False, True])
+def test_a_failed_sign_in_delays_the_next_only_after_a_silence(
+    etcd_with_users, proxy_factory, open_client, monkeypatch, waited, was_silent
+):
+    monkeypatch.setattr(tokens, "_UNANSWERED_SECONDS", 0 if was_silent else TIMEOUT)
+    proxy = proxy_factory(etcd_with_users.endpoints[0])
+    client = open_client(EtcdStrategy(proxy.address, user="root", password=PASSWORD))
+    proxy.cut()
+    with pytest.raises(errors.Unavailable):
+        client.read_once()
+    proxy.heal()
+    assert client.names() == []
+    assert bool(waited) == was_silent
+
+    waited.clear()
+    read_with_expired_token(client.strategy)
+    assert not waited
+
+
+@pytest.mark.parametrize(("nodes", "has_lease", "most_seconds"), [(100, True, 0), (1, False, 0), (100, False, 36)])
+def test_a_node_waits_only_without_its_lease_and_only_for_its_cluster(
+    etcd_with_users, etcd_prefix, waited, nodes, has_lease, most_seconds
+):
+    etcd = EtcdStrategy(etcd_with_users.endpoints, user="root", password=PASSWORD)
+    as_in_an_agent = FallbackStrategy(etcd, list, None, check_key=b"x")
+    with MetaStore(as_in_an_agent, cluster=etcd_prefix, timeout=TIMEOUT) as store, ExitStack() as stack:
+        store.init_cluster()
+        for number in range(nodes):
+            store.add_node(f"h{number}:8088")
+        holder, rival = (Heartbeat(store, 1, host="h0:8088", version="1", ttl=3600) for _ in range(2))
+        stack.callback(holder.stop)
+        holder.start()
+        assert holder.wait_live(TIMEOUT)
+        if not has_lease:  # The connection now serves a heartbeat that cannot get the key.
+            stack.callback(rival.stop)
+            rival.start()
+        read_with_expired_token(etcd)
+    assert bool(waited) == bool(most_seconds)
+    assert max(waited.values(), default=0) <= most_seconds
+
+
+def test_a_node_signs_in_before_its_first_snapshot(etcd_with_users, proxy_factory, etcd_prefix):
+    proxy = proxy_factory(etcd_with_users.endpoints[0])
+    proxy.cut()
+    etcd = EtcdStrategy(proxy.address, user="root", password=PASSWORD)
+    with MetaStore(etcd, cluster=etcd_prefix) as store, ExitStack() as stack:
+        heartbeat = Heartbeat(store, 1, host="h0:8088", version="1")
+        stack.callback(heartbeat.stop)
+        heartbeat.start()
+        proxy.heal()
+        assert not etcd.read(b"x", deadline=time.monotonic() + TIMEOUT).kvs
 
 
 def test_token_is_renewed_if_etcd_waits_for_its_index(etcd_with_users, proxy_factory, open_client, monkeypatch):

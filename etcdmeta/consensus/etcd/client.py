@@ -189,6 +189,13 @@ class EtcdStrategy(Strategy):
         """The user whose password etcd has accepted, for the history. None if there is none."""
         return self._transport.signed_in_user
 
+    def pace_sign_ins(self, count_competitors: Callable[[], int] | None) -> None:
+        """Sets or removes the function that says how many other clients may need a token at the same moment.
+
+        That number limits how long a sign-in waits for a busy member. The function is called in another thread.
+        """
+        self._transport.tokens.competitor_counter = count_competitors
+
     def transact(self, txn: Transaction, *, deadline: float) -> TxnResult:
         """Sends the transaction once, to a member that has answered just now or in the last seconds.
 

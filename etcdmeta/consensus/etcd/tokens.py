@@ -5,7 +5,9 @@ sign-ins after a timeout, etcd would soon hash only for calls that have ended. S
 token at a time. It runs in a thread of its own, and outlives the calls that wait for it.
 
 That is not enough for a thousand nodes that need tokens at the same moment. etcd works on all their hashes at once, and
-then answers not even pings in time. So a connection that signs in again first waits until the member is not busy.
+then answers not even pings in time. So a sign-in waits while the member is busy. A client cannot tell that from a slow
+network, so it waits no longer than etcd would need for its *competitors*: the clients that may be signing in, too.
+Usually it knows of none, and signs in at once.
 
 A simple token contains the raft index of its sign-in. An etcd that was restored from a snapshot does not refuse it, but
 waits for that index. So a member's silence casts doubt on the token. A busy member is silent, too, and must not get a
@@ -35,7 +37,7 @@ from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.outages import timed_out
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from etcdmeta.consensus.transport import Transport
 
@@ -54,9 +56,12 @@ _DOUBT_SECONDS = 1.0
 _BUSY_SECONDS = 0.4
 """A member is busy if a local read takes this much longer than the fastest sign-in, which includes the network."""
 _FIRST_DELAY_SECONDS, _MAX_DELAY_SECONDS = 1.0, 20.0
-_LEAST_PATIENCE_SECONDS, _MOST_PATIENCE_SECONDS = 120.0, 360.0
+_LEAST_SECONDS_PER_COMPETITOR, _MOST_SECONDS_PER_COMPETITOR = 0.12, 0.36
 """A member that is still busy then is probably busy with other things. Each connection draws its own time, because
 they all began to wait together, and the sign-ins of all that are left would make the others lose their leases."""
+_UNANSWERED_SECONDS = 3.0
+"""A sign-in that fails after this time was not answered. A refused connection or a missing leader shows sooner."""
+_LARGEST_CLUSTER = 1000
 _JOIN_TIMEOUT_SECONDS = 2.0
 
 
@@ -73,12 +78,15 @@ class TokenKeeper:
     def __init__(self, transport: Transport, watchdog: MemberWatchdog, user: str | None, password: str | None) -> None:
         self.token: str | None = None if user else ""
         """None before the sign-in; empty if none is needed."""
+        self.competitor_counter: Callable[[], int] | None = None
+        """Set while the connection keeps a node live."""
         self._transport = transport
         self._watchdog = watchdog
         self._user, self._password = user, password
         self._doubted: dict[str, str] = {}
         """For each member, the token that must be checked before it is sent there again."""
-        self._has_tried = False
+        self._was_unanswered = False
+        """Whether a sign-in has remained unanswered since the last one that succeeded."""
         self._fastest_sign_in = math.inf
         self._lock = threading.Lock()
         self._renewal: _Renewal | None = None
@@ -174,21 +182,32 @@ class TokenKeeper:
             with_token.cancel()
 
     def _sign_in(self, endpoint: str) -> str:
-        if self._has_tried:  # The first time, nothing tells a busy member from a distant one.
-            self._wait_while_busy(endpoint)
-        self._has_tried, sent_at = True, time.monotonic()
+        self._wait_while_busy(endpoint)
+        sent_at = time.monotonic()
         call = self._send(endpoint, "authenticate", rpc.AuthenticateRequest(name=self._user, password=self._password))
         error = call.exception()
+        seconds = time.monotonic() - sent_at
         # Like etcd's own clients, accept a user although this etcd does not require one.
         if error is not None and "authentication is not enabled" not in code_and_message(error)[1]:
+            if seconds >= _UNANSWERED_SECONDS and error.code() not in SERVED_CODES:
+                self._was_unanswered = True
             raise error
-        self._fastest_sign_in = min(self._fastest_sign_in, time.monotonic() - sent_at)
+        self._was_unanswered = False
+        self._fastest_sign_in = min(self._fastest_sign_in, seconds)
         return str(call.result().token) if error is None else ""
+
+    def _count_competitors(self) -> int:
+        if (count := self.competitor_counter) is not None:
+            return count()
+        # Agents that start together do not know their cluster yet. Without a wait, they would keep etcd from answering.
+        return _LARGEST_CLUSTER if self._was_unanswered else 0
 
     def _wait_while_busy(self, endpoint: str) -> None:
         """Raises `grpc.RpcError` if the member does not answer."""
         usual_seconds = self._fastest_sign_in if math.isfinite(self._fastest_sign_in) else 0.0
-        end, busy_answers = time.monotonic() + random.uniform(_LEAST_PATIENCE_SECONDS, _MOST_PATIENCE_SECONDS), 0
+        seconds_for_each = random.uniform(_LEAST_SECONDS_PER_COMPETITOR, _MOST_SECONDS_PER_COMPETITOR)
+        end = time.monotonic() + self._count_competitors() * seconds_for_each
+        busy_answers = 0
         while (sent_at := time.monotonic()) < end:
             refusal = self._send(endpoint, "range", _LOCAL_REQUEST).exception()
             if refusal is not None and refusal.code() not in SERVED_CODES:
@@ -196,9 +215,8 @@ class TokenKeeper:
             if time.monotonic() - sent_at <= usual_seconds + _BUSY_SECONDS:
                 return
             busy_answers += 1
-            self._transport.pause(
-                backoff_delay(busy_answers, random.random(), first=_FIRST_DELAY_SECONDS, maximum=_MAX_DELAY_SECONDS)
-            )
+            delay = backoff_delay(busy_answers, random.random(), first=_FIRST_DELAY_SECONDS, maximum=_MAX_DELAY_SECONDS)
+            self._transport.pause(min(delay, max(0.0, end - time.monotonic())))
 
     def _send(self, endpoint: str, method: str, request: Any, *metadata: tuple[str, str]) -> Any:
         """Returns gRPC's future."""
