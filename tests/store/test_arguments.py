@@ -25,7 +25,7 @@ def test_public_methods_are_documented_and_commands_have_a_timeout() -> None:
         member = getattr(MetaStore, name, None)
         if member and not name.startswith("_"):
             assert member.__doc__, name
-            if hasattr(CommandMethods, name) and name not in ("snapshot", "actor"):
+            if hasattr(CommandMethods, name) and name not in ("latest", "actor"):
                 assert "timeout" in inspect.signature(member).parameters, name
 
 

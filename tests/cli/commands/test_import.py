@@ -38,7 +38,8 @@ def test_preview_confirmation_and_import(etcd_cli: Cli) -> None:
     assert "transactions; nothing is visible before the last" in dry.out
     assert "time-unset" in dry.out
     assert "continuous queries are only stored" in dry.out
-    assert "subscriptions are only stored" in dry.out
+    assert "subscriptions are only stored" not in dry.out  # This version of InfluxDB has none.
+    assert "subscriptions are only stored" in etcd_cli("import", str(FIXTURES / "v1.0.0" / "rich.bin"), "--dry-run").out
     assert "dry run: nothing was written" in dry.err
     assert etcd_cli("cluster", "id").code == 3  # there is no cluster yet
     unasked = etcd_cli("import", RICH)
