@@ -81,7 +81,7 @@ def find_record_warnings(store: MetaStore, members: Sequence[MemberStatus], quot
     assumption = "" if sized else " (assumed; --quota sets another)"
     return [
         f"changes of custom records take about {format_size(both.total())} of etcd's quota of {format_size(quota)}"
-        f"{assumption}, such as those of {_describe(snapshot, largest)}; "
+        f"{assumption}, for example of {_describe(snapshot, largest)}; "
         f"{_advise(history.total(), ledger.total(), len(kept), quota)}"
     ]
 
