@@ -84,8 +84,8 @@ def test_both_keys_of_a_line_are_read_copied_restored_and_deleted(new, check_out
         store.create_database("keys", replicas=1, shards_per_group=3)
         write(first, 1, 2, 3)
         backups = [cluster.back_up(first)]
-        for key in SERIES:
-            delete(first, key, "time = 1")
+        # On Python before 3.11.5, this release parses no quoted text, so it cannot name these series.
+        send(first, "/query", "", q="DELETE WHERE time = 1")
         assert read(first) == {CPU_OF_0_4: [2, 3], DISK: [2, 3]}
 
         start(first, replace(new, path=check_out(V0_5)))
