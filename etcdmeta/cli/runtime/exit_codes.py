@@ -77,6 +77,8 @@ class PartlyDone(Exception):
 
 def find_exit_code(error: BaseException) -> int:
     """Return the exit code for an error. Errors without a code of their own are defects of etcdmeta."""
+    if type(error) is errors.Unavailable and isinstance(error.__cause__, errors.WaitTimedOut):
+        return TIMED_OUT  # Scripts rely on this code for every wait, also for one before a commit.
     return next((code for kind, code in ERROR_EXIT_CODES if isinstance(error, kind)), UNEXPECTED)
 
 

@@ -11,6 +11,7 @@ import pytest
 from etcdmeta import errors
 from etcdmeta.cli.runtime import exit_codes
 from etcdmeta.cli.runtime.session import CliSession, Declined, confirm
+from etcdmeta.store.preparation import before_commit
 
 CODES = {
     "DatabaseNotFound": 3, "PolicyNotFound": 3, "GroupNotFound": 3, "ShardNotFound": 3, "OwnerNotFound": 3,
@@ -134,3 +135,9 @@ def test_confirm_needs_a_terminal(environ: dict[str, str]) -> None:
     session.flags["yes"] = True
     confirm(session, "this drops all")
     assert stderr_of(session) == ""
+
+
+def test_a_read_that_times_out_before_a_commit_exits_as_a_wait() -> None:
+    with pytest.raises(errors.Unavailable, match="nothing was changed") as caught, before_commit():
+        raise errors.WaitTimedOut("the cache is late")
+    assert exit_codes.find_exit_code(caught.value) == 124
