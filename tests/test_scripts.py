@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 ROOT = Path(__file__).parents[1]
 CRASHING_TESTS = """
@@ -96,6 +97,14 @@ def test_soak_draws_new_seeds_until_a_run_fails(tmp_path):
     assert len(set(seeds)) == 2
     assert result.returncode == 1
     assert result.stderr.endswith(f"Repeat it with: scripts/test --long --soak {seeds[-1]}\n")
+
+
+def test_the_workflow_has_a_job_for_each_part_of_ci():
+    refused = subprocess.run([ROOT / ".ci/run", "nosuch"], capture_output=True, text=True, check=False)
+    assert (refused.returncode, refused.stdout) == (2, "")
+    _, _, parts = refused.stderr.partition("The parts are:")
+    workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
+    assert workflow["jobs"]["run"]["strategy"]["matrix"]["part"] == parts.split()
 
 
 @pytest.mark.long

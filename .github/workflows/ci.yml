@@ -1,8 +1,4 @@
-# Runs .ci/run, which has all checks and tests.
-#
-# .ci/run needs Debian and root: it installs Debian's InfluxDB and Chromium, and downloads etcd from Debian's archive.
-# GitHub's runners have Ubuntu, so the script runs in a Debian container. That container has a Docker engine of its own,
-# because the tests reach the ports of their containers on 127.0.0.1.
+# Runs the parts of .ci/run side by side. Together they have all checks and tests.
 name: CI
 
 on:
@@ -10,59 +6,21 @@ on:
     branches: [main]
   pull_request:
   workflow_dispatch:
-  workflow_call: # from nightly.yml
-    inputs:
-      command:
-        description: What to run in place of .ci/run
-        type: string
-        required: true
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}-${{ inputs.command }}
+  group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  test:
-    # Do not use a self-hosted runner: the container below is privileged, and runs the code of pull requests.
-    runs-on: ubuntu-24.04
-    timeout-minutes: ${{ inputs.command && 300 || 60 }} # .ci/run should take at most 30 minutes on two cores
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0 # scripts/compat installs earlier releases from the history
-          persist-credentials: false
-
-      # The base image has git, curl and openssl. .ci/run installs the other programs that the tests need, except these:
-      # Docker, venv for Debian's Python, systemd (a test checks the agent's unit file), and micromamba (scripts/matrix
-      # gets Pythons with it).
-      - name: Build a Debian image
-        run: |
-          docker build --tag etcdmeta-ci - <<'DOCKERFILE'
-          FROM python:3.11-bookworm
-          RUN apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-              docker.io docker-compose python3-venv systemd
-          COPY --from=mambaorg/micromamba:2.9.0 /bin/micromamba /usr/local/bin/micromamba
-          DOCKERFILE
-
-      # --privileged is for the inner Docker engine, and for the tests that mount small file systems. That engine also
-      # needs the runner's cgroups, and a volume because it cannot keep its images on an overlay file system.
-      # --init reaps the orphans of the processes that the tests kill.
-      - name: Run the tests
-        env:
-          COMMAND: ${{ inputs.command || '.ci/run' }}
-        run: |
-          docker run --rm --init --privileged --cgroupns=host --ulimit nofile=65536 --env CI=true --env COMMAND \
-            --volume /var/lib/docker --volume "$PWD:/checkout:ro" etcdmeta-ci bash -euc '
-              dockerd >/var/log/dockerd.log 2>&1 &
-              if ! timeout 60 sh -c "until docker info >/dev/null 2>&1; do sleep 1; done"; then
-                cat /var/log/dockerd.log
-                exit 1
-              fi
-              # The copy belongs to root. git refuses to work in the repository of another user.
-              cp -R /checkout /work
-              cd /work
-              bash -euc "$COMMAND"
-            '
+  run:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [package, simulation, tests, long, releases, versions]
+    uses: ./.github/workflows/debian.yml
+    with:
+      command: .ci/run ${{ matrix.part }}
+      timeout-minutes: 45

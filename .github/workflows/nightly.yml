@@ -23,6 +23,7 @@ jobs:
           - .ci/soak tests --minutes 0
           - scripts/compat --soak
           - scripts/matrix
-    uses: ./.github/workflows/ci.yml
+    uses: ./.github/workflows/debian.yml
     with:
       command: ${{ matrix.command }}
+      timeout-minutes: 300
