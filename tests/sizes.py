@@ -31,7 +31,7 @@ PROCESS_FIXTURES = {"etcd_binaries", "docker"}
 NOT_QUICK = (
     # Most tests in these folders run agents, nodes or other programs.
     *("admin", "agent", "alerts", "benchmarks", "campaign", "consensus", "copies", "damage", "demo", "docker"),
-    *("embedded", "faults", "foreign", "hold", "influxdb_server", "leftovers", "nodetest", "page"),
+    *("embedded", "faults", "foreign", "forking", "hold", "influxdb_server", "leftovers", "nodetest", "page"),
     *("points_campaign", "reference", "simulation", "story", "stress", "year"),
     # These work through large clusters, files or schemas.
     "backup",
@@ -45,6 +45,9 @@ NOT_QUICK = (
     "services/applying",
 )
 _NOT_QUICK_PATHS = {Path(__file__).parent / name for name in NOT_QUICK}
+
+ONLY_AT_NIGHT = pytest.StashKey[set[str]]()
+"""The collected functions of which CI runs no case, as ``path::name``."""
 
 _LEFT_OUT = "starts a process or an agent"
 _is_left_out = False
@@ -96,8 +99,15 @@ def pytest_ignore_collect(collection_path, config):
 
 
 def pytest_collection_modifyitems(config, items):
+    in_ci = {_name_function(item) for item in items if not item.get_closest_marker("soak")}
+    config.stash[ONLY_AT_NIGHT] = set(map(_name_function, items)) - in_ci
     config.hook.pytest_deselected(items=[item for item in items if not _is_selected(item)])
     items[:] = filter(_is_selected, items)
+
+
+def _name_function(item):
+    file, _, _test = item.nodeid.partition("::")
+    return f"{file}::{item.originalname}"
 
 
 def _is_selected(item):

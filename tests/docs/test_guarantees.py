@@ -13,6 +13,7 @@ from etcdmeta.store.commit_requests import MAX_BATCH_REQUESTS
 from etcdmeta.store.commit_thread import LEDGER_RETENTION_NS
 from etcdmeta.store.outcome_resolver import RESOLUTION_GRACE_SECONDS
 from tests.docs.pages import ROOT
+from tests.sizes import ONLY_AT_NIGHT
 
 TEXT = (ROOT / "etcdmeta" / "docs" / "guarantees.md").read_text(encoding="utf-8")
 GUARANTEES = dict(re.findall(r"^### ([^\n]+)\n(.*?)(?=^##|\Z)", TEXT, re.MULTILINE | re.DOTALL))
@@ -48,6 +49,12 @@ def test_each_named_test_exists() -> None:
         if not name.startswith("test_") or name not in functions:
             missing.append(f"{path}::{name}")
     assert missing == []
+
+
+def test_each_named_test_runs_in_ci(pytestconfig) -> None:
+    """This sees the files that the run has collected, which in `scripts/test` are all."""
+    named = set(re.findall(r"[^\s`]+::[^\s`]+", TEXT))
+    assert named & pytestconfig.stash[ONLY_AT_NIGHT] == set()
 
 
 def test_the_figures_match_the_code() -> None:
