@@ -16,7 +16,7 @@ from etcdmeta.store import passwords
 from tests.docker.leftovers import remove_dead_projects
 from tests.rigs.simulated_time import Clock, use_clock
 
-pytest_plugins = ["etcdmeta.testing.plugin", "tests.sizes"]
+pytest_plugins = ["etcdmeta.testing.plugin", "tests.costs", "tests.forking.plugin", "tests.sizes"]
 
 FIXED_SEED = 1
 

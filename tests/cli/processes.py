@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import Self
 
-PROGRAM = [sys.executable, "-c", "import sys; from etcdmeta.cli.main import main; sys.exit(main())"]
+PROGRAM = [sys.executable, "-m", "etcdmeta"]
 DEADLINE = 30.0
 
 

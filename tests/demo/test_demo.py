@@ -20,7 +20,7 @@ from typing import IO, Self
 import pytest
 
 pytestmark = [
-    pytest.mark.usefixtures("etcd_binaries"),
+    pytest.mark.usefixtures("etcd_binaries", "unforked"),
     pytest.mark.timeout(600),
     pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="processes are found by /proc"),
 ]

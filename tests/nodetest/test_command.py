@@ -25,7 +25,7 @@ EMBEDDED = ["{host}", "{folder}", "{etcd}"]
 
 
 @pytest.fixture(autouse=True)
-def temporary(tmp_path, monkeypatch):
+def temporary(unforked, tmp_path, monkeypatch):
     """The folder in which the test puts everything. No process that mentions it may be left."""
     monkeypatch.chdir(ROOT)
     monkeypatch.setenv("TMPDIR", str(tmp_path))

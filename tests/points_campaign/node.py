@@ -47,9 +47,8 @@ from tests.points_campaign.disks import Disk, ParquetOnDisk, SmallParquetOnDisk,
 from tests.points_campaign.foreign_block import OTHER_SHARD
 from tests.rigs.wall_clock import obey_clock_error
 
-_ROOT = str(Path(__file__).parents[2])
-PROGRAM = ("-P", "-c", f"import sys; sys.path.insert(0, {_ROOT!r}); from {__name__} import run; run()")
-"""The arguments for Python. A node starts in another folder, from which it cannot import the tests."""
+PROGRAM = ("-m", __name__)
+"""The arguments for Python."""
 
 
 def wrap(owner, name, wrapper):
@@ -281,3 +280,7 @@ def run():
         REMOVALS[sys.argv[2]]()
         del sys.argv[1:3]
     main(partial(choose_storage(folder), disk=disk))
+
+
+if __name__ == "__main__":
+    run()

@@ -217,7 +217,7 @@ def find_peak_megabytes(node):
 
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-def test_large_bodies_need_little_memory(etcd_cluster, etcd_prefix, tmp_path):
+def test_large_bodies_need_little_memory(etcd_cluster, etcd_prefix, tmp_path, unforked):
     fields = b",".join(b"f%06d=1" % n for n in range(400_000))
     with reference_nodes(1, tmp_path) as (node,):
         node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60")

@@ -6,8 +6,7 @@ from pathlib import Path
 
 from etcdmeta import reference
 
-_ROOT = str(Path(__file__).parents[2])
-PROGRAM = ("-P", "-c", f"import sys; sys.path.insert(0, {_ROOT!r}); from {__name__} import run; run()")
+PROGRAM = ("-m", __name__)
 """For `reference_nodes`: a reference node whose clock obeys `set_clock_error`."""
 
 
@@ -40,3 +39,7 @@ def _error_file(data_dir):
 def run():
     obey_clock_error(sys.argv[sys.argv.index("--data-dir") + 1])
     reference.main()
+
+
+if __name__ == "__main__":
+    run()
