@@ -29,16 +29,19 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NoReturn
 
-from aiohttp import web
+from etcdmeta.garbage import paused_collection
 
-from etcdmeta.errors import ConfigurationInvalid
-from etcdmeta.node import ColumnStorage, DatabaseNode, Job, ShardStorage
-from etcdmeta.node.node import WriteCheck
-from etcdmeta.quoting import quote_word
-from etcdmeta.reference.front import make_routes
-from etcdmeta.reference.parquet import ParquetStorage
-from etcdmeta.reference.parquet.file_list import LIST_NAME
-from etcdmeta.reference.storage import Storage
+with paused_collection():
+    from aiohttp import web
+
+    from etcdmeta.errors import ConfigurationInvalid
+    from etcdmeta.node import ColumnStorage, DatabaseNode, Job, ShardStorage
+    from etcdmeta.node.node import WriteCheck
+    from etcdmeta.quoting import quote_word
+    from etcdmeta.reference.front import make_routes
+    from etcdmeta.reference.parquet import ParquetStorage
+    from etcdmeta.reference.parquet.file_list import LIST_NAME
+    from etcdmeta.reference.storage import Storage
 
 __all__ = ["main"]
 
