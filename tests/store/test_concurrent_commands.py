@@ -3,7 +3,7 @@
 Each request is prepared on a snapshot that may be older than the commits of the others. Afterwards the checks in
 `tests.store.invariants` must pass, and results and metadata must be the same as after running the requests one after
 the other. Ids, and the nodes that are chosen for new groups, may differ. All pairs are tested, and random samples of
-three; ``--seed`` repeats one.
+three; ``--seed`` repeats one. Of the pairs that amount to a serial order, CI executes only a sample.
 
 Most tests commit the transactions directly. `test_lost_transactions` uses the store's committer, and loses them in
 every possible way.
@@ -24,7 +24,7 @@ import pytest
 
 import etcdmeta.commands
 from etcdmeta.cache.diff import list_records
-from etcdmeta.commands.base import Command
+from etcdmeta.commands.base import Command, PreparedTransaction
 from etcdmeta.commands.cluster import ID_KINDS
 from etcdmeta.commands.group_maintenance import TruncateShardGroups
 from etcdmeta.commands.imports import AbortImport
@@ -63,6 +63,10 @@ def test_every_command_is_part_of_these_tests() -> None:
 # --- Without a store: each client prepares its request, and commits the transaction.
 
 
+def ids_of_client(number: int) -> dict[str, int]:
+    return dict.fromkeys(ID_KINDS, 1000 * (number + 1))
+
+
 class Client:
     """Executes a request on a simulated cluster, one transaction after the other.
 
@@ -74,7 +78,7 @@ class Client:
         """What is left to do."""
         self.outcome = ""
         """The kind of result, without anything that depends on ids."""
-        self._ids = dict.fromkeys(ID_KINDS, 1000 * (number + 1))
+        self._ids = ids_of_client(number)
 
     def execute_step(self, cluster: SimulatedCluster, snapshot: Snapshot) -> bool:
         """Prepare the next transaction on a snapshot that may be old, and commit it.
@@ -247,6 +251,44 @@ def check_race(requests: Sequence[Request], seen: Sequence[int]) -> None:
 
 
 @pytest.mark.long
+def test_every_pair_that_commits_an_outdated_transaction() -> None:
+    """Only such a pair can have another result than the same requests, one after the other."""
+    requests, base, races = create_base().requests, simulate_base(), 0
+    changes = [(request, early) for request in requests if (early := prepare_second(base, request))]
+    for first in requests:
+        _, cluster = execute_first_step(first)
+        if cluster.snapshot is base.snapshot:
+            continue
+        holds = cache(cluster.holds)
+        for second, early in changes:
+            if not all(map(holds, early.compares)):
+                continue
+            late = prepare_second(cluster, second)
+            if late is None or (late.writes, late.result, late.more) != (early.writes, early.result, early.more):
+                check_race((first, second), (0, 0))
+                races += 1
+    assert races
+
+
+def prepare_second(cluster: SimulatedCluster, request: Request) -> PreparedTransaction | None:
+    """Prepares a request with the ids of the second client. Returns None if it is refused or changes nothing."""
+    cluster = copy.copy(cluster)
+    cluster.highest_ids = ids_of_client(1)
+    try:
+        prepared = cluster.prepare(*request)
+    except EtcdMetaError:
+        return None
+    return prepared if prepared.changed else None
+
+
+@pytest.mark.long
+def test_conflicting_pairs(rng: random.Random) -> None:
+    for _ in range(400):
+        check_race(sample_conflicting(rng, 2), (0, 0))
+
+
+@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.timeout(900)  # all pairs take a minute of CPU
 def test_every_pair_of_requests() -> None:
     """Both are prepared on the same snapshot. The first one is committed before the second one is sent."""
@@ -289,7 +331,8 @@ def find_conflicts() -> list[list[int]]:
             prepared[number] = base.copy().prepare(*request)
     for request in requests:
         _, cluster = execute_first_step(request)
-        conflicts.append([n for n, other in prepared.items() if not all(map(cluster.holds, other.compares))])
+        holds = cache(cluster.holds)
+        conflicts.append([n for n, other in prepared.items() if not all(map(holds, other.compares))])
     return conflicts
 
 
@@ -297,7 +340,7 @@ def find_conflicts() -> list[list[int]]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", [f if f in (Fault.ANSWER_LOST, Fault.DELAYED) else soak(f) for f in Fault])
+@pytest.mark.parametrize("fault", [f if f is Fault.ANSWER_LOST else soak(f) for f in Fault])
 def test_lost_transactions(fault: Fault, rng: random.Random) -> None:
     """The first request meets the fault. The second one runs meanwhile, prepared on the same snapshot."""
     base = create_base()
