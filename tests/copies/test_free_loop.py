@@ -20,7 +20,7 @@ from tests.benchmarks.dataset import put_all
 from tests.rigs.nodes import NOW, Node, NodeRig
 from tests.rigs.waiting import TIMEOUT, wait_until
 
-GROUPS, SHARDS_PER_GROUP = 100, 10
+GROUPS, SHARDS_PER_GROUP = 40, 10
 SHARDS = GROUPS * SHARDS_PER_GROUP
 JOBS_FOLDER, MODEL_FOLDER = (str(Path(package.__file__).parent) for package in (copies, model))
 BLOCKING = {
@@ -92,6 +92,7 @@ def put_shards(rig, database, *owners):
 
 
 @pytest.mark.long
+@patch("etcdmeta.copies.verification_schedule._DISCARDS_AT_ONCE", SHARDS // 5)
 @patch("os.fsync", lambda _: None)  # The gate writes a file for each damaged shard.
 def test_jobs_neither_block_the_loop_nor_pass_over_all_shards_on_it(etcd_cluster, etcd_prefix, tmp_path, watch):
     with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as rig:

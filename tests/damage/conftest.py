@@ -17,7 +17,8 @@ def _restore_log_level():
 
 
 @pytest.fixture
-def cluster(etcd_cluster, etcd_prefix, tmp_path):
+def cluster(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
+    monkeypatch.setattr("os.fsync", lambda _: None)  # No fault here loses the page cache.
     # No write waits at an owner here, so a verification need not allow it a whole timeout to arrive.
     node_times = patient_times(settle=3.0)
     with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, page_rows=PAGE_ROWS, times=node_times) as cluster:

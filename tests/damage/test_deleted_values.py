@@ -13,6 +13,7 @@ from etcdmeta.reference.storage import Storage
 from tests.damage.reference_node import ReferenceNode, on_both_storages
 from tests.rigs.nodes import NOW, make_points, times
 from tests.rigs.waiting import TIMEOUT, wait_until
+from tests.sizes import soak
 
 pytestmark = pytest.mark.long
 
@@ -55,7 +56,7 @@ def damage_and_heal(cluster, node, shard):
     shard.wait_until_all_serve()
 
 
-@pytest.mark.parametrize("storage", [ParquetStorage, Storage])
+@pytest.mark.parametrize("storage", [ParquetStorage, soak(Storage)])
 def test_a_value_stays_deleted_through_a_return_a_move_a_verification_and_a_healing(cluster, storage):
     former, absent = (ReferenceNode(cluster, storage, grace=DAY) for _ in range(2))
     shard = cluster.create_shard(replicas=2, points=40)

@@ -94,7 +94,7 @@ def test_the_only_copy_refuses_only_reads_that_touch_the_damage(cluster, storage
     [
         ("parquet", "changed byte", 1),
         soak("parquet", "deleted", POINTS - DAMAGED_POINT - 1),
-        ("list", "deleted", 0),
+        soak("list", "deleted", 0),
         soak("list", "read errors", 0),
         soak("sqlite", "changed byte", 1),
         ("sqlite", "block of zeros", faults.BLOCK_BYTES // VALUE_BYTES),
@@ -202,7 +202,7 @@ def test_a_repair_does_not_call_points_lost_that_an_owner_which_is_down_still_ha
 
 
 @pytest.mark.parametrize(
-    ("storage", "column"), [(ParquetStorage, "value"), soak(Storage, "value"), (Storage, "checksum")]
+    ("storage", "column"), [soak(ParquetStorage, "value"), soak(Storage, "value"), (Storage, "checksum")]
 )
 def test_a_former_owner_keeps_its_files_for_a_changed_checksum_or_value(cluster, rng, storage, column):
     shard, victim, former = make_shard(cluster, 2, storage)

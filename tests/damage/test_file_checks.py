@@ -32,10 +32,10 @@ POINTS = 100
     [
         soak(ParquetStorage, faults.empty, False),
         (ParquetStorage, faults.delete, False),
-        (ParquetStorage, faults.cut_in_half, False),
+        soak(ParquetStorage, faults.cut_in_half, False),
         soak(Storage, faults.empty, False),
         soak(Storage, faults.delete, False),
-        (Storage, faults.cut_in_half, False),
+        soak(Storage, faults.cut_in_half, False),
         (Storage, faults.empty, True),
     ],
 )

@@ -35,8 +35,8 @@ pytestmark = pytest.mark.long
 POINTS = 300
 PARTS = 4
 """A Parquet shard has so many files."""
-MANY_POINTS = 4000
-"""With fewer, the journal of one write would be a large part of a simulated disk."""
+MANY_POINTS = {Storage: 4000, ParquetStorage: 2000}
+"""With fewer, the journal or the file of one write would be a large part of a simulated disk."""
 LEAF = 0x0A
 """The first byte of a block of SQLite that has only rows."""
 
@@ -116,7 +116,7 @@ def take_block_of_dropped_database(cluster, node, number, *, is_of_older_release
     return content[find_block(content, number) :][: faults.BLOCK_BYTES]
 
 
-@pytest.mark.parametrize(("taken_at", "is_of_older_release"), [(100, False), (200, True), soak(20, True)])
+@pytest.mark.parametrize(("taken_at", "is_of_older_release"), [(100, False), soak(200, True), soak(20, True)])
 def test_a_block_of_another_shard_is_neither_served_nor_sent(cluster, taken_at, is_of_older_release):
     shard, victim, intact = make_shard(cluster, 2, Storage)
     block = take_block_of_dropped_database(cluster, victim, taken_at, is_of_older_release=is_of_older_release)
@@ -206,7 +206,7 @@ def test_a_verification_names_a_copy_that_has_healed_meanwhile(cluster, rng):
 # --- Rows without a checksum
 
 
-@pytest.mark.parametrize("other_lacks_a_row", [False, True], ids=["discarded", "salvaged"])
+@pytest.mark.parametrize("other_lacks_a_row", [soak(False), True], ids=["discarded", "salvaged"])
 def test_healing_keeps_no_row_whose_key_ends_in_a_sector_of_zeros(cluster, monkeypatch, other_lacks_a_row):
     shard, victim, other = make_shard(cluster, 2, Storage)
     SimulatedDisk(monkeypatch, victim, used_part=0.1)
@@ -341,7 +341,7 @@ def small_pages(monkeypatch, storage):
 
 @on_both_storages
 def test_a_shard_that_takes_more_than_half_of_its_disk_heals(cluster, storage, rng, monkeypatch, small_pages):
-    shard, victim, intact = make_shard(cluster, 2, storage, points=MANY_POINTS)
+    shard, victim, intact = make_shard(cluster, 2, storage, points=MANY_POINTS[storage])
     disk = SimulatedDisk(monkeypatch, victim, used_part=0.57)
     shard.change_value(victim, 50, rng)
     try_to_read(shard, victim)
@@ -354,7 +354,7 @@ def test_a_salvage_without_room_waits_and_says_so(cluster, storage, rng, monkeyp
     shard, node = make_shard(cluster, 1, storage)
     shard.change_value(node, 50, rng)
     lost = 1 if storage is Storage else POINTS // PARTS
-    noise = {time_of(n): rng.randbytes(VALUE_BYTES // 2).hex() for n in range(POINTS, MANY_POINTS)}
+    noise = {time_of(n): rng.randbytes(VALUE_BYTES // 2).hex() for n in range(POINTS, MANY_POINTS[storage])}
     node.database.write(shard.database, [DataPoint(at, "noise", {}, {"v": text}) for at, text in noise.items()])
     disk = SimulatedDisk(monkeypatch, node, used_part=0.8)
     try_to_read(shard, node)
@@ -374,7 +374,7 @@ def test_a_salvage_without_room_waits_and_says_so(cluster, storage, rng, monkeyp
 
 @on_both_storages
 def test_the_copy_of_a_lost_file_waits_for_room_and_says_so(cluster, storage, monkeypatch, small_pages):
-    shard, victim, intact = make_shard(cluster, 2, storage, points=MANY_POINTS)
+    shard, victim, intact = make_shard(cluster, 2, storage, points=MANY_POINTS[storage])
     disk = SimulatedDisk(monkeypatch, victim, used_part=1.2)
     delete_shard(victim.path(shard))
     disk.fullest = 0.0

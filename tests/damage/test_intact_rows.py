@@ -201,7 +201,7 @@ def leave_files(cluster, storage, prepare=lambda _shard, _node: None):
     return shard, old, new
 
 
-@pytest.mark.parametrize("storage", [ParquetStorage, Storage])
+@pytest.mark.parametrize("storage", [ParquetStorage, soak(Storage)])
 def test_a_repair_brings_all_intact_rows_of_leftover_files(cluster, storage, rng):
     shard, old, new = leave_files(cluster, storage)
     intact = damage(shard, old, rng)

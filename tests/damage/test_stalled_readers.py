@@ -76,8 +76,8 @@ def test_a_copy_heals_under_a_stalled_read_which_then_gets_every_point(cluster):
 def test_a_shard_moves_away_under_a_read_that_is_stalled_on_the_wire(cluster):
     owner = ReferenceNode(cluster)
     shard = CheckedShard(cluster, "metrics")
-    for start in range(0, 16 * PAGE_ROWS, PAGE_ROWS):  # more than fits into the buffers of the connection
-        shard.write(owner, range(start, start + PAGE_ROWS), value_bytes=1000)
+    for start in range(0, 3200, 800):  # 32 MB are more than fits into the buffers of the connection
+        shard.write(owner, range(start, start + 800), value_bytes=10_000)
     reader = ReferenceNode(cluster)
 
     with closing(reader.database.read(shard.database)) as stalled:

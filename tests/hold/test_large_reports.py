@@ -115,6 +115,16 @@ def test_a_released_shard_is_forgotten_once_the_node_serves_it(site):
 
 
 @pytest.mark.long
+def test_the_requests_for_100_000_shards_with_the_largest_ids_fit(rng):
+    ids = tuple(sorted({rng.getrandbits(64) for _ in range(SHARDS)}))
+    merges = iter(merge_reports(1, 1, {MergeStep(shard_id, 2, 1): "x" * 512 for shard_id in ids}))
+    for command in (ReportFiles(node_id=1, epoch=1, shards=ids, kept=ids), next(merges)):
+        assert command_to_wire(command).ByteSize() < Limits().max_request_bytes - 4096
+    assert next(merges, None), "the first request is not full"
+
+
+@pytest.mark.soak
+@pytest.mark.long
 def test_every_step_of_100_000_shards_with_the_largest_ids_fails(site):
     """Random ids of 64 bits cannot be compressed, so this is the worst case."""
     store, draw = site.store, random.Random(1)

@@ -16,6 +16,7 @@ from tests.agent.http_client import ask
 from tests.rigs.nodes import NOW, NodeRig, make_points, times
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import TIMEOUT, wait_until
+from tests.sizes import soak
 
 HTTP_PORT = {"metrics_listen": "127.0.0.1:0"}
 
@@ -58,7 +59,8 @@ def start_again(rig, node):
     return successor
 
 
-def test_no_read_is_refused_if_each_node_is_restarted_when_the_last_one_is_green(rig):
+@pytest.mark.parametrize("restarts", [1, soak(3)])
+def test_no_read_is_refused_if_each_node_is_restarted_when_the_last_one_is_green(rig, restarts):
     nodes = rig.start_nodes(3, config=HTTP_PORT)
     database = rig.create_database(2, shards_per_group=3)
     points = []
@@ -70,7 +72,7 @@ def test_no_read_is_refused_if_each_node_is_restarted_when_the_last_one_is_green
         assert sorted(times(node.read(database))) == times(points)
 
     write_and_read(nodes[0])
-    for index, node in enumerate(nodes):
+    for index, node in enumerate(nodes[:restarts]):
         node.stop()
         write_and_read(nodes[index - 1])
         with node.storage.hold("merge"):
@@ -78,8 +80,8 @@ def test_no_read_is_refused_if_each_node_is_restarted_when_the_last_one_is_green
             assert ask(successor.metrics_port, "GET /ready").status == 200
             wait_for_red(successor, "is catching up at 2 shards")
         wait_for_green(successor)
-    nodes[0].stop()
-    write_and_read(nodes[1])
+    nodes[restarts % len(nodes)].stop()
+    write_and_read(nodes[restarts - 1])
 
 
 def test_in_a_start_of_all_nodes_none_waits_for_one_that_is_down(rig):
@@ -159,7 +161,7 @@ def lose_source(site, agent):
 
 
 @pytest.mark.parametrize(
-    "event", [finish_copy, fail_again_and_again, fill_disk, lack_space, stop_all_changes, lose_source]
+    "event", [finish_copy, fail_again_and_again, soak(fill_disk), lack_space, soak(stop_all_changes), lose_source]
 )
 def test_a_copy_holds_the_probe_red_only_while_it_can_catch_up(site, event):
     site.mark()

@@ -23,6 +23,7 @@ from etcdmeta.node.wire.server import NodeServer
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import HOUR, NOW, TIMEOUT, NodeRig, make_points, shared_rig, times
 from tests.rigs.times import patient_times
+from tests.sizes import soak
 
 pytestmark = pytest.mark.xdist_group("node-columns")
 
@@ -80,7 +81,7 @@ def own_site(etcd_cluster, etcd_prefix, tmp_path):
         yield site
 
 
-@pytest.mark.parametrize("with_rows", ["neither", "source", "target"])
+@pytest.mark.parametrize("with_rows", [soak("neither"), soak("source"), "target"])
 def test_a_catch_up_and_a_verification_send_only_what_differs(site, with_rows):
     shard = site.create_shard(replicas=2)
     source, target = shard.owners
@@ -105,7 +106,7 @@ def test_a_catch_up_and_a_verification_send_only_what_differs(site, with_rows):
     assert next(target.read(shard.database)).value == "0"
 
 
-@pytest.mark.parametrize("refusal", ["answers", "hangs up"])
+@pytest.mark.parametrize("refusal", [soak("answers"), "hangs up"])
 def test_a_peer_that_goes_back_and_is_upgraded_again_is_not_marked(own_site, monkeypatch, refusal):
     announce, write, bodies, is_old = NodeServer._announce_abilities, NodeServer._write, [], False
 

@@ -18,6 +18,7 @@ from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import HOUR, NOW, PAGE_ROWS, NodeRig, make_points, shared_rig, times
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import TIMEOUT, wait_until
+from tests.sizes import soak
 
 HOST_A = Selection("cpu", tags={"host": "a"})
 FAR_VERSION = 2**62
@@ -311,7 +312,7 @@ def test_a_method_that_erases_nothing_is_noticed(rig, monkeypatch):
     assert "has left a row" in remaining.text
 
 
-@pytest.mark.parametrize("asks_owner", [True, False])
+@pytest.mark.parametrize("asks_owner", [soak(True), False])
 def test_a_dry_run_names_the_owner_whose_erasure_is_unfinished(rig, monkeypatch, asks_owner):
     shard = rig.create_shard(replicas=2, points=3)
     unfinished, other = shard.owners
@@ -441,7 +442,9 @@ def test_a_lost_tombstone_is_damage_and_heals(own_rig):
     assert node.storage.times(shard.id) == times(node.read(shard.database)) == [NOW]
 
 
-@pytest.mark.parametrize(("storage", "method"), [(CannotErase, "erase_rows"), (KeepsDamagedFiles, "drop_set_aside")])
+@pytest.mark.parametrize(
+    ("storage", "method"), [(CannotErase, "erase_rows"), soak(KeepsDamagedFiles, "drop_set_aside")]
+)
 def test_one_node_that_cannot_delete_stops_the_deletion_also_while_it_is_down(own_rig, storage, method):
     (node,) = own_rig.start_nodes(1)
     shard = own_rig.create_shard(replicas=1, points=2)

@@ -25,6 +25,7 @@ from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points, shared_rig, times
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import wait_until
+from tests.sizes import soak
 
 pytestmark = pytest.mark.xdist_group("node-differences")
 
@@ -105,7 +106,7 @@ def test_salvage_reads_past_a_part_that_is_unreadable(checked, monkeypatch):
     assert storage.times(1) == [time for time in times(make_rows(50)) if time not in hole]
 
 
-@pytest.mark.parametrize("page_rows", [2, 10, 2000, 64_000])
+@pytest.mark.parametrize("page_rows", [2, soak(10), soak(2000), 64_000])
 def test_a_salvage_keeps_each_row_before_an_unreadable_one(tmp_path, monkeypatch, page_rows):
     """All rows have the same time, so no scan that starts at a later time finds one."""
     monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_ROWS", page_rows)

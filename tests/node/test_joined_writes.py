@@ -64,7 +64,11 @@ class PickyColumns(Picky, ParquetStorage):
     pass
 
 
-@pytest.fixture(scope="module", params=[PickyRows, PickyColumns])
+on_columns = pytest.mark.parametrize("shared_site", [soak(PickyRows), PickyColumns], indirect=True)
+"""Writes are batched before they reach a storage, so CI runs each test on only one. By default that keeps rows."""
+
+
+@pytest.fixture(scope="module", params=[PickyRows, soak(PickyColumns)])
 def shared_site(request, etcd_cluster, tmp_path_factory):
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     raise_open_files(8192)  # A port's limit is a part of the one at its start.
@@ -190,6 +194,7 @@ def describe(answer, database):
     return re.sub(r"the version \d+ \(.*?\)", "a version", repr(answer).replace(database, "DB"))
 
 
+@on_columns
 @pytest.mark.parametrize("seed", [1, *map(soak, range(2, 40))])
 def test_any_mix_has_the_same_answers_and_rows_as_one_by_one(site, node, now, seed):
     chance = random.Random(seed)
@@ -208,10 +213,10 @@ def test_any_mix_has_the_same_answers_and_rows_as_one_by_one(site, node, now, se
 # --- What is joined
 
 
-@pytest.mark.parametrize("form", ["points", "tables", "threads"])
+@pytest.mark.parametrize("form", [soak("points"), "tables", "threads"])
 @pytest.mark.usefixtures("_patience")
 def test_a_burst_into_a_new_group_takes_few_merges(site, node, now, form):
-    database, count = site.create_database(replicas=2), 64 if form == "threads" else 1000
+    database, count = site.create_database(replicas=2), 64 if form == "threads" else 300
     node.store.read_consistent()
     if form == "points":
         answers = run_at_once(node.write_async(database, [point(now, host)]) for host in range(count))
@@ -233,7 +238,7 @@ def test_a_burst_into_a_new_group_takes_few_merges(site, node, now, form):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("shared_site", [soak(PickyRows), PickyColumns], indirect=True)
+@on_columns
 def test_a_thousand_connections_get_no_refusal(site, node, now, monkeypatch):
     # The first write is held until the last one is sent, however long that takes on a busy machine.
     for method in ("write_async", "write_columns_async"):

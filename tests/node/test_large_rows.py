@@ -25,6 +25,7 @@ from etcdmeta.node.storage.shards import LocalShards
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig
 from tests.rigs.times import patient_times
+from tests.sizes import each_value_once
 
 MB = 1_000_000
 LARGE, HUGE = "x" * 64_000, "y" * 3 * MB
@@ -126,8 +127,7 @@ def test_a_page_is_freed_when_its_reader_is_done_with_it(tmp_path):
         assert run(storage, count_rows) == 200
 
 
-@pytest.mark.parametrize("kind", [MeasuringStorage, LazyStorage])
-@pytest.mark.parametrize("method", ["pages", "valid_pages"])
+@pytest.mark.parametrize(("kind", "method"), each_value_once([MeasuringStorage, LazyStorage], ["pages", "valid_pages"]))
 def test_only_the_last_row_of_a_page_exceeds_its_size(tmp_path, kind, method):
     storage, rows = kind(tmp_path), make_rows([*["1"] * 700, *[LARGE] * 50, HUGE, "1", HUGE, *["1"] * 700])
     storage.put(1, rows)
@@ -180,8 +180,7 @@ def test_a_salvage_stores_small_pages(tmp_path):
     assert sorted(storage.rows[1].values()) == rows
 
 
-@pytest.mark.parametrize("has_checksums", [True, False])
-@pytest.mark.parametrize("checks_rows", [True, False])
+@pytest.mark.parametrize(("has_checksums", "checks_rows"), each_value_once([True, False], [True, False]))
 def test_the_digest_of_a_large_range_is_the_same_and_needs_little_memory(tmp_path, checks_rows, has_checksums):
     storage, rows = LazyStorage(tmp_path), make_rows([*[LARGE] * 200, "", "ü", *[LARGE] * 100])
     if not has_checksums:

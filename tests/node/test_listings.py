@@ -16,6 +16,7 @@ from etcdmeta.node.data import listings, queries, row_arrow
 from tests.docs.pages import find_blocks
 from tests.rigs.nodes import HOUR, NOW, TIMEOUT, shared_rig
 from tests.rigs.times import patient_times
+from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 pytestmark = pytest.mark.xdist_group("node-listings")
@@ -69,15 +70,15 @@ def rows_of(table):
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ({}, ALL),
+        soak({}, ALL),
         ({"start": NOW + 1, "end": LATER}, ALL[1:2]),
-        ({"end": NOW}, []),
+        soak({"end": NOW}, []),
         ({"selection": Selection(tags={"host": "a"}, fields="load")}, [("cpu,host=a", ["load"])]),
-        ({"selection": Selection(series=[DISK], fields="free bytes")}, ALL[2:]),
+        soak({"selection": Selection(series=[DISK], fields="free bytes")}, ALL[2:]),
         ({"only": "measurements"}, [("cpu",), ("my disk",)]),
         ({"only": "tags"}, [("host",), ("path",), ("zone",)]),
         ({"only": "tag.path"}, [("C:\\",)]),
-        ({"only": "tag.path", "selection": Selection("cpu")}, []),
+        soak({"only": "tag.path", "selection": Selection("cpu")}, []),
         ({"only": "fields"}, [("free bytes",), ("idle time",), ("load",)]),
     ],
 )

@@ -23,6 +23,7 @@ from etcdmeta.node.storage.query_calls import MAX_RUNNING_QUERIES
 from tests.node.test_columns import Columns
 from tests.rigs.nodes import HOUR, NOW, TIMEOUT, NodeRig, make_points, shared_rig, times
 from tests.rigs.times import patient_times
+from tests.sizes import soak
 
 pytestmark = pytest.mark.xdist_group("node-queries")
 
@@ -89,7 +90,7 @@ def test_request_arrives_unchanged_also_without_any_shard(site, answer_with):
         node.query(database, "text")
 
 
-@pytest.mark.parametrize(("edge", "direction"), [("first", 1), ("last", -1)])
+@pytest.mark.parametrize(("edge", "direction"), [soak("first", 1), ("last", -1)])
 def test_a_search_passes_empty_groups_and_needs_none_beyond_its_answer(site, edge, direction):
     database, node = site.create_database(replicas=1), site.nodes[0]
     weeks = [NOW + week * 7 * 24 * HOUR for week in range(4)][::direction]
@@ -320,7 +321,7 @@ def test_stopping_node_ends_its_queries_and_waits_for_them(etcd_cluster, etcd_pr
     def answer(query):
         threads.put(threading.current_thread())
         query.ended.wait(2 * TIMEOUT)
-        hashlib.pbkdf2_hmac("sha256", b"", b"", 1_000_000)  # An engine needs some time to stop.
+        hashlib.pbkdf2_hmac("sha256", b"", b"", 300_000)  # An engine needs some time to stop.
 
     with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=patient_times(drain=0.01)) as site:
         (node,) = site.start_nodes(1)

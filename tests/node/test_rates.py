@@ -27,6 +27,7 @@ from tests.alerts.promtool import IS_EXPECTED
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points, shared_rig
 from tests.rigs.waiting import wait_until
+from tests.sizes import soak
 
 WITH_METRICS = {"metrics_listen": "127.0.0.1:0"}
 
@@ -111,11 +112,11 @@ def test_a_read_that_is_closed_early_is_no_refusal(site):
 @pytest.mark.parametrize(
     ("path", "body", "labels", "written"),
     [
-        ("/write", "cpu a=1", "write invalid", 0),
-        ("/write?db=none", "cpu a=1", "write not_found", 0),
-        ("/write?db={}", "no point", "write invalid", 0),
+        soak("/write", "cpu a=1", "write invalid", 0),
+        soak("/write?db=none", "cpu a=1", "write not_found", 0),
+        soak("/write?db={}", "no point", "write invalid", 0),
         ("/write?db={}", "cpu a=1,b=1\ncpu a=1,b=1 5", "write invalid", 1),  # The second one has expired.
-        ("/write?db={}&format=arrow", "no stream of Arrow", "write invalid", 0),
+        soak("/write?db={}&format=arrow", "no stream of Arrow", "write invalid", 0),
         ("/read?db=none", None, "read not_found", 0),
         ("/aggregate?db=none&field=a", None, "query not_found", 0),
         ("/anything", None, "other not_found", 0),

@@ -21,6 +21,7 @@ from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.server import NodeServer
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, shared_rig
 from tests.rigs.times import patient_times
+from tests.sizes import soak
 
 pytestmark = pytest.mark.xdist_group("node-selections")
 
@@ -175,13 +176,13 @@ def fill(site, replicas=1):
 @pytest.mark.parametrize(
     ("selection", "is_wanted"),
     [
-        (Selection("cpu"), lambda row: not row.series.startswith("cpu2")),
+        soak(Selection("cpu"), lambda row: not row.series.startswith("cpu2")),
         (Selection(tags={"host": ["a", "c"]}), lambda row: row.series.endswith(("=a", "=c"))),
-        (Selection(tags={"host": ""}), lambda row: "," not in row.series),
+        soak(Selection(tags={"host": ""}), lambda row: "," not in row.series),
         (Selection(fields="idle time"), lambda row: row.value == "2"),
-        (Selection("cpu", series=["cpu,host=b", "cpu2"]), lambda row: row.series == "cpu,host=b"),
+        soak(Selection("cpu", series=["cpu,host=b", "cpu2"]), lambda row: row.series == "cpu,host=b"),
         (Selection(series=[]), lambda _: False),
-        (Selection(fields=[]), lambda _: False),
+        soak(Selection(fields=[]), lambda _: False),
     ],
 )
 def test_only_selected_rows_travel(site, monkeypatch, selection, is_wanted):

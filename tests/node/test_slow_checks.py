@@ -9,6 +9,7 @@ import pytest
 from etcdmeta.errors import PointsRefused, StoreClosed
 from etcdmeta.node.asking.write_check import JoinedCheck
 from tests.rigs.simulated_time import Clock, simulate
+from tests.sizes import soak
 
 WRITES = range(128)
 
@@ -57,8 +58,8 @@ def test_one_write_that_blocks_is_found_by_halving():
     assert max(seen.stored.values()) < 0.8
 
 
-@pytest.mark.parametrize("blocking", [[0, 127], [3, 40], WRITES[::2], WRITES[1:]])
-@pytest.mark.parametrize(("timeout", "delay"), [(1, 0.5), (10, 3), (600, 3)])
+@pytest.mark.parametrize("blocking", [[0, 127], soak([3, 40]), WRITES[::2], soak(WRITES[1:])])
+@pytest.mark.parametrize(("timeout", "delay"), [(1, 0.5), soak(10, 3), (600, 3)])
 def test_writes_that_block_in_both_halves_fail_alone(blocking, timeout, delay):
     seen = run_check(lambda _: 0.001, blocking=blocking, timeout=timeout)
     assert len(seen.calls) <= 3 + len(WRITES)

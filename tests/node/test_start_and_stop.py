@@ -191,9 +191,7 @@ HANGING_PROGRAM = """
 import sys, threading
 from pathlib import Path
 from etcdmeta.agent import AgentConfig
-from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.node import DatabaseNode
-from tests.late import late_watch
 from tests.rigs.memory_storage import MemoryStorage
 
 folder, host, cluster, *endpoints = sys.argv[1:]

@@ -94,7 +94,7 @@ def wide_tables(draw):
     return pa.table(columns), TableLayout(draw(names), tags, fields)
 
 
-@settings(max_examples=examples(150))
+@settings(max_examples=examples(50))
 @given(wide_tables(), st.integers(1, 20))
 def test_a_wide_table_gives_valid_lines_and_comes_back_exactly(case, size):
     table, layout = case

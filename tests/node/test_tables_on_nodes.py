@@ -17,6 +17,7 @@ from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.rigs.nodes import HOUR, NOW, shared_rig
 from tests.rigs.waiting import TIMEOUT
+from tests.sizes import soak
 
 CPU = TableLayout("cpu", ["host"], {"load": pa.float64(), "cores": pa.int64(), "note": pa.string()})
 COUNT = 60
@@ -100,7 +101,7 @@ def test_the_lines_of_a_table_give_the_same_table(rig, node, database):
 
 @pytest.mark.parametrize(
     "through",
-    [lambda stream: stream, pl.DataFrame, lambda stream: duckdb.connect().from_arrow(stream)],
+    [lambda stream: stream, soak(pl.DataFrame), soak(lambda stream: duckdb.connect().from_arrow(stream))],
     ids=["directly", "polars", "duckdb"],
 )
 def test_a_read_is_piped_into_a_write_with_its_versions(rig, node, database, through):
@@ -150,7 +151,7 @@ def test_an_error_in_the_middle_of_a_read_reaches_each_reader(node, database):
                 consume(read(node, database))
 
 
-@pytest.mark.parametrize(("unit", "name"), [("ms", "milliseconds"), ("us", "microseconds")])
+@pytest.mark.parametrize(("unit", "name"), [("ms", "milliseconds"), soak("us", "microseconds")])
 def test_times_in_another_unit_are_refused_as_bounds_and_stored_with_a_warning(node, database, caplog, unit, name):
     frame = pl.DataFrame(TABLE).with_columns(pl.col("time").dt.epoch(unit))
     mistaken = frame["time"][0]

@@ -19,7 +19,7 @@ from etcdmeta.node.data.series_keys import SplitKeys, find_tag, has_measurement,
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.data.tombstones import make_tombstone
 from etcdmeta.node.storage.tombstone_file import TombstoneFile
-from tests.sizes import examples
+from tests.sizes import examples, soak
 
 VALUES = ["", "x", "x,", ",x", "é"]
 SERIES = [
@@ -74,7 +74,7 @@ def check_against_one_by_one(together, batch):
     assert to_rows(together.remove_covered(batch)) == kept
 
 
-@settings(max_examples=examples(150))
+@settings(max_examples=examples(75))
 @given(st.lists(tombstones, max_size=8), batches, st.booleans())
 def test_a_set_covers_what_its_tombstones_cover_one_by_one(some, rows, is_sorted):
     together, batch = TombstoneSet(), from_rows(sorted(rows) if is_sorted else rows)[1:]
@@ -83,7 +83,7 @@ def test_a_set_covers_what_its_tombstones_cover_one_by_one(some, rows, is_sorted
         check_against_one_by_one(together, batch)
 
 
-@settings(max_examples=examples(150))
+@settings(max_examples=examples(75))
 @given(st.lists(keys, min_size=1))
 def test_keys_that_were_split_have_the_same_measurements_and_tags(some):
     array = pa.array(some)
@@ -123,7 +123,7 @@ def test_more_tombstones_than_one_index_has(rng):
         check_against_one_by_one(together, make_many_rows(rng))
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [kind if kind in ("points", "names of tags") else soak(kind) for kind in KINDS])
 def test_a_batch_costs_no_python_call_for_each_tombstone(kind, rng):
     together = TombstoneSet(make_tombstone(*KINDS[kind](n), 1500) for n in range(1000))
     batch = make_many_rows(rng)

@@ -18,6 +18,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -34,12 +35,20 @@ ETCD_USER = "agents"
 OPERATOR = "operator"
 PASSWORDS = {ETCD_USER: "agents-at-etcd", OPERATOR: "op-at-etcd", "admin": "admin-s3cret", "sensor": "sensor-s3cret"}
 """Those of etcd's users, and those of the database's. etcd's root has only a certificate."""
+_PRINT_ROLES = "etcdmeta cluster init --print-roles --cluster prod"
 _BLOCKS = [block.text for block in read_blocks(ROOT / "etcdmeta" / "docs" / "production.md")]
 
 
 def find_block(words: str) -> str:
     [block] = [text for text in _BLOCKS if words in text]
     return block
+
+
+@cache
+def _print_roles() -> str:
+    """The output is the same for each site, and a start of Python from bash costs more than the rest of the set-up."""
+    command = [sys.executable, "-m", *_PRINT_ROLES.split()]
+    return subprocess.check_output(command, env={"ETCDMETA_CONFIG": os.devnull}, text=True)
 
 
 def _replace_all(text: str, replacements: Mapping[str, str]) -> str:
@@ -175,7 +184,8 @@ class InstalledSite:
         self.etcd = factory(members, tls=tls, extra_args=[*flags.split(), *options.pop("extra_args", ())], **options)
         self._programs.insert(0, self.etcd.binaries.etcdctl.parent)
         self._endpoints = ",".join(self.endpoints)
-        self.administer_etcd(find_block("openssl rand") + find_block("auth enable"))
+        users = find_block("auth enable").replace(_PRINT_ROLES, f"echo {shlex.quote(_print_roles())}")
+        self.administer_etcd(find_block("openssl rand") + users)
 
     @property
     def endpoints(self) -> list[str]:

@@ -28,6 +28,7 @@ from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.rigs.nodes import TIMEOUT, shared_rig
+from tests.sizes import soak
 
 pytestmark = pytest.mark.xdist_group("reference-aggregates")
 
@@ -126,7 +127,7 @@ def nodes(etcd_cluster, tmp_path_factory):
     """Each node has all of ``both``, and half of ``split``. Only one of them has ``one``."""
     with shared_rig(etcd_cluster, tmp_path_factory) as site:
         for storage in (ParquetStorage, Storage):
-            site.start_nodes(1, storage=storage, routes=make_routes)
+            site.start_nodes(1, storage=storage, routes=make_routes, verify_every=None)
         for database, replicas in (("both", 2), ("split", 1)):
             site.store.create_database(database, replicas=replicas)
             for line in LINES.strip().splitlines():
@@ -138,7 +139,9 @@ def nodes(etcd_cluster, tmp_path_factory):
 
 
 def get_everywhere(nodes, path):
-    answers = [node.request("GET", f"{path}&db={database}") for node in nodes for database in ("both", "split")]
+    """Each storage answers alone, and then both together."""
+    sources = [*((node, "both") for node in nodes), (nodes[0], "split")]
+    answers = [node.request("GET", f"{path}&db={database}") for node, database in sources]
     ((status, body),) = {(response.status, body) for response, body in answers}
     return status, body.decode()
 
@@ -147,15 +150,15 @@ def get_everywhere(nodes, path):
     ("parameters", "fields"),
     [
         ("measurement=cpu&tag.host=a&field=load", ["load=1", "load=3"]),
-        ("tag.host=b&tag.host=", ["load=2i", "load=4u"]),
-        ("series=cpu2,host=a&series=cpu,host=a&u=me&p=secret", ["load=6"]),
+        soak("tag.host=b&tag.host=", ["load=2i", "load=4u"]),
+        soak("series=cpu2,host=a&series=cpu,host=a&u=me&p=secret", ["load=6"]),
         (urlencode({"tag.host": ODD, "field": "idle time"}), ["time=5"]),
-        ("tag.host=.*", []),
+        soak("tag.host=.*", []),
         ("end=1970-01-01T01:02:00+01:00&trace_id=7&precision=ns", ['load=1,note="up"', "load=2i"]),
-        ("start=now-1h", []),
+        soak("start=now-1h", []),
         ("tag.host=b&pretty=true&chunked=true&chunk_size=9&epoch=ms&precision=s&format=text", ["load=2i"]),
-        ("end=61000000000&format=csv&format=json&time_precision=s", ['load=1,note="up"', "load=2i"]),
-        ("measurement=cpu2&epoch=ns", ["load=6"]),
+        soak("end=61000000000&format=csv&format=json&time_precision=s", ['load=1,note="up"', "load=2i"]),
+        soak("measurement=cpu2&epoch=ns", ["load=6"]),
         ("start=1767614700000", []),  # The policy has points in 1970.
     ],
 )
@@ -169,21 +172,21 @@ def test_read_takes_a_selection(nodes, parameters, fields):
     [
         ("field=load&measurement=cpu", [{"count": 4, "sum": 10, "min": 1, "max": 4, "mean": 2.5}]),
         ("field=load&every=1m&function=sum", [{"time": MINUTE, "sum": 3}, {"time": 2 * MINUTE, "sum": 13}]),
-        ("field=load&by=region&function=mean", [{"tag": "west", "mean": 2}, {"tag": None, "mean": 4}]),
-        ("field=idle+time&by=host&function=max", [{"tag": ODD, "max": 5}]),
-        ("field=note&function=count", [{"count": 1}]),
+        soak("field=load&by=region&function=mean", [{"tag": "west", "mean": 2}, {"tag": None, "mean": 4}]),
+        soak("field=idle+time&by=host&function=max", [{"tag": ODD, "max": 5}]),
+        soak("field=note&function=count", [{"count": 1}]),
         (
             "field=load&by=region&by=host&tag.host=a&function=sum",
             [{"tag.region": "west", "tag.host": "a", "sum": 4}, {"tag.region": None, "tag.host": "a", "sum": 6}],
         ),
-        ("field=note&by=host&by=host&function=count", [{"tag.host": "a", "count": 1}]),
+        soak("field=note&by=host&by=host&function=count", [{"tag.host": "a", "count": 1}]),
         ("field=note&by=time&by=.[&function=count", [{"tag.time": None, "tag..[": None, "count": 1}]),
         ("field=busy&by=dev,bus&function=count", [{"tag": "x,1", "count": 1}]),
-        ("field=busy&by=epoch,region&function=count", [{"tag": None, "count": 1}]),  # Only other series have these.
-        ("field=unknown", []),
+        soak("field=busy&by=epoch,region&function=count", [{"tag": None, "count": 1}]),  # Only other series have these.
+        soak("field=unknown", []),
         ("field=unknown&function=first&function=last", []),
-        ("field=load&start=now-1h&function=last", []),
-        ("field=load&start=now-1h&every=1m", []),
+        soak("field=load&start=now-1h&function=last", []),
+        soak("field=load&start=now-1h&every=1m", []),
     ],
 )
 def test_aggregate(nodes, parameters, expected):
@@ -196,12 +199,12 @@ def test_aggregate(nodes, parameters, expected):
 @pytest.mark.parametrize(
     ("parameters", "value", "text", "minute"),
     [
-        ("field=load", 6.0, "6", 2),
-        ("field=load&measurement=cpu", 4, "4u", 2),
+        soak("field=load", 6.0, "6", 2),
+        soak("field=load&measurement=cpu", 4, "4u", 2),
         ("field=load&tag.region=west", 3.0, "3", 2),  # It has overwritten a greater value.
-        (f"field=load&end={2 * MINUTE}", 2, "2i", 1),
+        soak(f"field=load&end={2 * MINUTE}", 2, "2i", 1),
         ("field=bytes", 2**64 - 1, "18446744073709551615u", 3),
-        ("field=busy", True, "T", 3),
+        soak("field=busy", True, "T", 3),
         ("field=state", '"a" \\ é', r'"\"a\" \\ é"', 3),
     ],
 )
@@ -321,18 +324,18 @@ def test_requests_of_release_0_4_keep_their_form_between_nodes(nodes, answered, 
 @pytest.mark.parametrize(
     ("path", "names"),
     [
-        ("/measurements?", ["cpu", "cpu2", "disk io", "loss"]),
+        soak("/measurements?", ["cpu", "cpu2", "disk io", "loss"]),
         ("/measurements?tag.host=a&consistent=false&timeout=1m&rp=autogen", ["cpu", "cpu2"]),
-        ("/measurements?start=now-1h", []),
+        soak("/measurements?start=now-1h", []),
         ("/tags?", ["dev", "dev,bus", "epoch", "host", "region"]),
-        ("/tags?field=idle+time", ["host"]),
-        ("/tags?series=cpu", []),
+        soak("/tags?field=idle+time", ["host"]),
+        soak("/tags?series=cpu", []),
         ("/tag-values?tag=host&measurement=cpu", ["a", "b", ODD]),
-        ("/tag-values?tag=host&tag.region=west", ["a"]),
-        ("/tag-values?tag=dev,bus", ["x,1"]),
-        ("/tag-values?tag=unknown", []),
+        soak("/tag-values?tag=host&tag.region=west", ["a"]),
+        soak("/tag-values?tag=dev,bus", ["x,1"]),
+        soak("/tag-values?tag=unknown", []),
         ("/fields?measurement=cpu", ["idle time", "load", "note"]),
-        ("/fields?tag.host=b", ["load"]),
+        soak("/fields?tag.host=b", ["load"]),
     ],
 )
 def test_list(nodes, path, names):
@@ -466,7 +469,7 @@ def large(nodes, monkeypatch):
     state.may_end.set()
 
 
-@pytest.mark.parametrize("end", ["answer", "client leaves"])
+@pytest.mark.parametrize("end", [soak("answer"), "client leaves"])
 def test_large_queries_wait_for_each_other_and_small_ones_pass(nodes, large, end):
     small = "/aggregate?db=one&field=load&function=count"
     with ExitStack() as stack:

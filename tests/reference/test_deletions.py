@@ -13,6 +13,7 @@ from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.agent.http_client import ask
 from tests.rigs.nodes import TIMEOUT, Node, NodeRig, shared_rig
+from tests.sizes import soak
 
 pytestmark = pytest.mark.xdist_group("reference-deletions")
 
@@ -92,7 +93,7 @@ def test_counts_and_deletes_in_all_policies_of_one_database(database, untouched)
     assert (database.read(), untouched.read()) == ("", POINTS)
 
 
-@pytest.mark.parametrize("start", ["1767614700000", "'1970-02-01'"])
+@pytest.mark.parametrize("start", ["1767614700000", soak("'1970-02-01'")])
 def test_an_early_start_works_as_its_refusal_advises_beside_a_policy_without_such_points(database, start):
     database.node.store.query(f"CREATE RETENTION POLICY other ON {database.name} DURATION INF REPLICATION 1")
     assert database.ask("POST /write", body=b"cpu load=4 5000000000000000").status == 204
@@ -102,7 +103,7 @@ def test_an_early_start_works_as_its_refusal_advises_beside_a_policy_without_suc
     assert result == {"statement_id": 0, "series": [counts("deleted", 1, 1)]}
 
 
-@pytest.mark.parametrize("user", [None, "admin"])
+@pytest.mark.parametrize("user", [soak(None), "admin"])
 @pytest.mark.parametrize(
     ("parameters", "status", "advice"),
     [

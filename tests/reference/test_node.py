@@ -57,7 +57,7 @@ def request(url, body=None, headers=()):
         return error.code, json.load(error)["error"]
 
 
-@pytest.mark.parametrize("gzip", [False, True])
+@pytest.mark.parametrize("gzip", [soak(False), True])
 def test_python_client(cluster, gzip):
     _, two, port = cluster
     with InfluxDBClient("127.0.0.1", port) as admin:

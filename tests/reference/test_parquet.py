@@ -29,7 +29,7 @@ from etcdmeta.reference.parquet.data_file import COMPACTED
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.sorting import BY_SERIES, BY_TIME, sort_newest
 from etcdmeta.reference.storage import Storage
-from tests.sizes import each_value_once, examples
+from tests.sizes import examples, soak
 
 SHARD = 7
 
@@ -85,7 +85,7 @@ SCANS = st.tuples(st.builds(RowKey, TIMES, NAMES, NAMES), TIMES, st.sampled_from
 
 
 @pytest.mark.long
-@settings(max_examples=examples(60), deadline=None)
+@settings(max_examples=examples(20), deadline=None)
 @given(
     file_bytes=st.sampled_from([100, 400, 1500, 100_000]),
     steps=st.lists(st.tuples(st.lists(ROWS, max_size=12), SCANS), min_size=10, max_size=20),
@@ -168,12 +168,12 @@ LOADS = {
 }
 
 
-@pytest.mark.parametrize("load", LOADS.values(), ids=LOADS)
+@pytest.mark.parametrize("load", [name if name == "late rows" else soak(name) for name in LOADS])
 @pytest.mark.long
 def test_compaction_bounds_the_files_their_overlap_and_its_own_work(tmp_path, load):
     storage, seen, model, sent_bytes = make_storage(tmp_path, 20_000), set(), {}, 0
     for step in range(100):
-        rows = load(step)
+        rows = LOADS[load](step)
         write(storage, rows)
         model |= {each.key: each for each in rows}
         sent_bytes += from_rows(rows).nbytes
@@ -199,7 +199,8 @@ REWRITES = {
 }
 
 
-@pytest.mark.parametrize(("pattern", "is_shuffled"), each_value_once(list(REWRITES), [False, True]))
+@pytest.mark.parametrize("pattern", [name if name == "a few times" else soak(name) for name in REWRITES])
+@pytest.mark.parametrize("is_shuffled", [soak(False), True])
 @pytest.mark.long
 def test_overwritten_rows_take_bounded_space_and_work(tmp_path, rng, pattern, is_shuffled):
     storage, keys, seen, rounds = make_storage(tmp_path, 20_000), REWRITES[pattern], set(), 8

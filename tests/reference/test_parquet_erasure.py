@@ -29,6 +29,7 @@ from tests.reference.test_parquet import (
     write,
 )
 from tests.reference.test_parquet_faults import FILE_FAULTS, assert_no_garbage, crash_images, no_space, recover
+from tests.sizes import soak
 
 KEPT = [row(time, "cpu") for time in range(200)]
 NEWER = row(200, "cpu", version=3)
@@ -104,7 +105,7 @@ def make_row_groups(folder, rows):
     return storage
 
 
-@pytest.mark.parametrize("distinct_values", [2, 400])
+@pytest.mark.parametrize("distinct_values", [soak(2), 400])
 def test_other_programs_read_the_result(tmp_path, distinct_values):
     rows = [row(time, f"host {time // 10}", value=f"{time % distinct_values}i") for time in range(-200, 200)]
     storage = make_row_groups(tmp_path, rows)
@@ -185,7 +186,7 @@ def test_after_a_crash_the_keys_that_a_scan_finds_are_enough(storage):
         assert_erased(restarted)
 
 
-@pytest.mark.parametrize("failing", range(6))
+@pytest.mark.parametrize("failing", [n if n % 3 == 2 else soak(n) for n in range(6)])
 def test_it_can_be_repeated_after_a_full_disk(storage, failing):
     with no_space(lambda number: number == failing), pytest.raises(OSError, match="No space"):
         erase(storage)
@@ -203,12 +204,13 @@ def test_a_damaged_file_stays_damaged(storage, fault, rng):
         read(storage)
 
 
-def test_it_keeps_the_rows_that_a_dictionary_keeps(tmp_path, rng):
+@pytest.mark.parametrize("rounds", [3, soak(12)])
+def test_it_keeps_the_rows_that_a_dictionary_keeps(tmp_path, rng, rounds):
     def make_rows(count):
         return [row(rng.randrange(20), rng.choice("abc"), rng.choice("xy"), rng.randrange(5)) for _ in range(count)]
 
     storage, expected = make_storage(tmp_path, file_bytes=rng.choice([200, 3000])), {}
-    for _ in range(12):
+    for _ in range(rounds):
         written, erased = make_rows(20), make_rows(rng.choice([1, 30]))
         write(storage, written)
         erase(storage, keys_of(erased), page_rows=7)

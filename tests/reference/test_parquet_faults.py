@@ -31,9 +31,11 @@ from tests.reference.test_parquet import (
     row,
     write,
 )
+from tests.sizes import soak
 
 ROWS = [row(time) for time in range(8)]
-FILE_FAULTS = [fault for fault in FAULTS if fault != OLDER_VERSION]
+FAULTS_OF_CI = ("deleted", "changed byte", "read errors")
+FILE_FAULTS = [fault if fault in FAULTS_OF_CI else soak(fault) for fault in FAULTS if fault != OLDER_VERSION]
 
 
 @pytest.fixture
@@ -252,7 +254,7 @@ def test_a_crash_leaves_a_whole_shard_or_none(storage, method):
 OPERATIONS_OF_A_CHANGE = 6
 
 
-@pytest.mark.parametrize("failing", range(2 * OPERATIONS_OF_A_CHANGE))
+@pytest.mark.parametrize("failing", [n if n % 3 == 2 else soak(n) for n in range(2 * OPERATIONS_OF_A_CHANGE)])
 def test_a_failed_compaction_does_not_fail_the_write_and_a_failed_write_can_be_repeated(storage, failing):
     is_stored = False
     with no_space(lambda number: number == failing), suppress(OSError):
@@ -287,7 +289,7 @@ def test_compaction_waits_for_room(storage, monkeypatch):
     assert len(data_files(storage)) == 2
 
 
-@pytest.mark.parametrize(("files", "rows_each"), [(8, 200), (30, 30)], ids=["they fill a file", "they fill a tier"])
+@pytest.mark.parametrize(("files", "rows_each"), [soak(8, 200), (30, 30)], ids=["they fill a file", "they fill a tier"])
 def test_small_merges_go_on_while_a_large_one_does_not_fit(tmp_path, monkeypatch, rng, files, rows_each):
     storage = make_storage(tmp_path, 200_000)
     copied = [row(time, value=rng.randbytes(100).hex()) for time in range(files * rows_each)]

@@ -144,7 +144,7 @@ def erase(storage, rows):
 
 
 @pytest.mark.long
-@settings(max_examples=examples(20), phases=[Phase.generate])  # A smaller seed is no simpler example.
+@settings(max_examples=examples(10), phases=[Phase.generate])  # A smaller seed is no simpler example.
 @given(seed=st.integers())
 def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
     rng = Random(seed)

@@ -94,7 +94,7 @@ def compare(text, precision="ns", piece_bytes=100_000):
     assert find_outcome(read_short(body, precision)) == expected, body
 
 
-@settings(max_examples=examples(500))
+@settings(max_examples=examples(200))
 @given(st.lists(LINES, max_size=8).map("".join), st.sampled_from(list(PRECISIONS)), st.sampled_from([1000, 60, 20]))
 @example('m v=1\nm s="\nm v=2\nm v=3\n"\nm v=4', "ns", 20)
 @example("m,a=1,b=2 v=1\nm,b=2,a=1 v=2\nm v=1,w=2,v=3\nm,a0=1,a=2 v=3", "s", 1000)

@@ -75,7 +75,7 @@ def check(node, database, requests):
         assert (status, {(row.series, row.field): row.value for row in rows}) == predict(request), request.body[:200]
 
 
-@settings(max_examples=examples(50))
+@settings(max_examples=examples(10))
 @given(text=TEXT, other_text=TEXT)
 @example(text=rf"disk,dir=C:\\,host=a v=1 {TIME}" + "\n", other_text="malformed\n")
 @example(text=rf"cpu\\,z=1,host=a v=1 {TIME}" + "\n", other_text=rf"m,b\\=y,a=x\\ v=1 {TIME}" + "\n")

@@ -15,6 +15,7 @@ from etcdmeta.demo.writer import Answer, Writer, ask_node
 from etcdmeta.replication.tickets import make_destination
 from tests.agent.certs import Authority, write
 from tests.reference.guide import PASSWORDS, SECONDS, ask, find_block, install_site
+from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 WRITE, READ, QUERY = "/write?db=weather", "/read?db=weather", "/query?db=weather"
@@ -108,7 +109,7 @@ def test_three_nodes_take_writes_through_a_drain_and_show_their_page(install, tm
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("allow_join", ["*.db.example", None])
+@pytest.mark.parametrize("allow_join", [soak("*.db.example"), None])
 def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
     site = install(2)
     for machine in site.machines:
@@ -232,7 +233,7 @@ def test_renewed_certificates_need_no_restart(install):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", ["host", "usage", "allow-join"])
+@pytest.mark.parametrize("fault", ["host", soak("usage"), soak("allow-join")])
 def test_a_node_with_a_wrong_certificate_does_not_join(install, fault):
     site = install(1)
     [machine] = site.machines

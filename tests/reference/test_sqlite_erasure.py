@@ -63,7 +63,7 @@ def write_carelessly(folder, rng, table=CREATE, lengths=(1, 5, 20, 200, 1500)):
     return {row.key: row.version for row in sorted(rows) if row.series == SECRET}
 
 
-@pytest.mark.parametrize("table", [VERSION_1, CREATE], ids=["version 1", "version 2"])
+@pytest.mark.parametrize("table", [soak(VERSION_1), CREATE], ids=["version 1", "version 2"])
 def test_values_leave_the_unused_bytes_even_after_a_restart(tmp_path, table, rng, short_steps):
     keys = write_carelessly(tmp_path, rng, table)
     storage = Storage(tmp_path)

@@ -15,7 +15,7 @@ from etcdmeta.node.data.rows import FIRST_KEY, compute_checksum, is_intact, key_
 from etcdmeta.reference.damage import explain_damage
 from etcdmeta.reference.storage import Storage
 from tests.points_campaign.foreign_block import _make_leaf, _replace_leaf
-from tests.sizes import examples
+from tests.sizes import examples, soak
 
 END = 2**62
 VERSION_1 = """CREATE TABLE points
@@ -34,7 +34,7 @@ def make_shard(folder, rows):
     return storage, folder / "1.sqlite"
 
 
-@pytest.mark.parametrize("place", [150, 299])
+@pytest.mark.parametrize("place", [150, soak(299)])
 def test_scan_does_not_pass_over_a_block_with_earlier_keys(tmp_path, place):
     rows = [checked(10**18 + number, "cpu,host=a", "n", 1, "1i") for number in range(300)]
     storage, path = make_shard(tmp_path, rows)

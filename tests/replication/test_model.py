@@ -37,6 +37,7 @@ def test_damage_loses_no_point():
     assert {"step back 0", "salvage 0", "accept the loss 0", "send 0", "drop 0"} <= steps
 
 
+@pytest.mark.soak
 @pytest.mark.long
 def test_damage_during_a_write_loses_no_point():
     lost, _ = check(nodes=2, attempts=1, faults=1)

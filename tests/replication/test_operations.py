@@ -9,12 +9,12 @@ from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.commands.replication import BeginCatchUp, SetGateUse
 from etcdmeta.copies.copying import Copying
 from etcdmeta.placement import plan_decommission
-from tests.replication.database import NOW, TIMEOUT, WEEK, both_ways, one_way
+from tests.replication.database import NOW, TIMEOUT, WEEK, one_way
 from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 
-@both_ways
+@one_way
 def test_drain_under_writes(db):
     for node in db.create(nodes=2, replicas=1):
         node.start(grace=0, look_every=0.05)
