@@ -43,12 +43,12 @@ def test_a_pause_of_etcd_is_no_failure_of_the_services(tmp_path: Path, etcd_clus
         screens: list[str] = []
         site.etcd.freeze(0)
         try:
-            wait_until(have_all_failed, "each service has failed on each agent", SECONDS)
+            wait_until(have_all_failed, "each service has failed on each agent", SECONDS, max_pause=1)
             wait_until(is_status_complete, "all agents answer in time", SECONDS)
         finally:
             site.etcd.thaw(0)
         screen = " ".join(screens[-1].split())
         assert screen.count("wait for etcd on n") == 1
         assert [words for words in ("no agent runs", "failed", "PROBLEM") if words in screen] == []
-        wait_until(is_quiet, "the services run again", SECONDS)
+        wait_until(is_quiet, "the services run again", SECONDS, max_pause=1)
         assert read_gauge(site, "service_failing") == [0] * series

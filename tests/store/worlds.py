@@ -228,12 +228,13 @@ def run_concurrently(tasks: Iterable[Callable[[], T]]) -> list[T | EtcdMetaError
         return list(pool.map(run, tasks, timeout=3 * TIMEOUT))
 
 
-def wait_until(condition: Callable[[], Any], what: str, seconds: float = TIMEOUT) -> None:
+def wait_until(condition: Callable[[], Any], what: str, seconds: float = TIMEOUT, *, max_pause: float = 0.05) -> None:
     """Poll a condition. ``what``: describes it, for the failure message."""
-    deadline, pause = new_deadline(seconds), threading.Event()
+    deadline, pause, interval = new_deadline(seconds), threading.Event(), 0.01
     while not condition():
         assert time.monotonic() < deadline, f"not within {seconds} s: {what}"
-        pause.wait(0.01)
+        pause.wait(interval)
+        interval = min(1.1 * interval, max_pause)  # Many conditions send a request, which adds up during a long wait.
 
 
 def running_threads() -> set[threading.Thread]:
