@@ -84,11 +84,11 @@ def time_to_stop(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"etcdmeta.agent.agent.{name}", SECONDS)
 
 
-def give_up_after(seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
+def give_up_after(seconds: float, monkeypatch: pytest.MonkeyPatch, leases: int = 1) -> None:
     """Shortens the wait for another process's lease. With a short lease instead, that process could really lose it."""
     lease = heartbeat.lease_seconds(AgentConfig(endpoints=("etcd:2379",)).ttl)
     for module in (heartbeat, membership):
-        monkeypatch.setattr(module, "LEASE_EXPIRY_GRACE_SECONDS", seconds - lease)
+        monkeypatch.setattr(module, "LEASE_EXPIRY_GRACE_SECONDS", seconds - leases * lease)
 
 
 def copy_directory(source: Path, target: Path) -> None:
@@ -277,7 +277,7 @@ def test_commits_of_a_node_are_fenced_by_its_liveness(
 def test_a_second_process_of_a_live_node_gives_up(
     config: Callable[..., AgentConfig], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    give_up_after(0.5, monkeypatch)
+    give_up_after(0.5, monkeypatch, leases=2)  # A process with the same host waits for a second lease.
     with Agent(config("db-1")) as first:
         copy_directory(tmp_path / "db-1", tmp_path / "copy")
         copied_agent = Agent(config("copy", host="db-1:8088"))
@@ -287,6 +287,7 @@ def test_a_second_process_of_a_live_node_gives_up(
         first.store.wait_for(lambda snapshot: snapshot.is_live(1))
 
 
+@pytest.mark.long
 def test_a_copied_data_directory_does_not_move_a_live_node(
     config: Callable[..., AgentConfig], etcd_store: MetaStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

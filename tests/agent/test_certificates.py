@@ -14,6 +14,7 @@ from etcdmeta.agent.tls import ServerCertificates, ServerTls
 from etcdmeta.consensus.channels import ClientTls
 from etcdmeta.errors import ConfigurationInvalid
 from tests.agent.certs import Authority, replace, write
+from tests.sizes import soak
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +37,7 @@ def test_certificate_and_key_must_be_configured_together() -> None:
 
 
 @pytest.mark.parametrize("attribute", ["cert", "key", "client_ca"])
-@pytest.mark.parametrize("problem", ["missing", "junk", "empty", "directory"])
+@pytest.mark.parametrize("problem", ["missing", "junk", soak("empty"), "directory"])
 def test_unusable_files_are_refused_at_the_start(tls: ServerTls, attribute: str, problem: str) -> None:
     path: Path = getattr(tls, attribute)
     path.unlink()

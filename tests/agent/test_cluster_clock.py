@@ -17,7 +17,7 @@ from etcdmeta.node.asking.versions import Versions
 from etcdmeta.services.clock import agreed_time
 from etcdmeta.testing.stores import local_store
 from tests.agent.test_liveness import NOW
-from tests.sizes import soak
+from tests.sizes import each_value_once, soak
 
 STEP = SECOND // 100
 
@@ -57,8 +57,9 @@ class Machine:
 
 
 class Cluster:
-    def __init__(self, store):
+    def __init__(self, etcd, store):
         self.store, self.time = store, 0
+        self._etcd, self._read_revision = etcd, 0
         self.machines = []
         self.delay = 0
         """How long a change takes from etcd to a machine."""
@@ -90,9 +91,14 @@ class Cluster:
             for machine in self.machines:
                 machine.receive()
                 machine.heartbeat._step()
-                self.store.internal.read_with_liveness()
+                self._catch_up()
             self.time += step
         return self.store.latest().revision - before
+
+    def _catch_up(self):
+        """Most steps write nothing, and a consistent read would cost more than they do."""
+        if self._etcd.revision != self._read_revision:
+            self._read_revision = self.store.internal.read_with_liveness().revision
 
     def run(self, seconds):
         return sum(self.settle(step=SECOND // 4) for _ in range(seconds))
@@ -111,13 +117,18 @@ class Cluster:
 
 @pytest.fixture
 def cluster():
-    with local_store(LocalStrategy(LocalCluster(clock=lambda: 0.0))) as store:
-        yield Cluster(store)
+    etcd = LocalCluster(clock=lambda: 0.0)
+    with local_store(LocalStrategy(etcd)) as store:
+        yield Cluster(etcd, store)
 
 
-@pytest.mark.parametrize("error", [DAY, -DAY, 3 * SECOND, -3 * SECOND])
-@pytest.mark.parametrize(("nodes", "wrong"), [(3, 0), (3, 2), (4, 1), (7, 0), (7, 6)])
-def test_a_clock_that_is_wrong_from_the_start_is_outvoted(cluster, nodes, wrong, error):
+@pytest.mark.parametrize(
+    ("layout", "error"),
+    each_value_once([(3, 0), (3, 2), (4, 1), (7, 0), (7, 6)], [DAY, -DAY, 3 * SECOND, -3 * SECOND]),
+    ids=str,
+)
+def test_a_clock_that_is_wrong_from_the_start_is_outvoted(cluster, layout, error):
+    nodes, wrong = layout
     machines = cluster.start(*(error if number == wrong else 0 for number in range(nodes)))
     assert cluster.errors_in_use() == [0] * nodes
     assert cluster.named() == [(machines[wrong].id, error // SECOND, True)]
@@ -278,6 +289,7 @@ def test_a_clock_that_is_set_right_after_its_machine_stood_still_is_not_outvoted
     assert (cluster.errors_in_use(), cluster.named()) == ([0] * nodes, [])
 
 
+@pytest.mark.long
 def test_the_readings_of_former_witnesses_do_not_outlast_a_standstill(cluster):
     machines = cluster.start(*[0] * 9)
     lowest, paused = machines[:3], machines[3]
@@ -371,7 +383,7 @@ def start_large_cluster(cluster, *last_errors):
     return machines
 
 
-@pytest.mark.parametrize("error", [DAY, -DAY])
+@pytest.mark.parametrize("error", [DAY, soak(-DAY)])
 def test_a_large_cluster_outvotes_a_wrong_clock_and_takes_the_time_for_retention_from_its_witnesses(cluster, error):
     *_, jumping, wrong = start_large_cluster(cluster, error)
     jumping.error = error
@@ -383,7 +395,8 @@ def test_a_large_cluster_outvotes_a_wrong_clock_and_takes_the_time_for_retention
     assert round((agreed_time(cluster.store, now + 20 * DAY, wrong.id) - now) / SECOND) == 60
 
 
-@pytest.mark.parametrize(("delay", "expected"), [(0, range(15, 18)), (2 * SECOND, range(1, 5))])
+@pytest.mark.long
+@pytest.mark.parametrize(("delay", "expected"), [soak(0, range(15, 18)), (2 * SECOND, range(1, 5))])
 def test_a_witness_of_a_large_cluster_joins_its_answers_the_more_the_slower_etcd_is(cluster, delay, expected):
     witness, *_ = start_large_cluster(cluster)
     cluster.delay, revisions = delay, set()
@@ -399,6 +412,7 @@ def test_a_witness_of_a_large_cluster_joins_its_answers_the_more_the_slower_etcd
     assert len(revisions) in expected
 
 
+@pytest.mark.long
 def test_the_nodes_of_a_large_cluster_return_from_an_outage_with_one_write_each(cluster):
     """Their caches lag, so each sees all keys vanish, and a small cluster, when it is live again."""
     machines = start_large_cluster(cluster, *[0] * 9)
@@ -429,7 +443,7 @@ def test_after_a_late_answer_a_node_of_a_large_cluster_asks_again_only_if_later_
     assert (cluster.questions()[-1], late.error_in_use()) == (questions, 0)
 
 
-@pytest.mark.parametrize("step", [MINUTE, -MINUTE])
+@pytest.mark.parametrize("step", [soak(MINUTE), -MINUTE])
 @pytest.mark.parametrize(
     ("nodes", "delay_at_start"), [*product([2, 3], [0, 2 * SECOND]), soak(22, 0), (22, 2 * SECOND)]
 )
@@ -448,7 +462,7 @@ def test_late_answers_show_that_a_jump_was_right(cluster, nodes, delay_at_start,
     assert cluster.questions() == [number + 1 for number in before]
 
 
-@pytest.mark.parametrize("error", [DAY, -DAY, 2 * SECOND, -2 * SECOND])
+@pytest.mark.parametrize("error", [DAY, soak(-DAY), soak(2 * SECOND), -2 * SECOND])
 def test_late_answers_do_not_end_a_correction_that_they_agree_with(cluster, error):
     jumping, *_ = cluster.start(0, 0, 0)
     cluster.run(2)
@@ -471,6 +485,7 @@ def test_a_step_that_late_answers_cannot_judge_is_followed_as_soon_as_etcd_is_qu
     assert (cluster.errors_in_use(), cluster.named()) == ([step // SECOND] * 3, [])
 
 
+@pytest.mark.long
 def test_a_node_that_is_left_alone_does_not_return_to_a_time_that_late_answers_have_ruled_out(cluster):
     others = start_large_cluster(cluster)
     cluster.delay = 2 * SECOND
@@ -483,6 +498,7 @@ def test_a_node_that_is_left_alone_does_not_return_to_a_time_that_late_answers_h
     assert corrected.error_in_use() == 0
 
 
+@pytest.mark.long
 def test_a_node_of_a_large_cluster_asks_until_its_correction_is_settled(cluster):
     """Its late answers agree with both times. The records that match its clock must not make it keep the other one."""
     start_large_cluster(cluster)
@@ -500,8 +516,9 @@ def test_a_node_of_a_large_cluster_asks_until_its_correction_is_settled(cluster)
     assert (late.error_in_use(), cluster.named()) == (0, [])
 
 
-@pytest.mark.parametrize("step", [MINUTE, -MINUTE])
-@pytest.mark.parametrize("at_once", [22, 11])
+@pytest.mark.long
+@pytest.mark.parametrize("step", [soak(MINUTE), -MINUTE])
+@pytest.mark.parametrize("at_once", [soak(22), 11])
 def test_a_large_cluster_follows_a_step_of_all_clocks_within_seconds(cluster, at_once, step):
     """After a step back, the records of the witnesses look as if they were only late. Their clocks are the last."""
     machines = start_large_cluster(cluster, 0)[::-1]
@@ -512,7 +529,7 @@ def test_a_large_cluster_follows_a_step_of_all_clocks_within_seconds(cluster, at
     assert (cluster.errors_in_use(), cluster.named()) == ([step // SECOND] * 22, [])
 
 
-@pytest.mark.parametrize(("error", "wrong"), [(0, []), (MINUTE, [20]), (-MINUTE, [20]), (MINUTE, [0, 1, 2])])
+@pytest.mark.parametrize(("error", "wrong"), [(0, []), (MINUTE, [20]), soak(-MINUTE, [20]), soak(MINUTE, [0, 1, 2])])
 @pytest.mark.long
 def test_late_records_make_no_node_of_a_large_cluster_ask(cluster, error, wrong):
     machines = start_large_cluster(cluster)
@@ -526,6 +543,7 @@ def test_late_records_make_no_node_of_a_large_cluster_ask(cluster, error, wrong)
     assert cluster.questions() == before
 
 
+@pytest.mark.long
 def test_a_node_asks_only_once_if_late_answers_rule_its_jump_out(cluster):
     *_, jumping = start_large_cluster(cluster)
     before = cluster.questions()[-1]
@@ -535,6 +553,7 @@ def test_a_node_asks_only_once_if_late_answers_rule_its_jump_out(cluster):
     assert (cluster.questions()[-1], jumping.error_in_use()) == (before + 1, 0)
 
 
+@pytest.mark.long
 def test_a_large_cluster_outvotes_a_fast_clock_at_the_second_report_of_its_witnesses(cluster):
     *others, fast = start_large_cluster(cluster)
     fast.error = 3 * SECOND

@@ -100,7 +100,7 @@ def test_database_that_needs_its_agent_to_start(etcd_cluster, etcd_prefix, tmp_p
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("has_check", [False, True])
+@pytest.mark.parametrize("has_check", [False, soak(True)])
 def test_agent_in_a_process_of_its_own_says_if_it_has_no_check(etcd_cluster, etcd_store, tmp_path, has_check):
     node = "--data-dir", str(tmp_path / "db-1"), "--host", "db-1:8088", "--listen", "127.0.0.1:0"
     cluster = "--endpoints", ",".join(etcd_cluster.endpoints), "--cluster", etcd_store.cluster_name

@@ -17,6 +17,7 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.member import EtcdctlFailed
 from etcdmeta.testing.plugin import ClusterFactory
 from tests.agent.http_client import ask
+from tests.sizes import soak
 from tests.store.worlds import TIMEOUT, wait_until
 
 PASSWORD = "correct-horse"
@@ -50,7 +51,7 @@ def names_cause_and_way_out(text: str | None) -> bool:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("delegate", [False, True])
+@pytest.mark.parametrize("delegate", [soak(False), True])
 def test_agents_name_the_cause_and_recover_by_themselves(
     etcd: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture, delegate: bool
 ) -> None:

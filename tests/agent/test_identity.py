@@ -174,17 +174,8 @@ def test_only_one_agent_can_use_a_directory(tmp_path: Path) -> None:
     DataDirectory(tmp_path / "data").close()
 
 
-HOLD_DIRECTORY = """
-import sys
-from etcdmeta.agent.datadir import DataDirectory
-with DataDirectory(sys.argv[1]):
-    print("held", flush=True)
-    sys.stdin.read()
-"""
-
-
 def test_the_lock_works_between_processes_and_ends_with_a_killed_one(tmp_path: Path) -> None:
-    command = [sys.executable, "-c", HOLD_DIRECTORY, str(tmp_path / "data")]
+    command = [sys.executable, "-m", "tests.agent.directory_process", str(tmp_path / "data")]
     first = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     try:
         assert first.stdout is not None

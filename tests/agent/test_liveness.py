@@ -37,6 +37,7 @@ from etcdmeta.store.ledger import encode_generation
 from etcdmeta.testing.stores import serve_agent
 from tests.agent.client import wait_until
 from tests.late import late_watch
+from tests.sizes import soak
 
 DAY = 86_400 * 10**9
 NOW = 1_700_000_000 * 10**9
@@ -612,7 +613,9 @@ def test_a_node_that_restarts_often_is_flapping(scenario: Scenario, tmp_path: Pa
     assert not seen.is_flapping(scenario.clock.now() + 600 * 10**9)
 
 
-@pytest.mark.parametrize("content", [b"", b"{", b"[]", b'{"becameLive": 3}', b'{"becameLive": ["x"]}', b"\xff"])
+@pytest.mark.parametrize(
+    "content", [soak(b""), b"{", b"[]", soak(b'{"becameLive": 3}'), b'{"becameLive": ["x"]}', b"\xff"]
+)
 def test_a_damaged_history_file_is_replaced(scenario: Scenario, tmp_path: Path, content: bytes) -> None:
     starts = tmp_path / "starts.json"
     starts.write_bytes(content)

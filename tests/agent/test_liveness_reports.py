@@ -214,6 +214,7 @@ def test_the_list_of_nodes_tells_a_pending_report_from_a_lag(store, monkeypatch)
     assert read_lag() == ("1", 1)
 
 
+@pytest.mark.long
 def test_a_node_of_a_large_cluster_that_is_behind_shows_no_number(store, monkeypatch):
     for number in range(21):
         store.add_node(f"db-{number}:1")
@@ -227,6 +228,7 @@ def test_a_node_of_a_large_cluster_that_is_behind_shows_no_number(store, monkeyp
     assert (column.text(listing.items[-1]), listing.items[-1].lag) == ("behind", None)
 
 
+@pytest.mark.long
 def test_a_large_cluster_has_five_fresh_clocks_and_no_old_ones(store):
     heartbeats = Heartbeats(store, 26)
     heartbeats.clock.seconds += MAX_UPDATE_INTERVAL_SECONDS
@@ -247,6 +249,7 @@ def test_a_large_cluster_has_five_fresh_clocks_and_no_old_ones(store):
     assert list(heartbeats.clocks()) == list(range(7, 27)), "the cluster is small again"
 
 
+@pytest.mark.long
 def test_a_large_cluster_does_not_report_that_its_caches_are_old_right_after_an_outage(store, monkeypatch):
     for number in range(21):
         store.add_node(f"db-{number}:1")

@@ -114,7 +114,7 @@ def nodes(agent: SecureAgent) -> tuple[Node, Node]:
 NO_IDENTITY = {"node": None}
 
 
-@pytest.mark.parametrize("identity", [{}, NO_IDENTITY], ids=["as a node", "without identity"])
+@pytest.mark.parametrize("identity", [soak({}), NO_IDENTITY], ids=["as a node", "without identity"])
 def test_a_client_cannot_use_leases_of_others(
     agent: SecureAgent, agents: Agents, nodes: tuple[Node, Node], identity: dict[str, Any]
 ) -> None:
@@ -136,7 +136,7 @@ def test_a_client_cannot_use_leases_of_others(
     assert victim.lease(keep_alive=of_victim).ttl == 60
 
 
-@pytest.mark.parametrize("identity", [{}, NO_IDENTITY], ids=["as a node", "without identity"])
+@pytest.mark.parametrize("identity", [{}, soak(NO_IDENTITY)], ids=["as a node", "without identity"])
 def test_a_client_cannot_declare_other_nodes_live(
     agents: Agents, nodes: tuple[Node, Node], identity: dict[str, Any]
 ) -> None:

@@ -23,7 +23,7 @@ from etcdmeta.node.wire.server import NodeServer
 from tests.agent import certs
 from tests.agent.client import SECONDS
 from tests.agent.http_client import ask, http_agent
-from tests.sizes import each_value_once
+from tests.sizes import each_value_once, examples, soak
 
 __all__ = ["http_agent"]
 
@@ -140,7 +140,7 @@ async def start_forwarding(stack, http_agent, handler):
 @pytest.mark.long
 @pytest.mark.parametrize(("start_port", "has_tls"), each_value_once([start_node_port, start_agent_port], [False, True]))
 def test_connections_outlast_a_pause_of_minutes(start_port, has_tls, tmp_path):
-    count = 200 if has_tls else 2000
+    count = examples(200) if has_tls else 2000  # Handshakes are dear.
     certificates = tls = None
     if has_tls:
         authority = certs.Authority()
@@ -204,9 +204,10 @@ def test_a_handshake_may_take_longer_than_a_first_request(tmp_path):
 
 
 @pytest.mark.long
-def test_a_burst_after_the_start_reaches_the_database_together(http_agent, monkeypatch):
+@pytest.mark.parametrize("count", [300, soak(1000)])
+def test_a_burst_after_the_start_reaches_the_database_together(http_agent, monkeypatch, count):
     async def scenario(stack):
-        everybody = asyncio.Barrier(1000)
+        everybody = asyncio.Barrier(count)
 
         async def wait_for_all(request):
             async with asyncio.timeout(SECONDS):
@@ -286,6 +287,7 @@ def test_a_node_that_is_full_of_requests_has_room_as_soon_as_they_end():
     run(scenario)
 
 
+@pytest.mark.long
 def test_many_machines_log_in_at_once_as_their_own_users(http_agent, monkeypatch):
     count, addresses, all_have_arrived = 200, itertools.count(1), threading.Event()
 

@@ -26,6 +26,7 @@ from etcdmeta.errors import (
 from etcdmeta.rpc.errors import error_from_status, grpc_code, iter_error_classes
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from tests.agent.client import SECONDS, Client, expect_error, info_of, status_of, wait_until
+from tests.sizes import soak
 
 if TYPE_CHECKING:
     from tests.agent.conftest import Agents, Incidents
@@ -83,7 +84,9 @@ def grpc_code_of_class(cls: type[EtcdMetaError]) -> int:
     return grpc_code(cls("", **({"operation_id": ""} if issubclass(cls, OutcomeUnknown) else {})))
 
 
-@pytest.mark.parametrize("error", [ValueError("hunter2"), KeyError("hunter2"), AssertionError(), RecursionError()])
+@pytest.mark.parametrize(
+    "error", [ValueError("hunter2"), soak(KeyError("hunter2")), soak(AssertionError()), RecursionError()]
+)
 def test_details_of_a_defect_are_logged_and_not_sent(
     client: Client, failing_join: FailingJoin, incidents: Incidents, error: Exception
 ) -> None:
@@ -125,7 +128,13 @@ def test_requests_for_another_cluster_are_refused(client: Client) -> None:
 
 @pytest.mark.parametrize(
     "path",
-    [f"/{SERVICE_NAME}/Teleport", "/etcdmeta.agent.v2.Metadata/Fetch", "/etcdserverpb.KV/Range", "/nonsense", "/"],
+    [
+        f"/{SERVICE_NAME}/Teleport",
+        "/etcdmeta.agent.v2.Metadata/Fetch",
+        soak("/etcdserverpb.KV/Range"),
+        soak("/nonsense"),
+        soak("/"),
+    ],
 )
 @pytest.mark.parametrize("stream", [False, True])
 def test_unknown_methods_services_and_versions_are_refused(client: Client, path: str, stream: bool) -> None:
