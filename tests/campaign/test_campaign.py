@@ -15,6 +15,7 @@ import pytest
 from tests.campaign.campaign import Round
 from tests.campaign.checker import Checker, Result
 from tests.campaign.journal import read_journal
+from tests.sizes import soak
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -124,15 +125,15 @@ def store_a_foreign_name(history: Lines, _: Lines) -> None:
     ("change", "finding"),
     [
         (lose_commit, "but was committed at none"),
-        (lose_ledger_entry, "were not written together"),
+        soak(lose_ledger_entry, "were not written together"),
         (commit_twice, "was committed twice"),
         (refuse_what_was_done, "was refused"),
-        (report_another_revision, "was reported as done at revision"),
-        (report_another_result, "but the ledger has"),
-        (answer_late, "took 1000.0 s"),
-        (forget_a_call, "nobody has called"),
+        soak(report_another_revision, "was reported as done at revision"),
+        soak(report_another_result, "but the ledger has"),
+        soak(answer_late, "took 1000.0 s"),
+        soak(forget_a_call, "nobody has called"),
         (read_what_nobody_wrote, "what was never committed"),
-        (read_backwards, "went back"),
+        soak(read_backwards, "went back"),
         (read_too_early, "had been acknowledged before"),
         (store_a_foreign_name, "the names of users do not match"),
     ],

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
+
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.records.transaction import Put, Transaction
 from tests.campaign.member_data import find_difference, read_status
@@ -14,12 +16,14 @@ if TYPE_CHECKING:
     from etcdmeta.testing.plugin import ClusterFactory
 
 
+@pytest.mark.long
 def test_members_of_one_cluster_agree(etcd_cluster_factory: ClusterFactory) -> None:
     etcd_cluster = etcd_cluster_factory(3)
     put(etcd_cluster, b"v")
     assert find_difference(etcd_cluster.endpoints, TIMEOUT) == ""
 
 
+@pytest.mark.long
 def test_different_data_are_found(etcd_cluster_factory: ClusterFactory) -> None:
     """Two clusters with one member each, at the same raft index, but with different data."""
     one, other = etcd_cluster_factory(1), etcd_cluster_factory(1)

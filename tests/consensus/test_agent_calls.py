@@ -147,6 +147,7 @@ def test_a_node_keeps_its_lease_through_agents(one_agent: Agents) -> None:
         strategy.close()
 
 
+@pytest.mark.long
 def test_snapshot_may_take_longer_than_the_timeout_of_a_page(one_agent: Agents) -> None:
     small_pages = one_agent.add(limits=Limits(piece_bytes=1))
     strategy = AgentStrategy(one_agent.addresses[small_pages])
@@ -216,6 +217,7 @@ def test_store_cannot_be_used_in_a_forked_process(one_agent: Agents) -> None:
     assert (done.returncode, done.stdout) == (0, "forked\n"), done.stderr
 
 
+@pytest.mark.long
 def test_agent_of_a_real_etcd_may_stop_under_load(etcd_cluster: Cluster, etcd_prefix: str) -> None:
     world = etcd_world(etcd_cluster, etcd_prefix)
     with ExitStack() as beneath:

@@ -30,6 +30,7 @@ from etcdmeta.records.transaction import (
     Transaction,
 )
 from tests.consensus.conftest import Client
+from tests.sizes import soak
 from tests.store.worlds import SHORT_TIMEOUT
 
 if TYPE_CHECKING:
@@ -551,7 +552,7 @@ def test_close_ends_watches_and_refuses_further_calls(etcd: EtcdClient) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["local", "etcd"])
+@pytest.mark.parametrize("kind", [soak("local"), "etcd"])
 def test_strategy_cannot_be_used_in_a_forked_process(
     kind: str, request: pytest.FixtureRequest, etcd_prefix: str
 ) -> None:

@@ -39,6 +39,7 @@ def test_every_endpoint_serves(etcd_cluster_factory: ClusterFactory, etcd_prefix
     assert etcd_cluster.leader() in range(3)
 
 
+@pytest.mark.soak
 @pytest.mark.long
 def test_members_catch_up_after_kill_and_freeze(etcd_cluster_factory: ClusterFactory) -> None:
     cluster = etcd_cluster_factory()
@@ -90,6 +91,7 @@ def test_restarted_members_keep_data_and_addresses(etcd_cluster_factory: Cluster
     assert get(cluster, "key") == "1"
 
 
+@pytest.mark.soak
 @pytest.mark.long
 def test_restore_goes_back_to_the_backup(etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
     cluster = etcd_cluster_factory()
@@ -106,6 +108,7 @@ def test_restore_goes_back_to_the_backup(etcd_cluster_factory: ClusterFactory, t
     assert [member.name for member in cluster.members] == ["etcd-1", "etcd-2", "etcd-3"]
 
 
+@pytest.mark.long
 def test_restore_without_etcdutl_keeps_the_data(etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
     cluster = etcd_cluster_factory(1)
     cluster.snapshot(tmp_path / "snapshot")

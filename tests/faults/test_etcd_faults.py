@@ -97,6 +97,7 @@ def test_all_members_restart(site: FaultyCluster) -> None:
     check_ledger(site.world)
 
 
+@pytest.mark.long
 def test_store_leaves_a_member_without_a_leader(site: FaultyCluster) -> None:
     """Without ``hasleader``, a watch on an isolated member would look the same as an idle cluster."""
     writer, follower = site.writer(), site.follower()

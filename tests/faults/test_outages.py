@@ -22,6 +22,7 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.store import MetaStore, new_operation_id
 from etcdmeta.testing import Proxy
 from etcdmeta.testing.stores import serve_agent
+from tests.sizes import soak
 from tests.store.worlds import QUICK, TIMEOUT, new_deadline, wait_live, wait_until
 
 pytestmark = pytest.mark.xdist_group("outages")
@@ -241,7 +242,7 @@ def test_clients_with_a_password_return_after_a_restore(etcd, etcd_prefix, tmp_p
         wait_until(is_answered, "a connection without a watch reads again")
 
 
-@pytest.mark.parametrize(("caller", "commits_since"), [("store", 0), ("remote", 3)])
+@pytest.mark.parametrize(("caller", "commits_since"), [soak("store", 0), ("remote", 3)])
 def test_restore_that_loses_only_an_acknowledged_commit_is_noticed(etcd, site, tmp_path, caller, commits_since):
     store = getattr(site, caller)
     etcd.snapshot(tmp_path / "snapshot")
@@ -258,6 +259,7 @@ def test_restore_that_loses_only_an_acknowledged_commit_is_noticed(etcd, site, t
     assert store.execute(query("unseen")).changed
 
 
+@pytest.mark.long
 def test_acknowledgement_that_arrives_after_the_restore_is_checked_too(etcd, site, tmp_path):
     def commit_and_restore(txn, *, deadline):
         result = site.link.transact(txn, deadline=deadline)
@@ -285,6 +287,7 @@ def test_acknowledged_commit_that_the_watch_missed_is_not_taken_for_a_restore(si
     assert site.store.execute(query("next")).changed
 
 
+@pytest.mark.long
 def test_void_entry_in_an_emptied_etcd_proves_nothing(etcd, site):
     """The agents have the commit, and a recovery brings it back."""
 

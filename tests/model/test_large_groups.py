@@ -13,6 +13,7 @@ from etcdmeta.model.entities import Shard, ShardGroup, ShardOwner
 from etcdmeta.model.leftover_files_rules import Origin, find_leftovers
 from etcdmeta.records import codec, keys
 from tests.model.snapshots import SnapshotBuilder, apply_events, make_group
+from tests.sizes import soak
 
 GROUPS = 3
 
@@ -38,7 +39,7 @@ def make_builder(shards):
     return builder
 
 
-@pytest.mark.parametrize("shards", [33, 333])
+@pytest.mark.parametrize("shards", [33, soak(333)])
 @pytest.mark.parametrize(
     ("look", "expected"),
     [

@@ -83,7 +83,7 @@ def test_any_bytes_convert_to_text_and_back(stored: bytes) -> None:
     assert text_to_bytes(text_from_bytes(stored)) == stored
 
 
-@given(st.text(alphabet=st.characters(codec="utf-8")))
+@given(st.text(alphabet=st.characters(exclude_categories=["Cs"])))
 def test_any_text_converts_to_bytes_and_back(name: str) -> None:
     assert text_from_bytes(text_to_bytes(name)) == name
 

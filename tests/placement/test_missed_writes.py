@@ -118,7 +118,7 @@ def check_step(before, after, copies):
         pytest.param([1, 2], 3, [(0, 3)], {"kind": PlanKind.REPLICATION}, id="one more", marks=pytest.mark.soak),
         pytest.param([1], 2, [(0, 3)], {"kind": PlanKind.REPAIR}, id="repair", marks=pytest.mark.soak),
         pytest.param([1, 2, 3], 2, [(1, 0)], {"kind": PlanKind.REPLICATION}, id="one less"),
-        pytest.param([1, 2], 2, [(1, 3), (2, 4)], {}, id="both copies move"),
+        pytest.param([1, 2], 2, [(1, 3), (2, 4)], {}, id="both copies move", marks=pytest.mark.soak),
     ],
 )
 def test_any_marks_at_any_steps(owners, wanted, moves, fields):

@@ -11,7 +11,7 @@ from etcdmeta.records import keys
 from etcdmeta.store.command_methods import proposal_command
 from tests.commands.conftest import MONDAY
 from tests.placement.disks import NOON, Cluster
-from tests.sizes import each_value_once
+from tests.sizes import each_value_once, soak
 
 SMALL = 1
 
@@ -126,7 +126,7 @@ def test_a_relief_is_forgotten_when_the_shards_that_it_moved_are_gone():
     assert SMALL in {move.to_node for move in cluster.rebalance()}
 
 
-@pytest.mark.parametrize("state", ["proposed", "aborted", "undone"])
+@pytest.mark.parametrize("state", [soak("proposed"), "aborted", "undone"])
 def test_a_plan_is_no_relief_while_the_node_owns_its_shards(state):
     cluster = UnevenCluster(LARGE_HOT_SHARDS)
     assert cluster.store_rebalance(state).moves

@@ -374,6 +374,7 @@ def test_plan_that_has_not_ended_cannot_be_undone(simulation: PlanSimulation, da
     assert simulation.owners() == owners
 
 
+@pytest.mark.long
 @few_examples
 @given(any_simulation, st.data())
 def test_undo_after_manual_changes_keeps_all_shards_available(simulation: PlanSimulation, data: st.DataObject) -> None:

@@ -95,7 +95,7 @@ def test_a_further_plan_follows_if_the_deletion_has_not_freed_enough():
 
 @pytest.mark.parametrize(
     ("others", "replicas", "moves", "is_enough"),
-    [((860, 860), 1, 1, True), ((895, 895), 1, 0, False), ((300, 300), 3, 0, False)],
+    [((860, 860), 1, 1, True), soak((895, 895), 1, 0, False), ((300, 300), 3, 0, False)],
     ids=["little room", "no room", "every node has every shard"],
 )
 def test_relief_never_takes_another_node_above_the_high_watermark(others, replicas, moves, is_enough):
@@ -129,7 +129,7 @@ def test_levelling_fills_a_small_disk_beyond_three_quarters_only_from_disks_that
     assert plan_rebalance(cluster.snapshot, now=NOON).after[3] == shards
 
 
-@pytest.mark.parametrize(("used", "is_refilled"), [(830, False), soak(780, False), (745, False), (400, True)])
+@pytest.mark.parametrize(("used", "is_refilled"), [soak(830, False), soak(780, False), (745, False), (400, True)])
 def test_a_relieved_node_gets_no_shards_back_while_its_disk_is_the_fullest(used, is_refilled):
     """The hot shards that filled it may be far larger than the estimate. Only real room justifies their return."""
     cluster = Cluster([1, 1], shards=6, gate=True)

@@ -32,6 +32,7 @@ def test_shares_follow_the_weights_as_far_as_zones_and_replicas_allow(weights, z
     assert list(found.values()) == pytest.approx(shares)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("weights", "replicas", "zones"),
     [soak([1, 1, 2, 4], 1, ""), soak(MIXED, 2, ""), (MIXED, 2, "abcabcab"), soak([1, 3, 7], 1, "")],
@@ -80,7 +81,7 @@ def test_number_of_shards(weights, wanted, shards):
     assert len(group.shards) == shards
 
 
-@pytest.mark.parametrize("weight", [0, soak(-1), float("nan"), float("inf")])
+@pytest.mark.parametrize("weight", [0, soak(-1), float("nan"), soak(float("inf"))])
 def test_values_that_another_program_has_stored_do_not_stop_new_groups(weight):
     (group,) = Cluster([1, weight], shards=2**32 - 1).add_days([0])
     assert len(group.shards) == MAX_SHARDS_PER_GROUP

@@ -266,6 +266,7 @@ def set_value(into: struct_pb2.Value, value: Any) -> None:
                 set_value(into.struct_value.fields[key], part)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", list(each_type_of_field_once()))
 def test_any_field_values_are_accepted_or_refused(kind: type[Command]) -> None:
     names = st.sampled_from([*kind.model_fields, *kind.model_fields, *kind.model_fields, "self", "plan", ""])

@@ -92,6 +92,7 @@ def test_wait_for_the_lock(world: World, locks: list[LeaderLock]) -> None:
         assert waiting.result(TIMEOUT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("world", ["etcd"], indirect=True)
 def test_lease_is_renewed(world: World, locks: list[LeaderLock]) -> None:
     """The lock is held for longer than the time to live of its lease."""

@@ -207,6 +207,7 @@ def test_a_paused_run_replaces_neither_progress_nor_points(rig):
     assert [row.value for row in first.read(database)] == ["1"]
 
 
+@pytest.mark.long
 def test_a_node_that_is_paused_before_it_has_its_version_does_not_run(rig, monkeypatch):
     runs, paused, resume = [], threading.Event(), threading.Event()
     first = rig.make_node(jobs=[Job("means", "1d", runs.append)])

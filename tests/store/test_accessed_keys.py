@@ -9,6 +9,7 @@ import pytest
 
 from etcdmeta.records.transaction import Compare, Delete, DeleteRange, Put, Write
 from etcdmeta.store.commit_requests import AccessedKeys
+from tests.sizes import examples
 
 KEYS = [b"%x" % n for n in range(7)]
 
@@ -60,7 +61,7 @@ def _writes(writes: Sequence[Write], key: bytes) -> tuple[bool, bool]:
 def test_overlap_equals_a_comparison_key_by_key(seed: int) -> None:
     rng = random.Random(seed)
     found = {True: 0, False: 0}
-    for _ in range(4_000):
+    for _ in range(examples(4_000)):
         one, other, third = random_request(rng), random_request(rng), random_request(rng)
         first, second = AccessedKeys(*one), AccessedKeys(*other)
         assert first.writes_overlap(second) == overlap(one, other), (one, other)
@@ -71,4 +72,4 @@ def test_overlap_equals_a_comparison_key_by_key(seed: int) -> None:
         assert both.writes_overlap(second) == (overlap(one, other) or overlap(third, other))
         assert both.byte_size == first.byte_size + AccessedKeys(*third).byte_size
         found[overlap(one, other)] += 1
-    assert min(found.values()) > 400
+    assert min(found.values()) > examples(400)

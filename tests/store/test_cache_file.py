@@ -12,6 +12,7 @@ from etcdmeta.cache.diff import list_records
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.store import FollowerState
 from etcdmeta.store.cache_file import load_snapshot, save_snapshot
+from tests.sizes import soak
 
 
 def open_store(cluster: LocalCluster, path: Path, *, etcd_away: bool = False) -> MetaStore:
@@ -95,7 +96,7 @@ def test_cache_file_is_private(path: Path, saved_records: list[tuple[bytes, byte
     assert [entry.name for entry in path.parent.iterdir()] == [path.name]
 
 
-@pytest.mark.parametrize("at", [0, 1, 40, 200, -1])
+@pytest.mark.parametrize("at", [0, soak(1), soak(40), 200, soak(-1)])
 def test_store_starts_with_a_damaged_cache_file(
     cluster: LocalCluster, path: Path, saved_records: list[tuple[bytes, bytes, int, int]], at: int
 ) -> None:

@@ -22,6 +22,7 @@ from etcdmeta.store import ledger_pruning
 from etcdmeta.store.cache_file import save_snapshot
 from etcdmeta.store.ledger import encode_void
 from etcdmeta.store.operations import Operation, make_operation_id
+from tests.sizes import soak
 from tests.store.worlds import DAY, etcd_world
 
 KEPT = 5
@@ -182,7 +183,7 @@ def test_a_cache_whose_last_commit_was_pruned_is_neither_a_restore_nor_a_fork(wo
     assert returned.latest().restores == 0
 
 
-@pytest.mark.parametrize("commits", [1, 12])
+@pytest.mark.parametrize("commits", [soak(1), 12])
 def test_the_page_reads_only_the_newest_entries(world, store, commits):
     def read_items():
         return json.loads(documents.read_history(store)["history"].body)["items"]

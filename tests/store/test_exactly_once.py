@@ -93,7 +93,7 @@ def test_lost_answer_is_found_in_the_ledger(local: World, faulty: tuple[MetaStor
 
 
 @ALSO_THROUGH_AN_AGENT
-@pytest.mark.parametrize("problem", [errors.ClusterRestored, errors.NoSpace, errors.TooManyRequests])
+@pytest.mark.parametrize("problem", [errors.ClusterRestored, errors.NoSpace, soak(errors.TooManyRequests)])
 def test_problem_of_the_cluster_does_not_refuse_a_committed_operation(
     faulty: tuple[MetaStore, LocalStrategy], problem: type[errors.EtcdMetaError], monkeypatch: pytest.MonkeyPatch
 ) -> None:

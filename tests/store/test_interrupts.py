@@ -11,6 +11,8 @@ import pytest
 
 from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.store import new_operation_id
+from tests.sizes import examples
+from tests.store.conftest import runs_on
 from tests.store.invariants import check_cache, check_ledger
 from tests.store.worlds import TIMEOUT, World, agent_world, etcd_world, local_world
 
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
 # Python discards an interrupt that hits a finaliser or a callback of the garbage collector.
 pytestmark = pytest.mark.filterwarnings("ignore:(?s).*raise Interrupted:pytest.PytestUnraisableExceptionWarning")
 
-INTERRUPTS = 150
+INTERRUPTS = 300
 
 
 class Interrupted(Exception):
@@ -60,6 +62,7 @@ def create_query(store: MetaStore, operation_id: str) -> Outcome:
     return store.execute(command, operation_id=operation_id, timeout=TIMEOUT)
 
 
+@runs_on("etcd", "agent")
 @pytest.mark.long
 def test_interrupts_stop_neither_this_thread_nor_others(world: World, armed: list[bool], rng: random.Random) -> None:
     store = world.open()
@@ -80,7 +83,7 @@ def test_interrupts_stop_neither_this_thread_nor_others(world: World, armed: lis
     for writer in writers:
         writer.start()
     interrupted: list[str] = []
-    while len(interrupted) < INTERRUPTS and not problems:
+    while len(interrupted) < examples(INTERRUPTS) and not problems:
         operation_id = new_operation_id()
         try:
             armed.append(True)
@@ -104,6 +107,7 @@ def test_interrupts_stop_neither_this_thread_nor_others(world: World, armed: lis
     check_ledger(world)
 
 
+@runs_on("etcd", "agent")
 def test_interrupt_names_the_operation(world: World, armed: list[bool]) -> None:
     store = world.open()
     store.init_cluster()

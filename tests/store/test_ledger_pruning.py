@@ -16,6 +16,7 @@ from etcdmeta.placement import plan_decommission
 from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.store import ledger_pruning, touched_keys
 from etcdmeta.store.ledger import PruneResult
+from tests.sizes import soak
 
 DAY = 86_400_000_000_000
 
@@ -78,7 +79,9 @@ def test_lasting_entries_are_kept(store: MetaStore, clock: ManualClock) -> None:
     assert [entry.command for entry in store.history(limit=None)][:2] == ["set read-only", "set read-only"]
 
 
-@pytest.mark.parametrize("garbage", [b"\xff\xff\xff", b"2\x04nope", b"2\x02[]", b"2\xa0\x8d\x06" + b"[" * 100_000])
+@pytest.mark.parametrize(
+    "garbage", [b"\xff\xff\xff", soak(b"2\x04nope"), b"2\x02[]", b"2\xa0\x8d\x06" + b"[" * 100_000]
+)
 def test_unreadable_entries_are_kept_and_listed(store: MetaStore, clock: ManualClock, garbage: bytes) -> None:
     """The values are not protobuf, not JSON, not a JSON object, and too deeply nested."""
     unreadable = [f"ledger/{number}-\x1b[31m" for number in range(12)]

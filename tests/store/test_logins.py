@@ -25,6 +25,7 @@ def checks(monkeypatch):
     return bcrypt.checkpw
 
 
+@pytest.mark.long
 @runs_on("agent")
 def test_only_a_new_password_costs_bcrypt(world, checks):
     store = world.open()

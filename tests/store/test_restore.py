@@ -19,6 +19,7 @@ from etcdmeta.consensus.local.client import LocalWatchStream
 from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.store.listeners import Publication
 from etcdmeta.testing.stores import serve_agent
+from tests.sizes import soak
 from tests.store.worlds import DAY, NOW
 
 
@@ -95,7 +96,7 @@ def test_nothing_is_committed_on_lost_data(
         assert list_records(other.read_consistent()) == before
 
 
-@pytest.mark.parametrize("commits_since", [0, 1, 2, 3])
+@pytest.mark.parametrize("commits_since", [0, soak(1), 2, 3])
 def test_a_late_store_does_not_take_the_id_counters_back(
     cluster: LocalCluster, store: MetaStore, late: MetaStore, commits_since: int
 ) -> None:
@@ -123,7 +124,7 @@ def test_consistent_read_never_returns_lost_data(
         late.read_consistent(30)
 
 
-@pytest.mark.parametrize("commits_since", [0, 1, 3])
+@pytest.mark.parametrize("commits_since", [0, soak(1), 3])
 def test_consistent_read_through_an_agent_never_returns_lost_data(
     cluster: LocalCluster, store: MetaStore, commits_since: int
 ) -> None:

@@ -333,7 +333,7 @@ def test_node_that_still_owns_a_shard_is_not_removed(local: World) -> None:
     )
 
 
-@pytest.mark.parametrize("end", ["done", "failed", "cancelled", "aborted"])
+@pytest.mark.parametrize("end", ["done", soak("failed"), soak("cancelled"), "aborted"])
 def test_source_of_a_copy_is_not_removed_until_the_copy_ends(local: World, end: str) -> None:
     """One shard moves from node 1 and from node 2. Each copy reads from the node that the other move removes."""
     store, may_finish_all = local.open(), threading.Event()

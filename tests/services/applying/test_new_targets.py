@@ -162,7 +162,7 @@ def test_full_node_is_avoided_for_an_hour(scene):
 
 
 @without_etcd
-@pytest.mark.parametrize("stage", ["waiting", "copying", soak("copied"), "marked"])
+@pytest.mark.parametrize("stage", [soak("waiting"), "copying", soak("copied"), "marked"])
 def test_target_dies_for_good(scene, stage):
     store = scene.create(free=1)
     start_plan(store, plan_decommission(store.latest(), [1]), limits=PlanLimits(per_source=1))

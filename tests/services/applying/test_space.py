@@ -13,6 +13,7 @@ from etcdmeta.services.stuck import find_stuck_copies
 from tests.services.applying.plans import HOUR, make_draft, owner_statuses, start_plan
 from tests.services.applying.space import MIB, report_disk, report_sizes, report_waiting
 from tests.services.applying.test_new_targets import scene, without_etcd
+from tests.sizes import soak
 
 __all__ = ["scene"]
 pytestmark = without_etcd
@@ -55,7 +56,7 @@ def test_each_way_to_start_is_refused_and_changes_nothing(scene):
     assert store.read_consistent().generation == generation
 
 
-@pytest.mark.parametrize("way_out", ["space", "node"])
+@pytest.mark.parametrize("way_out", ["space", soak("node")])
 def test_a_forced_removal_copies_what_fits_and_continues(scene, way_out):
     store = create(scene, [30, 15, 15], [72])
     admin.prepare_remove(store, 2).run(wait=False, wait_for_space=True)
@@ -190,7 +191,7 @@ def test_a_replacement_and_an_undo_wait_for_their_target(scene, kind):
     assert scene.obstacles() == ["the plan waits for 22 MiB of space on n3, for shard 1: free or add disk space there"]
 
 
-@pytest.mark.parametrize(("other", "owner"), [(91, 2), (80, 2), (30, 4)])
+@pytest.mark.parametrize(("other", "owner"), [soak(91, 2), (80, 2), (30, 4)])
 def test_a_rebalance_turns_only_to_a_disk_that_it_would_choose(scene, other, owner):
     store = create(scene, [3], [94, other])
     report_disk(scene.world, 2, 20)

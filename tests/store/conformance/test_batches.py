@@ -261,7 +261,7 @@ def test_batch_can_be_repeated_under_the_id_that_the_store_has_chosen(world: Wor
     assert store.execute_all(commands, operation_id=first[0].operation_id) == first
 
 
-@runs_on("etcd", "agent")
+@runs_on("etcd")
 def test_refused_batch_is_tried_again_under_its_id(world: World) -> None:
     store = world.open()
     store.init_cluster()

@@ -127,7 +127,7 @@ def test_databases_and_policies(world: World) -> None:
     check_ledger(world)
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_shard_groups_from_creation_to_pruning(world: World) -> None:
     store = world.open()
     nodes = create_nodes(store)

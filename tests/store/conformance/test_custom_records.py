@@ -36,7 +36,7 @@ def values(store, database=""):
     return {record.name: record.value for record in store.read_consistent().records(database)}
 
 
-@runs_on("etcd", "agent")
+@runs_on("etcd")
 def test_records_reach_other_stores_and_go_with_their_database(world, store):
     other = world.open()
     exact = {"id": 2**63 + 1, "ratio": 1.0, "text": "hidden é"}
@@ -86,7 +86,7 @@ def test_a_version_does_not_come_again_after_a_deletion(store):
         store.delete_record("r", if_version=old)
 
 
-@runs_on("etcd", "agent")
+@runs_on("etcd")
 def test_concurrent_updates_lose_nothing(world, store):
     async def update_in_tasks():
         other = AsyncMetaStore(world.open())

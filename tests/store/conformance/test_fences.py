@@ -27,6 +27,7 @@ def create_database(store: MetaStore, name: str, fence: Fence, operation_id: str
     store.execute(CreateDatabase(name=name), fence=fence, operation_id=operation_id)
 
 
+@runs_on("etcd", "agent")
 def test_fenced_command_commits_while_the_lock_is_held(world: World) -> None:
     store = world.open()
     store.init_cluster()

@@ -42,6 +42,7 @@ def test_one_holder_wins_renews_anywhere_and_releases(world):
         one.execute(CreateDatabase(name="b"), fence=lease.fence)
 
 
+@pytest.mark.long
 def test_a_lease_from_a_delegating_agent_expires_but_not_before_its_renewal_says(etcd_store):
     def through(agent):
         return MetaStore.open(f"agent://{agent.address}", cluster=etcd_store.cluster_name, timeout=30)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
+import pytest
+
 from etcdmeta import errors
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.commands.query import CreateContinuousQuery
@@ -34,6 +36,7 @@ def test_32_clients_create_one_shard_group_together(world: World) -> None:
     check_ledger(world)
 
 
+@pytest.mark.long
 @runs_on("etcd")
 def test_node_is_removed_while_groups_are_created(world: World) -> None:
     """A group that was prepared before the removal began must not be placed on the removed node."""

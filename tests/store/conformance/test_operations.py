@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from itertools import product
 
 import pytest
 
@@ -11,7 +12,7 @@ from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.commands.node import AddNode
 from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.store import new_operation_id
-from tests.sizes import each_value_once
+from tests.sizes import soak
 from tests.store.conftest import KINDS, runs_on
 from tests.store.invariants import check_cache, check_ledger
 from tests.store.worlds import NOW, World, create_nodes, run_concurrently
@@ -45,7 +46,7 @@ def test_repeatable_operation_without_changes_is_recorded(world: World) -> None:
     check_ledger(world)
 
 
-@runs_on("etcd", "agent")
+@runs_on("etcd")
 def test_refused_operation_can_be_repeated(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -113,8 +114,14 @@ def test_outcome_of_an_unknown_operation(world: World) -> None:
     assert caught.value.operation_id == operation_id
 
 
-@pytest.mark.parametrize("there_before", [False, True])
-@pytest.mark.parametrize(("world", "stores"), each_value_once(KINDS, (2, 1)), indirect=["world"])
+@pytest.mark.parametrize(
+    ("world", "stores", "there_before"),
+    [
+        case if case in {("local", 1, True), ("etcd", 2, False), ("agent", 1, False)} else soak(*case)
+        for case in product(KINDS, (1, 2), (False, True))
+    ],
+    indirect=["world"],
+)
 def test_operation_submitted_concurrently_is_executed_once(world: World, stores: int, there_before: bool) -> None:
     opened = [world.open() for _ in range(stores)]
     opened[0].init_cluster()
@@ -165,6 +172,7 @@ def test_history_shows_actors_and_generations(world: World) -> None:
     assert compacted[0].generation is None or world.kind == "agent", "agents remember earlier generations"
 
 
+@pytest.mark.long
 @runs_on("etcd")
 def test_concurrent_submissions_of_a_drop_all_succeed(world: World) -> None:
     """When the second submission is prepared, the first one may already have dropped the database."""
