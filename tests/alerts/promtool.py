@@ -19,8 +19,11 @@ from etcdmeta.model.durations import MINUTE
 
 RULES_FILE = Path(__file__).parents[2] / "scripts" / "alerts.yml"
 RULES = RULES_FILE.read_text()
-ALERTS = {rule["alert"] for group in yaml.safe_load(RULES)["groups"] for rule in group["rules"] if "alert" in rule}
+_GROUPS = yaml.load(RULES, yaml.CSafeLoader)["groups"]
+ALERTS = {rule["alert"] for group in _GROUPS for rule in group["rules"] if "alert" in rule}
 IS_EXPECTED = bool(shutil.which("promtool")) or os.environ.get("CI") == "true"
+STEADY_MINUTES = 5
+"""While a cluster stays as it is, one evaluation in so many minutes shows which alerts fire."""
 
 
 def promtool(*arguments):
@@ -59,11 +62,12 @@ def parse(case, minutes, job):
     return series
 
 
-def evaluate(series, expectations, alerts=()):
+def evaluate(series, expectations, alerts=(), *, every=1):
+    """``every``: the minutes between two evaluations of the rules, which take most of the time."""
     inputs = [{"series": key, "values": values} for key, values in series.items()]
     test = {"interval": "1m", "input_series": inputs, "promql_expr_test": expectations, "alert_rule_test": alerts}
     with tempfile.NamedTemporaryFile("w", suffix=".yml") as file:
-        json.dump({"rule_files": [str(RULES_FILE)], "tests": [test]}, file)
+        json.dump({"rule_files": [str(RULES_FILE)], "evaluation_interval": f"{every}m", "tests": [test]}, file)
         file.flush()
         promtool("test", "rules", file.name)
 
@@ -82,4 +86,4 @@ def assert_alerts(store, fired, *, among=".*", minutes=35):
         if name in RULES:
             step = 60 if name == "etcdmeta_cache_age_seconds" and store.freshness().state != "live" else 0
             series[selector(name, {"job": "prod", "instance": "a", **labels})] = f"{value:f}+{step}x{minutes}"
-    evaluate(series, [expect("prod", minutes, fired, among)])
+    evaluate(series, [expect("prod", minutes, fired, among)], every=STEADY_MINUTES)

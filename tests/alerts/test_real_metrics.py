@@ -49,7 +49,7 @@ def test_series_do_not_grow_with_shards_and_old_data_counts_no_troubles(etcd_sto
 
 @pytest.mark.parametrize(
     ("used", "alerts"),
-    [soak(850, []), soak(860, ["EtcdmetaDiskFilling"]), (910, ["EtcdmetaDiskNearlyFull"]), (None, [])],
+    [soak(850, []), soak(860, ["EtcdmetaDiskFilling"]), (910, ["EtcdmetaDiskNearlyFull"]), soak(None, [])],
 )
 def test_a_disk_that_fills(etcd_cluster, etcd_store, tmp_path, monkeypatch, used, alerts):
     monkeypatch.setenv("ETCDMETA_DISK_REPORT", "on")

@@ -6,6 +6,7 @@ import asyncio
 import json
 import re
 import shlex
+import threading
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, closing
@@ -19,7 +20,7 @@ from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.agent.tls import ServerTls
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.copies.copying import Copying, CopyJob, ShardTransfer
-from etcdmeta.embedded import Cluster
+from etcdmeta.embedded import Binaries, Cluster
 from etcdmeta.model import health
 from etcdmeta.page import page_routes
 from etcdmeta.store import SystemClock
@@ -28,6 +29,7 @@ from tests.alerts import promtool
 from tests.cli.conftest import Cli, CliResult
 from tests.docs.test_pages import find_table, page
 from tests.reference import guide
+from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 TIMEOUT = 60.0
@@ -38,6 +40,8 @@ JOB = "etcdmeta-prod"
 LABELS = {"job": JOB, "instance": "db-1.db.example:9188"}
 TROUBLED_MINUTES = 65
 """Longer than any alert waits."""
+BRIEFLY_TROUBLED_MINUTES = 10
+"""After this time, each alert of a trouble fires or is pending."""
 
 
 class Cause(NamedTuple):
@@ -243,6 +247,8 @@ class OperatedSite:
         self._cli = cli
         self._machines: dict[int, ExitStack] = {}
         self.agents: dict[int, Agent] = {}
+        self.screens: dict[str, CliResult] = {}
+        """Those of the last `check_row`, by command."""
 
     def create(self, *, nodes: int, replicas: int = 2, services: tuple[str, ...] = ()) -> list[int]:
         """Start machines, and create a database with one shard group. Returns the nodes that own shard 1."""
@@ -297,6 +303,23 @@ class OperatedSite:
         assert result.code == code, f"$ {commands[0]}\n{result.out}{result.err}"
         return result
 
+    def check_row(self, trouble: str, *, node: int, timeout: str = "60s") -> CliResult:
+        """Check that all screens print the trouble's quotes. Returns `shard status`."""
+        commands = ("shard status", "health", "shard explain 1", f"node show {node}")
+        screens = [self.run(f"etcdmeta {command}", timeout=timeout) for command in commands]
+        self.screens = dict(zip(commands, screens, strict=True))
+        for screen, quotes in zip(screens, QUOTES[trouble], strict=True):
+            for quote in quotes:
+                assert quote in " ".join((screen.out + screen.err).split()), screen.out + screen.err
+        health, check = self.screens["health"], self.run("etcdmeta check --any-version", timeout=timeout)
+        assert (health.code, check.code) in {(10, 1), (11, 2)}, health.out + check.out
+        cause = CAUSES[trouble]
+        assert cause.in_health in " ".join(health.out.split()), health.out
+        assert cause.in_health in check.out
+        if screens[0].code != 12:  # without etcd, each further screen would wait for it
+            self.check_no_circle(self.screens, "shard status")
+        return screens[0]
+
     def check_no_circle(self, screens, *path):
         """Follow each suggested screen, and those that it suggests."""
         if path[-1] not in screens:
@@ -324,8 +347,6 @@ class SecuredSite(OperatedSite):
         settings = installed.client_settings(guide.ETCD_USER)
         tls = ServerTls(*(Path(settings[name]) for name in ("cert", "key", "cacert")))
         self.agent_options |= {**settings, "tls": tls}
-        self.screens: dict[str, CliResult] = {}
-        """Those of the last `check_row`, by command."""
         self._troubled_samples: dict[str, str] = {}
         assert self.run("etcdmeta cluster init").code == 0
         self.store.create_user("admin", guide.PASSWORDS["admin"], admin=True)
@@ -334,26 +355,16 @@ class SecuredSite(OperatedSite):
         self.monitor = self._machines[0].enter_context(Agent(config, routes=page_routes))
 
     def check_row(self, trouble: str, *, node: int, timeout: str = "60s", alerts: Collection[str] = ()) -> CliResult:
-        """Check that all screens print the trouble's quotes, and that only its alert fires. Returns `shard status`."""
-        commands = ("shard status", "health", "shard explain 1", f"node show {node}")
-        screens = [self.run(f"etcdmeta {command}", timeout=timeout) for command in commands]
-        self.screens = dict(zip(commands, screens, strict=True))
-        for screen, quotes in zip(screens, QUOTES[trouble], strict=True):
-            for quote in quotes:
-                assert quote in " ".join((screen.out + screen.err).split()), screen.out + screen.err
-        health, check = self.screens["health"], self.run("etcdmeta check --any-version", timeout=timeout)
-        assert (health.code, check.code) in {(10, 1), (11, 2)}, health.out + check.out
-        cause = CAUSES[trouble]
-        assert cause.in_health in " ".join(health.out.split()), health.out
-        assert cause.in_health in check.out
-        self._wait_for_page(lambda verdict, text: verdict != "ok" and cause.on_page in text)
+        """Also check the page, and that only the trouble's alert fires."""
+        status = super().check_row(trouble, node=node, timeout=timeout)
+        self._wait_for_page(lambda verdict, text: verdict != "ok" and CAUSES[trouble].on_page in text)
         if promtool.IS_EXPECTED:
             self._troubled_samples = self._scrape(TROUBLED_MINUTES, has_etcd=trouble != "etcd has no majority")
             alerts = alerts or re.findall(r"`(\w+)`", ALERT_CELLS[trouble])
-            promtool.evaluate(self._troubled_samples, [promtool.expect(JOB, TROUBLED_MINUTES, alerts, ".*")])
-        if screens[0].code != 12:  # without etcd, each further screen would wait for it
-            self.check_no_circle(self.screens, "shard status")
-        return screens[0]
+            expected = promtool.expect(JOB, TROUBLED_MINUTES, alerts, ".*")
+            series = _repeat(self._troubled_samples, TROUBLED_MINUTES)
+            promtool.evaluate(series, [expected], every=promtool.STEADY_MINUTES)
+        return status
 
     def check_healthy(self) -> None:
         """All screens say ok, and five minutes after the trouble no alert fires or is pending."""
@@ -362,18 +373,19 @@ class SecuredSite(OperatedSite):
         assert check.code == 0, check.out
         self._wait_for_page(lambda verdict, _: verdict == "ok")
         if promtool.IS_EXPECTED:
-            before, after = self._troubled_samples, self._scrape(5)
+            minutes = BRIEFLY_TROUBLED_MINUTES
+            before, after = _repeat(self._troubled_samples, minutes), _repeat(self._scrape(5), 5)
             series = {
-                name: f"{before.get(name, f'_x{TROUBLED_MINUTES + 1}')} {after.get(name, 'stale')}"
-                for name in before | after
+                name: f"{before.get(name, f'_x{minutes + 1}')} {after.get(name, 'stale')}" for name in before | after
             }
-            promtool.evaluate(series, [{"expr": "ALERTS", "eval_time": f"{TROUBLED_MINUTES + 6}m", "exp_samples": []}])
+            promtool.evaluate(series, [{"expr": "ALERTS", "eval_time": f"{minutes + 6}m", "exp_samples": []}])
 
     def _wait_for_page(self, is_expected: Callable[[str, str], bool]) -> None:
         """The page shows a change after a moment."""
-        deadline = time.monotonic() + TIMEOUT
+        deadline, pause = time.monotonic() + TIMEOUT, threading.Event()
         while not is_expected(*(headline := self._read_headline())):
             assert time.monotonic() < deadline, headline
+            pause.wait(0.2)
 
     def _read_headline(self) -> tuple[str, str]:
         """The verdict and its cause, as page.js takes them from the documents."""
@@ -394,19 +406,23 @@ class SecuredSite(OperatedSite):
         return freshness.state == "live" and freshness.endpoint in self.installed.endpoints
 
     def _scrape(self, minutes: int, *, has_etcd: bool = True) -> dict[str, str]:
-        """The series that Prometheus would have if the cluster stayed as it is for so long."""
+        """The value of each series, and its growth in a minute, if the cluster stays as it is for so long."""
         store = self.monitor.store
         if has_etcd:
             wait_until(self._does_monitor_follow_etcd, "the agent has returned from its peer to etcd", TIMEOUT)
             store.internal.read_with_liveness(TIMEOUT)
-        series = {promtool.selector("up", LABELS): f"1x{minutes}"}
+        series = {promtool.selector("up", LABELS): "1"}
         for name, labels, value, *_ in promtool.scrape(store, minutes):
-            values = f"{value:f}x{minutes}"
+            values = f"{value:f}"
             if name == "etcdmeta_cache_age_seconds":
-                values = f"0x{minutes}" if has_etcd else f"{value:f}+60x{minutes}"
+                values = "0" if has_etcd else f"{value:f}+60"
             if name in promtool.RULES:
                 series[promtool.selector(name, LABELS | labels)] = values
         return series
+
+
+def _repeat(samples: dict[str, str], minutes: int) -> dict[str, str]:
+    return {name: f"{sample}x{minutes}" for name, sample in samples.items()}
 
 
 @pytest.fixture(autouse=True)
@@ -421,13 +437,17 @@ def site(cli: Cli, etcd_cluster: Cluster, etcd_prefix: str, tmp_path: Path) -> I
         yield site
 
 
+def _adjust_monitor(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("etcdmeta.agent.etcd_usage.SCRAPE_WAIT_SECONDS", TIMEOUT)
+    monkeypatch.setattr("etcdmeta.page.server.MEMBERS_SECONDS", 0.5)
+
+
 @pytest.fixture
 def secure(
     cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Callable[..., SecuredSite]]:
-    """Starts a `SecuredSite`. The arguments are those of its etcd."""
-    monkeypatch.setattr("etcdmeta.agent.etcd_usage.SCRAPE_WAIT_SECONDS", TIMEOUT)
-    monkeypatch.setattr("etcdmeta.page.server.MEMBERS_SECONDS", 0.5)
+    """Starts a `SecuredSite` on an etcd that the test may break. The arguments are those of that etcd."""
+    _adjust_monitor(monkeypatch)
     with ExitStack() as stack:
 
         def start(members: int = 1, **options) -> SecuredSite:
@@ -437,9 +457,31 @@ def secure(
         yield start
 
 
+@pytest.fixture(scope="module")
+def secured_etcd(etcd_binaries: Binaries, tmp_path_factory: pytest.TempPathFactory) -> Iterator[guide.InstalledSite]:
+    with ExitStack() as stack:
+
+        def start(members: int, **options) -> Cluster:
+            return stack.enter_context(Cluster(members, unsafe_no_fsync=True, binaries=etcd_binaries, **options))
+
+        yield guide.start_etcd(tmp_path_factory.mktemp("secured"), start)
+
+
 @pytest.fixture
-def secured(secure: Callable[..., SecuredSite]) -> SecuredSite:
-    return secure()
+def secured(
+    cli: Cli, secured_etcd: guide.InstalledSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[SecuredSite]:
+    """A new cluster on the etcd that the tests of a module share. The guide's roles allow only one name for it."""
+    _adjust_monitor(monkeypatch)
+    secured_etcd.etcd.etcdctl("del", "--prefix", "/etcdmeta/prod/")
+    with closing(SecuredSite(cli, secured_etcd, tmp_path)) as site:
+        yield site
+
+
+@pytest.fixture(params=["site", soak("secured")])
+def any_site(request: pytest.FixtureRequest, etcd_binaries: Binaries) -> OperatedSite:
+    """CI checks the screens and the way out on an open etcd. The secured one adds the page and the alerts."""
+    return request.getfixturevalue(request.param)
 
 
 def miss_writes(site: OperatedSite) -> None:

@@ -13,11 +13,19 @@ from etcdmeta.errors import NodeNotFound, NodeRemoved
 from etcdmeta.model.durations import DAY, HOUR, SECOND
 from etcdmeta.model.entities import MAX_FAILED_COPIES
 from etcdmeta.report.plan_review import describe_short_downtimes, describe_stalled_copy
-from tests.cli.sites import TIMEOUT, OperatedSite, SecuredSite, _nodes_are_not_new, secure, secured, site
+from tests.cli.sites import (
+    TIMEOUT,
+    OperatedSite,
+    _nodes_are_not_new,
+    any_site,
+    secured,
+    secured_etcd,
+    site,
+)
 from tests.sizes import soak
 from tests.store.worlds import wait_until
 
-__all__ = ["_nodes_are_not_new", "secure", "secured", "site"]
+__all__ = ["_nodes_are_not_new", "any_site", "secured", "secured_etcd", "site"]
 
 
 def owners(site: OperatedSite, shard_id: int = 1) -> set[int]:
@@ -25,14 +33,14 @@ def owners(site: OperatedSite, shard_id: int = 1) -> set[int]:
 
 
 @pytest.mark.long
-def test_shard_without_owners(secured: SecuredSite) -> None:
-    (node,) = secured.create(nodes=2, replicas=1)
-    secured.store.remove_owner(1, node, force=True, reason="a mistake", allow_last=True)
-    status = secured.check_row("A shard has lost its last owner", node=node)
-    assert "`etcdmeta shard repair 1`" in secured.run("etcdmeta group create metrics --at now").messages
-    repaired = secured.follow(secured.follow(status, "shard explain"), "shard repair")
+def test_shard_without_owners(any_site: OperatedSite) -> None:
+    (node,) = any_site.create(nodes=2, replicas=1)
+    any_site.store.remove_owner(1, node, force=True, reason="a mistake", allow_last=True)
+    status = any_site.check_row("A shard has lost its last owner", node=node)
+    assert "`etcdmeta shard repair 1`" in any_site.run("etcdmeta group create metrics --at now").messages
+    repaired = any_site.follow(any_site.follow(status, "shard explain"), "shard repair")
     assert "no node owns shard 1 (metrics.autogen, " in repaired.messages
-    secured.check_healthy()
+    any_site.check_healthy()
 
 
 def test_forced_removal_names_the_lost_data_and_assigns_empty_owners(site: OperatedSite) -> None:
@@ -64,41 +72,41 @@ def test_overlapping_drains_use_the_free_nodes(site: OperatedSite, verb: str) ->
 
 
 @pytest.mark.long
-def test_overlapping_drains_without_a_free_node(secured: SecuredSite) -> None:
-    secured.create(nodes=1, replicas=1, services=("plans",))
-    secured.start(2)
-    secured.transfer.hanging.add((1, 1))
-    started = secured.run("etcdmeta node drain 1 --detach")
-    secured.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2), TIMEOUT)
-    secured.run("etcdmeta node drain 2 --detach")
-    secured.store.wait_for(lambda snapshot: not snapshot.shard(1).owner(2), TIMEOUT)
-    status = secured.check_row("Two drains overlap, and no node is free", node=1)
-    assert "add a node" in secured.follow(status, "plan show").messages
-    secured.start(3)
-    secured.follow(started, "plan apply")
-    assert owners(secured) == {3}
-    secured.check_healthy()
+def test_overlapping_drains_without_a_free_node(any_site: OperatedSite) -> None:
+    any_site.create(nodes=1, replicas=1, services=("plans",))
+    any_site.start(2)
+    any_site.transfer.hanging.add((1, 1))
+    started = any_site.run("etcdmeta node drain 1 --detach")
+    any_site.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2), TIMEOUT)
+    any_site.run("etcdmeta node drain 2 --detach")
+    any_site.store.wait_for(lambda snapshot: not snapshot.shard(1).owner(2), TIMEOUT)
+    status = any_site.check_row("Two drains overlap, and no node is free", node=1)
+    assert "add a node" in any_site.follow(status, "plan show").messages
+    any_site.start(3)
+    any_site.follow(started, "plan apply")
+    assert owners(any_site) == {3}
+    any_site.check_healthy()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("give_up", [soak(False), True])
-def test_nobody_can_copy(secured: SecuredSite, give_up: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nobody_can_copy(any_site: OperatedSite, give_up: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("etcdmeta.model.health.COPY_STALL_TIMEOUT", 0)
-    secured.create(nodes=1, replicas=1, services=("plans",))
-    secured.store.add_node("db-2:8088")
-    started = secured.run("etcdmeta node drain 1 --detach --yes")
+    any_site.create(nodes=1, replicas=1, services=("plans",))
+    any_site.store.add_node("db-2:8088")
+    started = any_site.run("etcdmeta node drain 1 --detach --yes")
     assert "no agent runs on n2 (db-2:8088): nothing is copied" in started.messages
-    secured.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2), TIMEOUT)
-    snapshot = secured.store.snapshot()
+    any_site.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2), TIMEOUT)
+    snapshot = any_site.store.snapshot()
     assert "n2 reports no progress" in describe_stalled_copy(snapshot, snapshot.plan_moves(1), time.time_ns() + HOUR)[0]
-    shown = secured.follow(secured.check_row("Nobody can copy", node=2), "plan show")
+    shown = any_site.follow(any_site.check_row("Nobody can copy", node=2), "plan show")
     if give_up:
-        secured.follow(shown, "plan abort")
+        any_site.follow(shown, "plan abort")
     else:
-        secured.start(2)
-        secured.follow(shown, "plan apply")
-    assert owners(secured) == {1 if give_up else 2}
-    secured.check_healthy()
+        any_site.start(2)
+        any_site.follow(shown, "plan apply")
+    assert owners(any_site) == {1 if give_up else 2}
+    any_site.check_healthy()
 
 
 def test_node_that_has_just_gone_down(site: OperatedSite) -> None:

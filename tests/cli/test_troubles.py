@@ -1,6 +1,7 @@
 """Each row of the table of troubles in the operating page, from the trouble to a healthy cluster.
 
 They run on the secured etcd of the production guide, and compare `health`, `check`, the page and the alerts.
+Those with `any_site` do that only with ``--soak``, and otherwise check the screens on an open etcd.
 The tests act as an operator does: they run only commands that a screen has printed.
 """
 
@@ -38,9 +39,11 @@ from tests.cli.sites import (
     OperatedSite,
     SecuredSite,
     _nodes_are_not_new,
+    any_site,
     miss_writes,
     secure,
     secured,
+    secured_etcd,
     site,
 )
 from tests.docs.pages import read_blocks
@@ -48,7 +51,9 @@ from tests.docs.test_pages import page
 from tests.sizes import soak
 from tests.store.worlds import wait_until
 
-__all__ = ["_nodes_are_not_new", "secure", "secured", "site"]
+__all__ = ["_nodes_are_not_new", "any_site", "secure", "secured", "secured_etcd", "site"]
+
+pytestmark = pytest.mark.xdist_group("troubles")  # The tests share a secured etcd.
 
 
 def test_each_row_names_its_cause() -> None:
@@ -75,65 +80,65 @@ def test_node_down(secured: SecuredSite) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("way_out", [soak("node remove"), "node replace"])
-def test_node_gone_for_good(secured: SecuredSite, way_out: str) -> None:
-    node, _ = secured.create(nodes=4 if way_out == "node remove" else 2)
-    secured.stop(node)
+def test_node_gone_for_good(any_site: OperatedSite, way_out: str) -> None:
+    node, _ = any_site.create(nodes=4 if way_out == "node remove" else 2)
+    any_site.stop(node)
     if way_out == "node replace":
-        assert "start an agent on a new machine" in secured.follow(secured.run("etcdmeta health"), "node show").out
-        secured.start(3)
-    status = secured.check_row("A node is gone for good", node=node)
-    secured.follow(secured.follow(status, "node show"), way_out)
-    secured.check_healthy()
+        assert "start an agent on a new machine" in any_site.follow(any_site.run("etcdmeta health"), "node show").out
+        any_site.start(3)
+    status = any_site.check_row("A node is gone for good", node=node)
+    any_site.follow(any_site.follow(status, "node show"), way_out)
+    any_site.check_healthy()
 
 
 @pytest.mark.long
-def test_node_rebuilt(secured: SecuredSite) -> None:
-    node, _ = secured.create(nodes=2)
-    secured.stop(node)
-    shutil.rmtree(secured.folder / f"db-{node}")
+def test_node_rebuilt(any_site: OperatedSite) -> None:
+    node, _ = any_site.create(nodes=2)
+    any_site.stop(node)
+    shutil.rmtree(any_site.folder / f"db-{node}")
     with pytest.raises(NodeExists) as refusal:
-        secured.start(node)
-    secured.check_row("A node was rebuilt with an empty disk, and its agent is refused", node=node)
-    steps = secured.follow(str(refusal.value.remedy), "node show")
-    secured.follow(steps, "--force")
-    secured.start(node)
-    secured.follow(steps, "shard repair")
-    secured.check_healthy()
+        any_site.start(node)
+    any_site.check_row("A node was rebuilt with an empty disk, and its agent is refused", node=node)
+    steps = any_site.follow(str(refusal.value.remedy), "node show")
+    any_site.follow(steps, "--force")
+    any_site.start(node)
+    any_site.follow(steps, "shard repair")
+    any_site.check_healthy()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("by_plan", [soak(False), True])
-def test_copy_without_progress(secured: SecuredSite, monkeypatch: pytest.MonkeyPatch, by_plan: bool) -> None:
+def test_copy_without_progress(any_site: OperatedSite, monkeypatch: pytest.MonkeyPatch, by_plan: bool) -> None:
     monkeypatch.setattr(health, "COPY_STALL_TIMEOUT", 0)
-    node, source = secured.create(nodes=2, services=("plans",) if by_plan else ())
-    secured.transfer.hanging.add((1, 1))
-    secured.store.fail_owner(1, node, "checksum error")
-    secured.run("etcdmeta shard repair --detach" if by_plan else f"etcdmeta shard copy 1 --from {source} --to {node}")
-    secured.store.wait_for(lambda snapshot: snapshot.shard(1).last_attempt, TIMEOUT)
-    status = secured.check_row("A copy makes no progress", node=node)
-    explanation = secured.follow(status, "shard explain")
+    node, source = any_site.create(nodes=2, services=("plans",) if by_plan else ())
+    any_site.transfer.hanging.add((1, 1))
+    any_site.store.fail_owner(1, node, "checksum error")
+    any_site.run("etcdmeta shard repair --detach" if by_plan else f"etcdmeta shard copy 1 --from {source} --to {node}")
+    any_site.store.wait_for(lambda snapshot: snapshot.shard(1).last_attempt, TIMEOUT)
+    status = any_site.check_row("A copy makes no progress", node=node)
+    explanation = any_site.follow(status, "shard explain")
     assert "shard wait" not in explanation.out
-    secured.follow(status, "shard cancel")
+    any_site.follow(status, "shard cancel")
     if not by_plan:
-        secured.follow(explanation, "shard copy")
-    secured.store.wait_for(lambda snapshot: len(snapshot.shard(1).serving_owners()) == 2, TIMEOUT)
-    secured.store.wait_for(lambda snapshot: all(plan.has_ended for plan in snapshot.plans()), TIMEOUT)
-    secured.check_healthy()
+        any_site.follow(explanation, "shard copy")
+    any_site.store.wait_for(lambda snapshot: len(snapshot.shard(1).serving_owners()) == 2, TIMEOUT)
+    any_site.store.wait_for(lambda snapshot: all(plan.has_ended for plan in snapshot.plans()), TIMEOUT)
+    any_site.check_healthy()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("add_node", [soak(False), True])
-def test_too_few_nodes(secured: SecuredSite, add_node: bool) -> None:
-    secured.create(nodes=1, replicas=2)
-    status = secured.check_row("Too few nodes for the replication factor", node=1)
-    assert "shard repair" not in secured.follow(status, "shard explain").out
-    assert "add a node or lower --replicas" in secured.run("etcdmeta shard repair").messages
+def test_too_few_nodes(any_site: OperatedSite, add_node: bool) -> None:
+    any_site.create(nodes=1, replicas=2)
+    status = any_site.check_row("Too few nodes for the replication factor", node=1)
+    assert "shard repair" not in any_site.follow(status, "shard explain").out
+    assert "add a node or lower --replicas" in any_site.run("etcdmeta shard repair").messages
     if add_node:
-        secured.start(2)
-        secured.follow(secured.follow(secured.run("etcdmeta shard status"), "shard explain"), "shard repair")
+        any_site.start(2)
+        any_site.follow(any_site.follow(any_site.run("etcdmeta shard status"), "shard explain"), "shard repair")
     else:
-        secured.follow(status, "rp alter")
-    secured.check_healthy()
+        any_site.follow(status, "rp alter")
+    any_site.check_healthy()
 
 
 @pytest.mark.long
@@ -170,7 +175,8 @@ def test_etcd_without_majority(secure, cli: Cli, tmp_path: Path, monkeypatch: py
 
 
 @pytest.mark.long
-def test_a_frozen_etcd_is_no_mistake_of_tls(secured: SecuredSite) -> None:
+def test_a_frozen_etcd_is_no_mistake_of_tls(secure) -> None:
+    secured = secure()
     secured.etcd.freeze(0)
     try:
         health = secured.run("etcdmeta health", timeout="4s")
@@ -223,12 +229,12 @@ def test_ok_names_the_databases_that_nobody_checks(site: OperatedSite) -> None:
 
 
 @pytest.mark.long
-def test_lost_copy(secured: SecuredSite) -> None:
-    node, _ = secured.create(nodes=2)
-    secured.store.fail_owner(1, node, "checksum error")
-    status = secured.check_row("A copy is lost or has failed", node=node)
-    secured.follow(secured.follow(status, "shard explain"), "shard repair")
-    secured.check_healthy()
+def test_lost_copy(any_site: OperatedSite) -> None:
+    node, _ = any_site.create(nodes=2)
+    any_site.store.fail_owner(1, node, "checksum error")
+    status = any_site.check_row("A copy is lost or has failed", node=node)
+    any_site.follow(any_site.follow(status, "shard explain"), "shard repair")
+    any_site.check_healthy()
 
 
 def make_alert_agent(config) -> Agent:
@@ -236,29 +242,29 @@ def make_alert_agent(config) -> Agent:
 
 
 @pytest.mark.long
-def test_database_down(secured: SecuredSite) -> None:
+def test_database_down(any_site: OperatedSite) -> None:
     is_up = True
-    secured.start(2, kind=make_alert_agent, database_check=lambda: is_up)  # becomes node 1
-    secured.create(nodes=1)
-    with secured.store.changes() as changes:
+    any_site.start(2, kind=make_alert_agent, database_check=lambda: is_up)  # becomes node 1
+    any_site.create(nodes=1)
+    with any_site.store.changes() as changes:
         is_up = False
         change = next(change for change in changes if change.kind == "liveness" and change.after.database_problem)
     assert describe_change(change).endswith("is down: the check returned False")
-    status = secured.check_row("A database is down, and its agent runs", node=1)
+    status = any_site.check_row("A database is down, and its agent runs", node=1)
     assert (status.code, "start its agent" in status.out) == (10, False)
-    assert "down (database)" in secured.run("etcdmeta node list").out
+    assert "down (database)" in any_site.run("etcdmeta node list").out
     for command in ("shard map", "shard show 1", "check"):
-        assert "database down" in secured.run(f"etcdmeta {command}").out
-    agents = secured.run("etcdmeta agent status")
+        assert "database down" in any_site.run(f"etcdmeta {command}").out
+    agents = any_site.run("etcdmeta agent status")
     assert (agents.code, "the database of n1 is down" in agents.messages) == (0, True)
-    assert "start its database" in secured.run("etcdmeta node replace 2 1").messages
-    summary = secured.run("etcdmeta shard status -o json").json["summary"]
+    assert "start its database" in any_site.run("etcdmeta node replace 2 1").messages
+    summary = any_site.run("etcdmeta shard status -o json").json["summary"]
     assert summary["nodesDown"] == summary["databasesDown"] == ["1"]
-    (node,) = secured.run("etcdmeta node show 1 -o json").items
+    (node,) = any_site.run("etcdmeta node show 1 -o json").items
     assert (node["live"], node["databaseProblem"]) == (False, "the check returned False")
     is_up = True
-    secured.store.wait_for(lambda snapshot: snapshot.is_live(1), TIMEOUT)
-    secured.check_healthy()
+    any_site.store.wait_for(lambda snapshot: snapshot.is_live(1), TIMEOUT)
+    any_site.check_healthy()
 
 
 @pytest.mark.long
@@ -271,61 +277,61 @@ def test_database_down(secured: SecuredSite) -> None:
     ],
     ids=["missing", "hangs", "full"],
 )
-def test_storage_problem(secured: SecuredSite, kind: StorageProblemKind, row: str, words: str) -> None:
-    secured.create(nodes=2)
-    secured.start(3)
-    with secured.store.changes() as changes:
-        secured.agents[2].report_storage_problem(kind, "the cause")
+def test_storage_problem(any_site: OperatedSite, kind: StorageProblemKind, row: str, words: str) -> None:
+    any_site.create(nodes=2)
+    any_site.start(3)
+    with any_site.store.changes() as changes:
+        any_site.agents[2].report_storage_problem(kind, "the cause")
         change = next(change for change in changes if change.kind == "liveness" and change.after.storage_problems)
     assert describe_change(change).endswith(f": {words} (the cause)")
-    miss_writes(secured)
-    status = secured.check_row(row, node=2)
+    miss_writes(any_site)
+    status = any_site.check_row(row, node=2)
     assert (status.code, "no operator is needed" in status.out) == (10, False)
     for command in ("node list", "shard show 1", "check", "agent status", "node ok-to-stop 1"):
-        screen = secured.run(f"etcdmeta {command}")
+        screen = any_site.run(f"etcdmeta {command}")
         assert words in screen.out + screen.err
-    (problem,) = secured.run("etcdmeta health -o json").json["summary"]["nodes"]["storageProblems"]
+    (problem,) = any_site.run("etcdmeta health -o json").json["summary"]["nodes"]["storageProblems"]
     assert (problem["nodeId"], problem["kind"], problem["detail"]) == ("2", kind, "the cause")
-    assert secured.run("etcdmeta node show 2 -o json").items[0]["storageProblems"] == [problem]
-    group = secured.store.create_shard_group("metrics", "autogen", at=0)
+    assert any_site.run("etcdmeta node show 2 -o json").items[0]["storageProblems"] == [problem]
+    group = any_site.store.create_shard_group("metrics", "autogen", at=0)
     assert {owner.node_id for shard in group.shards for owner in shard.owners} == {1, 3}
-    secured.follow(secured.screens["health"], "node drain")
-    secured.agents[2].clear_storage_problem(kind)
-    secured.store.wait_for(lambda snapshot: not snapshot.storage_problem(2), TIMEOUT)
-    secured.check_healthy()
+    any_site.follow(any_site.screens["health"], "node drain")
+    any_site.agents[2].clear_storage_problem(kind)
+    any_site.store.wait_for(lambda snapshot: not snapshot.storage_problem(2), TIMEOUT)
+    any_site.check_healthy()
 
 
 @pytest.mark.long
-def test_disk_above_the_high_watermark(secured: SecuredSite, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_above_the_high_watermark(any_site: OperatedSite, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ETCDMETA_DISK_REPORT", "on")
-    disk = Disk(secured.folder / "shards", monkeypatch)
+    disk = Disk(any_site.folder / "shards", monkeypatch)
     disk.used = 0
     disk.write("all shards", 500)
-    secured.start(2, kind=make_alert_agent, disk=disk.folder)  # becomes node 1
-    secured.create(nodes=1, replicas=1)
+    any_site.start(2, kind=make_alert_agent, disk=disk.folder)  # becomes node 1
+    any_site.create(nodes=1, replicas=1)
     for week in range(1, 5):
-        secured.store.create_shard_group("metrics", "autogen", at=week * 7 * 86_400 * 10**9)
+        any_site.store.create_shard_group("metrics", "autogen", at=week * 7 * 86_400 * 10**9)
     disk.used = 925
-    secured.store.wait_for(lambda snapshot: level_of(snapshot.disk_usage(1)) is DiskLevel.ABOVE_HIGH, TIMEOUT)
+    any_site.store.wait_for(lambda snapshot: level_of(snapshot.disk_usage(1)) is DiskLevel.ABOVE_HIGH, TIMEOUT)
 
-    assert secured.check_row("A node's disk is above the high watermark", node=1).code == 0
-    check = secured.run("etcdmeta check")
+    assert any_site.check_row("A node's disk is above the high watermark", node=1).code == 0
+    check = any_site.run("etcdmeta check")
     assert (check.code, "n1 (93 %)" in check.out, "`etcdmeta plan rebalance`" in check.out) == (1, True, True)
-    assert secured.run("etcdmeta health -o json").json["summary"]["nodes"]["aboveHighWatermark"] == ["1"]
-    secured.follow(secured.screens["health"], "plan rebalance")
-    applied = secured.follow(secured.run("etcdmeta health"), "plan apply")
+    assert any_site.run("etcdmeta health -o json").json["summary"]["nodes"]["aboveHighWatermark"] == ["1"]
+    any_site.follow(any_site.screens["health"], "plan rebalance")
+    applied = any_site.follow(any_site.run("etcdmeta health"), "plan apply")
     assert "the moves free no space on n1 (93 %)" in applied.messages
     assert "etcdmeta cluster delete-files 1" in applied.messages
 
     for command in ("health", "node show 1"):
-        steps = secured.run(f"etcdmeta {command}").out.partition("Next:")[2]
+        steps = any_site.run(f"etcdmeta {command}").out.partition("Next:")[2]
         assert re.findall(r"etcdmeta ([^#\n]*\w)", steps) == ["cluster delete-files 1"]
-    second = secured.run("etcdmeta plan rebalance")
+    second = any_site.run("etcdmeta plan rebalance")
     assert ("nothing to move" in second.out, "cluster delete-files 1" in second.messages) == (True, True)
-    assert "cluster delete-files 1" in secured.run("etcdmeta plan rebalance -o json").json["warnings"][0]
+    assert "cluster delete-files 1" in any_site.run("etcdmeta plan rebalance -o json").json["warnings"][0]
     disk.used = 600
-    secured.store.wait_for(lambda snapshot: level_of(snapshot.disk_usage(1)) is DiskLevel.BELOW_LOW, TIMEOUT)
-    assert secured.run("etcdmeta health").code == 0
+    any_site.store.wait_for(lambda snapshot: level_of(snapshot.disk_usage(1)) is DiskLevel.BELOW_LOW, TIMEOUT)
+    assert any_site.run("etcdmeta health").code == 0
 
 
 @pytest.mark.long
@@ -383,25 +389,26 @@ def test_damaged_copy(secured: SecuredSite) -> None:
 
 
 @pytest.mark.long
-def test_last_complete_copy_is_gone(secured: SecuredSite) -> None:
-    secured.create(nodes=2)
-    miss_writes(secured)
-    secured.stop(1)
-    status = secured.check_row("The last complete copy is gone", node=1)
+def test_last_complete_copy_is_gone(any_site: OperatedSite) -> None:
+    any_site.create(nodes=2)
+    miss_writes(any_site)
+    any_site.stop(1)
+    status = any_site.check_row("The last complete copy is gone", node=1)
     assert "no operator" not in status.out
     assert (
-        "--yes" in secured.run_in_script("shard", "set-status", "1", "2", "active", "--force", "--reason", "r").messages
+        "--yes"
+        in any_site.run_in_script("shard", "set-status", "1", "2", "active", "--force", "--reason", "r").messages
     )
-    assert secured.store.read_consistent().shard(1).owner(2).is_catching_up
-    forced = secured.follow(secured.follow(status, "shard explain"), "active --force")
+    assert any_site.store.read_consistent().shard(1).owner(2).is_catching_up
+    forced = any_site.follow(any_site.follow(status, "shard explain"), "active --force")
     for words in ("metrics.autogen", "all written since", "n1 (active) will be set to failed", "may lack points"):
         assert words in forced.messages
-    secured.start(1)  # its data differs now
-    shard = secured.store.read_consistent().shard(1)
+    any_site.start(1)  # its data differs now
+    shard = any_site.store.read_consistent().shard(1)
     assert [(owner.node_id, owner.catch_up_attempt) for owner in shard.serving_owners()] == [(2, None)]
-    secured.follow(secured.run("etcdmeta shard explain 1"), "shard repair")
-    secured.check_healthy()
-    assert "may be missing: n2 was forced to active" in secured.run_in_script("shard", "explain", "1").out
+    any_site.follow(any_site.run("etcdmeta shard explain 1"), "shard repair")
+    any_site.check_healthy()
+    assert "may be missing: n2 was forced to active" in any_site.run_in_script("shard", "explain", "1").out
 
 
 def test_forced_removal_names_the_emptied_shards(site: OperatedSite) -> None:
@@ -432,17 +439,17 @@ def test_files_keep_catching_up_and_data_losses(site: OperatedSite, write: str, 
 
 
 @pytest.mark.long
-def test_all_owners_failed(secured: SecuredSite) -> None:
-    nodes = secured.create(nodes=2)
+def test_all_owners_failed(any_site: OperatedSite) -> None:
+    nodes = any_site.create(nodes=2)
     for node in nodes:
-        assert secured.run(f"etcdmeta shard set-status 1 {node} failed --force --reason 'disk error'").code == 0
-    secured.check_row("All owners of a shard have failed", node=1)
-    status = secured.follow(secured.run("etcdmeta health"), "shard status", code=11)
-    steps = secured.follow(status, "shard explain")
+        assert any_site.run(f"etcdmeta shard set-status 1 {node} failed --force --reason 'disk error'").code == 0
+    any_site.check_row("All owners of a shard have failed", node=1)
+    status = any_site.follow(any_site.run("etcdmeta health"), "shard status", code=11)
+    steps = any_site.follow(status, "shard explain")
     for node in nodes:
-        secured.follow(steps, f"shard cancel 1 {node}")
-    repaired = secured.follow(steps, "shard repair", code=8)  # its second question, about the copy, gets no yes
+        any_site.follow(steps, f"shard cancel 1 {node}")
+    repaired = any_site.follow(steps, "shard repair", code=8)  # its second question, about the copy, gets no yes
     assert "this data is lost" in repaired.messages
     assert "earlier points may be missing" in repaired.messages
-    secured.follow(repaired, "shard repair")
-    secured.check_healthy()
+    any_site.follow(repaired, "shard repair")
+    any_site.check_healthy()
