@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import json
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,8 +16,11 @@ import pytest
 
 from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.consensus.base import Strategy
+from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.store.metastore import open_strategy
 from tests.sizes import soak
 
 SCHEMAS = Path(__file__).parents[2] / "schemas" / "json"
@@ -103,6 +106,29 @@ def etcd_cli(cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> Cli:
         return cli(*arguments, env={**settings, **(env or {})}, **more)
 
     return call
+
+
+@pytest.fixture
+def _real_etcd() -> None:
+    """Turns `_in_process_etcd` off."""
+
+
+@pytest.fixture
+def _in_process_etcd(request: pytest.FixtureRequest) -> Iterator[None]:
+    """See `tests.cli.etcd_choice`."""
+    used = request.fixturenames
+    if "etcd_cluster" not in used or "_real_etcd" in used or request.config.getoption("--soak"):
+        yield
+        return
+    shared, local = list(request.getfixturevalue("etcd_cluster").endpoints), LocalCluster()
+
+    def connect(endpoints: str | Sequence[str], **options: Any) -> Strategy:
+        given = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
+        return LocalStrategy(local) if given == shared else open_strategy(endpoints, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("etcdmeta.store.metastore.open_strategy", connect)
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -62,7 +62,7 @@ def test_lists_and_screens_show_the_past(etcd_cli: Cli, store: MetaStore, etcd_c
     store.delete_record("limit")
     generation = next(entry for entry in store.history() if entry.command == "truncate shard groups").generation
     assert generation is not None
-    commands = {words: given for words, given in SUPPORTED.items() if words in list_commands() and given is not None}
+    commands = {words: given for words, given in SUPPORTED.items() if given is not None}
     for words, given in commands.items():
         result = etcd_cli(*words, *given, "--at-generation", str(generation), "-o", "json")
         assert result.code in (0, 10, 11), (words, result)

@@ -27,7 +27,10 @@ from etcdmeta.influxql.parser import parse_query
 from etcdmeta.reading import read_password, read_pem
 from etcdmeta.replication.gate_file import Floor, GateFile
 from etcdmeta.store.cache_file import load_snapshot
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.sizes import each_value_once
+
+pytestmark = mostly_in_process
 
 DOCUMENT = """{
 "apiVersion": "etcdmeta/v1", "kind": "ClusterDocument", "counters": {},
@@ -204,6 +207,7 @@ print(json.dumps([call(line) for line in sys.argv[1:]]))
 
 
 @pytest.mark.long
+@on_real_etcd
 def test_refusals_need_little_memory_and_time(tmp_path, environ, etcd_cluster, etcd_prefix):
     start, data = b'{"apiVersion":"etcdmeta/v1","kind":"ClusterDocument",', Data(**COUNTERS).SerializeToString()
     files = {

@@ -20,7 +20,10 @@ from etcdmeta.report.databases import QueryItem
 from etcdmeta.report.listing import Column, Listing
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.rpc.pb import agent_pb2 as pb
+from tests.cli.etcd_choice import mostly_in_process
 from tests.cli.test_input_files import DOCUMENT
+
+pytestmark = mostly_in_process
 
 ODD = "one\nline two\x1b[2J\x9b2J\r\x07"
 

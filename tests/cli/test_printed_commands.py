@@ -20,6 +20,9 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.store.operations import new_operation_id
 from tests.cli.conftest import Cli, CliResult, Terminal, timing_out
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
+
+pytestmark = mostly_in_process
 
 PACKAGE = Path(etcdmeta.__file__).parent
 # Finds more than `add_connection_flags` does: also commands in the middle of a sentence, without backticks.
@@ -124,6 +127,7 @@ STORY = (  # a command line, and whether it must suggest a command
 
 
 @pytest.mark.long
+@on_real_etcd
 def test_printed_commands_act_on_the_same_cluster(
     cli: Cli, flags: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -176,7 +180,8 @@ def find_texts(node: ast.AST) -> Iterator[str]:
         case ast.BinOp(left=left, right=ast.Call(func=ast.Name(id="quote_arguments")) as call):
             yield from find_texts(ast.JoinedStr([left, ast.FormattedValue(call, -1)]))
         case ast.FormattedValue():
-            yield next((value for pattern, value in SAMPLES.items() if re.search(pattern, ast.unparse(node))), "1")
+            code = ast.unparse(node)
+            yield next((value for pattern, value in SAMPLES.items() if re.search(pattern, code)), "1")
         case ast.JoinedStr():
             yield "".join(text for part in node.values for text in find_texts(part))
         case _:
@@ -195,8 +200,9 @@ def test_every_command_in_the_source_runs(
         command: str(file.relative_to(PACKAGE))
         for file in sorted(PACKAGE.rglob("*.py"))
         if file.parent.name != "demo"  # the demo runs its commands itself
-        for text in find_texts(ast.parse(file.read_text()))
-        if text not in NOT_SUGGESTIONS
+        if "etcdmeta " in (source := file.read_text())
+        for text in find_texts(ast.parse(source))
+        if "etcdmeta " in text and text not in NOT_SUGGESTIONS
         for command in COMMAND.findall(add_connection_flags(text, flags))
     }
     assert len(commands) > 50

@@ -13,6 +13,9 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.labels import format_label_change, parse_label_changes, parse_labels
 from etcdmeta.model.names import is_same_address
 from etcdmeta.model.snapshot import Snapshot
+from tests.cli.etcd_choice import mostly_in_process
+
+pytestmark = mostly_in_process
 
 
 @pytest.fixture

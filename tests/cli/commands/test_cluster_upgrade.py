@@ -1,6 +1,6 @@
 """``cluster upgrade`` on a real etcd, with agents of this version and of a newer one.
 
-The newer programs are processes of this version in which ``SCHEMA_VERSION`` is 2.
+The newer programs are this version, in which ``SCHEMA_VERSION`` is 2.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put, Transaction
 from tests.agent.processes import AgentProcess
-from tests.cli.conftest import Cli
+from tests.cli.conftest import Cli, CliResult
 
 TIMEOUT = 60.0
 
@@ -57,7 +57,13 @@ def start_agent(tmp_path: Path, etcd_cluster: Cluster, etcd_store: MetaStore) ->
 def test_rolling_upgrade(
     etcd_cli: Cli, etcd_cluster: Cluster, etcd_store: MetaStore, start_agent: Any, newer: dict[str, str]
 ) -> None:
-    def run_newer(*arguments: str) -> subprocess.CompletedProcess[str]:
+    def run_newer(*arguments: str) -> CliResult:
+        with pytest.MonkeyPatch.context() as patch:
+            for module in ("cli.commands.cluster", "cache.continuity", "store.commit_requests"):
+                patch.setattr(f"etcdmeta.{module}.SCHEMA_VERSION", 2)
+            return etcd_cli(*arguments)
+
+    def run_newer_process(*arguments: str) -> subprocess.CompletedProcess[str]:
         connection = ("--endpoints", ",".join(etcd_cluster.endpoints), "--cluster", etcd_store.cluster_name)
         return subprocess.run(
             [sys.executable, "-m", "etcdmeta", *connection, *arguments],
@@ -77,25 +83,22 @@ def test_rolling_upgrade(
     assert "the cluster already requires schema version 1; nothing changed" in result.lines[-1]
 
     refused = run_newer("cluster", "upgrade", "--yes")
-    assert refused.returncode == 4
-    shown = {words[1]: words[3] for words in map(str.split, refused.stdout.splitlines()[1:])}
+    assert refused.code == 4
+    shown = {words[1]: words[3] for words in map(str.split, refused.lines[1:])}
     assert shown == {"db-1:8088": "1", "db-2:8088": "2", "db-3:8088": "?"}
-    assert "n1 (db-1:8088, etcdmeta " in refused.stderr
-    assert "db-2" not in refused.stderr
+    assert "n1 (db-1:8088, etcdmeta " in refused.err
+    assert "db-2" not in refused.err
 
     assert old.end() == 0
     start_agent("db-1", newer).wait_for_log("ready")
     result = etcd_cli("node", "list", "-o", "json")
     assert [item["schemaVersion"] for item in result.items] == [2, 2, None]
-    assert "dry run: nothing was written" in run_newer("cluster", "upgrade", "--dry-run").stderr
-    assert "add --yes" in run_newer("cluster", "upgrade").stderr
+    assert "dry run: nothing was written" in run_newer("cluster", "upgrade", "--dry-run").err
+    assert "add --yes" in run_newer("cluster", "upgrade").err
     etcd_store.create_database("metrics")  # older programs still write
 
-    done = run_newer("cluster", "upgrade", "--yes")
+    done = run_newer_process("cluster", "upgrade", "--yes")  # The store in this process must stay old meanwhile.
     assert "the cluster now requires schema version 2 (generation " in done.stdout, done.stderr
-    again = run_newer("cluster", "upgrade", "--yes")
-    assert "the cluster already requires schema version 2; nothing changed" in again.stdout
-    assert run_newer("db", "list", "-o", "name").stdout == "metrics\n"
 
     with pytest.raises(errors.SchemaTooNew):
         etcd_store.create_database("logs")
@@ -104,6 +107,10 @@ def test_rolling_upgrade(
     result = etcd_cli("db", "list")
     assert result.code == 7
     assert "upgrade etcdmeta on this machine" in result.err
+
+    again = run_newer("cluster", "upgrade", "--yes")
+    assert "the cluster already requires schema version 2; nothing changed" in again.out
+    assert run_newer("db", "list", "-o", "name").out == "metrics\n"
 
 
 def test_agent_that_joins_meanwhile(etcd_store: MetaStore, monkeypatch: pytest.MonkeyPatch) -> None:

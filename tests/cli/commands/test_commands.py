@@ -1,4 +1,4 @@
-"""The commands for clusters, databases, policies, groups, queries, subscriptions and users on a real etcd."""
+"""The commands for clusters, databases, policies, groups, queries, subscriptions and users."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ from etcdmeta.model.times import parse_time
 from etcdmeta.report.databases import make_database_listing
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import FORMATS, Cli
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.sizes import soak
+
+pytestmark = mostly_in_process
 
 NOW = "2026-11-23T12:00:00Z"
 
@@ -51,6 +54,7 @@ def test_error_without_a_cluster(etcd_cli: Cli) -> None:
         assert "etcdmeta cluster init" in result.err
 
 
+@on_real_etcd
 def test_cluster_init(etcd_cli: Cli, etcd_prefix: str) -> None:
     first = etcd_cli("cluster", "init")
     again = etcd_cli("cluster", "init")
@@ -69,6 +73,7 @@ def test_print_roles_needs_no_etcd(cli: Cli) -> None:
     assert not any("secret" in line for line in result.lines)
 
 
+@on_real_etcd
 def test_printed_roles_can_be_created(cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> None:
     for line in cli("cluster", "init", "--print-roles", "--cluster", etcd_prefix).lines:
         if line.startswith("etcdctl"):
@@ -76,6 +81,7 @@ def test_printed_roles_can_be_created(cli: Cli, etcd_cluster: Cluster, etcd_pref
     assert f"/etcdmeta/{etcd_prefix}/" in etcd_cluster.etcdctl("role", "get", f"etcdmeta-{etcd_prefix}-writer")
 
 
+@on_real_etcd
 def test_nodes(etcd_cli: Cli) -> None:
     joined = etcd_cli("node", "join", "--host", "a:8088", "--label", "zone=x", "-o", "json")
     assert joined.code == 0
@@ -96,6 +102,7 @@ def test_nodes(etcd_cli: Cli) -> None:
     )
 
 
+@on_real_etcd
 def test_node_remove(metrics: Cli) -> None:
     assert metrics("group", "create", "metrics", "--at", NOW).code == 0
     before = generation(metrics)
@@ -112,6 +119,7 @@ def test_node_remove(metrics: Cli) -> None:
     assert [item["state"] for item in metrics("node", "list", "--all", "-o", "json").items] == ["removed", "joined"]
 
 
+@on_real_etcd
 def test_databases(etcd_cli: Cli) -> None:
     etcd_cli("cluster", "init")
     created = etcd_cli("db", "create", "metrics", "--duration", "30d", "-o", "json")
@@ -172,6 +180,7 @@ def test_drop_database_asks_for_confirmation(metrics: Cli) -> None:
     assert metrics("db", "drop", "metrics", "--yes").code == 3
 
 
+@on_real_etcd
 def test_policies(metrics: Cli) -> None:
     assert metrics("rp", "create", "metrics.week", "--duration", "7d", "--replicas", "1", "--default").code == 0
     assert (
@@ -191,6 +200,7 @@ def test_policies(metrics: Cli) -> None:
     assert metrics("rp", "list", "nope").code == 3
 
 
+@on_real_etcd
 def test_groups(metrics: Cli) -> None:
     [created] = metrics("group", "create", "metrics.autogen", "--at", NOW, "-o", "json").items
     assert (created["start"], created["end"]) == ("2026-11-23T00:00:00Z", "2026-11-24T00:00:00Z")
@@ -237,6 +247,7 @@ def test_partly_done_names_finished_commands(environ: dict[str, str]) -> None:
     assert "created database 'a'" in session.stdout.getvalue()
 
 
+@on_real_etcd
 def test_precreate(metrics: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     noon = parse_time(NOW, now=0)
     monkeypatch.setattr(time, "time_ns", lambda: noon)  # the number of groups depends on the time of day
@@ -278,6 +289,7 @@ def test_lists_say_what_is_only_stored(metrics: Cli, noun: str, place: str) -> N
     assert "only stored" in warning
 
 
+@on_real_etcd
 def test_queries_and_subscriptions(metrics: Cli) -> None:
     assert metrics("cq", "create", "metrics", "q", "SELECT a\nFROM b").code == 0
     assert "nothing changed" in metrics("cq", "create", "metrics", "q", "select A\nfrom B").out
@@ -294,6 +306,7 @@ def test_queries_and_subscriptions(metrics: Cli) -> None:
     assert metrics("sub", "drop", "metrics.autogen", "s", "--yes").code == 0
 
 
+@on_real_etcd
 def test_users(metrics: Cli, tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text("geheim\n")
@@ -383,6 +396,7 @@ def test_every_list_in_every_format(metrics: Cli, forms: tuple[str, ...]) -> Non
                 assert result.json["ageSeconds"] >= 0
 
 
+@on_real_etcd
 def test_quiet_and_verbose(metrics: Cli) -> None:
     quiet = metrics("record", "set", "limits", "1", "-q")
     assert (quiet.code, quiet.out, quiet.err) == (0, "", "")
@@ -391,6 +405,7 @@ def test_quiet_and_verbose(metrics: Cli) -> None:
     assert "(ETCDMETA_ENDPOINTS)" in verbose
 
 
+@on_real_etcd
 def test_config_test_and_version(metrics: Cli, etcd_cluster: Cluster) -> None:
     result = metrics("config", "test", "-o", "json")
     assert result.code == 0
@@ -410,6 +425,7 @@ def test_cluster_name_with_slash_is_refused(cli: Cli, etcd_cluster: Cluster) -> 
     assert result.code == 2
 
 
+@on_real_etcd
 def test_etcd_run_removes_its_data(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "import sys; from etcdmeta.cli.main import main; sys.exit(main(['etcd', 'run']))"]
     with subprocess.Popen(

@@ -1,4 +1,4 @@
-"""``watch`` and ``history`` on a real etcd."""
+"""``watch`` and ``history``."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import Cli, idle_steps, validate
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.cli.processes import Process
+
+pytestmark = mostly_in_process
 
 NOON = 1_795_435_200 * 10**9
 
@@ -69,6 +72,7 @@ SENTENCES = [
 ]
 
 
+@on_real_etcd
 def test_watch_prints_changes_in_order(etcd_cli: Cli, store: MetaStore) -> None:
     store.init_cluster()
     with idle_steps(lambda session: change_everything(session.store())):
@@ -106,6 +110,7 @@ def test_watch_misses_nothing_while_it_is_not_reading(
 
 
 @pytest.mark.long
+@on_real_etcd
 def test_watch_prints_storage_problems(cluster_environ: dict[str, str], etcd_cluster: Cluster, tmp_path: Path) -> None:
     place = {"endpoints": etcd_cluster.endpoints, "cluster": cluster_environ["ETCDMETA_CLUSTER"]}
     with (
@@ -148,6 +153,7 @@ def test_watch_usage_errors(etcd_cli: Cli) -> None:
     assert etcd_cli("watch", "-o", "csv").code == 2
 
 
+@on_real_etcd
 def test_history(etcd_cli: Cli, store: MetaStore) -> None:
     change_everything(store)
     result = etcd_cli("history", "-o", "json")

@@ -1,4 +1,4 @@
-"""``etcdmeta import`` on a real etcd."""
+"""``etcdmeta import``."""
 
 from __future__ import annotations
 
@@ -16,10 +16,13 @@ from etcdmeta.influxdb.sources import crc64
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.stores import serve_agent
 from tests.cli.conftest import Cli
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.cli.processes import run_until_killed
 from tests.importing.sample_sources import make_metadata
 from tests.influxdb.fixture_files import FIXTURES, NEGATIVE
 from tests.sizes import soak
+
+pytestmark = mostly_in_process
 
 RICH = str(FIXTURES / "v0.9-owners" / "rich.bin")
 SMALL = str(FIXTURES / "v0.9.6" / "small.bin")
@@ -61,6 +64,7 @@ def test_preview_confirmation_and_import(etcd_cli: Cli) -> None:
     assert "imported" in etcd_cli("history", "--limit", "1").out
 
 
+@pytest.mark.soak
 def test_problems_as_json(etcd_cli: Cli) -> None:
     (item,) = etcd_cli("import", RICH, "--dry-run", "-o", "json").items
     assert item["id"] is None
@@ -261,6 +265,7 @@ def test_directories_and_their_files(etcd_cli: Cli, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("first_source", [SMALL, soak(RICH)], ids=["small", "rich"])
+@on_real_etcd
 def test_etcdmeta_files_are_imported_unchanged(
     etcd_cli: Cli, etcd_prefix: str, tmp_path: Path, first_source: str
 ) -> None:
@@ -296,6 +301,7 @@ def test_etcdmeta_files_are_imported_unchanged(
 
 
 @pytest.mark.long
+@on_real_etcd
 def test_killed_import_is_resumed(etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str, tmp_path: Path) -> None:
     """After ``kill -9`` the same command, run again, finishes the import."""
     endpoints = ",".join(etcd_cluster.endpoints)
@@ -314,6 +320,7 @@ def test_killed_import_is_resumed(etcd_cli: Cli, etcd_cluster: Cluster, etcd_pre
         assert len(store.read_consistent().databases()) == 11
 
 
+@on_real_etcd
 def test_abort(etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> None:
     assert etcd_cli("cluster", "init").code == 0
     none = etcd_cli("import", "--abort", "--yes")

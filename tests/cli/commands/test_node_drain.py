@@ -1,4 +1,4 @@
-"""`node drain` on a real etcd. The copies are simulated."""
+"""`node drain`. The copies are simulated."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ import pytest
 from etcdmeta.embedded import Cluster
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import Cli
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.cli.small_cluster import HOUR, SmallCluster, simulated_copies, small_cluster
+
+pytestmark = mostly_in_process
 
 
 @pytest.fixture
@@ -18,6 +21,7 @@ def cluster(etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> Iterator[
         yield cluster
 
 
+@on_real_etcd
 def test_all_shards_move_to_other_nodes(cluster: SmallCluster) -> None:
     moved = cluster.owned(1)
     with simulated_copies(cluster):
@@ -32,6 +36,7 @@ def test_all_shards_move_to_other_nodes(cluster: SmallCluster) -> None:
     cluster.check_owners()
 
 
+@pytest.mark.soak
 def test_several_nodes_are_drained_by_one_plan(cluster: SmallCluster) -> None:
     with simulated_copies(cluster):
         result = cluster.cli("node", "drain", "--yes", "1", "n2", "1", "-o", "json")

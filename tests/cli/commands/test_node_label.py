@@ -1,4 +1,4 @@
-"""`node label` on a real etcd."""
+"""`node label`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ import pytest
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.labels import parse_label_changes
 from tests.cli.conftest import Cli
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.cli.stored_keys import read_keys
+
+pytestmark = mostly_in_process
 
 
 @pytest.fixture
@@ -20,6 +23,7 @@ def labels(cli: Cli) -> dict[str, str]:
     return dict(cli("node", "show", "1", "-o", "json").items[0]["labels"])
 
 
+@on_real_etcd
 def test_labels_are_set_and_removed(node: Cli) -> None:
     result = node("node", "label", "a:8088", "zone=b", "rack=7", "disk-")
     assert (result.code, result.err) == (0, "")

@@ -1,4 +1,4 @@
-"""`node replace` and `node remove` of nodes that own shards, on a real etcd. The copies are simulated."""
+"""`node replace` and `node remove` of nodes that own shards. The copies are simulated."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ import pytest
 
 from etcdmeta.embedded import Cluster
 from tests.cli.conftest import Cli
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.cli.small_cluster import SmallCluster, simulated_copies, small_cluster
 from tests.sizes import soak
+
+pytestmark = mostly_in_process
 
 
 @pytest.fixture
@@ -21,6 +24,7 @@ def cluster(etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> Iterator[
 # --- replace
 
 
+@on_real_etcd
 def test_replace_moves_all_shards_and_removes_the_old_node(cluster: SmallCluster) -> None:
     had = cluster.owned(1)
     asked = cluster.cli("node", "replace", "db-1:1", "db-5:1")
@@ -122,6 +126,7 @@ def test_errors(cluster: SmallCluster) -> None:
 # --- remove
 
 
+@on_real_etcd
 def test_remove_moves_the_shards_first(cluster: SmallCluster) -> None:
     had = cluster.owned(1)
     asked = cluster.cli("node", "remove", "1")
@@ -141,6 +146,7 @@ def test_a_node_without_shards_is_removed_without_a_plan(cluster: SmallCluster) 
     assert (result.code, cluster.plans(), cluster.state(5)) == (0, [], "removed")
 
 
+@pytest.mark.soak
 def test_a_removal_can_be_cancelled_and_repeated(cluster: SmallCluster) -> None:
     assert cluster.cli("node", "remove", "1", "--yes", "--detach").code == 0
     assert cluster.state(1) == "removing"

@@ -1,4 +1,4 @@
-"""`node undrain` on a real etcd."""
+"""`node undrain`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import Cli
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.cli.stored_keys import read_keys
+
+pytestmark = mostly_in_process
 
 HOUR = 3600 * 10**9
 
@@ -46,6 +49,7 @@ def cluster(etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> Iterator[
         yield DrainedCluster(etcd_cli, store)
 
 
+@on_real_etcd
 def test_nodes_take_shards_again(cluster: DrainedCluster) -> None:
     cluster.store.drain_node(1)
     cluster.store.drain_node("b:1")

@@ -1,4 +1,4 @@
-"""``etcdmeta plan`` on a real etcd: creates, shows, runs, pauses, aborts, verifies and undoes plans."""
+"""``etcdmeta plan``: creates, shows, runs, pauses, aborts, verifies and undoes plans."""
 
 from __future__ import annotations
 
@@ -17,9 +17,12 @@ from etcdmeta.model.states import NodeState
 from etcdmeta.services.scheduler import RetryPolicy
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import FORMATS, Cli, CliResult, timing_out
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.cli.stored_keys import read_keys
 from tests.services.applying.plans import HOUR, finishing_copies, owner_statuses
 from tests.store.worlds import wait_until
+
+pytestmark = mostly_in_process
 
 SECONDS = 30.0
 
@@ -94,6 +97,7 @@ def test_a_new_plan_takes_active_plans_into_account_and_names_proposed_ones(clus
     assert found["items"][0]["balance"]["mostBefore"] == found["items"][0]["balance"]["leastBefore"] == 3
 
 
+@on_real_etcd
 def test_a_plan_is_created_shown_and_executed(cluster: PlanCluster) -> None:
     created = cluster.run("rebalance", "--reason", "two more nodes", "--at-once", "3")
     assert created.code == 0
@@ -180,6 +184,7 @@ def test_detach_option(cluster: PlanCluster) -> None:
     assert cluster.plan_state() == PlanState.RUNNING
 
 
+@on_real_etcd
 def test_apply_ends_when_the_plan_is_paused(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     with in_background(cluster, "apply", "1", "--yes") as results:
@@ -201,6 +206,7 @@ def test_timeout(cluster: PlanCluster) -> None:
     assert cluster.plan_state() == PlanState.RUNNING
 
 
+@on_real_etcd
 def test_abort(cluster: PlanCluster) -> None:
     before = cluster.layout()
     with in_background(cluster, "rebalance", "--apply", "--yes") as results:
@@ -224,6 +230,7 @@ def test_abort(cluster: PlanCluster) -> None:
 
 
 @pytest.mark.long
+@on_real_etcd
 def test_undo(cluster: PlanCluster) -> None:
     before = cluster.layout()
     with finishing_copies(cluster.store):
@@ -337,6 +344,7 @@ def test_at_generation(cluster: PlanCluster) -> None:
 
 
 @pytest.mark.parametrize("forms", FORMATS)
+@pytest.mark.soak
 def test_every_format(cluster: PlanCluster, forms: tuple[str, ...]) -> None:
     assert cluster.run("rebalance").code == 0
     for verb in (("list",), ("show", "1"), ("show", "1", "--moves"), ("verify", "1")):

@@ -9,7 +9,10 @@ import pytest
 
 from etcdmeta.embedded import Cluster
 from tests.cli.conftest import Cli, timing_out
+from tests.cli.etcd_choice import mostly_in_process
 from tests.cli.small_cluster import HOUR, SmallCluster, simulated_copies, small_cluster
+
+pytestmark = mostly_in_process
 
 
 @pytest.fixture

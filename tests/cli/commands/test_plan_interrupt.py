@@ -21,8 +21,11 @@ from etcdmeta.store import MetaStore
 from etcdmeta.testing.stores import serve_agent
 from tests.cli.commands.test_plan import SECONDS, PlanCluster, cluster, in_background, wait_for_note
 from tests.cli.conftest import CliResult, press_ctrl_c
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.cli.processes import Process
 from tests.services.applying.plans import finishing_copies, make_draft
+
+pytestmark = mostly_in_process
 
 if TYPE_CHECKING:
     from etcdmeta.services.election import LeaderLock
@@ -95,6 +98,7 @@ class Errors:
         return self.text
 
 
+@on_real_etcd
 def test_ctrl_c_pauses_the_plan_if_this_process_executes_it(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     with Process("plan", "apply", "1", "--yes", env=cluster.environ) as process:
@@ -139,6 +143,7 @@ def test_ctrl_c_while_a_plan_is_aborting(cluster: PlanCluster) -> None:
     assert cluster.plan_state() == PlanState.ABORTED
 
 
+@pytest.mark.soak
 def test_apply_only_watches_if_an_agent_is_the_leader(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     with running_agent(cluster.store), finishing_copies(cluster.store):
@@ -146,6 +151,7 @@ def test_apply_only_watches_if_an_agent_is_the_leader(cluster: PlanCluster) -> N
     assert (result.code, "this process carries out" in result.err) == (0, False)
 
 
+@on_real_etcd
 def test_apply_takes_over_when_the_agent_stops(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     cluster.store.read_consistent()  # so that its snapshot has the plan
@@ -162,6 +168,8 @@ def test_apply_takes_over_when_the_agent_stops(cluster: PlanCluster) -> None:
     assert "this process carries out plan 1" in results[0].err
 
 
+@on_real_etcd
+@pytest.mark.long
 def test_lost_leadership_is_acquired_again(cluster: PlanCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     runs = []
     run = PlanApplier.run

@@ -5,6 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.cli.conftest import Cli
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
+
+pytestmark = mostly_in_process
 
 
 @pytest.fixture
@@ -15,6 +18,7 @@ def query(etcd_cli: Cli) -> Cli:
     return lambda *arguments, **more: etcd_cli("query", *arguments, **more)
 
 
+@on_real_etcd
 def test_formats(query: Cli) -> None:
     assert query("SHOW DATABASES; SHOW USERS").lines == ["name: databases", "name", "d", "", "user  admin"]
     assert query("SHOW DATABASES", "-o", "csv").lines == ["name,tags,name", "databases,,d"]

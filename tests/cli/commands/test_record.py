@@ -11,7 +11,10 @@ from etcdmeta.records import keys
 from etcdmeta.records.pb import records_pb2 as pb
 from tests.benchmarks.dataset import put_all
 from tests.cli.conftest import idle_steps
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.cli.stored_keys import read_keys
+
+pytestmark = mostly_in_process
 
 EXACT = '{"big": 123456789012345678901234567890,\n "fine": 0.10000000000000000000010, "run": "`etcdmeta health` ü"}'
 
@@ -26,6 +29,7 @@ def store(etcd_store):
     return etcd_store
 
 
+@on_real_etcd
 def test_the_database_selects_the_record(etcd_cli, store):
     def list_texts(*flags):
         return [(item["database"], item["text"]) for item in etcd_cli("record", "list", *flags, "-o", "json").items]
@@ -87,6 +91,7 @@ def test_commands_that_change_nothing(etcd_cli, store):
     assert read_keys(store) == before
 
 
+@on_real_etcd
 def test_a_value_is_replaced_with_consent(etcd_cli, store):
     assert etcd_cli("record", "set", "limits", "1", terminal=True, stdin="y\n").code == 0
     assert etcd_cli("record", "set", "limits", "1").code == 0, "the same value needs none"
@@ -101,6 +106,7 @@ def test_consent_covers_only_the_version_in_the_question(etcd_cli, store, monkey
     assert store.read_consistent().record("limits").value == "newer"
 
 
+@on_real_etcd
 def test_a_text_that_is_not_json_can_be_listed_shown_and_deleted(etcd_cli, etcd_cluster, store):
     stored = pb.CustomRecord(text=b"=\x1b[2J\xff", version=1).SerializeToString()
     put_all(etcd_cluster.endpoints[0], store.keyspace, [(keys.custom(0, "broken"), stored)])

@@ -137,6 +137,7 @@ def test_older_release_cannot_lift_the_announcement_but_can_accept(site):
     assert older.create_database("more").id > lost_id + ID_MARGIN
 
 
+@pytest.mark.soak
 def test_agent_of_a_forgotten_epoch_raises_the_ids_without_freezing(site):
     start_agent(site, 1).stop()
     save(site)

@@ -1,4 +1,4 @@
-"""`shard status`, `show`, `wait` and `set-status` on a real etcd."""
+"""`shard status`, `show`, `wait` and `set-status`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,12 @@ from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded import Cluster
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import FORMATS, Cli, idle_steps, timing_out
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.cli.processes import Process
 from tests.cli.stored_keys import read_keys
+from tests.sizes import soak
+
+pytestmark = mostly_in_process
 
 NOW = "2026-11-23T12:00:00Z"
 
@@ -50,6 +54,7 @@ def test_without_a_cluster(etcd_cli: Cli) -> None:
     assert etcd_cli("shard", "status").code == 3
 
 
+@on_real_etcd
 def test_ok(metrics: Cli) -> None:
     result = metrics("shard", "status")
     assert result.code == 0
@@ -79,6 +84,7 @@ def test_exit_codes_of_verdicts(metrics: Cli, owners: tuple[str, str, str]) -> N
     assert metrics("shard", "status", "--max-age", "1ns").code == 12
 
 
+@on_real_etcd
 def test_set_status_adds_an_owner_and_removes_another(metrics: Cli, owners: tuple[str, str, str]) -> None:
     first, _, spare = owners
     begun = metrics("shard", "set-status", "1", f"n{spare}", "copying", "--source", first, "-o", "json")
@@ -157,6 +163,7 @@ def test_quiet_prints_only_the_table(metrics: Cli) -> None:
     assert len(result.lines) == 2
 
 
+@on_real_etcd
 def test_wait(metrics: Cli, owners: tuple[str, str, str], store: MetaStore) -> None:
     first, _, spare = (int(node) for node in owners)
     assert metrics("shard", "wait", "1").out == "shard 1 is ok\n"
@@ -180,6 +187,7 @@ def test_wait_for_a_deleted_shard(metrics: Cli) -> None:
 
 
 @pytest.mark.long
+@on_real_etcd
 def test_watch_as_json_lines(environ_of: dict[str, str], owners: tuple[str, str, str], store: MetaStore) -> None:
     first, _, spare = (int(node) for node in owners)
     with Process("shard", "status", "--watch", "-o", "jsonl", env=environ_of) as watching:
@@ -208,6 +216,7 @@ def test_watch_as_json_lines_misses_nothing_while_it_is_not_reading(metrics: Cli
     assert (result.code, actions) == (0, ["present", "appeared", "disappeared"])
 
 
+@on_real_etcd
 def test_watch_on_a_terminal(environ_of: dict[str, str], owners: tuple[str, str, str], store: MetaStore) -> None:
     first, _, spare = (int(node) for node in owners)
     with Process("shard", "status", "--watch", env=environ_of, terminal=(120, 30)) as watching:
@@ -228,6 +237,7 @@ def test_watch_with_timeout(metrics: Cli) -> None:
     assert (result.code, result.out[:3]) == (0, "OK ")
 
 
+@on_real_etcd
 def test_a_long_list_goes_through_the_pager(
     environ_of: dict[str, str], metrics: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -258,11 +268,13 @@ def test_no_color_and_ascii(metrics: Cli) -> None:
     ("env", "marks"),
     [
         ({"LANG": "C.UTF-8"}, True),
-        ({"LANG": "", "LC_ALL": "C"}, False),
+        soak({"LANG": "", "LC_ALL": "C"}, False),
         ({"LANG": ""}, False),
-        ({"LANG": "", "PYTHONUTF8": "1"}, True),
+        soak({"LANG": "", "PYTHONUTF8": "1"}, True),
     ],
 )
+@pytest.mark.usefixtures("unforked")  # Python chooses its encoding at its start.
+@on_real_etcd
 def test_marks_depend_on_the_locale(
     env: dict[str, str], marks: bool, environ_of: dict[str, str], owners: tuple[str, str, str]
 ) -> None:

@@ -1,4 +1,4 @@
-"""`etcdmeta shard copy`, `cancel`, `remove-owner`, `explain`, `map` and `timeline` on a real etcd."""
+"""`etcdmeta shard copy`, `cancel`, `remove-owner`, `explain`, `map` and `timeline`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ import pytest
 
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import FORMATS, Cli, press_ctrl_c, timing_out, while_waiting
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.cli.stored_keys import read_keys
+
+pytestmark = mostly_in_process
 
 TIME = "2026-11-23T12:00:00Z"
 
@@ -50,6 +53,7 @@ def check_status(cluster: ThreeNodes, node_id: int, status: str | None) -> None:
     assert cluster.status(node_id) == status
 
 
+@on_real_etcd
 def test_copy(cluster: ThreeNodes) -> None:
     result = cluster.cli(*copy_command(cluster), "-o", "json")
     assert result.code == 0
@@ -100,6 +104,7 @@ def test_ctrl_c_does_not_cancel_the_copy(cluster: ThreeNodes) -> None:
     check_status(cluster, cluster.spare, "copying")
 
 
+@on_real_etcd
 def test_cancel(cluster: ThreeNodes) -> None:
     assert cluster.cli("shard", "cancel", "1", str(cluster.first), "--yes").code == 4, "this owner serves the shard"
     assert cluster.cli(*copy_command(cluster)).code == 0
@@ -132,6 +137,7 @@ def test_cancel_removes_an_owner_that_failed_without_a_copy(cluster: ThreeNodes)
     check_status(cluster, cluster.second, None)
 
 
+@on_real_etcd
 def test_remove_owner(cluster: ThreeNodes) -> None:
     first, second = str(cluster.first), str(cluster.second)
     refused = cluster.cli("shard", "remove-owner", "1", first, "--yes")
@@ -154,6 +160,7 @@ def test_remove_owner(cluster: ThreeNodes) -> None:
 
 
 @pytest.mark.parametrize("forms", FORMATS)
+@pytest.mark.soak
 def test_every_format(cluster: ThreeNodes, forms: tuple[str, ...]) -> None:
     for verb in (("map",), ("explain", "1"), ("timeline", "1")):
         for kind in forms:
@@ -161,6 +168,7 @@ def test_every_format(cluster: ThreeNodes, forms: tuple[str, ...]) -> None:
             assert (result.code, bool(result.out)) == (0, True), (verb, kind)
 
 
+@on_real_etcd
 def test_explain_and_timeline_of_a_copy(cluster: ThreeNodes) -> None:
     cluster.store.begin_copy(1, cluster.first, cluster.spare)
     cluster.store.fail_owner(1, cluster.spare, "disk full")
@@ -189,6 +197,7 @@ def test_the_map(cluster: ThreeNodes) -> None:
     assert not any(row["shards"] for row in cluster.cli("shard", "map", "-o", "json").items)
 
 
+@on_real_etcd
 def test_the_map_of_one_node(cluster: ThreeNodes) -> None:
     named = cluster.cli("shard", "map", "--node", str(cluster.first), "-o", "json").items
     assert {row["nodeId"] for row in named} == {str(cluster.first), str(cluster.second)}

@@ -1,4 +1,4 @@
-"""`shard repair` on a real etcd. The copies are simulated."""
+"""`shard repair`. The copies are simulated."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ import pytest
 
 from etcdmeta.embedded import Cluster
 from tests.cli.conftest import Cli
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
 from tests.cli.small_cluster import HOUR, SmallCluster, simulated_copies, small_cluster
+
+pytestmark = mostly_in_process
 
 
 @pytest.fixture
@@ -34,6 +37,7 @@ def test_nothing_to_repair(cluster: SmallCluster) -> None:
     assert (cluster.revision(), cluster.plans()) == (before, [])
 
 
+@pytest.mark.soak
 def test_a_failed_copy_is_repeated_on_the_same_node(cluster: SmallCluster) -> None:
     one, other = cluster.shards[:2]
     node_id = fail_owners(cluster, one)
@@ -51,6 +55,7 @@ def test_a_failed_copy_is_repeated_on_the_same_node(cluster: SmallCluster) -> No
     cluster.check_owners()
 
 
+@on_real_etcd
 def test_missing_owners_are_replaced(cluster: SmallCluster) -> None:
     shard = cluster.shards[0]
     gone = min(cluster.owners(shard))

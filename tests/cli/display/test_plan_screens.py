@@ -31,6 +31,8 @@ from etcdmeta.report.plan_view import (
 from tests.report.plan_snapshots import large_plan, plan_with_all_move_states
 from tests.report.snapshots import SNAPSHOT_INFO
 
+pytestmark = pytest.mark.xdist_group("plan-screens")  # Only one worker builds the large plan.
+
 SCREENS = Path(__file__).parents[1] / "golden" / "plans"
 SGR = re.compile(r"\x1b\[[0-9;]*m")
 TERMINALS = {

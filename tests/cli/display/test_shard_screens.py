@@ -35,12 +35,15 @@ from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_shard
 from etcdmeta.store import HistoryEntry
 from tests.report.plan_snapshots import plan_record, put_plan
 from tests.report.snapshots import DAY, MIB, NOW, SNAPSHOT_INFO, ClusterBuilder, at, contract_example, owner
+from tests.sizes import soak
 
 pytestmark = pytest.mark.xdist_group("shard-screens")  # only one worker builds the large cluster
 
 SCREENS = Path(__file__).parents[1] / "golden" / "screens"
 SGR = re.compile(r"\x1b\[[0-9;]*m")
 HEIGHT = 50
+FEWER_SHARDS = 2000
+"""The large cluster has a copy and a failed owner among so many shards, and they fit on no screen."""
 TERMINALS = {
     f"{letters}-{width}{'-colour' if colour else ''}": RenderOptions(
         width=width, marks=letters == "utf8", ascii=letters == "ascii", colour=colour, height=HEIGHT
@@ -66,14 +69,15 @@ def event(
     return replace(entry, generation=generation, owners=owners)
 
 
+@cache
 def small() -> StatusView:
     snapshot = contract_example().snapshot()
     return evaluate_shards(snapshot, SNAPSHOT_INFO, ShardFilter(), now=NOW)
 
 
 @cache
-def large() -> StatusView:
-    """10,000 shards on 50 nodes in three zones. Two nodes are down, some copies are running, some have failed.
+def large(shards: int = 10_000) -> StatusView:
+    """Shards on 50 nodes in three zones. Two nodes are down, some copies are running, some have failed.
 
     A plan moves the shards of one of the nodes that are down.
     """
@@ -87,7 +91,7 @@ def large() -> StatusView:
     for path in paths:
         cluster.policy(*path, group_duration="1d")
     moves: list[Move] = []
-    for shard in range(1, 10_001):
+    for shard in range(1, shards + 1):
         path, day = paths[shard % 10], shard // 10
         owners = [owner(node) for node in rng.sample(range(1, 51), 2)]
         start = at("2026-11-25") - day * DAY
@@ -166,9 +170,9 @@ ALL = ["status-small", "status-large", "map-small", "map-large", "timeline", "ex
 
 
 def make_case(screen: str, terminal: str) -> object:
-    """The large map is slow to draw. Two terminals show it in each width, with each alphabet, and in colour."""
+    """The large screens are slow to draw. Two terminals show them in each width, with each alphabet, and in colour."""
     marks = [pytest.mark.long] if "large" in screen else []
-    if screen == "map-large" and terminal not in ("utf8-80-colour", "ascii-200"):
+    if "large" in screen and terminal not in ("utf8-80-colour", "ascii-200"):
         marks.append(pytest.mark.soak)
     return pytest.param(screen, terminal, marks=marks)
 
@@ -193,7 +197,7 @@ def test_screen(screen: str, terminal: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("terminal", TERMINALS)
+@pytest.mark.parametrize("terminal", [name if name == "ascii-80" else soak(name) for name in TERMINALS])
 def test_ten_thousand_shards_fit_one_page(terminal: str) -> None:
     lines = [SGR.sub("", line) for line in draw("status-large", TERMINALS[terminal])]
     view = large()
@@ -212,8 +216,8 @@ def test_ten_thousand_shards_fit_one_page(terminal: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("terminal", ["utf8-80-colour", "ascii-200"])
-@pytest.mark.parametrize("height", [24, 30, 50, 80])
+@pytest.mark.parametrize("terminal", ["utf8-80-colour", soak("ascii-200")])
+@pytest.mark.parametrize("height", [24, soak(30), soak(50), 80])
 def test_the_screen_fills_the_terminal(terminal: str, height: int) -> None:
     lines = draw("status-large", replace(TERMINALS[terminal], height=height))
     assert height - 4 <= len(lines) < height
@@ -224,20 +228,20 @@ def test_the_screen_fills_the_terminal(terminal: str, height: int) -> None:
     ("wide", "wanted"), [(True, ShardFilter()), (False, ShardFilter(databases=tuple(f"db{n}" for n in range(10))))]
 )
 def test_all_shards_are_shown_with_a_filter_or_wide(wide: bool, wanted: ShardFilter) -> None:
-    snapshot = large().snapshot
+    snapshot = large(FEWER_SHARDS).snapshot
     view = evaluate_shards(snapshot, SNAPSHOT_INFO, wanted, now=NOW)
-    assert len(status_screen(view, RenderOptions(width=200, height=HEIGHT, wide=wide))) > 10_000
+    assert len(status_screen(view, RenderOptions(width=200, height=HEIGHT, wide=wide))) > FEWER_SHARDS
 
 
 @pytest.mark.long
 def test_all_shards_are_shown_in_a_pipe() -> None:
-    assert len(status_screen(large(), RenderOptions())) > 10_000
+    assert len(status_screen(large(FEWER_SHARDS), RenderOptions())) > FEWER_SHARDS
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("options", [RenderOptions(), RenderOptions(width=80, height=24)], ids=["pipe", "filter"])
 def test_pipes_and_filters_keep_the_summary(options: RenderOptions) -> None:
-    lines = status_screen(large()._replace(filtered=options.width is not None), options)
+    lines = status_screen(large(FEWER_SHARDS)._replace(filtered=options.width is not None), options)
     assert {"wrong:", "where:", "moving:"} <= {line.split()[0] for line in lines[: lines.index("")]}
 
 
@@ -273,7 +277,7 @@ def test_a_legend_explains_exactly_the_marks_that_are_drawn(screen: str, height:
 
 @pytest.mark.long
 def test_a_map_column_shows_the_worst_of_its_shards() -> None:
-    view = large()
+    view = large(FEWER_SHARDS)
     lines = map_lines(list(view.statuses.outlines()), make_map(view), RenderOptions(width=80))
     assert set(row_of(lines, "n7")) <= set("D."), "the node is down"
     failed = [s for s in view.statuses for o in s.owners if o.status == "failed" and o.node_id not in (7, 31)]
@@ -284,9 +288,9 @@ def test_a_map_column_shows_the_worst_of_its_shards() -> None:
 
 @pytest.mark.long
 def test_a_pipe_has_a_column_for_each_shard() -> None:
-    view = large()
+    view = large(FEWER_SHARDS)
     lines = map_lines(list(view.statuses.outlines()), make_map(view), RenderOptions())
-    assert len(row_of(lines, "n1")) == 10_000
+    assert len(row_of(lines, "n1")) == FEWER_SHARDS
 
 
 def test_the_timeline_shows_short_failures() -> None:

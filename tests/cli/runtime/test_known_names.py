@@ -10,6 +10,9 @@ import pytest
 from etcdmeta.cli.main import main
 from etcdmeta.embedded import Cluster
 from tests.cli.conftest import Cli
+from tests.cli.etcd_choice import mostly_in_process, on_real_etcd
+
+pytestmark = mostly_in_process
 
 
 @pytest.fixture
@@ -50,6 +53,7 @@ def test_misspelt_names(named: Cli) -> None:
 
 
 @pytest.mark.usefixtures("named")
+@on_real_etcd
 def test_completion(
     etcd_cluster: Cluster,
     etcd_prefix: str,
