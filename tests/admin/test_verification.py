@@ -10,6 +10,7 @@ from etcdmeta.admin.verification import verify_shards
 from etcdmeta.report.verification import Difference
 from tests.rigs.nodes import TIMEOUT, NodeRig, make_points
 from tests.rigs.times import patient_times
+from tests.sizes import soak
 
 pytestmark = pytest.mark.long
 
@@ -37,7 +38,7 @@ def writing(site, node, shard, first):
     done, written = threading.Event(), []
 
     def write():
-        for number in itertools.takewhile(lambda _: not done.is_set(), range(first, first + 20_000)):
+        for number in itertools.takewhile(lambda _: not done.wait(0.01), range(first, first + 20_000)):
             node.write(shard.database, make_points(1, number), timeout=TIMEOUT)
             written.append(number)
 
@@ -53,7 +54,7 @@ def count_points(node, shard):
     return sum(1 for _ in node.read(shard.database))
 
 
-@pytest.mark.parametrize("options", [{"verify_every": None}, {}], ids=["on request", "by default"])
+@pytest.mark.parametrize("options", [{"verify_every": None}, soak({})], ids=["on request", "by default"])
 def test_the_points_of_a_forced_owner_and_of_one_that_returns_come_together(site, options):
     # Only a failed owner compares, and it gets no writes.
     options = options | {"times": patient_times(settle=0.0)}

@@ -16,10 +16,12 @@ TIMEOUT = 90.0
 
 
 def wait_until(condition):
-    deadline = time.monotonic() + TIMEOUT
+    """The pauses grow, because many conditions run a whole command."""
+    deadline, pause = time.monotonic() + TIMEOUT, 0.02
     while not (result := condition()):
         assert time.monotonic() < deadline, "the condition did not become true"
-        time.sleep(0.02)
+        time.sleep(pause)
+        pause = min(2 * pause, 0.3)
     return result
 
 

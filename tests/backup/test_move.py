@@ -37,7 +37,7 @@ def move(etcd_cluster_factory, tmp_path, monkeypatch):
         for node in nodes:
             node.wait_until_ready()
         old.cli("db", "create", "db", "--replicas", "2")
-        ages = [0] * 100 + [weeks * WEEK for weeks in range(1, 100)]
+        ages = [0] * 300 + [weeks * WEEK for weeks in range(1, 100)]
         writer = Writer([node.host for node in nodes], "db", tmp_path / "steady", ages=ages, timeout=2, interval=0.2)
         writing = stack.enter_context(ExitStack())
         writing.enter_context(writer).wait_for_more(30)

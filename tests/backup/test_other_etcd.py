@@ -18,10 +18,11 @@ from etcdmeta.errors import ReadOnly, Refused
 from tests.agent.test_liveness_reports import Heartbeats
 from tests.backup.disaster import Disaster, wait_until
 from tests.backup.sample_cluster import NOW
+from tests.sizes import soak
 
 pytestmark = pytest.mark.long
 
-TIMES = AgentTimes(attempt=3, look=0.05, other_etcd_pause=0.05)
+TIMES = AgentTimes(attempt=3, look=0.05, other_etcd_pause=0.2)
 
 
 def restore_unchecked(site, file):
@@ -91,7 +92,7 @@ def test_only_the_last_state_of_a_read_only_etcd_is_restored_or_recovered(sites)
     assert start_agent(new, 1).store.snapshot().find_database("late") is not None
 
 
-@pytest.mark.parametrize("is_read_only", [False, True])
+@pytest.mark.parametrize("is_read_only", [soak(False), True])
 def test_the_last_agent_does_not_leave_the_changes_of_the_old_etcd_behind(sites, is_read_only):
     old, new = sites
     old.cli("backup", "early.backup")
@@ -125,6 +126,7 @@ def test_the_other_agents_tell_of_an_old_etcd_that_demands_a_user(sites):
         start_agent(new, 1)
 
 
+@pytest.mark.soak
 def test_a_copy_by_the_tools_of_etcd_is_another_etcd(sites, tmp_path):
     """It has the same epoch and the same records."""
     old, new = sites
@@ -176,7 +178,7 @@ def test_another_address_of_the_same_etcd_is_no_move(sites, caplog):
     assert "has moved" not in caplog.text
 
 
-@pytest.mark.parametrize("delegate", [False, True])
+@pytest.mark.parametrize("delegate", [soak(False), True])
 def test_an_agent_that_only_joins_moves_with_the_others(sites, delegate):
     old, new = sites
     config = AgentConfig(
@@ -199,6 +201,7 @@ def test_an_agent_that_only_joins_moves_with_the_others(sites, delegate):
         assert new.open_store().snapshot().is_live(joining.node_id)
 
 
+@pytest.mark.soak
 def test_agents_on_both_sides_name_each_other_until_all_have_moved(sites, caplog):
     old, new = sites
     old.cli("cluster", "read-only", "on", "--yes")
@@ -236,7 +239,8 @@ def test_in_a_large_cluster_only_the_nodes_with_the_lowest_ids_look_for_another_
     wait_until(lambda: moved.address in ask_problem(old, seventh))
 
 
-def test_a_forgotten_node_does_not_lead_the_operator_to_open_the_old_etcd(sites):
+def test_a_forgotten_node_does_not_lead_the_operator_to_open_the_old_etcd(sites, monkeypatch):
+    monkeypatch.setattr("etcdmeta.model.health.JOINING_TIMEOUT", 0)  # Otherwise a new node is joining, not down.
     old, new = sites
     old.cli("cluster", "read-only", "on", "--yes")
     old.cli("backup", "move.backup")
@@ -265,7 +269,7 @@ def test_a_forgotten_node_does_not_lead_the_operator_to_open_the_old_etcd(sites)
         old.open_store(forgotten).set_read_only(False)
     assert forgotten.store.read_consistent().cluster.read_only
     for site, node_id in ((old, 1), (new, 2)):
-        wait_until(lambda site=site: "down:" in read_health(site))  # a new node counts as joining at first
+        wait_until(lambda site=site: "down:" in read_health(site))
         for text in (read_health(site), " ".join(site.cli("node", "show", node_id, code=None).out.split())):
             assert f"n{node_id} (db-{node_id}:8088) runs on another etcd" in text
             assert "Move to a new etcd" in text

@@ -37,6 +37,7 @@ from etcdmeta.testing import local_store
 from etcdmeta.testing.stores import serve_agent
 from tests.backup.sample_cluster import fill_cluster, read_records, visible_lists
 from tests.importing.crashing_strategy import CrashingStrategy, CrashPoint, ProcessKilled
+from tests.sizes import soak
 
 KEYSPACE = Keyspace("default")
 
@@ -101,9 +102,9 @@ def test_the_newest_state_is_restored_with_the_history_of_the_backup(lost, tmp_p
         ((2,), True, ["zoe", 'O\'Hara "q"', "ann"], None),
         ((0,), False, ["zoe", "ann", 'O\'Hara "q"'], None),
         ((0,), True, [], "password of zoe"),
-        ((0, 2), False, ["zoe", 'O\'Hara "q"', "ann"], None),
+        soak((0, 2), False, ["zoe", 'O\'Hara "q"', "ann"], None),
         ((0, 2), True, ["ann"], "password of zoe"),
-        ((0, 2, 3), False, [], "changed"),
+        soak((0, 2, 3), False, [], "changed"),
         ((0, 2, 3), True, [], "changed"),
     ],
 )

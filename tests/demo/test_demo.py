@@ -19,6 +19,8 @@ from typing import IO, Self
 
 import pytest
 
+from tests.sizes import soak
+
 pytestmark = [
     pytest.mark.usefixtures("etcd_binaries", "unforked"),
     pytest.mark.timeout(600),
@@ -200,9 +202,10 @@ def test_ctrl_c_while_etcd_starts(demo: Callable[..., Demo]) -> None:
 
 
 @pytest.mark.long
-def test_sigterm_while_nodes_and_commands_run(demo: Callable[..., Demo]) -> None:
+@pytest.mark.parametrize("last_text", ["$ python -m etcdmeta.reference", soak("[watch]")], ids=["nodes", "commands"])
+def test_sigterm_while_other_programs_run(demo: Callable[..., Demo], last_text: str) -> None:
     run = demo()
-    run.wait_for_text("[watch]")
+    run.wait_for_text(last_text)
     run.process.send_signal(signal.SIGTERM)
     assert run.wait() == 130, run.text
     check_nothing_remains(run)

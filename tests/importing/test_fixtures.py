@@ -16,15 +16,20 @@ from etcdmeta.testing import local_store
 from tests.importing.crashing_strategy import read_records
 from tests.importing.sample_sources import request_from_file, visible_metadata
 from tests.influxdb.fixture_files import DIALECTS, MESSAGE_FILES, NEGATIVE, fixture_name, to_raw_json
+from tests.sizes import soak
 
 if TYPE_CHECKING:
     from etcdmeta.store import MetaStore
 
 
+def make_case(path: Path, expected_file: Path) -> object:
+    """CI takes the small files of each version, and the large ones of the oldest and the newest."""
+    is_variant = path.stem in ("large", "rich") and path.parent.name not in ("v0.9-ownerids", "v1.6-go")
+    return (soak if is_variant else pytest.param)(path, expected_file, id=fixture_name(path))
+
+
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("path", "expected_file"), MESSAGE_FILES, ids=[fixture_name(path) for path, _ in MESSAGE_FILES]
-)
+@pytest.mark.parametrize(("path", "expected_file"), [make_case(*files) for files in MESSAGE_FILES])
 def test_import_export_and_import_give_the_same_metadata(path: Path, expected_file: Path) -> None:
     dialect = DIALECTS[path.parent.name]
     with local_store(init=False) as store:

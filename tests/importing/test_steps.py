@@ -81,7 +81,7 @@ def test_an_interrupted_import_is_continued(crash_point: CrashPoint, expected: d
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("at", range(2, 9))
+@pytest.mark.parametrize("at", [2, soak(3), soak(4), 5, soak(6), soak(7), 8])
 def test_an_interrupted_import_can_be_aborted(at: int) -> None:
     cluster = LocalCluster()
     _import_until_crash(CrashingStrategy(cluster, at, CrashPoint.AFTER))

@@ -167,6 +167,7 @@ def test_a_disk_fills(page, serve, etcd_store, tmp_path, monkeypatch):
     page.wait_for("#advice", "Nothing to do")
 
 
+@pytest.mark.soak
 def test_database_down_and_catching_up(page: Page, serve: Serve, etcd_store: MetaStore, tmp_path: Path) -> None:
     is_up = False
     etcd_store.add_node("db-1:8088")
@@ -231,6 +232,7 @@ def test_a_copy_progresses(page: Page, serve: Serve, etcd_store: MetaStore, node
         copying.stop(SECONDS)
 
 
+@pytest.mark.soak
 def test_one_bad_shard_among_10_000_is_seen(
     page: Page, serve: Serve, etcd_store: MetaStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,17 +9,18 @@ import urllib.error
 import urllib.request
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from selenium import webdriver
 from selenium.common.exceptions import TimeoutException
-from selenium.webdriver.remote.webelement import WebElement
-from selenium.webdriver.support.wait import WebDriverWait
 
 from etcdmeta.agent import Agent
 from etcdmeta.model.durations import DAY
 from etcdmeta.store import MetaStore
 from tests.docs.pages import CommandLine
+
+if TYPE_CHECKING:
+    from selenium.webdriver.remote.webelement import WebElement
 
 SECONDS = 60.0
 
@@ -68,6 +69,10 @@ class Page:
     """The page in a browser. Elements are named by CSS selectors."""
 
     def __init__(self, browser: webdriver.Chrome) -> None:
+        # This import is slow, and every run collects this module.
+        from selenium.webdriver.support.wait import WebDriverWait
+
+        self._wait = WebDriverWait(browser, SECONDS, 0.2)
         self.browser = browser
         self.script = browser.execute_script
 
@@ -84,7 +89,7 @@ class Page:
             return self.script("return document.querySelector(arguments[0])?.innerText", selector)
 
         with suppress(TimeoutException):
-            WebDriverWait(self.browser, SECONDS, 0.1).until(lambda _: (found := read()) and text in found)
+            self._wait.until(lambda _: (found := read()) and text in found)
             return
         raise AssertionError(f"{selector} does not show {text!r}, but {read()!r}")
 
@@ -92,7 +97,7 @@ class Page:
         """Waits until the page has reset its address, which would otherwise close the next story."""
         self.find("#close").click()
         is_closed = "return location.hash === '#-' && !document.getElementById('dialog').open"
-        WebDriverWait(self.browser, SECONDS, 0.1).until(lambda _: self.script(is_closed))
+        self._wait.until(lambda _: self.script(is_closed))
 
     def click_on_colour(self, name: str) -> None:
         """Waits until the map has a cell in this colour of page.css, and clicks on the first one."""
@@ -109,7 +114,7 @@ class Page:
                         return [x + pixel % map.width * scale + 5, y + pixel / map.width * scale + 1];
             }
         """
-        x, y = WebDriverWait(self.browser, SECONDS).until(lambda _: self.script(find, f"--{name}"))
+        x, y = self._wait.until(lambda _: self.script(find, f"--{name}"))
         actions = webdriver.ActionChains(self.browser, duration=0)
         actions.w3c_actions.pointer_action.move_to_location(int(x), int(y)).click()
         actions.perform()

@@ -149,6 +149,10 @@ def test_description_of_the_progress() -> None:
         "2 of 11 moves done, 2 void, 1 leaving, 1 copied, 1 copying (25 %, 1.0 MiB/s), 1 failed, 3 waiting"
     )
     assert progress.settled_count == 4
+
+
+@pytest.mark.soak
+def test_description_of_the_progress_of_a_large_plan() -> None:
     big = large_plan()
     described = PlanProgress(big, big.plan(3)).describe()
     assert described.startswith("1,200 of 3,000 moves done, 10 copying (25 %, 10 MiB/s), ")
