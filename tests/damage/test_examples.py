@@ -236,6 +236,7 @@ def test_a_verification_heals_an_older_version_of_a_file(cluster, storage):
     assert victim.stored(shard) == shard.acknowledged
 
 
+@pytest.mark.soak
 def test_an_image_of_the_disk_from_before_the_last_start_never_answers(cluster, tmp_path):
     shard, victim, intact = make_shard(cluster, 2)
     victim.stop()

@@ -271,6 +271,7 @@ def test_last_value_does_not_ask_the_older_groups(nodes, answered):
     assert min(query.start for query, _ in answered) > 0
 
 
+@pytest.mark.soak
 def test_last_value_behind_a_truncation(nodes):
     history, store = History(nodes, "truncated"), nodes[0].store
     history.write("a", {1: 1, 20: 9})

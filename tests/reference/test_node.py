@@ -217,7 +217,8 @@ def find_peak_megabytes(node):
 
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-def test_large_bodies_need_little_memory(etcd_cluster, etcd_prefix, tmp_path, unforked):
+@pytest.mark.parametrize("repetitions", [1, soak(2_000_000)], ids=["distinct fields", "also one field repeated"])
+def test_large_bodies_need_little_memory(etcd_cluster, etcd_prefix, tmp_path, unforked, repetitions):
     fields = b",".join(b"f%06d=1" % n for n in range(400_000))
     with reference_nodes(1, tmp_path) as (node,):
         node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60")
@@ -225,7 +226,7 @@ def test_large_bodies_need_little_memory(etcd_cluster, etcd_prefix, tmp_path, un
             store.create_database("d")
         before = find_peak_megabytes(node)
         for body, status in [
-            (b"m " + b"v=1," * 2_000_000 + b"v=1 1", 204),
+            (b"m " + b"v=1," * repetitions + b"v=1 1", 204),
             (b"m " + fields + b" 2", 204),
             (b"m" * 100_000 + b" " + fields[: 700 * 10 - 1] + b" 3", 204),
             (b"m," + fields * 5 + b" v=1 1", 400),
