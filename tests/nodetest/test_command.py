@@ -17,6 +17,7 @@ from etcdmeta.nodetest import run_node_test
 from etcdmeta.nodetest.stage import Stage
 from tests.agent.client import wait_until
 from tests.docs.pages import ROOT, CommandLine
+from tests.sizes import soak
 
 pytestmark = pytest.mark.usefixtures("etcd_binaries")
 
@@ -25,7 +26,7 @@ EMBEDDED = ["{host}", "{folder}", "{etcd}"]
 
 
 @pytest.fixture(autouse=True)
-def temporary(unforked, tmp_path, monkeypatch):
+def temporary(tmp_path, monkeypatch):
     """The folder in which the test puts everything. No process that mentions it may be left."""
     monkeypatch.chdir(ROOT)
     monkeypatch.setenv("TMPDIR", str(tmp_path))
@@ -35,13 +36,16 @@ def temporary(unforked, tmp_path, monkeypatch):
 
 
 def find_processes(folder):
-    def read(path):
-        try:
-            return path.read_bytes()
-        except OSError:
-            return b""
+    """A forked node or agent has the command line of its template, so only its log leads to the folder."""
 
-    return [path.parent.name for path in Path("/proc").glob("[0-9]*/cmdline") if os.fsencode(folder) in read(path)]
+    def mentions_folder(process):
+        try:
+            is_named = os.fsencode(folder) in (process / "cmdline").read_bytes()
+            return is_named or (process / "fd" / "1").readlink().is_relative_to(folder)
+        except OSError:
+            return False
+
+    return [process.name for process in Path("/proc").glob("[0-9]*") if mentions_folder(process)]
 
 
 def test_a_failure_names_the_rule_the_points_the_manual_and_the_logs(temporary, monkeypatch):
@@ -82,9 +86,7 @@ def test_json_and_a_wrapper_and_the_users_settings(temporary):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "number", [pytest.param(signal.SIGINT, marks=pytest.mark.soak), signal.SIGTERM, signal.SIGKILL]
-)
+@pytest.mark.parametrize("number", [soak(signal.SIGINT), soak(signal.SIGTERM), signal.SIGKILL])
 def test_nothing_is_left_after_a_signal(temporary, number):
     """It comes while a node is paused."""
     command = [sys.executable, "-m", "etcdmeta", "node", "test", "--timeout", "280s", "--only", "catch-up", "--"]

@@ -19,25 +19,23 @@ from tests.foreign.mistakes import MISTAKES
 
 TIMEOUT = 1200
 """For all tests of one stage."""
-REPETITIONS = {
-    "write-never-enters-gate",
-    "export-is-read",
-    "checksum-is-not-checked",
-    "selects-by-prefix",
-    "decodes-selection-twice",
-    "tombstone-always-wins",
-    "deletes-by-prefix",
-    "list-keeps-deleted-series",
-    "list-excludes-its-start",
-    "lists-by-prefix",
+IN_CI = {
+    "key-lacks-the-field",
+    "selects-by-pattern",
+    "reads-by-its-own-map",
+    "stores-only-in-memory",
+    "last-arrival-wins",
+    "token-is-not-checked",
+    "copy-lacks-tombstones",
+    "export-skips-damage",
 }
-"""CI has another mistake for each of their rules."""
+"""One for each kind of scenario. The tests of the command and of its verdicts add a copy, a mark and a list."""
 
 
 def list_cases(*, checked):
     """In the order of the scenarios, because the last one restores etcd."""
     return [
-        pytest.param(name, scenario, id=name, marks=[pytest.mark.soak] if name in REPETITIONS else [])
+        pytest.param(name, scenario, id=name, marks=[] if name in IN_CI else [pytest.mark.soak])
         for scenario in SCENARIOS
         for name, mistake in MISTAKES.items()
         if mistake.rule == scenario.name and issubclass(mistake.node, CheckedNode) == checked
@@ -86,4 +84,5 @@ class TestCheckedNodes:
 
 
 def test_each_rule_has_a_mistake_that_proves_it():
-    assert {MISTAKES[name].rule for name in MISTAKES.keys() - REPETITIONS} == {scenario.name for scenario in SCENARIOS}
+    assert MISTAKES.keys() >= IN_CI
+    assert {mistake.rule for mistake in MISTAKES.values()} == {scenario.name for scenario in SCENARIOS}

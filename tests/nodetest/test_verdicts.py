@@ -20,23 +20,14 @@ pytestmark = pytest.mark.usefixtures("etcd_binaries")
 DOCS = ROOT / "etcdmeta" / "docs"
 EMBEDDED = ["--host", "{host}", "--data-dir", "{folder}", "--endpoints", "{etcd}"]
 FOREIGN = [sys.executable, "-m", "tests.foreign.program", "{host}", "{folder}", "{agent}"]
+SCRIPT = [sys.executable, "-m", "tests.nodetest.script"]
 TIMEOUT = 290
 """More than the default, for busy machines."""
 ALL_RULES = [scenario.name for scenario in SCENARIOS]
 OPTIONAL_RULES = ["selection", "deletion", "listing", "last-value"]
-ROUTING_RULES = [
-    "read",
-    "partial-read",
-    "failed-copy",
-    "write-to-all",
-    "token",
-    "refusal",
-    "export",
-    "catch-up",
-    "mark",
-]
-"""No storage has a part in these. CI plays them on the foreign node, and tests the library in tests/replication."""
-OTHER_RULES = [name for name in ALL_RULES if name not in ROUTING_RULES]
+DUCKDB_RULES = ["storage", "copy", "versions", "deletion"]
+"""Each call of DuckDB is dear, so CI plays the other rules on the foreign node or on the reference node."""
+OTHER_RULES = [name for name in ALL_RULES if name not in DUCKDB_RULES]
 
 
 @pytest.fixture(autouse=True)
@@ -102,10 +93,15 @@ def test_a_storage_with_a_wrong_list_breaks_its_rule(storage, problem, name):
 
 @pytest.mark.long
 @pytest.mark.xdist_group("manual-node")
-@pytest.mark.parametrize("rules", [OTHER_RULES, soak(ROUTING_RULES)], ids=["storage", "routing"])
+@pytest.mark.parametrize("rules", [DUCKDB_RULES, soak(OTHER_RULES)], ids=["storage", "other"])
 def test_the_node_of_the_manual_passes(tmp_path, rules):
     (tmp_path / "my_node.py").write_text(read_program(DUCKDB_PAGE).text)
-    assert_passes([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED], rules)
+    assert_passes([*SCRIPT, str(tmp_path / "my_node.py"), *EMBEDDED], rules)
+
+
+@pytest.mark.long
+def test_the_reference_node_passes_the_optional_rules_for_reads():
+    assert_passes([sys.executable, "-m", "etcdmeta.reference", *EMBEDDED], ["selection", "listing", "last-value"])
 
 
 @pytest.mark.long
@@ -139,7 +135,7 @@ def test_a_rule_that_does_not_fit_the_node_is_named_with_the_reason(kind, status
 def node_of_the_readme(tmp_path):
     [program] = [block.text for block in read_blocks(DOCS.parents[1] / "README.md") if "MyStorage" in block.text]
     (tmp_path / "my_node.py").write_text(program)
-    return [sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED]
+    return [*SCRIPT, str(tmp_path / "my_node.py"), *EMBEDDED]
 
 
 @pytest.mark.long
@@ -162,7 +158,7 @@ def test_a_scan_that_continues_without_the_field_breaks_its_rule(tmp_path):
     correct = read_program(DUCKDB_PAGE).text
     wrong = correct.replace("(time, series, field) > ($1, $2, $3)", "(time, series, '') > ($1, $2, $3)")
     (tmp_path / "my_node.py").write_text(wrong)
-    result = run_node_test([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED], only="storage", timeout=TIMEOUT)
+    result = run_node_test([*SCRIPT, str(tmp_path / "my_node.py"), *EMBEDDED], only="storage", timeout=TIMEOUT)
     assert not result.passed
     shutil.rmtree(result.logs)
     assert "lacks" in result.failure.problem
