@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.simulation.campaign import LANES
+from tests.sizes import soak
 
 pytestmark = pytest.mark.long
 
@@ -26,6 +27,8 @@ PLANTED = [
     ("short-search", "read", "a search .* lacks"),
     ("no-overlap", "truncate", "a search .* lacks"),
 ]
+PLANTED_IN_CI = {"unsynced-folders", "no-mark", "short-search"}
+"""One each for the checks of the disks, of the writes and of the reads. The test of a failure plants a fourth."""
 
 
 @pytest.fixture
@@ -48,9 +51,12 @@ def read_finding(result):
     return " ".join(result.stdout.partition("Finding:")[2].split())
 
 
+@pytest.mark.soak
 def test_the_same_seed_gives_the_same_run_event_for_event(run, seed, tmp_path):
+    """In CI, the next test compares the fingerprints of two runs."""
+    seconds = LANES["crash"] + 5  # It outlasts the longest wait for a crash.
     traces = tmp_path / "first", tmp_path / "the second"
-    command = f"scripts/simulate --seed {seed} --nodes 3 --seconds 25 --only {' '.join(LANES)}"
+    command = f"scripts/simulate --seed {seed} --nodes 3 --seconds {seconds} --only {' '.join(LANES)}"
     first, second = (run(f"{command} --trace '{trace}'") for trace in traces)
     assert first.returncode == 0, first.stdout + first.stderr
     first_lines, second_lines = (trace.read_text().splitlines() for trace in traces)
@@ -74,7 +80,11 @@ def test_a_failure_prints_its_story_and_the_command_that_repeats_it(run):
     assert find_fingerprint(repeated) == find_fingerprint(failed)
 
 
-@pytest.mark.parametrize(("mistake", "events", "finding"), PLANTED, ids=[mistake for mistake, *_ in PLANTED])
+@pytest.mark.parametrize(
+    ("mistake", "events", "finding"),
+    [case if case[0] in PLANTED_IN_CI else soak(*case) for case in PLANTED],
+    ids=[mistake for mistake, *_ in PLANTED],
+)
 def test_a_planted_mistake_is_found(run, mistake, events, finding):
     """It has only the events that matter, to save time."""
     result = run(f"scripts/simulate --seed 1 --minutes 3 --nodes 3 --plant {mistake} --only {events}")
