@@ -17,6 +17,7 @@ from functools import cache
 from typing import Any
 
 from etcdmeta.cli.runtime.app import PROGRAM, make_root_command
+from etcdmeta.cli.tree import COMMANDS
 from tests.docs.pages import COLUMNS, ROOT, read_blocks
 
 PAGE = ROOT / "etcdmeta" / "docs" / "commands.md"
@@ -38,9 +39,17 @@ def find_commands() -> dict[str, Any]:
     with root.make_context(PROGRAM, [], resilient_parsing=True) as context:
         for name in root.list_commands(context):
             command = root.get_command(context, name)
-            for subname, subcommand in getattr(command, "commands", {"": command}).items():
+            for subname, subcommand in _list_subcommands(name, command):
                 found[f"{name} {subname}".strip()] = subcommand
     return found
+
+
+def _list_subcommands(name: str, command: Any) -> list[tuple[str, Any]]:
+    """In the order that a new process has. Earlier tests may have imported their modules in another one."""
+    subcommands = list(getattr(command, "commands", {"": command}).items())
+    if modules := next(each.modules for each in COMMANDS if each.name == name):
+        subcommands.sort(key=lambda item: modules.index(item[1].callback.__module__.rpartition(".")[2]))
+    return subcommands
 
 
 def example_commands() -> list[str]:

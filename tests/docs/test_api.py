@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -17,9 +18,13 @@ from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
 from tests.docs.pages import CommandLine
 
+find_offered_once = cache(find_offered)
+"""Each command would search the same package again."""
+
 
 @pytest.fixture
 def terminal(monkeypatch):
+    monkeypatch.setattr("etcdmeta.cli.commands.help.find_offered", find_offered_once)
     monkeypatch.setenv("COLUMNS", "80")
     return CommandLine({"PAGER": "cat"})
 

@@ -16,7 +16,6 @@ from tests.docs.pages import DUCKDB_PAGE, ROOT, load_program
 from tests.docs.walkthrough import TUTORIAL, read_section
 from tests.rigs.nodes import NOW, shared_rig
 from tests.rigs.waiting import TIMEOUT, wait_until
-from tests.sizes import soak
 
 pytestmark = pytest.mark.long
 shares_nodes = pytest.mark.xdist_group("duckdb-nodes")
@@ -29,13 +28,11 @@ SPELLINGS = {
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("with_node_test", [False, soak(True)])
-def test_the_page_builds_a_database(follow, with_node_test):
-    """In CI, tests/nodetest runs `node test` on this program."""
-    *steps, node_test = read_section(DUCKDB_PAGE, "# A database on DuckDB", "## Limits of this example")
-    assert node_test.text.startswith("etcdmeta node test ")
-    if with_node_test:
-        steps.append(node_test)
+@pytest.mark.soak
+def test_the_page_builds_a_database(follow):
+    """In CI, the tests below and tests/nodetest run this program."""
+    steps = read_section(DUCKDB_PAGE, "# A database on DuckDB", "## Limits of this example")
+    assert steps[-1].text.startswith("etcdmeta node test ")
     follow([*read_section(TUTORIAL, "### Install", "### Start etcd"), *steps])
 
 

@@ -49,10 +49,9 @@ from tests.docs.pages import (
     read_program,
     read_steps,
 )
-from tests.docs.reference import NOT_RUN, example_commands, parse
+from tests.docs.reference import NOT_RUN, example_commands, find_commands, parse
 from tests.sizes import soak
 
-COMMANDS = reference.find_commands()
 PROGRAMS = [read_program(DUCKDB_PAGE), *(block for block in find_blocks("python") if block.page != DUCKDB_PAGE)]
 
 
@@ -148,7 +147,7 @@ def test_each_command_has_an_example_that_runs(command_line: CommandLine) -> Non
             if not re.search("-o wide|etcdmeta (check|completion|help)", line):
                 rows = printed.splitlines()
                 assert [row for row in rows if len(row) > COLUMNS and not has_command(row)] == [], line
-    assert {parse(line)[0] for line in example_commands()} == set(COMMANDS)
+    assert {parse(line)[0] for line in example_commands()} == set(find_commands())
 
 
 @pytest.mark.long
@@ -200,11 +199,13 @@ def test_command_lines_are_valid() -> None:
     with make_root_command().make_context(PROGRAM, [], resilient_parsing=True) as parent:
         for line in dict.fromkeys(find_command_lines()):
             name, arguments = parse(line)
-            assert name in COMMANDS, line
+            assert name in find_commands(), line
             parent.obj = CliSession({})
             try:
                 # A command without arguments is only mentioned: those that it needs may be missing.
-                COMMANDS[name].make_context(name, list(arguments), parent=parent, resilient_parsing=not arguments)
+                find_commands()[name].make_context(
+                    name, list(arguments), parent=parent, resilient_parsing=not arguments
+                )
             except Exception as error:
                 error.add_note(line)
                 raise
@@ -218,7 +219,7 @@ def test_influxdb_commands_have_a_counterpart() -> None:
     for row in find_table(page("influxdb").read_text(), "## Commands"):
         for name in re.findall(r"`([^`]+)`", row[1]):
             if not name.startswith("-"):
-                assert parse(f"{PROGRAM} {name}")[0] in COMMANDS, row
+                assert parse(f"{PROGRAM} {name}")[0] in find_commands(), row
 
 
 # --- names

@@ -5,7 +5,6 @@ from functools import partial
 import pytest
 
 from tests.docs.walkthrough import TUTORIAL, read_section
-from tests.sizes import soak
 
 read_steps = partial(read_section, TUTORIAL)
 
@@ -18,6 +17,7 @@ def test_part_1_runs_a_cluster(follow):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
+@pytest.mark.soak
 def test_a_reader_can_start_over(follow):
     install = read_steps("### Install", "### Start etcd")
     start = read_steps("### Start etcd", "### Create a database")
@@ -28,11 +28,8 @@ def test_a_reader_can_start_over(follow):
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.xdist_group("tutorial")  # slow, so it must start early
-@pytest.mark.parametrize("with_all_rules", [False, soak(True)])
-def test_part_2_builds_a_node(follow, with_all_rules):
-    """CI runs all rules of `node test` on the node of duckdb.md instead."""
-    steps = read_steps("## Part 2: build a node", "## Start over")
-    if not with_all_rules:
-        steps.remove(next(step for step in steps if step.text.startswith("etcdmeta node test -- ")))
+@pytest.mark.soak
+def test_part_2_builds_a_node(follow):
+    """In CI, test_pages.py and test_storage.py check its program."""
     install = read_steps("### Install", "### Start etcd")
-    follow([*install, *steps])
+    follow([*install, *read_steps("## Part 2: build a node", "## Start over")])

@@ -18,6 +18,8 @@ ETCD_PORT = "12379"
 PORT = re.compile(rf"\b(?:{ETCD_PORT}|180\d\d)\b")
 SCREEN_COMMAND = re.compile(r"etcdmeta (agent status|node list|record list|shard status|shard explain|shard wait)")
 """These commands change nothing. A reader runs them some seconds after a step, so the test may repeat them."""
+POLL_SECONDS = 3
+"""Each repetition starts Python. Without a pause, a wait for the end of a lease would occupy a core."""
 
 VARIABLE_PARTS = (
     (r"^time=.*", ""),  # The page leaves out the nodes' log.
@@ -81,6 +83,7 @@ def play(shell, commands, output):
         shell.read_until(lambda: shows_output() and shell.screen.endswith("\n"))
     deadline = time.monotonic() + PATIENCE_SECONDS
     while SCREEN_COMMAND.match(commands) and not shows_output() and time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
         shell.paste(commands)
     assert shows_output(), f"$ {commands}printed:\n{shell.screen}\nbut the page has:\n{output}"
 
