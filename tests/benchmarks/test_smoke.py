@@ -112,6 +112,7 @@ def test_the_load_has_unsorted_tags_and_values_that_walk() -> None:
     assert {int(value) for value in re.findall(r"=(-?\d+)i", text)} == set(range(101))
 
 
+@pytest.mark.long
 def test_a_rack_has_100_series_that_are_scattered_in_the_order_of_keys() -> None:
     load = loads.prepare_many_series(replace(TINY, groups=1000))
     keys = sorted({value.series for value in parse_lines(load.bodies[0])})
@@ -120,6 +121,7 @@ def test_a_rack_has_100_series_that_are_scattered_in_the_order_of_keys() -> None
     assert {position // 100 for position in positions} == set(range(10))
 
 
+@pytest.mark.long
 def test_the_fleet_reports_at_its_own_seconds_with_gaps_and_changing_pods() -> None:
     reports = fleet.make_bodies(4000)
     assert fleet.make_bodies(1100, lines_per_request=5000) == [b"".join(reports[:1000]), b"".join(reports[1000:1100])]
@@ -151,6 +153,7 @@ def test_a_node_is_measured_although_a_baseline_is_not_installed(monkeypatch: py
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_hollow_nodes_are_live_and_get_each_commit() -> None:
     settings = replace(many_agents.TINY, ttl=2)
     with start_mixed_cluster(settings.nodes, settings) as cluster:

@@ -83,6 +83,7 @@ def test_all_schemas_compile_for_java_with_the_same_names_and_only_the_documente
     assert files(tmp_path) >= {f"etcdmeta/{name}.java" for name in released}
 
 
+@pytest.mark.long
 def test_the_commands_for_go_put_the_client_into_the_users_module(project):
     done = run(block("unzip") + block("--go_out"), project, "unzip", "protoc", "protoc-gen-go", "protoc-gen-go-grpc")
     assert done.stderr == ""

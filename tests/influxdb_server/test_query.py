@@ -16,6 +16,7 @@ from etcdmeta.commands.query import ONLY_STORED_NOTICE
 from etcdmeta.commands.subscription import NOT_FORWARDED_NOTICE
 from tests.agent.http_client import Answer, StartAgent, ask, http_agent
 from tests.influxdb_server.server import HOST, TIMEOUT, InfluxServer
+from tests.sizes import soak
 
 __all__ = ["http_agent"]
 
@@ -53,13 +54,14 @@ def assert_same_answers(server: InfluxServer, port: int, requests: list[dict[str
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("method", ["POST", "GET"])
+@pytest.mark.parametrize("method", [soak("POST"), "GET"])
 def test_statements(start_server: StartServer, http_agent: StartAgent, method: str) -> None:
     """With GET, each change has a warning that contains the statement's canonical form."""
     queries = [query for query in QUERIES if method == "POST" or "CREATE CONTINUOUS" not in query.upper()]
     assert_same_answers(start_server(), http_agent()[1], [{"request": f"{method} /query", "q": q} for q in queries])
 
 
+@pytest.mark.long
 def test_formats_and_shards(start_server: StartServer, http_agent: StartAgent) -> None:
     server, (store, port) = start_server(), http_agent()
     store.add_node("one:8088")
@@ -115,6 +117,7 @@ def test_privileges(start_server: StartServer, http_agent: StartAgent) -> None:
     assert_same_answers(server, port, requests)
 
 
+@pytest.mark.long
 def test_the_influx_shell(start_server: StartServer, http_agent: StartAgent, tmp_path: Path) -> None:
     server, (store, port) = start_server(auth=True), http_agent(http_auth=True)
     server.query(ADMIN)
@@ -136,6 +139,7 @@ def test_the_influx_shell(start_server: StartServer, http_agent: StartAgent, tmp
 
 
 @pytest.mark.usefixtures("start_server")  # It skips the test if InfluxDB is not installed.
+@pytest.mark.long
 def test_an_import_logs_what_is_only_stored(
     http_agent: StartAgent, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

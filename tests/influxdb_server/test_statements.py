@@ -21,11 +21,10 @@ from tests.influxdb_server.shown_metadata import (
 )
 from tests.influxdb_server.statements import NOW, TEXTS, RandomStatements
 from tests.influxdb_server.stored_data import fetch_data, to_comparable
+from tests.sizes import soak
 
 pytestmark = pytest.mark.xdist_group("influxdb-server")
 
-STATEMENTS = 200
-"""Statements that the server accepts. It refuses about a hundred others."""
 ADMIN = Login("the admin", "with 'quotes'")
 
 
@@ -71,10 +70,14 @@ def test_queries_of_a_renamed_database(start_server: Callable[..., InfluxServer]
 
 
 @pytest.mark.long
-def test_the_result_of_random_statements_is_read(start_server: Callable[..., InfluxServer], seed: int) -> None:
+@pytest.mark.parametrize("count", [60, soak(200)])
+def test_the_result_of_random_statements_is_read(
+    start_server: Callable[..., InfluxServer], seed: int, count: int
+) -> None:
+    """``count``: the statements that the server accepts. It refuses about half as many others."""
     server = start_server()
     statements = RandomStatements(server, random.Random(seed))
-    statements.run(STATEMENTS)
+    statements.run(count)
     server.query(f"CREATE USER \"{ADMIN.user}\" WITH PASSWORD 'with \\'quotes\\'' WITH ALL PRIVILEGES")
     print(statements.accepted, f"and {len(statements.refused)} refused")
 

@@ -15,6 +15,9 @@ from etcdmeta.model.plans import PlanState
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig
 from tests.stress.full_disks import small_disk
 
+# In CI, tests/copies/test_room.py has copies that do not fit, and test_unequal_disks.py has moves on real disks.
+pytestmark = [pytest.mark.long, pytest.mark.soak]
+
 GROUPS = 6
 WITH_A_FAULT = """
 import runpy
@@ -91,7 +94,6 @@ def rig(etcd_cluster, etcd_prefix, tmp_path):
         yield rig
 
 
-@pytest.mark.long
 def test_the_drain_is_refused_and_waits_if_it_is_forced(rig):
     with ExitStack() as stack:
         cluster = SmallCluster(rig, stack, ["-m", "etcdmeta.reference"])
@@ -110,15 +112,12 @@ def test_the_drain_is_refused_and_waits_if_it_is_forced(rig):
             cluster.check_that_more_space_ends_the_wait()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("sizes", "fullest"),
     # If the target cannot measure what it stores, the last page of rows passes the limit.
     [("outdated", 0.95), ("unknown", 0.95), ("wrong on both sides", 0.98)],
 )
-@pytest.mark.soak
 def test_the_drain_waits_if_the_sizes_are_wrong_or_unknown(rig, sizes, fullest):
-    """In CI, tests/copies/test_room.py has such sizes, and the test above has the real disks."""
     with ExitStack() as stack:
         cluster = SmallCluster(rig, stack, ["-c", WITH_A_FAULT.format(fault=FAULTS[sizes])])
         rig.do("node drain 2 --yes --detach --force --reason test")

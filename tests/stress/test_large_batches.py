@@ -17,28 +17,6 @@ LINES = 5000
 CLIENTS = 4
 TIMEOUT = 120
 
-# In a node that parses, SQLite waits for the interpreter lock before each statement. Whether it loses that race depends
-# on the machine. So the first node always waits, for a fifth of Python's switch interval.
-PROGRAM = """
-import sqlite3, sys, time
-from etcdmeta.reference import main
-from etcdmeta.reference.storage import Storage
-
-def connect_slowly(*arguments, connect=sqlite3.connect, **options):
-    connection = connect(*arguments, **options)
-    connection.set_trace_callback(lambda _: time.sleep(0.001))
-    return connection
-
-class CountingStorage(Storage):
-    def merge(self, shard_id, rows):
-        super().merge(shard_id, rows)
-        print(f"stored {len(rows)} rows", flush=True)
-
-if "db-1" in sys.argv:
-    sqlite3.connect = connect_slowly
-main(CountingStorage)
-"""
-
 
 async def write_at_once(target, fields):
     async with Clients(LINES, fields) as clients:
@@ -47,7 +25,7 @@ async def write_at_once(target, fields):
 
 @pytest.mark.long
 def test_four_clients_with_large_batches_mark_nobody(etcd_cluster, etcd_prefix, tmp_path):
-    with reference_nodes(2, tmp_path, program=("-c", PROGRAM)) as nodes:
+    with reference_nodes(2, tmp_path, program=("-m", "tests.stress.slow_sqlite_node")) as nodes:
         for node in nodes:
             node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60", wait=False)
         for node in nodes:

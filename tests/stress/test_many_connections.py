@@ -15,29 +15,9 @@ from etcdmeta.embedded.ports import PortLease
 from tests.agent import certs, http2
 from tests.rigs.waiting import TIMEOUT
 from tests.sizes import soak
+from tests.stress.crowded_node import FILES
 
-FILES = 256
 CONNECTIONS = FILES + 20
-
-_PROGRAM = f"""
-import resource
-from aiohttp import web
-from etcdmeta.reference import main
-
-async def echo(request):
-    return web.Response(body=await request.read())
-
-async def endless(request):
-    response = web.StreamResponse()
-    await response.prepare(request)
-    request.transport.get_extra_info("socket").setsockopt({socket.SOL_SOCKET}, {socket.SO_SNDBUF}, 4096)
-    while True:
-        await response.write(bytes(2**16))
-
-resource.setrlimit(resource.RLIMIT_NOFILE, ({FILES}, {FILES}))
-main(routes=lambda node: [web.post("/echo", echo), web.get("/endless", endless)])
-"""
-"""The reference node with few files, and two routes of an author who does not think of clients that leave."""
 
 _UNFINISHED_BODY = b"HTTP/1.1\r\nHost: a\r\nContent-Length: 100\r\n\r\nm v="
 _UNREAD_ANSWER = "a request whose answer it does not read"
@@ -108,7 +88,7 @@ def start_site(etcd_cluster, folder, *, has_tls):
         lease = PortLease("127.0.0.1", 1)
         stack.callback(lease.release)
         http_address = f"127.0.0.1:{lease.ports[0]}"
-        nodes = stack.enter_context(reference_nodes(2, folder, program=("-c", _PROGRAM)))
+        nodes = stack.enter_context(reference_nodes(2, folder, program=("-m", "tests.stress.crowded_node")))
         nodes[0].start(*options, "--metrics", http_address, wait=False)
         nodes[1].start(*options)
         nodes[0].wait_until_ready()
