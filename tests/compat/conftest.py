@@ -29,7 +29,8 @@ def check_out(request, tmp_path_factory):
             assert archive.returncode == 0, f"{archive.stderr.decode()}A shallow clone needs: git fetch --unshallow"
             unpacked = tmp_path_factory.mktemp("unpacked")
             subprocess.run(["tar", "-x"], cwd=unpacked, input=archive.stdout, check=True)
-            found = Version(unpacked, own, (), "").python("-c", "import etcdmeta; print(etcdmeta.__file__)")
+            script = "import importlib.util; print(importlib.util.find_spec('etcdmeta').origin)"
+            found = Version(unpacked, own, (), "").python("-c", script)
             assert found.startswith(str(unpacked))
             with suppress(OSError):  # another worker was faster
                 unpacked.rename(folder)

@@ -5,11 +5,10 @@ A catch-up stores each row that it is sent.
 
 import inspect
 import re
+from pathlib import Path
 
 from etcdmeta.reference import main
 
-COUNTING_PROGRAM = ("-P", __file__)
-"""Python's arguments."""
 DefaultStorage = inspect.signature(main).parameters["storage"].default
 
 
@@ -17,6 +16,11 @@ class CountingStorage(DefaultStorage):
     def merge(self, shard_id, rows):
         super().merge(shard_id, rows)
         print(f"stored {len(rows)} rows", flush=True)
+
+
+def counting_program(version):
+    """Returns Python's arguments. Only a module can be forked, but a release would import its own module."""
+    return ("-m", __name__) if version.path == Path(__file__).parents[2] else ("-P", __file__)
 
 
 def count_stored_rows(node):

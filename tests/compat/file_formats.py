@@ -13,6 +13,7 @@ from etcdmeta import MetaStore, archive, influxdb
 from etcdmeta.store.importing import Intake, run_import
 
 RESULTS = {}
+MISSING = object()
 FIELDS = """
     admin attempt cluster_id continuous_queries data_nodes database databases default_policy default_retention_policy
     deleted_at destinations duration effective_owners end end_time generation grants group_duration groups hash highest
@@ -32,7 +33,7 @@ def plain(value):
         return dict(value)
     if type(value) in (tuple, list):
         return [plain(item) for item in value]
-    found = {name: getattr(value, name) for name in FIELDS if hasattr(value, name)}
+    found = {name: field for name in FIELDS if (field := getattr(value, name, MISSING)) is not MISSING}
     found = {name: plain(field) for name, field in found.items() if not callable(field)}
     return found or [plain(item) for item in value]
 

@@ -1,15 +1,19 @@
 """The releases work with what the agents of a large cluster report. ``scripts/compat`` runs this file."""
 
+import pytest
+
 from etcdmeta import MetaStore
 from etcdmeta.agent.report_schedule import MAX_UPDATE_INTERVAL_SECONDS
 from etcdmeta.model.durations import DAY, SECOND
 from tests.agent.test_liveness import NOW
 from tests.agent.test_liveness_reports import Heartbeats
-from tests.compat.versions import SECONDS
+from tests.compat.versions import FIRST, NEWEST, RELEASES, SECONDS
+from tests.sizes import soak
 
 NODES = 24
 
 
+@pytest.mark.parametrize("release", [each if each in (FIRST, NEWEST) else soak(each) for each in RELEASES])
 def test_retention_goes_by_the_clocks_of_the_witnesses(old, new):
     """The nodes' time is years before that of the machine, so neither no clock nor old clocks give this result."""
     with MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store:

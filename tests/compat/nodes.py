@@ -11,7 +11,7 @@ from etcdmeta import MetaStore, admin
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.node.data.rows import Row, compute_checksum
 from etcdmeta.reference.schema import TIME_CHECK
-from tests.compat.counting_node import COUNTING_PROGRAM, count_stored_rows
+from tests.compat.counting_node import count_stored_rows, counting_program
 from tests.compat.mixed_nodes import MixedNodes, make_lines, open_sqlite, read_parquet
 from tests.compat.versions import REFERENCE_PROGRAM, ROOT, SECONDS, V0_2, V0_3, V0_4, V0_5
 from tests.docs.pages import read_blocks
@@ -52,7 +52,8 @@ def test_nodes_with_parquet_and_deletions_side_by_side(release, old, new):
         steps.write_and_read_through_both()
         steps.select_and_aggregate(status=200)
         steps.cluster.check_grouped_aggregates()
-        steps.cluster.check_new_aggregates(steps.newer, status=501)  # Only the release has one of the shards.
+        # Only the release has one of the shards.
+        steps.cluster.check_new_aggregates(steps.newer, status=501 if release == V0_4 else 200)
         steps.delete_through_both()
         steps.copy_both_ways()
         steps.cluster.check_new_aggregates(steps.newer, status=200)
@@ -77,7 +78,8 @@ class Steps:
 
     def launch(self, node, version):
         options = "--endpoints", version.endpoints[0], "--cluster", version.cluster, "--ttl", "60", "--grace", "3600"
-        version.start_node(node, *options, program=COUNTING_PROGRAM if self.has_checksums else REFERENCE_PROGRAM)
+        program = counting_program(version) if self.has_checksums else REFERENCE_PROGRAM
+        version.start_node(node, *options, program=program)
 
     def restart(self, node, version):
         identity = node.id

@@ -1,7 +1,11 @@
-"""Prints where new groups and plans put the shards of random clusters without weights. It runs with db753f9, too."""
+"""Prints where new groups and plans put the shards of random clusters without weights. It runs with db753f9, too.
+
+The argument is the number of clusters.
+"""
 
 import json
 import random
+import sys
 
 from etcdmeta import MetaStore
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_replication
@@ -34,4 +38,4 @@ def place(seed):
 
 
 if __name__ == "__main__":
-    print(json.dumps([place(seed) for seed in range(30)]))
+    print(json.dumps([place(seed) for seed in range(int(sys.argv[1]))]))

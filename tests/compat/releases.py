@@ -46,6 +46,7 @@ from tests.compat.versions import FIRST, NEWEST, ROOT, SECONDS, V0_1, V0_2, V0_3
 from tests.docs.pages import read_blocks, read_program, read_steps
 from tests.docs.reference import NOT_RUN, parse
 from tests.influxdb.fixture_files import FIXTURES
+from tests.sizes import soak
 from tests.store.every_command import create_base
 
 RICH = FIXTURES / "v0.9-owners" / "rich.bin"
@@ -135,7 +136,7 @@ def json_keys(result):
     return {"/".join(names[:end]) for names in steps for end in range(2, len(names) + 1)}
 
 
-@only(FIRST, NEWEST)
+@only(soak(FIRST), NEWEST)
 def test_command_examples(release, old, new):
     """They exit as in the release, and print the same JSON keys, also those of summaries, which have no schema."""
     differences, count = [], 0
@@ -222,20 +223,22 @@ def test_stored_data(old, new):
 
 
 @only(FIRST)
-def test_file_formats_of_the_first_release(old, new):
+@pytest.mark.parametrize("sample", ["small.bin", soak("rich.bin")])
+def test_file_formats_of_the_first_release(old, new, sample):
     """Its functions for backups, documents and InfluxDB's files give the same results today."""
     with old.agent("db-1", "--services", "none"):
         old.run(*FILL)
     old.run("backup old.backup")
-    files = [FIXTURES / name / "rich.bin" for name in ("v0.9-ownerids", "v0.10.0", "v1.0.0", "v1.6-go")]
+    files = [FIXTURES / name / sample for name in ("v0.9-ownerids", "v0.10.0", "v1.0.0", "v1.6-go")]
     files += [FIXTURES / "v0.9-owners" / "mixed.bin", FIXTURES / "v1.6" / "meta.db"]
     arguments = "-P", Path(__file__).with_name("file_formats.py"), old.endpoints[0], old.cluster, "old.backup"
     then, now = (json.loads(version.python(*arguments, *files)) for version in (old, new))
     assert len(then) > 200
-    assert flatten(now) == flatten(then)
+    if now != then:  # The paths make the report readable, but they take seconds.
+        assert flatten(now) == flatten(then)
 
 
-@only(FIRST, NEWEST)
+@only(FIRST, soak(NEWEST))
 def test_interrupted_and_finished_imports(old, new):
     old.run(f"import {RICH} --yes", "export old.json", "backup old.backup")
     data = decode(RICH.read_bytes())
@@ -262,7 +265,7 @@ def test_interrupted_and_finished_imports(old, new):
             assert_same_values(expected.json[part], found.json[part], ignore="/(deletedAt|joinedAt)$")
 
 
-@only(V0_1, NEWEST)
+@only(V0_1, soak(NEWEST))
 def test_interrupted_restore(old, new):
     line = f"restore old.backup --cluster {new.cluster}-again"
     *_, stopped = old.run(f"import {RICH} --yes", "backup old.backup", "interrupt=150", f"{line} --yes", check=False)
@@ -334,7 +337,7 @@ def assert_same_import(importer, file, expected):
         assert_same_values(expected.json[part], found.json[part], ignore=CHANGED_BY_IMPORT)
 
 
-@only(FIRST, V0_4)
+@only(soak(FIRST), V0_4)
 def test_its_export_of_the_newest_cluster_opens_today(old, new, newest):
     then, _ = old.run("export - -o table", "export old.json")
     (now,) = new.run("export - -o table")
@@ -380,7 +383,7 @@ def test_either_continues_a_restore_that_the_other_has_begun(old, new, newest, w
 # --- Custom records. The newest cluster has some, so the tests above cover backups and exports.
 
 
-@only(FIRST, V0_4)
+@only(soak(FIRST), V0_4)
 def test_it_works_beside_custom_records(old, new):
     new.run("cluster init")
     with MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store:
@@ -404,7 +407,7 @@ def test_it_works_beside_custom_records(old, new):
         assert cached.state.snapshot.records() == store.snapshot().records()
 
 
-@only(FIRST, V0_4)
+@only(soak(FIRST), V0_4)
 def test_no_import_loses_custom_records_because_another_release_finishes_it(old, new):
     new.run("cluster init")
     with MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store:
@@ -491,7 +494,7 @@ def test_it_committed_an_operation_that_is_repeated_today(release, old, new):
 # --- Agents
 
 
-@only(FIRST, NEWEST)
+@only(soak(FIRST), NEWEST)
 def test_agents_side_by_side(old, new):
     with (
         old.agent("db-1") as older,
@@ -642,9 +645,10 @@ def test_a_copy_of_its_whole_reference_folder_runs_on_todays_package(old, new):
 
 
 @only(V0_2)
-def test_clusters_without_weights_are_placed_as_by_the_last_release(old, new):
+@pytest.mark.parametrize("clusters", [8, soak(30)])
+def test_clusters_without_weights_are_placed_as_by_the_last_release(old, new, clusters):
     script = (ROOT / "tests/compat/placements.py").read_text()
-    assert json.loads(new.python("-c", script)) == json.loads(old.python("-c", script))
+    assert json.loads(new.python("-c", script, clusters)) == json.loads(old.python("-c", script, clusters))
 
 
 # --- The next release

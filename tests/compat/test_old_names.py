@@ -86,6 +86,7 @@ def test_a_module_that_is_gone_lists_its_names(module, names):
     assert names <= dict(inspect.getmembers(import_module(module), callable)).keys()
 
 
+@pytest.mark.long
 def test_a_module_that_has_moved_is_still_an_attribute_of_its_package():
     script = "import etcdmeta.node as node; assert node.rows.Row is node.Row; node.deletion.results.DeletionResult"
     subprocess.run([sys.executable, "-c", script], timeout=60, check=True)
