@@ -9,6 +9,8 @@ from pathlib import Path
 
 from etcdmeta.reference import main
 
+COUNTING_PROGRAM = ("-P", __file__)
+"""Python's arguments, for any version."""
 DefaultStorage = inspect.signature(main).parameters["storage"].default
 
 
@@ -20,7 +22,7 @@ class CountingStorage(DefaultStorage):
 
 def counting_program(version):
     """Returns Python's arguments. Only a module can be forked, but a release would import its own module."""
-    return ("-m", __name__) if version.path == Path(__file__).parents[2] else ("-P", __file__)
+    return ("-m", __name__) if version.path == Path(__file__).parents[2] else COUNTING_PROGRAM
 
 
 def count_stored_rows(node):
