@@ -21,14 +21,13 @@ from etcdmeta.store.operations import SystemClock
 from tests.rigs.nodes import NOW, NodeRig
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import TIMEOUT, wait_until
-from tests.sizes import soak
 
 pytestmark = [pytest.mark.long, pytest.mark.last]
 
+NODES = 28
 RENEWAL_SECONDS = 6
 TTL = float(RENEWAL_SECONDS * RENEWALS_PER_LEASE)
-FEW = 14
-"""Far fewer writes than one for each node."""
+FEW = NODES // 2
 TIMES = patient_times(check=RENEWAL_SECONDS, look=RENEWAL_SECONDS)
 """All nodes share one interpreter. If they looked around as often as usual, a busy machine would cost them leases."""
 
@@ -79,19 +78,18 @@ def let_leases_be_renewed(nodes, times):
 
 
 @pytest.mark.usefixtures("steady_clock")
-@pytest.mark.parametrize(("size", "idle_seconds"), [(24, 24), soak(28, 60)])
-def test_the_writes_for_a_start_an_idle_time_a_commit_and_a_new_group(
-    etcd_cluster, etcd_prefix, tmp_path, monkeypatch, size, idle_seconds
+def test_the_writes_for_a_start_an_idle_minute_a_commit_and_a_new_group(
+    etcd_cluster, etcd_prefix, tmp_path, monkeypatch
 ):
     monkeypatch.setenv(DISK_REPORT_VARIABLE, "off")  # other tests fill the same disk
     clock_reports = {}
-    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=TIMES) as site, ThreadPoolExecutor(size) as pool:
-        nodes = [site.make_node(config={"services": DEFAULT_SERVICES, "ttl": TTL}) for _ in range(size)]
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=TIMES) as site, ThreadPoolExecutor(NODES) as pool:
+        nodes = [site.make_node(config={"services": DEFAULT_SERVICES, "ttl": TTL}) for _ in range(NODES)]
         with counting_writes(site.store, clock_reports) as start:
             list(pool.map(lambda node: node.start(2 * TIMEOUT), nodes))
             let_leases_be_renewed(nodes, 3)
-        with counting_writes(site.store, clock_reports) as idle:
-            let_leases_be_renewed(nodes, idle_seconds // RENEWAL_SECONDS)
+        with counting_writes(site.store, clock_reports) as idle_minute:
+            let_leases_be_renewed(nodes, 60 // RENEWAL_SECONDS)
         with counting_writes(site.store, clock_reports) as commit:
             database = site.create_database(replicas=3)
             let_leases_be_renewed(nodes, 2)
@@ -99,8 +97,8 @@ def test_the_writes_for_a_start_an_idle_time_a_commit_and_a_new_group(
             site.store.create_shard_group(database, "", NOW)
             let_leases_be_renewed(nodes, 2)
 
-    assert 3 * size <= start.total() <= 8 * size, start
-    assert idle.total() <= FEW, idle
+    assert 3 * NODES <= start.total() <= 8 * NODES, start
+    assert idle_minute.total() <= FEW, idle_minute
     assert 1 <= commit.total() <= FEW, commit
     assert 1 <= new_group.total() <= FEW, new_group
-    assert sum(report.question for report in clock_reports.values()) <= 4 * size
+    assert sum(report.question for report in clock_reports.values()) <= 4 * NODES
