@@ -19,6 +19,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from etcdmeta.agent.service.server import AgentServer
 
@@ -84,6 +85,9 @@ def pytest_configure(config):
         suppress_health_check=[HealthCheck.too_slow],
     )
     settings.load_profile("etcdmeta")
+    if not config.getoption("--soak"):
+        # Hypothesis would parse all our modules for constants to try, which costs more than CI's examples themselves.
+        providers._get_local_constants = providers.Constants
 
 
 def _percent_of_examples(config):

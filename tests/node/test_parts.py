@@ -33,6 +33,8 @@ from tests.sizes import examples
 
 ROW = Row(-5, "cpu,host=ü", "load", 7, '"a"\n')
 POINT = DataPoint(NOW, "cpu", {"host": "a"}, {"load": "1"})
+LETTER = st.characters(exclude_categories=["Cs"])
+"""The same as the default of Hypothesis, which takes seconds to build in a fresh clone."""
 INT64 = st.integers(-(2**63), 2**63 - 1)
 
 
@@ -50,7 +52,12 @@ def test_page_looks_as_in_all_releases():
 
 
 @settings(max_examples=examples(100))
-@given(st.lists(st.builds(Row, INT64, st.text(min_size=1), st.text(), INT64, st.text(), st.none()), max_size=3))
+@given(
+    st.lists(
+        st.builds(Row, INT64, st.text(LETTER, min_size=1), st.text(LETTER), INT64, st.text(LETTER), st.none()),
+        max_size=3,
+    )
+)
 def test_rows_survive_the_wire(rows):
     assert to_rows(row_json.decode_rows(row_json.encode_rows(from_rows(rows)))) == rows
     assert to_rows(row_json.decode_rows(json.dumps([row[:5] for row in rows]).encode())) == rows  # as 0.2.0 does
@@ -182,6 +189,7 @@ def test_point_with_its_key_has_the_same_rows_and_hash():
     assert part.hashes.to_pylist() == [point_hash(tagged.measurement, tagged.tags)]
 
 
+@pytest.mark.long
 @settings(max_examples=examples(100))
 @given(st.lists(st.lists(st.integers(0, 400), min_size=1, max_size=12), max_size=8))
 def test_batches_have_each_row_once_and_a_bounded_size(value_lengths):

@@ -74,7 +74,7 @@ VALUES = {
     pa.uint64(): st.integers(0, 2**64 - 1),
     pa.bool_(): st.booleans(),
     pa.decimal128(30, 9): st.decimals(-(10**18), 10**18, places=9),
-    pa.string_view(): st.text(),
+    pa.string_view(): st.text(st.characters(exclude_categories=["Cs"])),
 }
 
 
