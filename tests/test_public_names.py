@@ -9,6 +9,8 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 import etcdmeta
 import etcdmeta.testing
 from etcdmeta import errors
@@ -83,6 +85,7 @@ def test_importing_the_package_imports_no_large_dependency() -> None:
     assert done.stdout.strip() == "[]"
 
 
+@pytest.mark.long
 def test_local_metadata_do_not_import_grpc() -> None:
     """Programs that only use metadata in memory start faster without gRPC."""
     code = "import sys, etcdmeta; etcdmeta.MetaStore.open('local://').close(); print('grpc' in sys.modules)"

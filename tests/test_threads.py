@@ -82,6 +82,7 @@ def test_a_replacement_decides_when_work_runs():
     assert threads.submit(threading.current_thread).result(TIMEOUT) is not threading.current_thread()
 
 
+@pytest.mark.long
 def test_a_forked_process_has_threads_and_hanging_work_does_not_keep_a_process_alive():
     script = """if 1:
         import asyncio, os, threading

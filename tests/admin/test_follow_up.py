@@ -38,6 +38,7 @@ def test_a_plan_is_done_only_when_its_node_is_empty(cluster, make_draft, state):
     cluster.check_owners()
 
 
+@pytest.mark.long
 def test_an_aborted_follow_up_is_not_begun_again(cluster):
     store = cluster.store
     start_late(cluster, plan_decommission(store.snapshot(), [5]))
@@ -48,6 +49,7 @@ def test_an_aborted_follow_up_is_not_begun_again(cluster):
     assert len(cluster.plans()) == 2
 
 
+@pytest.mark.long
 def test_a_paused_follow_up_ends_the_wait_and_is_continued(cluster):
     store = cluster.store
     start_late(cluster, plan_decommission(store.snapshot(), [5]))
@@ -58,6 +60,7 @@ def test_a_paused_follow_up_ends_the_wait_and_is_continued(cluster):
     assert not cluster.owned(5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("node", [1, 5], ids=["with shards", "empty"])
 def test_shards_that_are_created_during_the_question(cluster, node):
     change, before = admin.prepare_drain(cluster.store, node), cluster.owned(node)

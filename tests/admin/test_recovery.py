@@ -44,6 +44,7 @@ def test_from_the_backup_to_the_release(site, tmp_path, recovers):
     assert not store.snapshot().is_held
 
 
+@pytest.mark.long
 def test_kept_files_are_given_up(site):
     created = lose_changes(site)
     admin.prepare_release(site.store).run()
@@ -57,6 +58,7 @@ def test_kept_files_are_given_up(site):
         assert disk.settled() == {1}
 
 
+@pytest.mark.long
 def test_an_incomplete_merge_is_an_error(site):
     diverge(site)
     with gated(site, 1), pytest.raises(NodeUnavailable, match="the merge is incomplete; n"):

@@ -244,6 +244,7 @@ def test_an_agent_joins_with_the_address_of_another(
         wait_until(again.fence, "the node is live")
 
 
+@pytest.mark.long
 def test_a_removed_node_and_a_wrong_cluster_are_refused(
     config: Callable[..., AgentConfig], etcd_store: MetaStore
 ) -> None:
@@ -274,6 +275,7 @@ def test_commits_of_a_node_are_fenced_by_its_liveness(
         etcd_store.execute(CreateDatabase(name="late"), fence=fence)
 
 
+@pytest.mark.long
 def test_a_second_process_of_a_live_node_gives_up(
     config: Callable[..., AgentConfig], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

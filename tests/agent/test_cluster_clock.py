@@ -166,6 +166,7 @@ def test_before_its_first_answer_a_node_follows_a_jump_unless_a_record_has_match
     assert unanswered.error_in_use() == 0
 
 
+@pytest.mark.long
 def test_the_late_answer_of_one_witness_in_two_does_not_make_a_node_follow_a_jump(cluster):
     _, *jumping = cluster.start(0, 0, 0)
     cluster.run(2)
@@ -328,6 +329,7 @@ def test_the_first_record_is_the_question(cluster):
     assert late.clock.wait_until_checked(0)
 
 
+@pytest.mark.long
 def test_late_answers_confirm_nothing_and_postpone_the_next_question(cluster):
     cluster.start(0, 0, 0)
     cluster.delay = 3 * SECOND // 2
@@ -351,6 +353,7 @@ def test_a_clock_that_late_answers_contradict_is_corrected_as_soon_as_etcd_is_qu
     assert wrong.error_in_use() == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [DAY, SECOND // 5])
 def test_a_jump_asks_at_once_although_answers_were_late(cluster, error):
     """The late answers contradict the large jump, which alone would end the pause. They agree with the small one."""
@@ -367,6 +370,7 @@ def test_a_jump_asks_at_once_although_answers_were_late(cluster, error):
     assert jumping.clock.wait_until_checked(0)
 
 
+@pytest.mark.long
 def test_new_witnesses_are_not_asked_by_nodes_whose_clocks_were_found_right(cluster):
     machines = cluster.start(*[0] * 10)
     cluster.run(2)  # or answers to other nodes would still be prompt answers to the first questions
@@ -383,6 +387,7 @@ def start_large_cluster(cluster, *last_errors):
     return machines
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [DAY, soak(-DAY)])
 def test_a_large_cluster_outvotes_a_wrong_clock_and_takes_the_time_for_retention_from_its_witnesses(cluster, error):
     *_, jumping, wrong = start_large_cluster(cluster, error)
@@ -462,6 +467,7 @@ def test_late_answers_show_that_a_jump_was_right(cluster, nodes, delay_at_start,
     assert cluster.questions() == [number + 1 for number in before]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [DAY, soak(-DAY), soak(2 * SECOND), -2 * SECOND])
 def test_late_answers_do_not_end_a_correction_that_they_agree_with(cluster, error):
     jumping, *_ = cluster.start(0, 0, 0)
@@ -472,6 +478,7 @@ def test_late_answers_do_not_end_a_correction_that_they_agree_with(cluster, erro
     assert cluster.errors_in_use() == [0, 0, 0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", [3 * SECOND, -3 * SECOND])
 def test_a_step_that_late_answers_cannot_judge_is_followed_as_soon_as_etcd_is_quick_again(cluster, step):
     machines = cluster.start(0, 0, 0)

@@ -320,6 +320,7 @@ def test_an_agent_reports_from_its_first_record_on(etcd_cluster, etcd_prefix, di
         first.store.wait_for(lambda snapshot: snapshot.disk_usage(2).fraction == 0.91, TIMEOUT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("report", "is_named", "expected"),
     [("on", False, (0.5, None)), ("on", True, (0.5, 0)), soak("off", False, None), ("off", True, None)],

@@ -120,6 +120,7 @@ def test_proxy_to_a_local_member_is_not_bypassed(etcd_cluster: Cluster, proxy_fa
         assert lists.get(timeout=TIMEOUT) == (f"http://{proxy.address}",)
 
 
+@pytest.mark.long
 def test_saved_members_are_ignored_if_damaged_or_for_other_endpoints(
     etcd_cluster_factory: ClusterFactory, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

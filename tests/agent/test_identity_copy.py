@@ -48,6 +48,7 @@ def test_either_file_is_restored_from_the_other(directory, fault):
         directory.keep_identity_copy(IDENTITY)
 
 
+@pytest.mark.long
 def test_no_changed_byte_changes_the_identity(directory):
     for path in (directory.identity_file, directory.identity_copy):
         content = path.read_bytes()

@@ -229,6 +229,7 @@ def test_renewals_keep_the_lease_and_write_nothing(scenario: Scenario) -> None:
     assert heartbeat.losses == 0
 
 
+@pytest.mark.long
 def test_the_record_is_updated_at_most_every_half_ttl(scenario: Scenario) -> None:
     heartbeat = scenario.live_heartbeat()
     first_revision = create_revision(scenario)
@@ -640,6 +641,7 @@ def test_flapping_is_three_interruptions_in_ten_minutes() -> None:
 # --- Through an agent.
 
 
+@pytest.mark.long
 def test_a_node_without_a_connection_to_etcd(scenario: Scenario) -> None:
     """It holds its lease through an agent."""
     with (

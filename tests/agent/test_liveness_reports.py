@@ -165,6 +165,7 @@ def count_writes(seconds):
     return Counter(node_id for second in seconds for node_id in second)
 
 
+@pytest.mark.long
 def test_in_a_large_cluster_only_the_witnesses_report_a_commit(store):
     heartbeats = Heartbeats(store, 24)
     heartbeats.commit()
@@ -193,6 +194,7 @@ def test_news_that_all_agents_have_at_once_is_spread(agents):
     assert waits == [number * SECOND // 40 for number in range(agents)]
 
 
+@pytest.mark.long
 def test_the_list_of_nodes_tells_a_pending_report_from_a_lag(store, monkeypatch):
     def read_lag(**options):
         snapshot = store.snapshot()

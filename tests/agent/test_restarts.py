@@ -54,6 +54,7 @@ def test_node_that_was_only_cut_off_gets_its_address_back(agent):
         one.store.wait_for(lambda snapshot: snapshot.node(1).host == "a:1", TIMEOUT)
 
 
+@pytest.mark.long
 def test_restart_keeps_the_labels_of_the_operator(agent):
     labels = {"disk": "ssd", "rack": "1", "old": "x", "os": "12"}
     with agent("one", "a:1", labels=labels) as one:
@@ -64,6 +65,7 @@ def test_restart_keeps_the_labels_of_the_operator(agent):
         assert one.store.read_consistent().node(1).labels == {"disk": "nvme", "rack": "2", "zone": "a"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", [0o2775, 0o2777], ids=["volume", "emptyDir"])
 def test_restart_on_a_volume_of_kubernetes(agent, tmp_path, mode):
     (tmp_path / "one").mkdir()

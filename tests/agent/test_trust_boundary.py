@@ -136,6 +136,7 @@ def test_a_client_cannot_use_leases_of_others(
     assert victim.lease(keep_alive=of_victim).ttl == 60
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("identity", [{}, soak(NO_IDENTITY)], ids=["as a node", "without identity"])
 def test_a_client_cannot_declare_other_nodes_live(
     agents: Agents, nodes: tuple[Node, Node], identity: dict[str, Any]
@@ -193,6 +194,7 @@ def test_a_node_proves_its_identity_with_its_secret(agents: Agents, nodes: tuple
     assert isinstance(error, NodeRemoved)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["mutual TLS", "agent of a node", "agent without a node"])
 def test_a_delegating_agent_that_sends_no_secret_is_told_to_upgrade(
     agent: SecureAgent, agents: Agents, nodes: tuple[Node, Node], kind: str
@@ -239,6 +241,7 @@ def test_an_unknown_outcome_is_reported(agents: Agents, nodes: tuple[Node, Node]
     assert info_of(caught.value).reason == AMBIGUOUS_REASON
 
 
+@pytest.mark.long
 def test_a_database_reports_progress_with_the_certificate_of_its_agent(agent: SecureAgent, agents: Agents) -> None:
     store = agents.stores[0]
     source = store.add_node("db-9:8088")
@@ -283,6 +286,7 @@ def check_health(channel: grpc.Channel) -> None:
     health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=SECONDS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limit", [8, soak(Limits().max_streams_per_client)])
 def test_one_client_cannot_lock_others_out_with_health_watches(
     agents: Agents, request: pytest.FixtureRequest, limit: int

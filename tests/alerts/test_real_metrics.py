@@ -47,6 +47,7 @@ def test_series_do_not_grow_with_shards_and_old_data_counts_no_troubles(etcd_sto
     assert not {"troubled_shards", "nodes_down", "held", "plans"} & set(values(store))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("used", "alerts"),
     [soak(850, []), soak(860, ["EtcdmetaDiskFilling"]), (910, ["EtcdmetaDiskNearlyFull"]), soak(None, [])],
@@ -123,6 +124,7 @@ def test_a_user_that_is_not_root_sees_the_alarm_begin_and_end(etcd_cluster_facto
         wait_until(lambda: read("alarms") == 0, "the agent sees its end")
 
 
+@pytest.mark.long
 def test_etcd_that_is_not_compacted(etcd_cluster_factory, monkeypatch):
     guide = (RULES_FILE.parents[1] / "etcdmeta" / "docs" / "production.md").read_text()
     assert all(compaction.COMPACTION_FLAGS in text for text in (guide, RULES))
@@ -148,6 +150,7 @@ def test_etcd_that_is_not_compacted(etcd_cluster_factory, monkeypatch):
         assert values(store)["etcd_oldest_revision"] == revision
 
 
+@pytest.mark.long
 def test_expiry_is_that_of_the_certificate_in_use(etcd_cluster, etcd_store, tmp_path):
     authority = certs.Authority()
     tls = certs.write(tmp_path / "served", authority.server(expired=True), authority.pem)

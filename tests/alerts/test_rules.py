@@ -267,6 +267,7 @@ def test_a_cluster_that_was_never_read_has_one_alert():
         evaluate(series, [alerts, firing])
 
 
+@pytest.mark.long
 def test_alerts_about_nodes_name_them():
     down = "{0}_down node=2: 1; {0}_down node=3: 1; maintenance_end_timestamp_seconds node=3: 9999"
     down += "; nodes_down cause={1}: 1"
@@ -305,6 +306,7 @@ def test_alerts_about_nodes_name_them():
     )
 
 
+@pytest.mark.long
 def test_no_summary_shows_an_estimate_with_its_fractions():
     for rule in yaml.safe_load(RULES)["groups"][0]["rules"]:
         if "increase(" in rule["expr"] and "$value" in str(rule.get("annotations")):

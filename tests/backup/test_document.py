@@ -215,6 +215,7 @@ def cluster_metadata(draw: st.DrawFn) -> ClusterMetadata:
     return load_metadata(kvs)
 
 
+@pytest.mark.long
 @settings(max_examples=examples(30), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(cluster_metadata())
 def test_any_metadata_is_written_and_read_again(metadata: ClusterMetadata) -> None:

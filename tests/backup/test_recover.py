@@ -96,6 +96,7 @@ def test_the_newest_state_is_restored_with_the_history_of_the_backup(lost, tmp_p
         assert len(list(store.history(limit=None))) == backup.generation + 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("given", "old_passwords", "need_password", "password"),
     [

@@ -98,6 +98,7 @@ def test_nodes_are_live_with_their_settings_when_a_recovery_ends_although_no_ren
     assert (node.weight, node.agent_weight, snapshot.policy("metrics").shards_per_group) == (3, 2, 6)
 
 
+@pytest.mark.long
 def test_the_agents_bring_back_what_a_snapshot_of_etcd_lacks(site, tmp_path):
     store = site.agents[1].store
     site.start_agent(2)

@@ -229,6 +229,7 @@ def test_a_restore_stops_if_another_process_has_changed_it(backup: Backup, sourc
     check_restored(cluster, source, restore(LocalStrategy(cluster), backup))
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_transactions")
 def test_a_delayed_transaction_has_no_effect(backup: Backup, source: MetaStore) -> None:
     """A transaction is sent again, because there is no answer. Then the first copy arrives."""

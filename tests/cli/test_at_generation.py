@@ -86,6 +86,7 @@ def test_lists_and_screens_show_the_past(etcd_cli: Cli, store: MetaStore, etcd_c
     assert etcd_cli("db", "list", "--at-generation", str(newest)).code == 0
 
 
+@pytest.mark.long
 def test_other_commands_do_not_support_at_generation(cli: Cli) -> None:
     app = make_root_command()
     with app.make_context("etcdmeta", [], resilient_parsing=True) as ctx:
@@ -115,6 +116,7 @@ def test_future_generation(etcd_cli: Cli, store: MetaStore) -> None:
     assert "no generation 7 yet" in result.err
 
 
+@pytest.mark.long
 def test_history_filters(etcd_cli: Cli, store: MetaStore) -> None:
     change_everything(store)
     store.create_database("other")
@@ -138,6 +140,7 @@ def test_history_filters(etcd_cli: Cli, store: MetaStore) -> None:
     assert etcd_cli("history", "--follow", "-o", "csv").code == 2
 
 
+@pytest.mark.long
 def test_follow_history(etcd_cluster: Cluster, etcd_prefix: str, store: MetaStore) -> None:
     store.init_cluster()
     store.create_database("first")
@@ -155,6 +158,7 @@ def test_follow_history(etcd_cluster: Cluster, etcd_prefix: str, store: MetaStor
     validate({**document, "asOf": None, "ageSeconds": None, "summary": {}, "items": items, "warnings": []})
 
 
+@pytest.mark.long
 def test_history_names_who_removed_the_last_owner_after_compaction(
     etcd_cli: Cli, store: MetaStore, etcd_cluster: Cluster
 ) -> None:

@@ -64,6 +64,7 @@ def test_damage_is_accepted_only_for_the_last_copy_and_with_consent(store, etcd_
         merge_after_damage(store, [1], timeout=0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("silent_for", "missing_bytes"), [(2 * COPY_STALL_TIMEOUT, 0), (0, 100)])
 def test_a_merge_waits_for_a_copy_until_it_stalls_or_lacks_space(store, silent_for, missing_bytes):
     def halt_the_copy(text):
@@ -81,6 +82,7 @@ def test_a_merge_waits_for_a_copy_until_it_stalls_or_lacks_space(store, silent_f
     assert list(result.problems) == [1]
 
 
+@pytest.mark.long
 def test_the_history_of_a_shard_and_of_a_node_has_what_touched_neither(store, etcd_cli):
     store.execute(CountStart(node_id=2, starts=1))
     store.execute(ReportHandOver(shard_id=1, node_id=2, sent=((1, 5),)))
@@ -93,6 +95,7 @@ def test_the_history_of_a_shard_and_of_a_node_has_what_touched_neither(store, et
         assert ("5 rows to node 1" in etcd_cli(*arguments.split()).out) == is_shown, arguments
 
 
+@pytest.mark.long
 def test_a_removed_owner_is_told_to_keep_its_files(store, etcd_cli):
     mark(store, 1)
     assert "cluster delete-files 2 --shard 1" in etcd_cli("shard", "cancel", "1", "2", "--yes").messages

@@ -55,7 +55,7 @@ def test_the_advised_history_has_room_for_the_largest_records():
     assert int(COMPACTION_FLAGS.rpartition("=")[2]) * MAX_TEXT_BYTES < DEFAULT_QUOTA_BYTES / 2
 
 
-@pytest.mark.parametrize("together", [1, pytest.param(3, marks=pytest.mark.long)])
+@pytest.mark.parametrize("together", [1, pytest.param(3, marks=pytest.mark.soak)])
 def test_large_records_are_named_and_the_advice_helps(etcd, store, together):
     def change(number):
         store.execute_all([SetRecord.of(f"large{part}", LARGE, database="metrics") for part in range(together)])
@@ -72,6 +72,7 @@ def test_large_records_are_named_and_the_advice_helps(etcd, store, together):
     assert not read_warnings(store)
 
 
+@pytest.mark.long
 def test_records_are_not_blamed_for_other_data(store):
     def change(number):
         store.create_continuous_query("metrics", f"q{number}", LARGE)
@@ -84,6 +85,7 @@ def test_records_are_not_blamed_for_other_data(store):
     assert "record" not in warnings
 
 
+@pytest.mark.long
 def test_records_are_named_if_etcd_hides_its_size(store, monkeypatch):
     fill(store, lambda _: store.set_record("large", LARGE))
     report_member(store, monkeypatch, version="", db_size=0, db_size_in_use=None, quota=None)
@@ -91,6 +93,7 @@ def test_records_are_named_if_etcd_hides_its_size(store, monkeypatch):
     assert "record" not in str(admin.health(store, timeout=60).warnings), "the default quota has room"
 
 
+@pytest.mark.long
 def test_compaction_is_not_advised_against_the_ledger(etcd, store, monkeypatch):
     for number in range(75):
         store.execute_all([SetRecord.of(f"count{part}", number) for part in range(40)])

@@ -101,6 +101,7 @@ def test_documents_that_mean_the_same():
         assert imported(text.encode()) == imported(DOCUMENT.encode())
 
 
+@pytest.mark.long
 def test_documents_get_the_rules_of_every_source(etcd_cli, tmp_path):
     def run(old, new, *options):
         (tmp_path / "d").write_text(DOCUMENT.replace(old, new))
@@ -132,6 +133,7 @@ def test_documents_get_the_rules_of_every_source(etcd_cli, tmp_path):
     assert int(group["shards"][0]["id"]) > 6
 
 
+@pytest.mark.long
 def test_files_that_are_taken_for_backups_are_named(etcd_cli, tmp_path):
     for content, kind in [
         (gzip.compress(MAGIC), "with gzip"),
@@ -177,6 +179,7 @@ def test_statements_behind_the_limit_are_not_parsed():
         parse_query("SHOW USERS;" * 60_000 + "nonsense", limit=1000)
 
 
+@pytest.mark.long
 def test_a_large_message_of_influxdb_is_checked_like_a_small_one():
     groups = [{"ID": n, "StartTime": n, "EndTime": n + 1, "DeletedAt": 0} for n in range(10_000)]
     policy = {"Name": b"p", "Duration": 0, "ShardGroupDuration": 1, "ReplicaN": 1, "ShardGroups": groups}

@@ -109,6 +109,7 @@ def test_nobody_can_copy(any_site: OperatedSite, give_up: bool, monkeypatch: pyt
     any_site.check_healthy()
 
 
+@pytest.mark.long
 def test_node_that_has_just_gone_down(site: OperatedSite) -> None:
     source, node = site.create(nodes=2)
     site.start(3, services=("downtime",))
@@ -122,6 +123,7 @@ def test_node_that_has_just_gone_down(site: OperatedSite) -> None:
     assert (refused.code, "is down" in refused.messages, owners(site)) == (4, True, {source, 3})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("through_agent", [False, soak(True)])
 def test_no_agent_runs_the_service_plans(site: OperatedSite, through_agent: bool) -> None:
     site.create(nodes=1, replicas=1)
@@ -136,6 +138,7 @@ def test_no_agent_runs_the_service_plans(site: OperatedSite, through_agent: bool
     wait_until(lambda: "an agent carries it out" in site.run(again).messages, "the new agent runs the service")
 
 
+@pytest.mark.long
 def test_the_copy_of_a_drain_fails(site, monkeypatch):
     store, clock, operator = site.store, Mock(wraps=time), Mock()
     site.create(nodes=1, replicas=1)

@@ -32,6 +32,7 @@ def split_like_a_shell(line):
     return os.fsdecode(subprocess.check_output(["bash", "-c", f"printf '%s\\0' {line}"])).split("\0")[:-1]
 
 
+@pytest.mark.long
 def test_names_are_no_formulas(etcd_cli):
     names = ["=1+1", "+1", "-1", "@A1", " =1"]
     etcd_cli("node", "join", "a:1")
@@ -46,6 +47,7 @@ def test_names_are_no_formulas(etcd_cli):
                 assert [row["name"] for row in rows] == [prefix + name for name in names]
 
 
+@pytest.mark.long
 def test_no_output_passes_control_characters(etcd_cli, tmp_path):
     document = json.loads(re.sub(r'"(m|p|a:1)"', lambda _: json.dumps(ODD), DOCUMENT))
     document["nodes"][0]["labels"] = {"zone": ODD}
@@ -75,6 +77,7 @@ def test_no_output_passes_control_characters(etcd_cli, tmp_path):
     assert "\x1b" not in etcd_cli("db", "list", "-o", "name", "--raw", terminal=True).out
 
 
+@pytest.mark.long
 def test_printed_commands_work_for_any_name(etcd_cli, etcd_prefix):
     etcd_cli("node", "join", "a:1")
     for name in ("--help", "a`b` ü", "'tis", "it's $HOME # --cluster *"):

@@ -87,6 +87,7 @@ class ClockOneHourBehind(SystemClock):
         return time.time_ns() - 3_600 * 10**9
 
 
+@pytest.mark.long
 def test_nodes_that_are_down(cli: Cli) -> None:
     with local_store(clock=ClockOneHourBehind(), cluster=NAME) as store, serve_agent(store) as agent:
         connection = ("--endpoints", f"agent://{agent.address}", "--cluster", NAME)
@@ -120,6 +121,7 @@ def _report_live(store: MetaStore, agent: InProcessAgent, node_id: int) -> None:
         client.wait_for(lambda snapshot: snapshot.is_live(node_id), 20)
 
 
+@pytest.mark.long
 def test_warning_if_agent_lost_its_connection_to_etcd(cli: Cli) -> None:
     link = LocalStrategy(LocalCluster())
     with local_store(link, cluster=NAME) as store:

@@ -180,6 +180,7 @@ def test_closed_stdout_is_not_an_error() -> None:
         assert process.wait(30) == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lines", [1, soak(100_000)])
 def test_exit_code_is_kept_if_stdout_is_closed(lines: int) -> None:
     """A script that runs `shard status | head -1` still gets the exit code of `shard status`."""
@@ -203,6 +204,7 @@ def test_exit_code_is_kept_if_stdout_is_closed(lines: int) -> None:
         assert process.wait(30) == 11
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full here")
 def test_full_disk_is_not_a_defect() -> None:
     result = subprocess.run(

@@ -217,6 +217,7 @@ def test_a_dead_node_does_not_catch_up(site: OperatedSite) -> None:
     assert (summary["reasons"], summary["shardsCatchingUp"]) == (["down: n2"], 0)
 
 
+@pytest.mark.long
 def test_ok_names_the_databases_that_nobody_checks(site: OperatedSite) -> None:
     site.start(2, kind=partial(StandaloneAgent, routes=page_routes))  # becomes node 1
     site.create(nodes=1)
@@ -411,6 +412,7 @@ def test_last_complete_copy_is_gone(any_site: OperatedSite) -> None:
     assert "may be missing: n2 was forced to active" in any_site.run_in_script("shard", "explain", "1").out
 
 
+@pytest.mark.long
 def test_forced_removal_names_the_emptied_shards(site: OperatedSite) -> None:
     (node,) = site.create(nodes=2, replicas=1)
     site.stop(node)
@@ -421,6 +423,7 @@ def test_forced_removal_names_the_emptied_shards(site: OperatedSite) -> None:
     assert other["dataLosses"] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("write", "read"), [("export", "import"), ("backup", "restore")])
 def test_files_keep_catching_up_and_data_losses(site: OperatedSite, write: str, read: str) -> None:
     for host in ("db-1:8088", "db-2:8088"):

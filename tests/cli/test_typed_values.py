@@ -58,6 +58,7 @@ def test_a_label_that_looks_like_two_is_pointed_out(etcd_cli):
     assert "dc='a;row=2'" in etcd_cli("node", "list").out
 
 
+@pytest.mark.long
 def test_unclear_and_impossible_values_change_nothing(etcd_cli, store):
     store.create_database("m")
     assert etcd_cli("group", "create", "m", "--at", "1798243200000000000").code == 0
@@ -115,6 +116,7 @@ SPELLINGS = [
 ]
 
 
+@pytest.mark.long
 def test_spellings_of_an_address_are_one_node(etcd_cli):
     for one, other in SPELLINGS:
         etcd_cli("node", "join", one)
@@ -123,6 +125,7 @@ def test_spellings_of_an_address_are_one_node(etcd_cli):
     assert not is_same_address("a:1", "a:10")
 
 
+@pytest.mark.long
 def test_a_writer_that_has_not_seen_the_other_spelling_adds_no_node(store, etcd_cli, monkeypatch):
     prepare, rivals = AddNode.prepare, []
 

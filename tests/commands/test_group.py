@@ -271,6 +271,7 @@ STEP = st.one_of(
 )
 
 
+@pytest.mark.long
 @settings(deadline=None)
 @given(steps=st.lists(STEP, max_size=25))
 def test_live_groups_never_overlap(make_cluster, steps) -> None:

@@ -27,6 +27,7 @@ def test_a_report_replaces_only_its_pages_and_deletes_empty_ones(store):
     assert set(store.snapshot().tables.sizes) == {(1, 0), (1, 2)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "distance"), [(300, SHARDS_PER_PAGE), (60_000, 1)])
 def test_any_ids_and_sizes_fit_into_transactions(store, count, distance):
     sizes = {MAX_NUMBER - number * distance: MAX_NUMBER for number in range(count)}

@@ -105,6 +105,7 @@ def test_agents_do_not_accept_etcd_users() -> None:
         MetaStore.open("agent://localhost", user="root", password="x")
 
 
+@pytest.mark.long
 def test_busy_agent_is_skipped(one_agent: Agents) -> None:
     full = one_agent.add(limits=Limits(max_requests=1))
     only = one_agent.open(full)

@@ -55,6 +55,7 @@ def test_remaining_agent_takes_over(agents: Agents) -> None:
     check_ledger(agents.world)
 
 
+@pytest.mark.long
 def test_watch_and_commands_may_use_different_agents(agents: Agents) -> None:
     store = agents.open()
     fed_by = agents.source_of(store)
@@ -67,6 +68,7 @@ def test_watch_and_commands_may_use_different_agents(agents: Agents) -> None:
     assert agents.source_of(store) == fed_by
 
 
+@pytest.mark.long
 def test_write_without_any_agent_is_not_committed(agents: Agents) -> None:
     store = agents.open()
     for proxy in agents.proxies:
@@ -99,6 +101,7 @@ def test_write_is_repeated_until_an_agent_is_back(agents: Agents, monkeypatch: p
     assert not refusals
 
 
+@pytest.mark.long
 def test_stores_switch_when_their_agent_stops(agents: Agents) -> None:
     store = agents.open()
     first = agents.source_of(store)
@@ -115,6 +118,7 @@ def test_stores_switch_when_their_agent_stops(agents: Agents) -> None:
 # --- each command is executed once
 
 
+@pytest.mark.long
 def test_other_agent_reports_the_outcome_of_a_lost_answer(agents: Agents) -> None:
     store = agents.open()
     for turn in range(3):
@@ -151,6 +155,7 @@ def test_lost_request_is_sent_to_the_other_agent(agents: Agents) -> None:
     check_ledger(agents.world)
 
 
+@pytest.mark.long
 def test_delayed_transaction_is_void_after_the_other_agent_executed_the_command(agents: Agents) -> None:
     store = agents.open()
     store.execute(query("before"))
@@ -170,6 +175,7 @@ def test_delayed_transaction_is_void_after_the_other_agent_executed_the_command(
     check_ledger(agents.world)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("own_id", [False, True])
 def test_refused_command_is_never_committed_later(agents: Agents, own_id: bool) -> None:
     """The first attempt is delayed, and the second one is refused. The first one must not be committed afterwards."""
@@ -196,6 +202,7 @@ def test_refused_command_is_never_committed_later(agents: Agents, own_id: bool) 
     check_ledger(agents.world)
 
 
+@pytest.mark.long
 def test_command_without_effect_is_in_the_ledger_only_after_a_lost_request(agents: Agents) -> None:
     store = agents.open()
     store.execute(LARGE)
@@ -214,6 +221,7 @@ def test_command_without_effect_is_in_the_ledger_only_after_a_lost_request(agent
     assert ledger_attempts(agents, outcome.operation_id) == [False]
 
 
+@pytest.mark.long
 def test_unknown_outcome_is_resolved_when_an_agent_is_reachable(agents: Agents) -> None:
     store = agents.open()
     store.execute(query("before"))
@@ -232,6 +240,7 @@ def test_unknown_outcome_is_resolved_when_an_agent_is_reachable(agents: Agents) 
     check_ledger(agents.world)
 
 
+@pytest.mark.long
 def test_concurrent_commands_are_committed_once_despite_lost_connections(agents: Agents) -> None:
     store = agents.open()
 

@@ -130,6 +130,7 @@ def test_each_agent_forwards_a_call_at_most_once(circle: Circle) -> None:
         assert (first, second <= rounds) == (rounds, True), (first, second)
 
 
+@pytest.mark.long
 def test_leases_and_reads_forwarded_in_a_circle_end(circle: Circle) -> None:
     strategy = AgentStrategy(circle.delegates[0].address)
     circle.direct.stop()
@@ -147,6 +148,7 @@ def test_leases_and_reads_forwarded_in_a_circle_end(circle: Circle) -> None:
     assert sum(each.calls["Lease"] for each in circle.counts) < 60
 
 
+@pytest.mark.long
 def test_agent_refuses_a_call_that_it_has_forwarded(circle: Circle) -> None:
     first, second = circle.delegates
     strategy = AgentStrategy(first.address)
@@ -198,6 +200,7 @@ def test_forwarded_call_respects_its_callers_deadline() -> None:
         strategy.close()
 
 
+@pytest.mark.long
 def test_command_that_was_not_sent_reports_that_nothing_was_done(circle: Circle) -> None:
     client = circle.client([circle.direct.address])
     circle.direct.stop()

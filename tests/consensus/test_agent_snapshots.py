@@ -62,6 +62,7 @@ def test_a_read_with_liveness_waits_for_an_agent_whose_watch_is_late(one_agent: 
     assert store.internal.read_with_liveness().liveness(1) is not None
 
 
+@pytest.mark.long
 def test_age_includes_that_of_an_agent_without_etcd(one_agent: Agents) -> None:
     store, own = one_agent.open(), one_agent.stores[0]
     one_agent.strategies[0].disconnect()
@@ -85,6 +86,7 @@ def test_age_includes_that_of_an_agent_without_etcd(one_agent: Agents) -> None:
     assert late.execute(query("q")).changed
 
 
+@pytest.mark.long
 def test_agent_with_etcd_is_preferred(agents: Agents) -> None:
     store = agents.open()
     first = agents.source_of(store)
@@ -98,6 +100,7 @@ def test_agent_with_etcd_is_preferred(agents: Agents) -> None:
     assert store.execute(query("q")).changed
 
 
+@pytest.mark.long
 def test_agents_with_different_list_revisions_are_interchangeable(agents: Agents) -> None:
     """Writes outside of the watched range raise the revision, so that agents may list at different ones."""
     store = agents.open()
@@ -121,6 +124,7 @@ def test_agents_with_different_list_revisions_are_interchangeable(agents: Agents
 # --- a restored etcd
 
 
+@pytest.mark.long
 def test_restore_of_etcd_is_reported_through_agents(agents: Agents) -> None:
     store = agents.open()
     kept = store.create_database("kept")
@@ -146,6 +150,7 @@ def test_restore_of_etcd_is_reported_through_agents(agents: Agents) -> None:
     check_cache(agents.world, store)
 
 
+@pytest.mark.long
 def test_restore_while_disconnected_is_detected_afterwards(agents: Agents) -> None:
     store = agents.open()
     backup = agents.cluster.save()

@@ -168,6 +168,7 @@ def read_with_expired_token(strategy):
     strategy.read(b"x", deadline=time.monotonic() + TIMEOUT)
 
 
+@pytest.mark.long
 def test_sign_ins_at_a_member_that_stays_busy_do_not_come_together(root, waited):
     root.put("a")
     root.strategy.pace_sign_ins(lambda: 1000)
@@ -203,6 +204,7 @@ def test_a_failed_sign_in_delays_the_next_only_after_a_silence(
     assert not waited
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("nodes", "has_lease", "most_seconds"), [(100, True, 0), (1, False, 0), (100, False, 36)])
 def test_a_node_waits_only_without_its_lease_and_only_for_its_cluster(
     etcd_with_users, etcd_prefix, waited, nodes, has_lease, most_seconds
@@ -351,6 +353,7 @@ def test_tls_without_a_client_certificate(tls_endpoint: str, certificates: TlsFi
     assert tls_endpoint in str(caught.value)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("call", [soak("read"), "watch"])
 def test_client_signs_in_when_authentication_is_turned_on(etcd_cluster_factory, certificates, open_client, call):
     """etcd takes a request without a token as one of the certificate's name, and does not ask for a user."""

@@ -105,6 +105,7 @@ def test_watch_delivers_events_and_can_be_cancelled(etcd_cluster: Cluster, open_
     reader.cancel()
 
 
+@pytest.mark.long
 def test_large_revision_arrives_in_one_response(etcd_cluster: Cluster, open_client: Open) -> None:
     client = open_client(EtcdStrategy(etcd_cluster.endpoints))
     reader = client.watch(client.put("a") + 1).created()
@@ -193,6 +194,7 @@ def test_without_quorum(etcd_cluster_factory: ClusterFactory, open_client: Open)
     assert client.names() == ["a"]
 
 
+@pytest.mark.long
 def test_transaction_fails_at_once_without_etcd(etcd_cluster_factory: ClusterFactory, open_client: Open) -> None:
     cluster = etcd_cluster_factory(1)
     client = open_client(EtcdStrategy(cluster.endpoints))
@@ -207,6 +209,7 @@ def test_transaction_fails_at_once_without_etcd(etcd_cluster_factory: ClusterFac
     client.put("b")
 
 
+@pytest.mark.long
 def test_etcd_with_an_exceeded_quota(etcd_cluster_factory: ClusterFactory, open_client: Open) -> None:
     cluster = etcd_cluster_factory(1, quota_bytes=1_000_000)
     client = open_client(EtcdStrategy(cluster.endpoints))

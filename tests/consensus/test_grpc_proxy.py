@@ -59,6 +59,7 @@ def test_lease_is_renewed_until_it_is_revoked(grpc_proxy: str) -> None:
         assert strategy.keep_alive(lease, deadline=new_deadline()) == 0
 
 
+@pytest.mark.long
 def test_store_catches_up_after_a_compaction(
     etcd: Cluster, grpc_proxy: str, etcd_prefix: str, proxy_factory: Callable[[str], Proxy]
 ) -> None:

@@ -56,6 +56,7 @@ def test_copy_and_serve(world: World, tmp_path: Path) -> None:
     assert not place.store.snapshot().tables.progress
 
 
+@pytest.mark.long
 def test_limit_of_concurrent_copies(local: World, tmp_path: Path) -> None:
     place, gate = rig_with_files(local, tmp_path, shards=5), CopyGate()
     for shard_id in place.shards:
@@ -141,6 +142,7 @@ def progress_key(world: World, node_id: int, shard_id: int = 1) -> bytes:
     return world.keyspace.absolute(keys.progress(group.database_id, group.policy_id, shard_id, node_id))
 
 
+@pytest.mark.long
 @runs_on("etcd")
 def test_copy_without_a_progress_record(world: World, tmp_path: Path) -> None:
     """Only the owner's status counts. The missing record is created again, because limits count these records."""
@@ -221,6 +223,7 @@ def test_concurrent_reports_are_one_write(local: World, tmp_path: Path, monkeypa
     assert reports == [(0, 100)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "reason", [asyncio.CancelledError(), CopyCancelled("raised by the transfer")], ids=["task", "copy"]
 )
@@ -279,6 +282,7 @@ def test_failed_copy_has_a_reason(local: World, tmp_path: Path) -> None:
     assert owner.attempt == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reason", ["copy cancelled", "group deleted", "database dropped"])
 def test_copy_ends_when_it_is_no_longer_requested(local: World, tmp_path: Path, reason: str) -> None:
     place, ended = rig_with_files(local, tmp_path), threading.Event()
@@ -304,6 +308,7 @@ def test_copy_ends_when_it_is_no_longer_requested(local: World, tmp_path: Path, 
         assert ended.wait(TIMEOUT)
 
 
+@pytest.mark.long
 def test_result_of_an_earlier_attempt_is_ignored(local: World, tmp_path: Path) -> None:
     """The first attempt ignores its cancellation, and ends after the second one was requested."""
     place, gate = rig_with_files(local, tmp_path), CopyGate()

@@ -6,6 +6,8 @@ import threading
 from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
+import pytest
+
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.copies.copying import AgentFence
 from etcdmeta.copies.times import CopyTimes
@@ -63,6 +65,7 @@ def test_replaced_instance_cannot_finish_a_copy(local: World, tmp_path: Path) ->
     assert has_same_files(place, 2)
 
 
+@pytest.mark.long
 def test_no_fence_from_the_agent_of_another_node(local: World, tmp_path: Path) -> None:
     place, liveness = rig_with_files(local, tmp_path), AgentLiveness()
     facts = AgentInfo(version="test", node_id=2, heartbeat=Mock(key=liveness))

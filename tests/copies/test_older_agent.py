@@ -70,6 +70,7 @@ def test_a_damaged_copy_fails_although_its_damage_cannot_be_reported(rig, monkey
     assert rig.wait_status(target.id, "failed").reason == "damaged"
 
 
+@pytest.mark.long
 def test_a_failure_keeps_the_fields_that_the_agent_knows(rig, monkeypatch):
     source, target = rig.populate(nodes=2, shards=1).nodes.values()
     make_field_unknown(monkeypatch, FailOwner, "unless_finished")
@@ -79,6 +80,7 @@ def test_a_failure_keeps_the_fields_that_the_agent_knows(rig, monkeypatch):
     assert rig.wait_status(target.id, "failed").faulty_source == source.id
 
 
+@pytest.mark.long
 def test_all_shards_are_salvaged_and_their_damage_ends_after_the_upgrade(rig, monkeypatch):
     (node,) = rig.populate(nodes=1, shards=2).nodes.values()
     refused = make_unknown(monkeypatch, EndDamage)
@@ -92,6 +94,7 @@ def test_all_shards_are_salvaged_and_their_damage_ends_after_the_upgrade(rig, mo
     assert node.gate.damaged_shards() == {}
 
 
+@pytest.mark.long
 def test_a_node_catches_up_after_the_upgrade(rig, monkeypatch):
     source, target = rig.populate(nodes=2, replicas=2, shards=1).nodes.values()
     refused = make_unknown(monkeypatch, BeginCatchUp)
@@ -102,6 +105,7 @@ def test_a_node_catches_up_after_the_upgrade(rig, monkeypatch):
     rig.wait_until_all_serve()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [soak(Refused), UnknownCommand])
 def test_a_copy_whose_result_is_not_accepted_lets_the_next_one_run(rig, monkeypatch, error):
     source, target = rig.populate(nodes=2, shards=2).nodes.values()
@@ -121,6 +125,7 @@ def test_a_copy_whose_result_is_not_accepted_lets_the_next_one_run(rig, monkeypa
     rig.wait_status(target.id, "active", shard_id=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("knows_deletions", [True, False])
 def test_a_start_records_the_offers_that_the_agent_knows(rig, monkeypatch, knows_deletions):
     (node,) = rig.populate(nodes=1, shards=1).nodes.values()

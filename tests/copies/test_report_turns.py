@@ -100,6 +100,7 @@ def test_sizes_wait_for_the_turn_which_also_corrects_a_repeated_report(cluster, 
     disk.wait_for_report({shard: 100})
 
 
+@pytest.mark.long
 def test_the_verification_after_a_start_is_reported_at_the_turn(cluster, turns, monkeypatch):
     monkeypatch.setattr(verification_reports, "_SPANS_IN_LARGE_CLUSTER", 1)
     shard, other = cluster.create_shard(), cluster.create_shard(1)
@@ -120,6 +121,7 @@ def test_nodes_that_start_together_raise_their_counts_apart(cluster):
     assert [asyncio.run(start(node)) for node in cluster.nodes.values()] == [185, 71]
 
 
+@pytest.mark.long
 def test_leftovers_of_a_deleted_group_wait_for_the_turn_but_moved_ones_do_not(cluster, turns):
     store, node = cluster.store, cluster.nodes[1]
     expired, moved = cluster.create_shard(2), cluster.create_shard(1)
@@ -134,6 +136,7 @@ def test_leftovers_of_a_deleted_group_wait_for_the_turn_but_moved_ones_do_not(cl
     turns.wait_for_refusals()
 
 
+@pytest.mark.long
 def test_a_node_reads_the_whole_ledger_only_at_its_turn(cluster, turns, monkeypatch):
     store, node, shard = cluster.store, cluster.nodes[1], cluster.create_shard()
     node.points = {shard: {1}}
@@ -167,6 +170,7 @@ def test_dropped_shards_are_listed_at_a_turn_for_which_the_node_wakes(cluster, m
     assert "take turns for up to 5 s" in leftovers.prepare_file_deletion(store).warnings[-1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("working", "period"), [(0, 5), (30, 5), (60, 10), (300, 50)])
 def test_the_period_of_progress_grows_only_with_the_live_nodes_that_work_on_a_request(working, period):
     finished = VerificationAnswer(request=1, is_finished=True)
@@ -180,6 +184,7 @@ def test_the_period_of_progress_grows_only_with_the_live_nodes_that_work_on_a_re
     assert find_progress_period(builder.build(), 5.0) == period
 
 
+@pytest.mark.long
 def test_a_node_holds_its_progress_back_and_the_operator_waits_for_it(cluster, monkeypatch):
     shard, node = cluster.create_shard(), cluster.nodes[1]
     node_asks, operator_asks = mock.Mock(return_value=3600.0), mock.Mock(return_value=3600.0)

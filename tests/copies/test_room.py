@@ -114,6 +114,7 @@ def test_a_copy_that_cannot_fit_stops_at_the_low_watermark_and_lets_a_smaller_on
         place.wait_status(2, OwnerStatus.ACTIVE, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "reported"), [(Target, {}), (Target, {1: 10}), (Silent, {}), (Swallowing, {})])
 def test_a_copy_of_unknown_or_wrong_size_stops_and_continues_its_attempt(local, tmp_path, kind, reported):
     place = rig_with_files(local, tmp_path)
@@ -145,6 +146,7 @@ def test_a_copy_that_is_far_smaller_than_its_source_is_completed(local, tmp_path
     assert target.stored == {1: 100}
 
 
+@pytest.mark.long
 def test_the_space_that_a_stopped_copy_gives_back_does_not_start_it_again(local, tmp_path):
     place = rig_with_files(local, tmp_path, shards=3)
     target = Tidy(place, {1: 400, 2: 20, 3: 20}, reported={})
@@ -153,6 +155,7 @@ def test_the_space_that_a_stopped_copy_gives_back_does_not_start_it_again(local,
     assert target.starts == 3
 
 
+@pytest.mark.long
 def test_healing_stops_before_the_disk_is_full(local, tmp_path):
     place = rig_with_files(local, tmp_path, replicas=2)
     place.store.execute(ReportDamage(shard_id=1, node_id=2, reason="its files are missing"))

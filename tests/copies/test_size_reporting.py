@@ -68,6 +68,7 @@ def test_an_idle_node_commits_nothing_even_after_a_restart(rig, node):
     assert count_reports(rig) == 1
 
 
+@pytest.mark.long
 def test_a_start_corrects_the_sizes_of_a_lost_disk_and_of_another_storage(node):
     many = {MAX_NUMBER - number: MAX_NUMBER for number in range(20_000)} | {1: 10, 2: 20, 3: 30}
     disk = Disk(node, many)
@@ -80,6 +81,7 @@ def test_a_start_corrects_the_sizes_of_a_lost_disk_and_of_another_storage(node):
     disk.wait_for_report({})
 
 
+@pytest.mark.long
 def test_a_new_copy_is_listed_when_it_is_complete(rig, node):
     node.hangs = True
     attempt = rig.store.begin_copy(1, 1, 2).last_attempt
@@ -92,6 +94,7 @@ def test_a_new_copy_is_listed_when_it_is_complete(rig, node):
     disk.wait_for_report({})
 
 
+@pytest.mark.long
 def test_reports_wait_quietly_for_an_older_agent_and_a_read_only_cluster(rig, node, caplog):
     with pytest.MonkeyPatch.context() as older:
         refused = make_unknown(older, ReportSizes)
@@ -104,6 +107,7 @@ def test_reports_wait_quietly_for_an_older_agent_and_a_read_only_cluster(rig, no
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING and "sizes" in record.message]
 
 
+@pytest.mark.long
 def test_after_a_failure_the_last_sizes_stay_and_reports_go_on_in_a_held_cluster(rig, node):
     disk = Disk(node, {1: 100})
     disk.wait_for_report({1: 100, 2: 0, 3: 0})
@@ -115,6 +119,7 @@ def test_after_a_failure_the_last_sizes_stay_and_reports_go_on_in_a_held_cluster
     disk.wait_for_report({1: 200, 2: 0, 3: 0})
 
 
+@pytest.mark.long
 def test_reports_pass_an_agent_with_mutual_tls(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
     authority = Authority()
     server = write(tmp_path / "server", authority.server(), authority.pem)

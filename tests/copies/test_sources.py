@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from etcdmeta.store import MetaStore
 
 
+@pytest.mark.long
 def test_copy_continues_from_another_source(local: World, tmp_path: Path) -> None:
     """The source changes in one transaction, so the copy is always seen as running."""
     place, gate = rig_with_files(local, tmp_path, replicas=2), CopyGate()
@@ -85,6 +86,7 @@ class NoRetry(RetryPolicy):
         return 1e6 * tries
 
 
+@pytest.mark.long
 def test_plan_retries_immediately_if_the_source_is_down(local: World, tmp_path: Path) -> None:
     """The new attempt starts immediately. After other failures, there is a delay."""
     gate = CopyGate()

@@ -103,6 +103,7 @@ def test_each_owner_gets_what_the_others_have(cluster):
     assert verify(cluster).differences == []
 
 
+@pytest.mark.long
 def test_what_cannot_be_verified_is_named(cluster):
     shard, deleted, ownerless = (cluster.create_shard(hours) for hours in range(3))
     store, (one, two) = cluster.store, cluster.nodes.values()
@@ -249,6 +250,7 @@ def test_many_shards_take_several_requests_through_an_agent(etcd_cluster, etcd_p
 # --- In the background
 
 
+@pytest.mark.long
 def test_the_newest_shards_are_verified_after_a_start_of_either_owner(cluster):
     old, *newest = (cluster.create_shard(hours) for hours in (30, 20, 10, -10))
     store, (one, two) = cluster.store, cluster.nodes.values()
@@ -264,6 +266,7 @@ def test_the_newest_shards_are_verified_after_a_start_of_either_owner(cluster):
     assert set(one.begun) == set(two.begun) == set(newest)
 
 
+@pytest.mark.long
 def test_an_owner_that_returns_after_a_forced_change_shares_its_rows(cluster):
     shard, _, _ = (cluster.create_shard(hours) for hours in (30, 20, 10))
     one, two = cluster.nodes.values()

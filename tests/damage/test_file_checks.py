@@ -109,6 +109,7 @@ def test_a_yes_through_an_agent_follows_a_new_check_each_time(site):
     assert checked == [[1], [1]]
 
 
+@pytest.mark.long
 def test_the_answer_comes_after_the_report_of_the_damage(site, monkeypatch):
     async def check(_shard_ids):
         site.nodes[3].gate.report_damage(1, "its file is missing")
@@ -119,6 +120,7 @@ def test_the_answer_comes_after_the_report_of_the_damage(site, monkeypatch):
     assert "n3 is damaged" in str(admin.ok_to_stop(site.store, 1, 2))
 
 
+@pytest.mark.long
 def test_a_node_that_cannot_look_does_not_count(site):
     start(site, 3, fail)
     answer = admin.ok_to_stop(site.store, 1, 2)
@@ -126,6 +128,7 @@ def test_a_node_that_cannot_look_does_not_count(site):
     assert "n3 cannot check its files: OSError: the disk is not mounted" in str(answer)
 
 
+@pytest.mark.long
 def test_a_silent_node_does_not_count_and_delays_no_yes_that_can_do_without_it(site):
     start(site, 2)
     start(site, 3, hang)
@@ -154,6 +157,7 @@ def assert_unchecked(answer, why):
     assert any(why in warning for warning in answer.warnings), answer.warnings
 
 
+@pytest.mark.long
 def test_a_node_that_has_gone_back_to_an_older_release_is_not_awaited(site):
     start(site, 3)
     site.nodes[3].stop()
@@ -161,6 +165,7 @@ def test_a_node_that_has_gone_back_to_an_older_release_is_not_awaited(site):
     assert_unchecked(admin.ok_to_stop(site.store, 1, 2), "too old")
 
 
+@pytest.mark.long
 def test_an_unchecked_node_is_named_only_if_the_yes_relies_on_it(site):
     start(site, 2)
     start(site, 3, check=None)
@@ -168,12 +173,14 @@ def test_an_unchecked_node_is_named_only_if_the_yes_relies_on_it(site):
     assert_unchecked(admin.ok_to_stop(site.store, 1, 2), "has not opted in")
 
 
+@pytest.mark.long
 def test_a_read_only_cluster_cannot_be_asked(site):
     start(site, 3)
     site.store.set_read_only(True)
     assert_unchecked(admin.ok_to_stop(site.store, 1, 2), "may be lost: the cluster is read-only")
 
 
+@pytest.mark.long
 def test_an_older_agent_hinders_neither_the_answer_nor_the_start_of_a_node(site, monkeypatch):
     def refuse(commands, **options):
         if isinstance(commands[0], RequestFileCheck):

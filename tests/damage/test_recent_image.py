@@ -50,6 +50,7 @@ def test_an_image_from_before_a_write_is_noticed_at_the_start(rig):
     assert not node.gate.has_missed_a_start(rig.store.read_consistent())
 
 
+@pytest.mark.long
 def test_a_raise_is_no_start_and_an_ordinary_restart_trusts_the_disk(rig):
     node = rig.nodes[1]
     write(rig, "late")
@@ -63,6 +64,7 @@ def test_a_raise_is_no_start_and_an_ordinary_restart_trusts_the_disk(rig):
     assert set(rig.statuses(rig.shards[0]).values()) == {"active"}
 
 
+@pytest.mark.long
 def test_a_copy_raises_the_count_of_its_target_and_not_of_idle_nodes(rig):
     target = rig.add_node()
     target.start(times=TIMES)
@@ -76,6 +78,7 @@ def test_a_copy_raises_the_count_of_its_target_and_not_of_idle_nodes(rig):
     assert target.gate.has_missed_a_start(rig.store.read_consistent())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [UnknownCommand, ReadOnly])
 def test_a_refused_raise_is_logged_once_and_made_up_for(rig, monkeypatch, caplog, error):
     node, counts = rig.nodes[1], []

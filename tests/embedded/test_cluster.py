@@ -241,6 +241,7 @@ def test_data_directory_can_be_used_again(tmp_path: Path) -> None:
         Cluster(1, data_dir=tmp_path).start()
 
 
+@pytest.mark.long
 def test_port_in_use(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -248,6 +249,7 @@ def test_port_in_use(tmp_path: Path) -> None:
             Cluster(1, port=port).start()
 
 
+@pytest.mark.long
 def test_member_that_cannot_start() -> None:
     cluster = Cluster(1, extra_args=["--no-such-flag"])
     with pytest.raises(MemberDidNotStart, match="no-such-flag"):
@@ -257,6 +259,7 @@ def test_member_that_cannot_start() -> None:
         _ = cluster.directory
 
 
+@pytest.mark.long
 def test_close_ends_members_and_removes_data(etcd_binaries: Binaries) -> None:
     with Cluster(1, unsafe_no_fsync=True, binaries=etcd_binaries) as cluster:
         directory, pid = cluster.directory, cluster.members[0].pid
@@ -303,6 +306,7 @@ def is_gone(pid: int) -> bool:
         return True
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
 @pytest.mark.parametrize("number", [signal.SIGKILL, soak(signal.SIGTERM), soak(signal.SIGINT)])
 def test_members_and_data_are_removed_when_the_owner_dies(number: signal.Signals) -> None:

@@ -224,6 +224,7 @@ def write_groups(world: World, writer: MetaStore) -> None:
 # --- Writes by other programs.
 
 
+@pytest.mark.long
 def test_foreign_write_is_included_and_counted(site: FaultyCluster) -> None:
     writer, follower = site.writer(), site.follower()
     writer.create_database("metrics")
@@ -246,6 +247,7 @@ def test_foreign_write_is_included_and_counted(site: FaultyCluster) -> None:
     check_cache(site.world, follower)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", [keys.CLUSTER, keys.GENERATION], ids=["cluster", "generation"])
 def test_cluster_record_or_generation_is_deleted(site: FaultyCluster, key: bytes) -> None:
     writer, follower = site.writer(), site.follower()

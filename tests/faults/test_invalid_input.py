@@ -205,6 +205,7 @@ def test_first_and_last_allowed_time(world: World, store: MetaStore, at: int) ->
     expect_refusal(world, errors.InvalidTime, lambda: store.create_shard_group("metrics", "", at=2**63 - 2))
 
 
+@pytest.mark.long
 def test_other_invalid_values(world: World, store: MetaStore) -> None:
     cases: list[tuple[type[errors.EtcdMetaError], Callable[[], Any]]] = [
         (errors.ReplicationFactorTooLow, lambda: store.create_database("new", replicas=0)),
@@ -230,6 +231,7 @@ def test_other_invalid_values(world: World, store: MetaStore) -> None:
         expect_refusal(world, kind, call)
 
 
+@pytest.mark.long
 def test_record_that_is_too_large(world: World, store: MetaStore) -> None:
     store.create_database("large")
     for size in (1 << 20, 5 << 20):
@@ -330,6 +332,7 @@ def test_endpoint_without_a_server() -> None:
 # --- An etcd that cannot be used.
 
 
+@pytest.mark.long
 def test_refused_credentials(etcd_cluster_factory: ClusterFactory) -> None:
     cluster = etcd_cluster_factory(1, extra_args=["--bcrypt-cost=4"])
     cluster.etcdctl("user", "add", "eve", "--interactive=false", stdin="pw\n")

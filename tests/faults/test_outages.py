@@ -147,6 +147,7 @@ def test_caller_of_an_agent_waits_for_etcd_without_holding_up_the_agent(site):
     assert patient.result(TIMEOUT).changed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("then", ["etcd returns", "the store is closed"])
 def test_lost_answer_is_settled_without_holding_up_other_commands(site, then):
     lost = threading.Event()
@@ -207,6 +208,7 @@ def test_operation_id_can_be_committed_after_any_number_of_refusals(site):
     assert site.store.execute(query("q"), operation_id=operation_id) == outcome
 
 
+@pytest.mark.long
 def test_large_batch_still_fits_after_a_lost_request(site):
     def lose(txn, *, deadline):
         raise Ambiguous("lost")
@@ -242,6 +244,7 @@ def test_clients_with_a_password_return_after_a_restore(etcd, etcd_prefix, tmp_p
         wait_until(is_answered, "a connection without a watch reads again")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("caller", "commits_since"), [soak("store", 0), ("remote", 3)])
 def test_restore_that_loses_only_an_acknowledged_commit_is_noticed(etcd, site, tmp_path, caller, commits_since):
     store = getattr(site, caller)
@@ -280,6 +283,7 @@ def test_acknowledgement_that_arrives_after_the_restore_is_checked_too(etcd, sit
     assert site.store.execute(query("unseen")).changed
 
 
+@pytest.mark.long
 def test_acknowledged_commit_that_the_watch_missed_is_not_taken_for_a_restore(site):
     waiting = commit_unseen(site)
     site.proxy.heal()

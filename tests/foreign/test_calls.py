@@ -124,6 +124,7 @@ def test_nothing_is_deleted_while_the_node_is_not_live(etcd_store, stack, client
     assert next(stream).WhichOneof("kind") == "list_shards"
 
 
+@pytest.mark.long
 def test_invalid_requests_change_nothing(etcd_store, start_agent, client):
     call = client(agent := start_agent())
     etcd_store.add_node("db-2:8088")
@@ -163,6 +164,7 @@ def test_the_limits_of_the_agent_apply(meta_store, stack, client, limit, expecte
     assert refusal(call, "WatchShardMap") is expected
 
 
+@pytest.mark.long
 def test_only_the_agents_certificate_acts_for_its_node(meta_store, service, stack, tmp_path):
     authority = Authority()
     tls = write(tmp_path, certificate := authority.server(), authority.pem)

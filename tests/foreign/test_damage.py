@@ -59,6 +59,7 @@ def test_damage_that_is_found_during_a_salvage_is_not_forgotten(etcd_store, owne
     assert etcd_store.read_consistent().verification(1) is None  # it has not declared that it can share
 
 
+@pytest.mark.long
 def test_the_agent_commits_the_sizes_that_a_node_has_measured(etcd_store, owner, caplog):
     call, floor = owner
     stream = call("WatchTasks", floor=floor, can_measure=True)
@@ -69,6 +70,7 @@ def test_the_agent_commits_the_sizes_that_a_node_has_measured(etcd_store, owner,
     assert "1 shard_bytes for 3 shard_ids" in caplog.text
 
 
+@pytest.mark.long
 def test_a_node_gets_no_task_that_it_has_not_declared(etcd_store, owner):
     call, floor = owner
     etcd_store.execute(ReportDamage(shard_id=1, node_id=1, reason="reported by a later version of the node"))

@@ -46,6 +46,7 @@ def test_the_client_imports_nothing_of_this_project():
     assert not re.search(r"^\s*(from|import) (etcdmeta|tests|\.)", Path(foreign.__file__).read_text(), re.MULTILINE)
 
 
+@pytest.mark.long
 def test_the_classes_of_the_client_are_never_garbage(service):
     """Otherwise its threads can crash the process: see `foreign.keep_classes`."""
     task = service.methods_by_name["WatchTasks"].output_type

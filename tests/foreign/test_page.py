@@ -90,6 +90,7 @@ def test_the_commands_for_go_put_the_client_into_the_users_module(project):
     assert files(project / "internal/agentv1") == {"agent.pb.go", "agent_grpc.pb.go", "node.pb.go", "node_grpc.pb.go"}
 
 
+@pytest.mark.long
 def test_the_commands_for_java_generate_the_client(project):
     done = run(block("unzip") + block("--java_out"), project, "unzip", "protoc", "grpc_java_plugin")
     assert warned_fields(done.stderr) == {field for field in JAVA_GETTERS if field.startswith("PruneLedgerResponse.")}
@@ -159,6 +160,7 @@ def test_execute_creates_a_database(agent, metadata, client, etcd_store):
     assert type(expect_error(lambda: execute(request.replace("30d", "7d")))[0]) is errors.DatabaseExists
 
 
+@pytest.mark.long
 def test_a_custom_record_is_set_and_read(metadata, etcd_store):
     def execute(**fields):
         request = json.loads(block("set record").replace("NEW-UUIDV7", new_operation_id()))
@@ -173,6 +175,7 @@ def test_a_custom_record_is_set_and_read(metadata, etcd_store):
     assert execute(if_version=version)["version"] > version
 
 
+@pytest.mark.long
 def test_verify_password_checks_a_password(metadata):
     request = json.loads(block('"password"'))
     assert metadata("VerifyPassword", **request).correct
@@ -180,6 +183,7 @@ def test_verify_password_checks_a_password(metadata):
     assert not metadata("VerifyPassword", **request | {"user": "nobody"}).correct
 
 
+@pytest.mark.long
 def test_curl_shows_privileges(agent):
     users, grants = (result["series"][0] for result in curl(agent, block("SHOW GRANTS")))
     assert (users["columns"], grants["columns"]) == (["user", "admin"], ["database", "privilege"])
@@ -187,6 +191,7 @@ def test_curl_shows_privileges(agent):
     assert dict(grants["values"]) == {"a.b": "READ", "c": "WRITE", "d": "ALL PRIVILEGES", "e": "NO PRIVILEGES"}
 
 
+@pytest.mark.long
 def test_the_keys_of_the_page_lead_to_privileges(metadata):
     prefix = f"/etcdmeta/{metadata('Status').cluster}/state/"
     rows = re.findall(r"^\| `(\S+)` \| `etcdmeta\.v1\.(\w+)` \|", PAGE.read_text(), re.MULTILINE)

@@ -40,6 +40,7 @@ def test_commands_are_refused_until_the_release(site):
     assert all(site.store.execute(command).changed for command in commands)
 
 
+@pytest.mark.long
 def test_a_plan_continues_after_the_release(site):
     plan = start_plan(site.store, make_draft(Move(1, 1, 2)))
     backup(site)
@@ -52,6 +53,7 @@ def test_a_plan_continues_after_the_release(site):
         site.store.wait_for(lambda snapshot: snapshot.plan(plan.id).state == "done", TIMEOUT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("service", [RepairService(delay=0), RetentionService()], ids=lambda service: service.name)
 def test_services_wait(site, new_context, service):
     replicate(site, 1, 1, 2)

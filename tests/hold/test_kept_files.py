@@ -100,6 +100,7 @@ def test_space_is_freed_as_usual(site, agent, monkeypatch):
         assert disk.settled() == {lost}, "shards that the restored metadata explained"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_running", [True, soak(False)])
 def test_what_is_removed_during_the_hold_is_kept(site, is_running):
     """The services of an older agent do not know the hold."""
@@ -119,6 +120,7 @@ def test_what_is_removed_during_the_hold_is_kept(site, is_running):
         assert disk.settled() == {1, 2}
 
 
+@pytest.mark.long
 def test_files_stay_kept_while_their_disk_is_away(site):
     created = lose_changes(site)
     site.nodes[2].points[10**9] = set()  # beyond the margin of ids
@@ -131,6 +133,7 @@ def test_files_stay_kept_while_their_disk_is_away(site):
         assert disk.settled() == {1, created, 10**9}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("through_agent", [soak(False), True])
 def test_the_ids_of_files_are_skipped_after_a_second_restore_of_one_backup(site, through_agent):
     backup(site)
@@ -147,6 +150,7 @@ def test_the_ids_of_files_are_skipped_after_a_second_restore_of_one_backup(site,
     assert min(create_group(site, 3).values()) == lost[3] + ID_MARGIN + 1
 
 
+@pytest.mark.long
 def test_a_late_node_keeps_files_whose_ids_were_used_again(site):
     backup(site)
     restore(site)
@@ -159,6 +163,7 @@ def test_a_late_node_keeps_files_whose_ids_were_used_again(site):
         assert lost in disk.settled()
 
 
+@pytest.mark.long
 def test_a_release_applies_to_one_restore(site):
     created = lose_changes(site)
     with running(site, 2, grace=None):
@@ -175,6 +180,7 @@ def test_a_release_applies_to_one_restore(site):
             site.store.execute(command)
 
 
+@pytest.mark.long
 def test_a_restored_copy_does_not_replace_kept_files(site):
     site.store.begin_copy(1, 1, 2)
     created = lose_changes(site)
@@ -187,6 +193,7 @@ def test_a_restored_copy_does_not_replace_kept_files(site):
         wait_kept(site, 2, created)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", ["another cluster", "removed"])
 def test_only_a_member_deletes(site, case):
     site.nodes[2].points[1] = set()

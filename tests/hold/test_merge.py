@@ -58,6 +58,7 @@ def test_merge_through_an_agent(site):
     assert set(three.points) == {1, 2}
 
 
+@pytest.mark.long
 def test_files_of_a_lost_shard_are_not_merged_into_a_new_one_with_its_id(site):
     backup(site)
     restore(site)
@@ -111,6 +112,7 @@ def test_a_source_that_goes_down_does_not_block_the_others(site):
     assert one.points[1] == two.points[1] == ALL - {"on 3"}
 
 
+@pytest.mark.long
 def test_catching_up_works_while_held(site):
     _, two, _ = diverge(site)
     with gated(site, 1, 2):
@@ -119,6 +121,7 @@ def test_catching_up_works_while_held(site):
     assert two.points[1] == ALL - {"on 3"}
 
 
+@pytest.mark.long
 def test_only_a_merge_exports_from_a_node_that_does_not_serve(site):
     *_, three = diverge(site)
     with gated(site, 3):
@@ -133,12 +136,14 @@ def test_only_a_merge_exports_from_a_node_that_does_not_serve(site):
             pass
 
 
+@pytest.mark.long
 def test_refusals(site):
     assert "was not restored" in site.run("cluster", "merge", code=4).messages
     diverge(site)
     assert "no node uses the gate" in site.run("cluster", "merge", code=4).messages
 
 
+@pytest.mark.long
 def test_a_gate_that_is_newer_than_the_backup(site):
     with gated(site, 1, 2, 3):
         site.store.execute(SetGateUse(node_id=3, uses_gate=False))

@@ -77,6 +77,7 @@ def test_removing_a_node_names_the_files_that_it_keeps(site):
     assert "restore" not in site.run("node", "remove", "2", code=2).messages
 
 
+@pytest.mark.long
 def test_older_agents_are_named(site):
     site.store.accept_restore()
     for node_id, version in ((1, "0.1.0"), (2, "0.10.0")):

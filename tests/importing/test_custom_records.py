@@ -91,6 +91,7 @@ def test_a_repeated_import_brings_a_deleted_record_back_with_a_new_version(meta_
     assert meta_store.snapshot().record("000").version > changed.version
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("limit", "value"), [("MAX_RECORDS", 100), ("MAX_TOTAL_BYTES", 500)])
 def test_only_a_cluster_without_records_takes_a_source_above_a_limit(meta_store, monkeypatch, limit, value):
     monkeypatch.setattr(imported_records, limit, value)

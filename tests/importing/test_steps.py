@@ -133,6 +133,7 @@ def test_an_import_that_is_partly_visible_can_be_aborted() -> None:
         assert len(store.snapshot().databases()) == 61
 
 
+@pytest.mark.long
 def test_two_imports_exclude_each_other() -> None:
     cluster = LocalCluster()
     _import_until_crash(CrashingStrategy(cluster, 5, CrashPoint.AFTER))
@@ -145,6 +146,7 @@ def test_two_imports_exclude_each_other() -> None:
         run_import(store, make_request(make_metadata()))
 
 
+@pytest.mark.long
 def test_two_processes_can_run_the_same_import(expected: dict[str, object]) -> None:
     cluster = LocalCluster()
     barrier = threading.Barrier(2, timeout=20)
@@ -177,6 +179,7 @@ def test_another_process_finishes_the_same_import_meanwhile(step: str, monkeypat
         assert [(each.id, each.state) for each in store.snapshot().imports()] == [(record.id, ImportState.DONE)]
 
 
+@pytest.mark.long
 def test_a_delayed_step_has_no_effect() -> None:
     cluster = LocalCluster()
     with local_store(LocalStrategy(cluster), init=False) as store:
@@ -192,6 +195,7 @@ def test_a_delayed_step_has_no_effect() -> None:
         assert 1 not in store.snapshot().tables.groups
 
 
+@pytest.mark.long
 def test_a_repeated_import_has_an_effect_only_if_something_was_dropped() -> None:
     with local_store(init=False) as store:
         record = run_import(store, RICH_REQUEST)
@@ -205,6 +209,7 @@ def test_a_repeated_import_has_an_effect_only_if_something_was_dropped() -> None
         assert run_import(store, RICH_REQUEST).id == record.id + 1
 
 
+@pytest.mark.long
 def test_a_name_that_is_taken_meanwhile_stops_the_import() -> None:
     cluster = LocalCluster()
     _import_until_crash(CrashingStrategy(cluster, 6, CrashPoint.AFTER))
@@ -230,6 +235,7 @@ def test_all_existing_names_are_reported() -> None:
         assert store.snapshot().generation == before
 
 
+@pytest.mark.long
 def test_a_node_that_is_removed_meanwhile_stops_the_import() -> None:
     cluster = LocalCluster()
     with local_store(LocalStrategy(cluster)) as store:

@@ -93,6 +93,7 @@ def test_an_import_refuses_files_that_influxdb_accepts(file: str, rule: Rule) ->
     assert rule in find_expected_problems(decode((NEGATIVE / f"{file}.bin").read_bytes()))
 
 
+@pytest.mark.long
 def test_an_unreported_problem_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tests `check_outcome` itself: it must fail if the report of any single rule is missing."""
     from tests.influxdb import damage

@@ -92,6 +92,7 @@ def test_a_user_without_a_hash_is_refused(world: SimulatedCluster) -> None:
     assert [(user.Name, user.Hash, len(user.Privileges)) for user in data.Users] == [(b"u", b"$2a$x", 0)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("file", "dialect", "losses"),
     [

@@ -220,6 +220,7 @@ def test_a_duplicate_database_gets_a_name_that_is_free() -> None:
     assert [database.name for database in metadata.snapshot.databases()] == ["d", "d~3", "d~2", "unnamed"]
 
 
+@pytest.mark.long
 @settings(max_examples=examples(100), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(DATA)
 def test_repaired_metadata_is_consistent(data: Data) -> None:

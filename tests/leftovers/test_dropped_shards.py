@@ -28,6 +28,7 @@ def test_repair_chooses_a_node_without_the_dropped_points(site):
     assert shard_id not in site.nodes[owner.node_id].points
 
 
+@pytest.mark.long
 def test_a_node_gets_the_shard_again_only_after_it_has_deleted_the_files(site):
     shard_id = add_shard(site, 2)
     start(site, 2)
@@ -48,6 +49,7 @@ def test_a_node_gets_the_shard_again_only_after_it_has_deleted_the_files(site):
     assert site.nodes[2].points[shard_id] == set()
 
 
+@pytest.mark.long
 def test_an_earlier_owner_that_was_down_and_has_listed_nothing_discards_its_files(site):
     shard_id = add_shard(site, 2)
     start(site, 2).stop()
@@ -62,6 +64,7 @@ def test_an_earlier_owner_that_was_down_and_has_listed_nothing_discards_its_file
     assert shard_id not in site.nodes[1].points
 
 
+@pytest.mark.long
 def test_a_node_that_was_down_and_has_no_files_is_free_when_it_is_back(site):
     shard_id = add_shard(site, 2)
     start(site, 3).stop()
@@ -113,6 +116,7 @@ def assert_stays_empty(site, shard_id, holder):
     assert shard_id not in site.nodes[1].points
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_gate", [True, False])
 def test_a_node_that_cannot_share_and_has_no_list(site, has_gate):
     shard_id = add_shard(site, 2)
@@ -123,6 +127,7 @@ def test_a_node_that_cannot_share_and_has_no_list(site, has_gate):
     assert_stays_empty(site, shard_id, holder=2)
 
 
+@pytest.mark.long
 def test_a_former_owner_that_has_not_listed_the_shard_yet(site):
     shard_id = add_shard(site, 2)
     site.move(shard_id, 2, 3)
@@ -131,6 +136,7 @@ def test_a_former_owner_that_has_not_listed_the_shard_yet(site):
     assert_stays_empty(site, shard_id, holder=2)
 
 
+@pytest.mark.long
 def test_a_shard_that_had_no_owners_before(site):
     shard_id = add_shard(site, 2)
     start(site, 2)
@@ -152,6 +158,7 @@ def test_the_files_of_a_removed_node_under_a_new_id(site):
     assert shard_id not in site.nodes[3].points
 
 
+@pytest.mark.long
 def test_points_from_after_the_drop_are_handed_over_even_after_a_restart(site):
     shard_id = add_shard(site, 2)
     drop(site, shard_id)
@@ -165,6 +172,7 @@ def test_points_from_after_the_drop_are_handed_over_even_after_a_restart(site):
     assert site.nodes[1].points[shard_id] == {"later"}
 
 
+@pytest.mark.long
 def test_a_second_drop_also_drops_the_points_from_after_the_first(site):
     shard_id = add_shard(site, 2)
     drop(site, shard_id)
@@ -188,6 +196,7 @@ def restore_and_start(site, *node_ids):
         start(site, node_id)
 
 
+@pytest.mark.long
 def test_a_merge_brings_the_points_from_after_the_drop_and_no_others(site):
     shard_id = add_shard(site, 2)
     drop(site, shard_id)
@@ -203,6 +212,7 @@ def test_a_merge_brings_the_points_from_after_the_drop_and_no_others(site):
     wait_discarded(site, 2, shard_id)
 
 
+@pytest.mark.long
 def test_a_drop_after_a_restore_releases_the_kept_files(site):
     shard_id = add_shard(site, 2)
     backup(site)
@@ -214,6 +224,7 @@ def test_a_drop_after_a_restore_releases_the_kept_files(site):
     assert_stays_empty(site, shard_id, holder=3)
 
 
+@pytest.mark.long
 def test_an_export_has_a_key_that_older_releases_lack_only_for_a_dropped_shard(site):
     shard_id = add_shard(site, 2)
     drop(site, shard_id)

@@ -67,6 +67,7 @@ def test_a_failed_hand_over_is_tried_again_without_news(site):
     wait_listed(site)
 
 
+@pytest.mark.long
 def test_after_a_loss_the_points_return_at_once_and_the_files_stay(site):
     lost, disk = add_shard(site), start(site, look_every=0.02)
     assert disk.settled() == {1, 2, 3, lost}

@@ -59,6 +59,7 @@ def test_a_forced_removal_does_not_advise_deleting_the_only_copies(site):
     assert "delete its data" not in said
 
 
+@pytest.mark.long
 def test_leftover_files_show_their_size(site, monkeypatch):
     site.move(1)
     report(site, 1, 1, 90, 91, delete_at=NOW)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -50,6 +51,7 @@ def test_same_row_under_two_keys() -> None:
     assert cache.get("b", one, decode, one, "b") == (one, "b")
 
 
+@pytest.mark.long
 @given(st.lists(st.integers(0, 30), max_size=300), st.integers(1, 8))
 def test_size_is_at_most_twice_the_limit(requested: list[int], limit: int) -> None:
     cache, decode = DecodedRecordCache(limit), CountingDecoder()

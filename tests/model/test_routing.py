@@ -140,6 +140,7 @@ def test_batch_agrees_with_single_points(store: MetaStore) -> None:
             assert batch == [point for point in points if snapshot.route("metrics", "", *point) == route]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("attribute", ["key", "text", "hash"])
 def test_point_that_brings_its_series_gets_the_same_route(store: MetaStore, attribute: str) -> None:
     store.create_shard_group("metrics", "", HOUR)

@@ -143,6 +143,7 @@ def scattered_cluster(random):
     return cluster.snapshot()
 
 
+@pytest.mark.long
 @settings(max_examples=examples(20), phases=[Phase.generate], deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.randoms(use_true_random=True), st.slices(90))
 def test_kinds_give_the_plain_result_for_scattered_owners(random, part):

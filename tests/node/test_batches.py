@@ -161,6 +161,7 @@ def test_rows_go_to_the_shards_of_their_points_also_after_the_groups_have_change
 NAME = st.text("a\\,= ", min_size=1, max_size=3)
 
 
+@pytest.mark.long
 @settings(max_examples=examples(200))
 @given(NAME, st.dictionaries(NAME, NAME, max_size=3))
 def test_any_names_that_read_back_give_a_key_that_is_accepted(measurement, tags):

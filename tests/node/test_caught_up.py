@@ -84,6 +84,7 @@ def test_no_read_is_refused_if_each_node_is_restarted_when_the_last_one_is_green
     write_and_read(nodes[restarts - 1])
 
 
+@pytest.mark.long
 def test_in_a_start_of_all_nodes_none_waits_for_one_that_is_down(rig):
     first, second = rig.start_nodes(2, config=HTTP_PORT)
     shard = rig.create_shard(2)
@@ -160,6 +161,7 @@ def lose_source(site, agent):
     site.store.fail_owner(1, 1, "its disk broke", force=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "event", [finish_copy, fail_again_and_again, soak(fill_disk), lack_space, soak(stop_all_changes), lose_source]
 )
@@ -171,6 +173,7 @@ def test_a_copy_holds_the_probe_red_only_while_it_can_catch_up(site, event):
         wait_for_green(agent)
 
 
+@pytest.mark.long
 def test_a_copy_without_progress_is_given_up_with_a_warning(site, caplog):
     site.mark()
     with site.start_agent(catch_up_stall=0.0) as agent:
@@ -178,6 +181,7 @@ def test_a_copy_without_progress_is_given_up_with_a_warning(site, caplog):
     assert "has not caught up at 1 shard, such as 1, because it makes no progress" in caplog.text
 
 
+@pytest.mark.long
 def test_a_move_to_the_node_does_not_count_and_green_stays_green(site):
     site.store.remove_owner(1, 2, force=True, reason="so that it gets a new copy")
     site.begin_copy()
@@ -190,6 +194,7 @@ def test_a_move_to_the_node_does_not_count_and_green_stays_green(site):
         assert probe(agent) is None
 
 
+@pytest.mark.long
 def test_it_waits_for_the_database_and_for_late_marks(site):
     is_running = threading.Event()
     with site.start_agent(is_running.is_set, late_marks=4 * TIMEOUT) as agent:
@@ -200,6 +205,7 @@ def test_it_waits_for_the_database_and_for_late_marks(site):
         wait_for_red(agent, "catching up")
 
 
+@pytest.mark.long
 def test_the_cache_alone_does_not_turn_it_green(site, monkeypatch):
     site.mark()
     with site.start_agent() as agent:

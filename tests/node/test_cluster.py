@@ -104,6 +104,7 @@ def test_threads_write_through_all_nodes_and_each_node_reads_everything(site):
         assert list(node.read(database, NOW + 7, NOW + HOUR + 1)) == expected[7 * 12 : 9 * 12]
 
 
+@pytest.mark.long
 def test_point_with_its_key_replaces_the_one_with_its_tags(site):
     database = site.create_database(replicas=1)
     first, second, _ = site.nodes
@@ -156,6 +157,7 @@ def test_errors_of_routes_become_answers(site, request_line, status, reason, tex
     assert text in json.loads(body)["error"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("protocol", ["HTTP/1.0", "HTTP/1.1"])
 def test_error_in_the_middle_of_an_own_answer_cuts_it_off(site, protocol):
     shard = site.create_shard(replicas=1, points=25)
@@ -186,6 +188,7 @@ def test_greatest_version_wins(site):
     assert [row.value for row in node.read(shard.database)] == ["later in the call", "later call"]
 
 
+@pytest.mark.long
 def test_member_of_an_enum_counts_as_its_text(site):
     class Name(str, enum.Enum):  # noqa: UP042 - unlike a StrEnum, it is not formatted as its text
         LOAD = "load"
@@ -222,6 +225,7 @@ def test_huge_write_and_huge_points(site, monkeypatch):
     site.store.drop_database(shard.database)
 
 
+@pytest.mark.long
 def test_only_refused_points_are_not_acknowledged(site, monkeypatch):
     monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_BYTES", 100)
     database, node = site.create_database(replicas=2, duration="36500d"), site.nodes[0]
@@ -235,6 +239,7 @@ def test_only_refused_points_are_not_acknowledged(site, monkeypatch):
     assert times(node.read(database)) == times(good)
 
 
+@pytest.mark.long
 def test_write_ends_at_the_first_batch_that_times_out(site, monkeypatch):
     monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_BYTES", 1)
     shard, points = site.create_shard(replicas=1), make_points(400)
@@ -248,6 +253,7 @@ def test_write_ends_at_the_first_batch_that_times_out(site, monkeypatch):
 # --- Errors of the storage
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_local", [True, False])
 def test_refused_points_mark_nobody(site, is_local):
     shard = site.create_shard(replicas=2)
@@ -258,6 +264,7 @@ def test_refused_points_mark_nobody(site, is_local):
     assert [(owner.serves, owner.attempt) for owner in shard.record().owners] == [(True, 0)] * 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("error", "text"),
     [
@@ -279,6 +286,7 @@ def test_failing_storage_is_named_without_its_text_and_logged_once(site, caplog,
     assert [record.exc_info[1] for record in caplog.records if record.levelno >= logging.ERROR] == [error] * 3
 
 
+@pytest.mark.long
 def test_changed_row_is_never_returned(site):
     shard = site.create_shard(replicas=2, points=25)
 
@@ -297,6 +305,7 @@ def test_changed_row_is_never_returned(site):
         list(shard.others[0].read(shard.database))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mistake", ["order", "includes after", "ignores end"])
 def test_wrong_scan_is_refused(site, monkeypatch, mistake):
     shard = site.create_shard(replicas=1, points=25)
@@ -315,6 +324,7 @@ def test_wrong_scan_is_refused(site, monkeypatch, mistake):
 # --- Reads
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_local", [soak(True), False])
 def test_read_yields_rows_before_the_scan_has_ended(site, is_local):
     shard = site.create_shard(replicas=1, points=25)
@@ -343,6 +353,7 @@ def test_read_turns_to_another_owner_in_the_middle_of_a_point(site, is_local):
     assert set(scanned_by) == set(shard.owners)
 
 
+@pytest.mark.long
 def test_a_read_of_a_damaged_shard_gives_its_advice_once(site):
     shard = site.create_shard(replicas=1, points=3)
     del shard.owners[0].storage.rows[shard.id]
@@ -352,6 +363,7 @@ def test_a_read_of_a_damaged_shard_gives_its_advice_once(site):
         assert str(raised.value).count("shard explain") == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_local", [True, soak(False)])
 def test_part_of_a_shard_is_not_returned_as_the_whole(site, is_local):
     shard = site.create_shard(replicas=1, points=25)
@@ -362,6 +374,7 @@ def test_part_of_a_shard_is_not_returned_as_the_whole(site, is_local):
         next(rows)
 
 
+@pytest.mark.long
 def test_read_follows_a_shard_that_moved_after_it_began(site):
     shard = site.create_shard(replicas=1, points=3)
     (source,), (target, reader) = shard.owners, shard.others
@@ -373,6 +386,7 @@ def test_read_follows_a_shard_that_moved_after_it_began(site):
     assert times(rows) == times(make_points(3))
 
 
+@pytest.mark.long
 def test_read_joins_truncated_groups(site):
     shard = site.create_shard(replicas=2)
     (node,) = shard.others
@@ -386,6 +400,7 @@ def test_read_joins_truncated_groups(site):
     assert [(row.time, row.value) for row in node.read(shard.database)] == sorted(expected.items())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", [soak("closed"), "forgotten", "cancelled"])
 def test_abandoned_read_lets_the_shard_be_deleted(site, how):
     shard = site.create_shard(replicas=1, points=25)
@@ -412,6 +427,7 @@ def test_abandoned_read_lets_the_shard_be_deleted(site, how):
     wait_until(lambda: shard.id not in node.storage.rows, "the shard is deleted")
 
 
+@pytest.mark.long
 def test_receiver_and_sender_that_disconnect(site):
     shard = site.create_shard(replicas=1, points=100)
     (node,) = shard.owners
@@ -469,6 +485,7 @@ def test_move_under_writes_and_the_deletion_afterwards(site, caplog):
     assert "job.ticket" not in caplog.text
 
 
+@pytest.mark.long
 def test_copy_that_is_cut_off_fails(site):
     shard = site.create_shard(replicas=1, points=25)
     (source,), (target, _) = shard.owners, shard.others

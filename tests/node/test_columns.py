@@ -106,6 +106,7 @@ def test_a_catch_up_and_a_verification_send_only_what_differs(site, with_rows):
     assert next(target.read(shard.database)).value == "0"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("refusal", [soak("answers"), "hangs up"])
 def test_a_peer_that_goes_back_and_is_upgraded_again_is_not_marked(own_site, monkeypatch, refusal):
     announce, write, bodies, is_old = NodeServer._announce_abilities, NodeServer._write, [], False
@@ -134,6 +135,7 @@ def test_a_peer_that_goes_back_and_is_upgraded_again_is_not_marked(own_site, mon
     assert (peer.storage.times(shard.id), shard.record().owners) == (times(make_points(6)), owners)
 
 
+@pytest.mark.long
 def test_batches_are_large_only_while_all_owners_keep_columns(own_site, monkeypatch):
     monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_BYTES", 750)
     router, peer = own_site.start_nodes(2, storage=Columns, verify_every=None)

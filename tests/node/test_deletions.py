@@ -101,6 +101,7 @@ def test_a_deletion_counts_and_takes_exactly_what_is_selected(rig):
     assert node.delete(database, **wanted).values == 0
 
 
+@pytest.mark.long
 def test_other_policies_are_reached_only_on_request(rig):
     database, node = rig.create_database(replicas=1), rig.nodes[0]
     rig.store.create_policy(database, "other", duration=0, replicas=1)
@@ -111,6 +112,7 @@ def test_other_policies_are_reached_only_on_request(rig):
     assert list(node.read(database, policy="other")) == []
 
 
+@pytest.mark.long
 def test_a_truncated_group_is_reached(rig):
     shard = rig.create_shard(replicas=2, points=5)
     node = shard.others[0]
@@ -141,6 +143,7 @@ def test_bad_input_deletes_nothing(rig, options, error):
     assert not any(has_tombstones(shard, node) for node in rig.nodes)
 
 
+@pytest.mark.long
 def test_a_later_write_is_kept_or_refused_point_by_point(rig):
     shard = rig.create_shard(replicas=2, points=2)
     delete(shard.others[0], shard.database, NOW, NOW + 2)
@@ -153,6 +156,7 @@ def test_a_later_write_is_kept_or_refused_point_by_point(rig):
     assert shard.record().last_attempt == 0
 
 
+@pytest.mark.long
 def test_a_write_that_only_a_copy_without_the_tombstone_has_stored_is_not_acknowledged(rig, monkeypatch):
     shard = rig.create_shard(replicas=1, points=1)
     source, (target, router) = shard.owners[0], shard.others
@@ -177,6 +181,7 @@ def test_a_write_that_only_a_copy_without_the_tombstone_has_stored_is_not_acknow
         writing.result(TIMEOUT)
 
 
+@pytest.mark.long
 def test_a_write_from_a_slower_clock_is_refused_until_that_has_passed_the_deletion(own_rig, monkeypatch):
     now = NOW
     monkeypatch.setattr("etcdmeta.agent.cluster_clock.ClusterClock.version_time", lambda _: now)
@@ -214,6 +219,7 @@ def test_a_deletion_that_fails_half_way_says_so_and_can_be_repeated(rig):
     assert failing.storage.times(shard.id) == []
 
 
+@pytest.mark.long
 def test_a_repetition_covers_what_the_first_try_hides_from_its_count(rig):
     shard = rig.create_shard(replicas=2)
     node, silent = shard.owners
@@ -227,6 +233,7 @@ def test_a_repetition_covers_what_the_first_try_hides_from_its_count(rig):
     assert list(silent.read(shard.database)) == []
 
 
+@pytest.mark.long
 def test_a_copy_gets_a_tombstone_that_arrives_at_its_source_meanwhile(rig):
     shard = rig.create_shard(replicas=1, points=3)
     source, target = shard.owners[0], shard.others[0]
@@ -238,6 +245,7 @@ def test_a_copy_gets_a_tombstone_that_arrives_at_its_source_meanwhile(rig):
     assert target.storage.times(shard.id) == []
 
 
+@pytest.mark.long
 def test_verification_spreads_a_tombstone_although_all_rows_match(rig):
     shard = rig.create_shard(replicas=2, points=3)
     leave_tombstone(shard, shard.owners[0], version=5)
@@ -256,6 +264,7 @@ def test_verification_spreads_a_tombstone_although_all_rows_match(rig):
     assert "the owners had the same rows" in rig.do(f"shard verify {shard.id}")
 
 
+@pytest.mark.long
 def test_verification_erases_rows_that_an_older_file_has_brought_back(rig):
     shard = rig.create_shard(replicas=2, points=3)
     node = shard.owners[0]
@@ -266,6 +275,7 @@ def test_verification_erases_rows_that_an_older_file_has_brought_back(rig):
     assert [owner.storage.times(shard.id) for owner in shard.owners] == [[NOW]] * 2
 
 
+@pytest.mark.long
 def test_a_former_owner_hands_over_only_what_is_not_deleted(rig):
     shard = rig.create_shard(replicas=1, points=3 * PAGE_ROWS)
     former, owner = shard.owners[0], shard.others[0]
@@ -290,6 +300,7 @@ def test_the_answer_names_the_files_of_a_deleted_group(rig):
     assert (remaining.node_id, remaining.shard_ids) == (shard.owners[0].node_id, (shard.id,))
 
 
+@pytest.mark.long
 def test_rows_that_cannot_be_erased_are_reported_and_are_in_no_read_or_copy(rig):
     shard = rig.create_shard(replicas=1, points=3 * PAGE_ROWS + 1)
     owner, other, last = shard.owners[0], shard.others[0], NOW + 3 * PAGE_ROWS
@@ -305,6 +316,7 @@ def test_rows_that_cannot_be_erased_are_reported_and_are_in_no_read_or_copy(rig)
     assert other.storage.times(shard.id) == [last]
 
 
+@pytest.mark.long
 def test_a_method_that_erases_nothing_is_noticed(rig, monkeypatch):
     shard = rig.create_shard(replicas=1, points=3)
     monkeypatch.setattr(shard.owners[0].storage, "erase_rows", lambda *_: None)
@@ -312,6 +324,7 @@ def test_a_method_that_erases_nothing_is_noticed(rig, monkeypatch):
     assert "has left a row" in remaining.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("asks_owner", [soak(True), False])
 def test_a_dry_run_names_the_owner_whose_erasure_is_unfinished(rig, monkeypatch, asks_owner):
     shard = rig.create_shard(replicas=2, points=3)
@@ -342,6 +355,7 @@ def test_a_dry_run_names_the_owner_that_could_not_count(rig):
     assert failing.node_id in [each.node_id for each in trial.remaining]
 
 
+@pytest.mark.long
 def test_writes_pass_a_slow_erasure(rig, monkeypatch):
     shard = rig.create_shard(replicas=2, points=3)
     storage, node = shard.owners[0].storage, shard.others[0]
@@ -400,6 +414,7 @@ def test_a_restart_finishes_the_erasure_and_an_emptied_shard_is_not_damaged(own_
     assert node.query(shard.database, b"")["rows"].to_pylist() == [1]
 
 
+@pytest.mark.long
 def test_erasures_that_stand_still_are_reported_and_hold_up_no_other(own_rig, monkeypatch):
     (node,) = own_rig.start_nodes(1, times=patient_times(erasure_stall=0))
     *stuck, free = (own_rig.create_shard(replicas=1, points=1) for _ in range(3))
@@ -412,6 +427,7 @@ def test_erasures_that_stand_still_are_reported_and_hold_up_no_other(own_rig, mo
     wait_until(lambda: not node.storage.times(free.id))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_erased", [True, False])
 def test_a_shard_that_loses_the_rest_of_its_rows_is_damaged(rig, is_erased):
     shard = rig.create_shard(replicas=1, points=3)
@@ -442,6 +458,7 @@ def test_a_lost_tombstone_is_damage_and_heals(own_rig):
     assert node.storage.times(shard.id) == times(node.read(shard.database)) == [NOW]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("storage", "method"), [(CannotErase, "erase_rows"), soak(KeepsDamagedFiles, "drop_set_aside")]
 )
@@ -461,6 +478,7 @@ def test_one_node_that_cannot_delete_stops_the_deletion_also_while_it_is_down(ow
     assert times(node.read(shard.database)) == [NOW]
 
 
+@pytest.mark.long
 def test_a_read_only_or_held_cluster_deletes_nothing(own_rig):
     (node,) = own_rig.start_nodes(1)
     shard = own_rig.create_shard(replicas=1, points=1)

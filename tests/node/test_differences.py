@@ -106,6 +106,7 @@ def test_salvage_reads_past_a_part_that_is_unreadable(checked, monkeypatch):
     assert storage.times(1) == [time for time in times(make_rows(50)) if time not in hole]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("page_rows", [2, soak(10), soak(2000), 64_000])
 def test_a_salvage_keeps_each_row_before_an_unreadable_one(tmp_path, monkeypatch, page_rows):
     """All rows have the same time, so no scan that starts at a later time finds one."""
@@ -210,6 +211,7 @@ def test_a_catch_up_sends_only_the_ranges_that_differ(site, monkeypatch):
     assert len(stored) == 2 * RANGE_ROWS + 1
 
 
+@pytest.mark.long
 def test_an_interrupted_copy_does_not_send_its_rows_again(site, monkeypatch):
     shard = site.create_shard(replicas=1, points=200)
     [source], [target] = shard.owners, shard.others
@@ -232,6 +234,7 @@ def test_a_row_without_a_checksum_gets_none_by_a_copy(site):
     assert target.storage.rows[shard.id] == source.storage.rows[shard.id]
 
 
+@pytest.mark.long
 def test_a_changed_row_without_a_checksum_does_not_spread(site):
     shard = site.create_shard(replicas=2, points=3)
     first, second = shard.owners
@@ -270,6 +273,7 @@ def test_a_row_that_is_on_its_way_is_no_difference(settling_site, monkeypatch):
     assert first.storage.rows[shard.id] == second.storage.rows[shard.id]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("is_old", "status"), [(True, "active"), (False, "failed")])
 def test_only_an_old_source_that_hangs_up_is_copied_in_full(site, monkeypatch, is_old, status):
     shard = site.create_shard(replicas=1, points=30)
@@ -289,6 +293,7 @@ def test_only_an_old_source_that_hangs_up_is_copied_in_full(site, monkeypatch, i
     assert len(target.storage.times(shard.id)) == 30 * is_old
 
 
+@pytest.mark.long
 def test_a_new_owner_does_not_serve_the_damage_in_its_old_files(site):
     shard = site.create_shard(replicas=2, points=30)
     source, target = shard.owners
@@ -314,6 +319,7 @@ def test_an_invalid_comparison_is_refused(site, body):
     assert response.status == 400
 
 
+@pytest.mark.long
 def test_damage_that_is_found_at_the_very_end_of_a_healing_heals_too(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
     """The gate forgets it together with the old damage. Until it heals, the node erases no deleted rows."""
     remove_damage, healed = RowHealing.remove_damage, []

@@ -213,6 +213,7 @@ def test_any_mix_has_the_same_answers_and_rows_as_one_by_one(site, node, now, se
 # --- What is joined
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("form", [soak("points"), "tables", "threads"])
 @pytest.mark.usefixtures("_patience")
 def test_a_burst_into_a_new_group_takes_few_merges(site, node, now, form):
@@ -254,6 +255,7 @@ def test_a_thousand_connections_get_no_refusal(site, node, now, monkeypatch):
     assert statuses == {204: 1001}
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_patience")
 def test_bad_requests_leave_the_others_joined(site, node, now):
     database = create_database(site, now)
@@ -266,6 +268,7 @@ def test_bad_requests_leave_the_others_joined(site, node, now):
     assert count_merges(site) < 30
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_patience")
 def test_many_refused_writes_cost_fewer_calls_than_no_joining(site, node, now):
     database, values = create_database(site, now), [REFUSED if host % 16 == 5 else "1" for host in range(128)]
@@ -276,6 +279,7 @@ def test_many_refused_writes_cost_fewer_calls_than_no_joining(site, node, now):
     assert node.storage.calls < 100
 
 
+@pytest.mark.long
 def test_a_caller_that_changes_its_frame_does_not_harm_the_others(site, node, now):
     database = create_database(site, now)
     frames = [pl.DataFrame({"time": [now], "host": [host], "v": [1]}) for host in range(4)]
@@ -292,6 +296,7 @@ def test_a_caller_that_changes_its_frame_does_not_harm_the_others(site, node, no
     assert {f"cpu,host={host}" for host in range(4)} <= {series for _, series, *_ in read(node, database)}
 
 
+@pytest.mark.long
 def test_a_value_on_which_the_storage_fails_harms_only_its_write(site, node, now):
     database = create_database(site, now)
     node.write(database, [point(now, "first")])
@@ -309,6 +314,7 @@ def test_a_value_on_which_the_storage_fails_harms_only_its_write(site, node, now
     assert all(owner.serves for owner in find_shard(site, database, now).owners)
 
 
+@pytest.mark.long
 def test_lines_without_a_time_keep_their_own(site, node, now):
     database = create_database(site, now)
     answers = run_at_once(asyncio.to_thread(post, node, database, f"cpu v={value}") for value in range(30))
@@ -324,6 +330,7 @@ def test_a_write_is_stored_although_one_that_overwrites_it_is_refused(site, node
     assert (now, "cpu,host=a", "v", "1") in read(node, database)
 
 
+@pytest.mark.long
 def test_a_deleted_point_is_refused_although_a_newer_one_has_its_key(site, node, now):
     database = create_database(site, now)
     node.delete(database, selection=Selection())
@@ -332,6 +339,7 @@ def test_a_deleted_point_is_refused_although_a_newer_one_has_its_key(site, node,
     assert [answer is None for answer in answers] == [True, False, True]
 
 
+@pytest.mark.long
 def test_no_merge_has_more_than_a_page_or_half_a_write(site, node, now, monkeypatch):
     monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_BYTES", 10_000)
     database = create_database(site, now)
@@ -342,6 +350,7 @@ def test_no_merge_has_more_than_a_page_or_half_a_write(site, node, now, monkeypa
         assert set(Counter(row.series for row in rows).values()) == {7}
 
 
+@pytest.mark.long
 def test_a_storage_of_rows_gets_no_more_joined_ones_than_it_scans_at_once(site, node, now):
     database = create_database(site, now)
     writes = [[point(now + time, host) for time in range(100)] for host in range(45)]
@@ -371,6 +380,7 @@ def hold(site, database, now):
         release.set()
 
 
+@pytest.mark.long
 def test_a_shard_that_hangs_holds_up_only_the_writes_that_have_points_for_it(site, node, now):
     database = create_database(site, now, shards=2)
     stuck_shard = find_shard(site, database, now)
@@ -417,6 +427,7 @@ def test_the_others_go_on_when_a_caller_leaves_or_times_out(site, node, now):
 # --- One database cannot shut out the others
 
 
+@pytest.mark.long
 def test_small_writes_pass_large_ones_that_are_being_converted(site, node, now):
     flooded, quiet = (create_database(site, now) for _ in range(2))
     release = threading.Event()
@@ -439,6 +450,7 @@ def test_small_writes_pass_large_ones_that_are_being_converted(site, node, now):
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "limit", ["backlogs.MAX_WRITES", "asking.intake.MAX_BYTES", "owner.write_queue.MAX_WAITING_BYTES"]
 )

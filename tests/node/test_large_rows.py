@@ -127,6 +127,7 @@ def test_a_page_is_freed_when_its_reader_is_done_with_it(tmp_path):
         assert run(storage, count_rows) == 200
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "method"), each_value_once([MeasuringStorage, LazyStorage], ["pages", "valid_pages"]))
 def test_only_the_last_row_of_a_page_exceeds_its_size(tmp_path, kind, method):
     storage, rows = kind(tmp_path), make_rows([*["1"] * 700, *[LARGE] * 50, HUGE, "1", HUGE, *["1"] * 700])
@@ -137,6 +138,7 @@ def test_only_the_last_row_of_a_page_exceeds_its_size(tmp_path, kind, method):
     assert not getattr(storage, "open_scans", 0)
 
 
+@pytest.mark.long
 def test_a_storage_is_asked_for_few_large_rows_and_for_many_small_ones(tmp_path):
     storage = MeasuringStorage(tmp_path)
     storage.put(1, make_rows([*[LARGE] * 200, *["1"] * 3 * PAGE_ROWS]))
@@ -153,6 +155,7 @@ def test_a_large_page_of_an_older_source_is_stored_in_parts(tmp_path):
     assert list(storage.rows[1].values()) == rows
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("damaged_value", ["z" * len(HUGE), None], ids=["changed", "no text"])
 def test_a_damaged_row_that_fills_a_page_hides_no_other_row(tmp_path, damaged_value):
     storage, rows = MemoryStorage(tmp_path), make_rows([HUGE, HUGE, "1", "1"])
@@ -170,6 +173,7 @@ def test_a_page_that_is_full_within_a_misplaced_block_hides_no_rows(tmp_path):
         read_pages(storage)
 
 
+@pytest.mark.long
 def test_a_salvage_stores_small_pages(tmp_path):
     storage, rows = MeasuringStorage(tmp_path), make_rows([LARGE] * 80)
     damaged = rows.pop(5)._replace(value="7")
@@ -180,6 +184,7 @@ def test_a_salvage_stores_small_pages(tmp_path):
     assert sorted(storage.rows[1].values()) == rows
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("has_checksums", "checks_rows"), each_value_once([True, False], [True, False]))
 def test_the_digest_of_a_large_range_is_the_same_and_needs_little_memory(tmp_path, checks_rows, has_checksums):
     storage, rows = LazyStorage(tmp_path), make_rows([*[LARGE] * 200, "", "ü", *[LARGE] * 100])

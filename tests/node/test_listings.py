@@ -108,6 +108,7 @@ def test_the_list_of_a_storage_replaces_the_scan_and_is_filtered(site, database,
     assert rows_of(site.nodes[0].list_series(database, selection=Selection(tags={"host": "b"}))) == ALL[1:]
 
 
+@pytest.mark.long
 def test_a_deleted_series_is_not_named_while_the_storage_still_has_it(site, own_lists):
     database, node = fill(site, replicas=2), site.nodes[0]
     erase_rows = Mock(return_value=True)  # The storage asks for another call, again and again.
@@ -181,6 +182,7 @@ def test_a_refused_stream_is_released_without_a_garbage_collection(site, monkeyp
     assert released, refusal
 
 
+@pytest.mark.long
 @given(st.lists(st.lists(st.tuples(st.sampled_from("abcdé"), st.sampled_from("vwx")), max_size=6), max_size=6))
 def test_batches_are_merged_without_loss_or_repetition(batches):
     listing = listings.make_listing("")

@@ -63,6 +63,7 @@ def test_a_file_of_the_first_format_stays_readable():
     assert list(decode(gzip.decompress(stored.read_bytes()))) == ROWS
 
 
+@pytest.mark.long
 def test_a_stream_is_complete_only_with_its_last_byte():
     decoder, rows = StreamDecoder(), []
     for byte in STREAM:
@@ -74,6 +75,7 @@ def test_a_stream_is_complete_only_with_its_last_byte():
     assert rows == ROWS
 
 
+@pytest.mark.long
 def test_a_change_of_any_byte_is_refused_before_its_rows_are_returned(rng):
     first, end = encode(ROWS[:1])
     for position in range(len(first + end)):

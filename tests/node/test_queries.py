@@ -90,6 +90,7 @@ def test_request_arrives_unchanged_also_without_any_shard(site, answer_with):
         node.query(database, "text")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("edge", "direction"), [soak("first", 1), ("last", -1)])
 def test_a_search_passes_empty_groups_and_needs_none_beyond_its_answer(site, edge, direction):
     database, node = site.create_database(replicas=1), site.nodes[0]
@@ -106,6 +107,7 @@ def test_a_search_passes_empty_groups_and_needs_none_beyond_its_answer(site, edg
         ask(node, database, find="newest")
 
 
+@pytest.mark.long
 def test_a_row_of_nulls_does_not_end_a_search(site, answer_with):
     answer_with(site.nodes, lambda query: query.rows.read_all().group_by([]).aggregate([("time", "max")]))
     database, node = site.create_database(replicas=2), site.nodes[0]
@@ -114,6 +116,7 @@ def test_a_row_of_nulls_does_not_end_a_search(site, answer_with):
     assert node.query(database, b"", selection=HOST_A, find="last").to_pylist() == [{"time_max": NOW}]
 
 
+@pytest.mark.long
 def test_the_last_point_can_lie_behind_a_truncation(site):
     database, node = site.create_database(replicas=2), site.nodes[0]
     node.write(database, [DataPoint(NOW + 5 * HOUR, "cpu", {"host": "a"}, {"v": "1"})], timeout=TIMEOUT)
@@ -123,6 +126,7 @@ def test_the_last_point_can_lie_behind_a_truncation(site):
     assert max(times(ask(node, database, find="last"))) == NOW + 5 * HOUR
 
 
+@pytest.mark.long
 def test_key_in_several_truncated_groups_counts_once(site):
     database, node = site.create_database(replicas=2), site.nodes[0]
 
@@ -147,6 +151,7 @@ def test_key_in_several_truncated_groups_counts_once(site):
             assert len(rows) == series * hours
 
 
+@pytest.mark.long
 @given(st.lists(st.tuples(st.integers(0, 8), st.integers(1, 8), st.sets(st.integers(0, 7))), max_size=4))
 def test_one_part_has_all_rows_of_a_time(groups):
     shards = []
@@ -167,6 +172,7 @@ def test_one_part_has_all_rows_of_a_time(groups):
             assert all(shard in part.shards for shard in holders)
 
 
+@pytest.mark.long
 def test_half_an_answer_does_not_count(site, answer_with):
     shard = site.create_shard(replicas=2, points=50)
     first, second = shard.owners
@@ -202,6 +208,7 @@ def test_storage_cannot_hide_an_error_of_its_rows(site, answer_with, monkeypatch
         ask(owner, shard.database)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["missing", "emptied", "reported"])
 def test_damage_is_no_smaller_answer(site, answer_with, fault):
     shard = site.create_shard(replicas=1, points=3)
@@ -254,6 +261,7 @@ def test_refusal_of_the_request_reaches_the_caller(site, answer_with):
             ask(node, shard.database)
 
 
+@pytest.mark.long
 def test_answers_must_agree_and_fit(site, answer_with, monkeypatch):
     database, node = site.create_shard(replicas=1).database, site.nodes[0]
     answer_with(site.nodes, lambda _: pa.table({"n": pa.arange(0, 200_000)}))
@@ -267,6 +275,7 @@ def test_answers_must_agree_and_fit(site, answer_with, monkeypatch):
         node.query(database, b"")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_local", [True, False])
 def test_long_query_lets_writes_pass_and_ends_with_its_caller(site, answer_with, is_local):
     shard = site.create_shard(replicas=2, points=1)
@@ -287,6 +296,7 @@ def test_long_query_lets_writes_pass_and_ends_with_its_caller(site, answer_with,
     assert set(shard.statuses().values()) == {"active"}
 
 
+@pytest.mark.long
 def test_query_follows_a_shard_whose_files_are_deleted_under_it(site, answer_with):
     shard = site.create_shard(replicas=1, points=5)
     (source,), (target, asker) = shard.owners, shard.others
@@ -298,6 +308,7 @@ def test_query_follows_a_shard_whose_files_are_deleted_under_it(site, answer_wit
         assert query.ended.wait(TIMEOUT)
 
 
+@pytest.mark.long
 def test_owner_without_a_free_thread_is_passed(site, answer_with):
     shard = site.create_shard(replicas=2, points=5)
     (stuck, _) = shard.owners
@@ -314,6 +325,7 @@ def test_owner_without_a_free_thread_is_passed(site, answer_with):
         assert len(ask(stuck, shard.database, timeout=TIMEOUT / 2)) == 5
 
 
+@pytest.mark.long
 def test_stopping_node_ends_its_queries_and_waits_for_them(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
     monkeypatch.setattr("etcdmeta.node.node._STORAGE_DRAIN_SECONDS", TIMEOUT)
     threads = SimpleQueue()
@@ -333,6 +345,7 @@ def test_stopping_node_ends_its_queries_and_waits_for_them(etcd_cluster, etcd_pr
         assert isinstance(asking.exception(TIMEOUT), errors.StoreClosed)
 
 
+@pytest.mark.long
 def test_shards_run_in_parallel_within_a_bound():
     running, together = set(), asyncio.Barrier(MAX_PARALLEL_SHARDS)
 

@@ -109,6 +109,7 @@ def test_a_read_that_is_closed_early_is_no_refusal(site):
     wait_until(lambda: counted() == {"request_seconds_count read": 1}, counted)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("path", "body", "labels", "written"),
     [

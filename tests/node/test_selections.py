@@ -29,6 +29,7 @@ NAMES = st.text("ab, =\\.*'%é\t\0#", min_size=1, max_size=3).filter(lambda name
 SERIES = st.tuples(NAMES, st.dictionaries(NAMES, NAMES, max_size=3))
 
 
+@pytest.mark.long
 @given(st.lists(SERIES, min_size=1, max_size=6))
 def test_texts_match_only_themselves(all_series):
     keys = pa.array([series_key(*series).decode() for series in all_series])
@@ -52,6 +53,7 @@ def find_key(measurement, tags):
     return points["series"][0].as_py()
 
 
+@pytest.mark.long
 @given(st.lists(st.tuples(ODD_NAMES, st.dictionaries(ODD_NAMES, ODD_NAMES, max_size=3)), min_size=1, max_size=6))
 @example([("m", {"a": "x\\", "b\\": "y"}), ("m", {"a": "x,b=y"})])
 @example([("m\\", {"a": "1"}), ("m,a=1", {})])
@@ -210,6 +212,7 @@ def test_storage_may_skip_rows_and_learns_of_the_layout(site, monkeypatch):
     assert seen == {Selection("cpu", tags={"host": "a"}, fields="load")}
 
 
+@pytest.mark.long
 def test_whole_key_needs_only_its_shard(site):
     shard = site.create_shard(replicas=1, points=3)
     for other in site.store.read_consistent().policy(shard.database, "").group_at(NOW).shards:
@@ -221,6 +224,7 @@ def test_whole_key_needs_only_its_shard(site):
         list(reader.read(shard.database, selection=Selection(tags={"host": "a"})))
 
 
+@pytest.mark.long
 def test_older_owner_is_filtered_by_the_asker_and_answers_no_query(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
     async def answer_any_path(*_, **__):
         return web.Response(text="<html>")

@@ -53,6 +53,7 @@ def test_a_write_to_a_disk_that_needs_an_hour_times_out_and_the_hang_is_reported
         runner.run(write())
 
 
+@pytest.mark.long
 def test_the_jobs_drop_a_shard_after_its_grace_period_without_a_thread(meta_store, gate, tmp_path):
     clock, storage, drops = Clock(), MemoryStorage(tmp_path), []
     storage.before["drop"] = lambda _: drops.append((clock.now, threading.current_thread()))

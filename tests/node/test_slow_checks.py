@@ -75,6 +75,7 @@ def test_a_slow_check_does_not_take_its_time_for_each_halving(fault):
     assert max(seen.stored.values()) < 4.1
 
 
+@pytest.mark.long
 def test_any_mix_fails_only_the_guilty_writes(rng):
     for _ in range(20):
         blocking, refused = (rng.sample(WRITES, rng.choice([0, 1, 5])) for _ in range(2))

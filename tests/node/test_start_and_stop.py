@@ -125,6 +125,7 @@ def test_run_on_an_own_loop_and_again_while_a_read_is_paused(site):
     asyncio.run(run_twice())
 
 
+@pytest.mark.long
 def test_write_that_is_running_at_the_shutdown_is_finished(site):
     (node,) = site.start_nodes(1, times=patient_times(drain=TIMEOUT))
     shard = site.create_shard(replicas=1)

@@ -71,6 +71,7 @@ def test_duckdb_there_and_back(node, database):
         assert db.from_arrow(read(node, database)).to_arrow_table().cast(TABLE.schema) == TABLE
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("convert", [lambda query: query, pl.DataFrame], ids=["duckdb", "polars"])
 def test_maps_of_fields_and_the_later_row_wins(node, database, convert):
     with duckdb.connect() as db:
@@ -79,6 +80,7 @@ def test_maps_of_fields_and_the_later_row_wins(node, database, convert):
     assert [(*row.key, row.value) for row in node.read(database)] == [(NOW, "m", "f", "7")]
 
 
+@pytest.mark.long
 def test_with_asyncio(node, database):
     async def write_and_read():
         with duckdb.connect() as db:
@@ -90,6 +92,7 @@ def test_with_asyncio(node, database):
     assert pa.Table.from_batches(asyncio.run(write_and_read())) == TABLE
 
 
+@pytest.mark.long
 def test_the_lines_of_a_table_give_the_same_table(rig, node, database):
     write(node, database, TABLE)
     _, lines = node.request("GET", f"/read?db={database}")
@@ -99,6 +102,7 @@ def test_the_lines_of_a_table_give_the_same_table(rig, node, database):
     assert read(node, copy).read_all() == TABLE
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "through",
     [lambda stream: stream, soak(pl.DataFrame), soak(lambda stream: duckdb.connect().from_arrow(stream))],
@@ -111,6 +115,7 @@ def test_a_read_is_piped_into_a_write_with_its_versions(rig, node, database, thr
     assert list(node.read(copy)) == list(node.read(database)) != []
 
 
+@pytest.mark.long
 def test_several_threads_pipe_at_once(rig, node, database):
     """Each write waits for a read of the same node, so the reads must not need the threads of the writes."""
     write(node, database, TABLE[:6])
@@ -119,6 +124,7 @@ def test_several_threads_pipe_at_once(rig, node, database):
     assert read(node, copy).read_all() == TABLE[:6]
 
 
+@pytest.mark.long
 def test_a_bad_point_refuses_a_whole_table_but_only_the_rest_of_a_stream(node, database, monkeypatch):
     monkeypatch.setattr(tables, "PIECE_VALUES", 100)
     bad = TABLE.set_column(2, "load", [[*TABLE["load"].to_pylist()[:-1], float("inf")]])
@@ -138,6 +144,7 @@ def test_the_error_of_a_stream_reaches_the_writer(node, database):
     assert read(node, database).read_all() == TABLE[:20]
 
 
+@pytest.mark.long
 def test_an_error_in_the_middle_of_a_read_reaches_each_reader(node, database):
     write(node, database, TABLE)
     node.write(database, [DataPoint(NOW + 8001, "cpu", {}, {"cores": "0.5"})], timeout=TIMEOUT)
@@ -151,6 +158,7 @@ def test_an_error_in_the_middle_of_a_read_reaches_each_reader(node, database):
                 consume(read(node, database))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("unit", "name"), [("ms", "milliseconds"), soak("us", "microseconds")])
 def test_times_in_another_unit_are_refused_as_bounds_and_stored_with_a_warning(node, database, caplog, unit, name):
     frame = pl.DataFrame(TABLE).with_columns(pl.col("time").dt.epoch(unit))
@@ -177,6 +185,7 @@ def test_times_in_another_unit_are_refused_as_bounds_and_stored_with_a_warning(n
     assert next(node.read(database)).time == NOW
 
 
+@pytest.mark.long
 def test_expired_points_of_many_groups_cost_few_requests_to_etcd(rig, node):
     database, now = rig.create_database(replicas=1, duration="1d"), time.time_ns()
     expired = [now - hours * HOUR for hours in range(30, 4931)]

@@ -83,6 +83,7 @@ def test_a_set_covers_what_its_tombstones_cover_one_by_one(some, rows, is_sorted
         check_against_one_by_one(together, batch)
 
 
+@pytest.mark.long
 @settings(max_examples=examples(75))
 @given(st.lists(keys, min_size=1))
 def test_keys_that_were_split_have_the_same_measurements_and_tags(some):
@@ -116,6 +117,7 @@ def make_many_rows(rng):
     return from_rows([make_row() for _ in range(150)])
 
 
+@pytest.mark.long
 def test_more_tombstones_than_one_index_has(rng):
     together, kinds = TombstoneSet(), list(KINDS.values())
     for count in (70, 1100):
@@ -123,6 +125,7 @@ def test_more_tombstones_than_one_index_has(rng):
         check_against_one_by_one(together, make_many_rows(rng))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [kind if kind in ("points", "names of tags") else soak(kind) for kind in KINDS])
 def test_a_batch_costs_no_python_call_for_each_tombstone(kind, rng):
     together = TombstoneSet(make_tombstone(*KINDS[kind](n), 1500) for n in range(1000))
@@ -168,6 +171,7 @@ def test_format_1_stays_as_it_is(tmp_path, path):
     assert (list(file.all), file.list_unerased(), file.damage) == ([FIRST, SECOND], [SECOND], "")
 
 
+@pytest.mark.long
 def test_each_change_of_the_file_is_damage_and_invents_no_tombstone(tmp_path, path):
     good = path.read_bytes()
     flipped = [good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :] for at in range(len(good))]

@@ -144,6 +144,7 @@ def test_it_finds_a_new_database_in_a_cache_that_lags(site, node, monkeypatch):
         node.write(site.create_database(1), make_points(1), timeout=TIMEOUT)
 
 
+@pytest.mark.long
 def test_joined_writes_share_calls_and_only_the_guilty_ones_fail(node, database, check, monkeypatch):
     monkeypatch.setattr("etcdmeta.node.asking.join_queue.PATIENCE_SECONDS", TIMEOUT)
     monkeypatch.setattr("etcdmeta.node.asking.write_check.PATIENCE_SECONDS", TIMEOUT)
@@ -163,6 +164,7 @@ def test_joined_writes_share_calls_and_only_the_guilty_ones_fail(node, database,
     assert len(check.calls) < 100
 
 
+@pytest.mark.long
 def test_checks_that_block_hold_up_no_other_write_and_do_not_begin_again(node, database, check):
     async def write():
         writes = begin_writes(node, database, [GOOD, BLOCKING] * 8)

@@ -86,6 +86,7 @@ def test_a_browser_gets_each_refusal_as_a_page(serve: Serve, etcd_store: MetaSto
     assert "/&lt;i&gt;" in open_in_browser("/%3Ci%3E", 404)
 
 
+@pytest.mark.long
 def test_an_agent_without_etcd_suggests_its_own_address(serve: Serve) -> None:
     agent = serve(endpoints=(), join=(serve().address,), delegate=True)
     agent.store.add_node("db-1:8088")
@@ -97,6 +98,7 @@ def test_an_agent_without_etcd_suggests_its_own_address(serve: Serve) -> None:
         assert json.load(response)["summary"].items() >= {("areAgents", True), ("answering", 1)}
 
 
+@pytest.mark.long
 def test_only_admins_see_anything_and_only_while_they_are_admins(serve: Serve, etcd_store: MetaStore) -> None:
     for name, admin in (("root", True), ("ana", True), ("bob", False)):
         etcd_store.create_user(name, "secret", admin=admin)
@@ -110,6 +112,7 @@ def test_only_admins_see_anything_and_only_while_they_are_admins(serve: Serve, e
         assert not stream.read().strip()
 
 
+@pytest.mark.long
 def test_viewers_share_one_evaluation_that_does_not_block_the_agent(
     serve: Serve, etcd_store: MetaStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,6 +139,7 @@ def test_viewers_share_one_evaluation_that_does_not_block_the_agent(
         assert all(next_event(stream, "nodes")["items"] for stream in streams)
 
 
+@pytest.mark.long
 def test_the_summary_does_not_wait_for_the_planning_of_a_rebalance(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,6 +79,7 @@ def test_a_relieved_disk_is_not_filled_again(kind, large_disk, knows_database):
     assert cluster.rebalance() == ()
 
 
+@pytest.mark.long
 def test_the_relief_of_another_node_spares_a_relieved_one():
     cluster = UnevenCluster(LARGE_HOT_SHARDS)
     cluster.rebalance()
@@ -117,6 +118,7 @@ def test_shards_return_when_the_other_files_are_gone():
     assert cluster.copies_on(0) == [2, 2, 2]
 
 
+@pytest.mark.long
 def test_a_relief_is_forgotten_when_the_shards_that_it_moved_are_gone():
     cluster = UnevenCluster(LARGE_COLD_SHARDS)
     for group in {cluster.snapshot.group_of_shard(move.shard_id).id for move in cluster.rebalance()}:
@@ -126,6 +128,7 @@ def test_a_relief_is_forgotten_when_the_shards_that_it_moved_are_gone():
     assert SMALL in {move.to_node for move in cluster.rebalance()}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("state", [soak("proposed"), "aborted", "undone"])
 def test_a_plan_is_no_relief_while_the_node_owns_its_shards(state):
     cluster = UnevenCluster(LARGE_HOT_SHARDS)

@@ -160,6 +160,7 @@ PLANNERS: dict[str, Callable[[SmallCluster], PlanDraft]] = {
 }
 
 
+@pytest.mark.long
 @settings(max_examples=examples(150), deadline=None)
 @given(any_cluster, st.sampled_from(sorted(PLANNERS)))
 def test_no_plan_makes_a_shard_unavailable(cluster: SmallCluster, planner: str) -> None:

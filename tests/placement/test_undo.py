@@ -320,6 +320,7 @@ def test_undo_restores_the_owners_or_says_why_not(simulation: PlanSimulation, da
     check_restored(simulation, plan, undo, before, states)
 
 
+@pytest.mark.long
 @few_examples
 @given(any_simulation, st.data())
 def test_aborted_undo_can_be_completed_by_another_one(simulation: PlanSimulation, data: st.DataObject) -> None:
@@ -353,6 +354,7 @@ def test_undo_of_an_undo_repeats_the_plan(simulation: PlanSimulation, data: st.D
     check_restored(simulation, undo, redo, after_plan, states)
 
 
+@pytest.mark.long
 @few_examples
 @given(any_simulation, st.data())
 def test_plan_that_has_not_ended_cannot_be_undone(simulation: PlanSimulation, data: st.DataObject) -> None:

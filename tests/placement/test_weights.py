@@ -81,12 +81,14 @@ def test_number_of_shards(weights, wanted, shards):
     assert len(group.shards) == shards
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("weight", [0, soak(-1), float("nan"), soak(float("inf"))])
 def test_values_that_another_program_has_stored_do_not_stop_new_groups(weight):
     (group,) = Cluster([1, weight], shards=2**32 - 1).add_days([0])
     assert len(group.shards) == MAX_SHARDS_PER_GROUP
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("replicas", [soak(1), 2])
 def test_a_rebalance_follows_weights_that_were_set_later(replicas):
     cluster = Cluster([1] * 8, replicas=replicas)
@@ -101,6 +103,7 @@ def test_a_rebalance_follows_weights_that_were_set_later(replicas):
     assert plan_rebalance(cluster.snapshot, now=NOON).moves == ()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("planner", [soak("drain"), "repair"])
 def test_the_shards_of_a_lost_node_go_to_the_others_by_weight(planner):
     cluster = Cluster(MIXED, replicas=2)

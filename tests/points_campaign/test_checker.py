@@ -191,6 +191,7 @@ def test_the_last_count_must_read_every_file(checker):
     assert "shard 1 on node 2 was not read" in checker.findings[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("in_new_group", "missing"), [([1, 2], 0), ([2], 1)])
 def test_after_a_truncation_one_of_the_groups_must_be_complete(checker, meta_store, in_new_group, missing):
     meta_store.truncate_shard_groups(15)

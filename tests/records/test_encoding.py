@@ -64,6 +64,7 @@ def test_strategies_cover_every_record_class() -> None:
     assert set(RECORDS) == set(Record.__subclasses__())
 
 
+@pytest.mark.long
 @given(groups)
 def test_group_summary_equals_the_model(group: ShardGroup) -> None:
     value = encode_record(group)

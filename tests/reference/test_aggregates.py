@@ -60,6 +60,7 @@ def aggregate_in_small_parts(aggregation, shards):
         return aggregation.combine(pa.concat_tables(map(aggregation.summarize, shards)))
 
 
+@pytest.mark.long
 @given(st.lists(st.lists(st.lists(POINTS, max_size=4), max_size=3), min_size=1, max_size=3))
 def test_result_does_not_depend_on_shards_and_batches(shards):
     aggregation, groups = Aggregation(every=10, by="host"), defaultdict(list)
@@ -86,6 +87,7 @@ TAGS = {"m": (None, None), "m,a=1": ("1", None), "m,a=1,b=2": ("1", "2"), r"m,b=
 MIXED_POINTS = st.tuples(st.integers(-2, 1), st.sampled_from(list(TAGS)), st.sampled_from(TIE_ORDER["last"]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("edge", TIE_ORDER)
 def test_ties_are_decided_by_the_values(edge):
     for loser, winner in pairwise(TIE_ORDER[edge]):
@@ -94,6 +96,7 @@ def test_ties_are_decided_by_the_values(edge):
             assert summary[edge].to_pylist() == [winner]
 
 
+@pytest.mark.long
 @given(st.lists(st.lists(st.lists(MIXED_POINTS, max_size=8), max_size=3), min_size=1, max_size=3), st.booleans())
 def test_first_and_last_do_not_depend_on_shards_and_batches(shards, is_grouped):
     grouping = {"every": 2, "by": ("a", "b")} if is_grouped else {}
@@ -250,6 +253,7 @@ class History:
         return [row[edge] for row in both for edge in ("first", "last")]
 
 
+@pytest.mark.long
 def test_first_and_last_values_in_other_groups_and_after_deletions(nodes):
     history = History(nodes, "days")
     history.write("steady", {1: 0, 100: 0})
@@ -264,6 +268,7 @@ def test_first_and_last_values_in_other_groups_and_after_deletions(nodes):
     assert history.get("/tag-values?tag=host") == ["steady"]
 
 
+@pytest.mark.long
 def test_last_value_does_not_ask_the_older_groups(nodes, answered):
     history = History(nodes, "weeks")
     history.write("a", {24 * day + 1: day for day in range(8)})
@@ -302,6 +307,7 @@ def answered(nodes, monkeypatch):
     return calls
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("parameters", "encoded", "columns"),
     [
@@ -470,6 +476,7 @@ def large(nodes, monkeypatch):
     state.may_end.set()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", [soak("answer"), "client leaves"])
 def test_large_queries_wait_for_each_other_and_small_ones_pass(nodes, large, end):
     small = "/aggregate?db=one&field=load&function=count"
@@ -496,6 +503,7 @@ def test_large_queries_wait_for_each_other_and_small_ones_pass(nodes, large, end
         assert all(json.load(client.getresponse()) == [{"tag": "a", "count": 1}] for client in waiting)
 
 
+@pytest.mark.long
 def test_a_client_that_does_not_fetch_a_large_answer_gives_way(nodes, monkeypatch):
     monkeypatch.setattr("etcdmeta.reference.front._SLOW_CLIENT_SECONDS", 0.5)
     monkeypatch.setattr("etcdmeta.node.storage.answer_memory.SHARED_BYTES", 1)

@@ -93,6 +93,7 @@ def test_counts_and_deletes_in_all_policies_of_one_database(database, untouched)
     assert (database.read(), untouched.read()) == ("", POINTS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("start", ["1767614700000", soak("'1970-02-01'")])
 def test_an_early_start_works_as_its_refusal_advises_beside_a_policy_without_such_points(database, start):
     database.node.store.query(f"CREATE RETENTION POLICY other ON {database.name} DURATION INF REPLICATION 1")
@@ -178,6 +179,7 @@ def test_dry_run_drops_no_database(untouched):
     assert (answer.status, untouched.read()) == (400, POINTS)
 
 
+@pytest.mark.long
 def test_a_separate_agent_checks_privileges(rig, database):
     options = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "http_auth": True, "timeout": TIMEOUT}
     config = AgentConfig(endpoints=rig.endpoints, cluster=rig.name, data_url=database.node.config.data_url, **options)
@@ -209,6 +211,7 @@ def test_a_claimed_author_does_not_hide_the_sender(database):
     assert database.last_actor() == f"?{'x' * 89} via anonymous@127.0.0.1"
 
 
+@pytest.mark.long
 def test_tags_reach_neither_log_nor_history(rig, database, caplog):
     caplog.set_level(logging.DEBUG)
     for user in (None, "reader", "writer"):
@@ -218,6 +221,7 @@ def test_tags_reach_neither_log_nor_history(rig, database, caplog):
     assert "ann-4711" not in caplog.text + repr(rig.store.history())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("query", "error", "errors", "left"),
     [
@@ -244,6 +248,7 @@ def test_a_failure_half_way_is_no_success(database, monkeypatch, query, error, e
     assert database.read() == left
 
 
+@pytest.mark.long
 def test_a_dry_run_names_the_files_that_are_not_erased_yet(database, monkeypatch):
     def fail(*_):
         raise OSError

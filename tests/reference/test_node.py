@@ -94,6 +94,7 @@ def test_influx_import(cluster, tmp_path):
     assert request(f"{two}/read?db=dump") == (200, lines)
 
 
+@pytest.mark.long
 def test_refusals_store_nothing(cluster):
     one, two, port = cluster
     request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE strict")
@@ -140,6 +141,7 @@ def test_refusals_store_nothing(cluster):
         assert request(f"{one}/read?db=strict&{bounds}") == (200, "")
 
 
+@pytest.mark.long
 def test_wide_lines_with_many_tags_are_stored(cluster):
     one, two, port = cluster
     request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE wide")
@@ -150,6 +152,7 @@ def test_wide_lines_with_many_tags_are_stored(cluster):
     assert request(f"{two}/read?db=wide&field=f299")[1].count("\n") == 2000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encoding", ["gzip", "gzip, identity"])
 def test_gzip_may_be_filled_with_zeros(cluster, encoding):
     _, two, port = cluster
@@ -161,6 +164,7 @@ def test_gzip_may_be_filled_with_zeros(cluster, encoding):
     assert request(f"{two}/read?db=blocks") == (200, "".join(lines))
 
 
+@pytest.mark.long
 def test_large_writes_are_sent_in_batches(cluster):
     one, _, port = cluster
     request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE large WITH DURATION 1d")
@@ -183,6 +187,7 @@ def test_later_value_wins(cluster, encoding):
     assert request(f"{two}/read?db={encoding}&start=0") == (200, "m,a=1,b=1 v=2,w=9 5\n")
 
 
+@pytest.mark.long
 def test_read_that_fails_is_never_taken_for_complete(cluster, folder, etcd_cluster):
     one, _, port = cluster
     request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE cut")

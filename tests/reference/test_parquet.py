@@ -146,6 +146,7 @@ def test_duckdb_and_polars_open_the_files(tmp_path):
     assert "BYTE_STREAM_SPLIT" not in str(encodings)
 
 
+@pytest.mark.long
 def test_slowly_changing_percentages_take_less_than_five_bits(tmp_path, rng):
     steps = accumulate(rng.choices((-1, 0, 1), k=30_000))
     rows = [row(time, value=str(step % 101), is_checked=False) for time, step in enumerate(steps)]
@@ -226,6 +227,7 @@ def test_a_purge_keeps_the_rows_that_win(tmp_path):
     assert read(storage) == sorted([*winners, *others])
 
 
+@pytest.mark.long
 def test_many_series_are_neither_rewritten_nor_read_again_and_again(tmp_path, monkeypatch):
     storage, decoded, decode = make_storage(tmp_path, 20_000), [], ShardFolder.read
     monkeypatch.setattr(ShardFolder, "read", lambda folder, file: decoded.append(file) or decode(folder, file))
@@ -257,6 +259,7 @@ def test_rows_that_are_stored_behind_a_scan_do_not_make_it_decode_again(tmp_path
     assert len(read(storage)) == 104
 
 
+@pytest.mark.long
 def test_a_long_series_key_is_not_repeated_for_its_fields(tmp_path, rng):
     storage, key = make_storage(tmp_path), rng.randbytes(500_000).hex()
     series = pa.DictionaryArray.from_arrays(pa.array([0, 1] * 100, pa.int32()), [key, key])
@@ -267,6 +270,7 @@ def test_a_long_series_key_is_not_repeated_for_its_fields(tmp_path, rng):
     assert [(len(page), page.nbytes < 2 * len(key)) for page in pages(storage, key_before(17))] == [(200, True)]
 
 
+@pytest.mark.long
 def test_a_scan_keeps_few_large_values_in_memory(tmp_path):
     storage = make_storage(tmp_path, 100_000)
     rows = [row(0, f"cpu{number:02}", value="x" * 64_000) for number in range(20)]

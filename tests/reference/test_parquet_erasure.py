@@ -105,6 +105,7 @@ def make_row_groups(folder, rows):
     return storage
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("distinct_values", [soak(2), 400])
 def test_other_programs_read_the_result(tmp_path, distinct_values):
     rows = [row(time, f"host {time // 10}", value=f"{time % distinct_values}i") for time in range(-200, 200)]
@@ -162,6 +163,7 @@ def test_the_last_call_waits_for_a_query(storage):
     assert_erased(storage)
 
 
+@pytest.mark.long
 def test_a_compaction_between_the_steps_hides_no_row(storage):
     assert not storage.erase_rows(SHARD, KEYS)
     assert storage.erase_rows(SHARD, NO_KEYS)
@@ -179,6 +181,7 @@ def test_the_progress_for_other_keys_does_not_count(storage):
     assert_erased(storage)
 
 
+@pytest.mark.long
 def test_after_a_crash_the_keys_that_a_scan_finds_are_enough(storage):
     for image in crash_images(storage.folder, lambda: erase(storage)):
         restarted = ParquetStorage(image)
@@ -186,6 +189,7 @@ def test_after_a_crash_the_keys_that_a_scan_finds_are_enough(storage):
         assert_erased(restarted)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("failing", [n if n % 3 == 2 else soak(n) for n in range(6)])
 def test_it_can_be_repeated_after_a_full_disk(storage, failing):
     with no_space(lambda number: number == failing), pytest.raises(OSError, match="No space"):
@@ -204,6 +208,7 @@ def test_a_damaged_file_stays_damaged(storage, fault, rng):
         read(storage)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rounds", [3, soak(12)])
 def test_it_keeps_the_rows_that_a_dictionary_keeps(tmp_path, rng, rounds):
     def make_rows(count):

@@ -78,6 +78,7 @@ def test_a_damaged_list_costs_no_row(storage, fault, rng):
     assert recover(storage) == ROWS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", FILE_FAULTS)
 def test_a_damaged_file_costs_only_its_rows(storage, fault, rng):
     path = data_files(storage)[3]
@@ -222,6 +223,7 @@ def no_space(is_failing):
     return before_file_operations(fail, ("fsync", "replace", "rename", "mkdir"))
 
 
+@pytest.mark.long
 def test_a_crash_in_a_compaction_or_a_write_loses_nothing(storage):
     for image in crash_images(storage.folder, lambda: write(storage, [row(8)])):
         before = contents(image)
@@ -237,6 +239,7 @@ def test_a_crash_in_a_compaction_or_a_write_loses_nothing(storage):
         assert_no_garbage(restarted)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["drop", "set_aside"])
 def test_a_crash_leaves_a_whole_shard_or_none(storage, method):
     def replace_shard():
@@ -289,6 +292,7 @@ def test_compaction_waits_for_room(storage, monkeypatch):
     assert len(data_files(storage)) == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("files", "rows_each"), [soak(8, 200), (30, 30)], ids=["they fill a file", "they fill a tier"])
 def test_small_merges_go_on_while_a_large_one_does_not_fit(tmp_path, monkeypatch, rng, files, rows_each):
     storage = make_storage(tmp_path, 200_000)

@@ -299,6 +299,7 @@ def test_a_full_index_gives_up_only_idle_entries(tmp_path, monkeypatch):
     assert find_unindexed(start=18) == set()
 
 
+@pytest.mark.long
 def test_long_files_are_not_read_again_for_each_short_one_among_them(tmp_path):
     long = [from_rows([row(time, series) for time in range(100)]) for series in "abc"]
     short = [from_rows([row(time)]) for time in range(5, 100, 5)]
@@ -309,6 +310,7 @@ def test_long_files_are_not_read_again_for_each_short_one_among_them(tmp_path):
     assert [time for time, _ in loads].count(0) < len(short)
 
 
+@pytest.mark.long
 def test_the_index_stays_small_while_series_come_and_go(tmp_path):
     storage = make_storage(tmp_path, 20_000)
     for time in range(40):

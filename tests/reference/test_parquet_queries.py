@@ -85,6 +85,7 @@ def test_a_long_search_returns_keys_and_continues_behind_them(storage, monkeypat
     assert select(storage, Selection("mem"), key_before(3)) == [row(3, "mem")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", FILE_FAULTS)
 def test_they_notice_damage_in_what_they_read_even_after_an_answer(storage, fault, rng):
     assert count(storage, make_query(CPU)) == len(select(storage, CPU)) == 8
@@ -108,6 +109,7 @@ def test_a_query_notices_an_older_list(storage):
         count(storage)
 
 
+@pytest.mark.long
 def test_an_open_query_keeps_only_its_own_files_and_no_descriptor(storage):
     folder = storage.shard_path(SHARD)
     with storage.open_rows(make_query(), COLUMNS) as batches:
@@ -122,6 +124,7 @@ def test_an_open_query_keeps_only_its_own_files_and_no_descriptor(storage):
     assert_no_garbage(storage)
 
 
+@pytest.mark.long
 def test_a_query_can_run_at_each_step_of_a_compaction(storage):
     counts = set()
     with before_file_operations(lambda: counts.add(count(storage))):
@@ -129,6 +132,7 @@ def test_a_query_can_run_at_each_step_of_a_compaction(storage):
     assert counts == {8, 9}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", ["os.listdir", "pathlib.Path.read_bytes"])
 def test_a_compaction_can_follow_each_step_that_opens_a_query(storage, step):
     def run_and_compact(path):
@@ -143,6 +147,7 @@ def test_a_compaction_can_follow_each_step_that_opens_a_query(storage, step):
     assert len(data_files(storage)) == 2
 
 
+@pytest.mark.long
 def test_a_crash_under_a_query_leaves_no_garbage(storage):
     with storage.open_rows(make_query(), COLUMNS):
         images = crash_images(storage.folder, lambda: write(storage, [row(8)]))
@@ -169,6 +174,7 @@ def test_a_query_that_has_ended_stops_although_it_finds_no_rows(storage, overwri
         storage.answer_query(query)
 
 
+@pytest.mark.long
 def test_a_query_keeps_few_overlapping_files_in_memory(tmp_path):
     storage = make_storage(tmp_path, 100_000)
     for number in range(20):

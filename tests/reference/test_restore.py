@@ -80,6 +80,7 @@ def test_a_restore_keeps_versions_and_newer_values(rig, node, database, file):
         assert read(node, target) == expected
 
 
+@pytest.mark.long
 def test_a_body_may_be_longer_than_a_write_and_chunked_and_compressed(node, database, file):
     rows = save_megabytes(file, 27)
     chunks = iter([gzip.compress(file.read_bytes(), 1)])
@@ -87,6 +88,7 @@ def test_a_body_may_be_longer_than_a_write_and_chunked_and_compressed(node, data
     assert read(node, database) == rows
 
 
+@pytest.mark.long
 def test_a_cut_file_stores_nothing_and_a_cut_body_says_what_it_has_stored(node, database, file):
     rows = save_megabytes(file, 5)
     file.write_bytes(file.read_bytes()[:-8])
@@ -115,6 +117,7 @@ def test_a_body_of_another_kind_is_told_how_to_send_it(node, database, file):
     assert read(node, database) == []
 
 
+@pytest.mark.long
 def test_expired_rows_do_not_keep_the_others_out(rig, node, file):
     database, now = rig.create_database(1, duration="7d"), time.time_ns()
     rows = save(file, [now - days * DAY for days in (32, 31, 30, 1, 0)], "1" * 1_000_000)
@@ -124,6 +127,7 @@ def test_expired_rows_do_not_keep_the_others_out(rig, node, file):
     assert read(node, database) == rows[3:]
 
 
+@pytest.mark.long
 def test_the_loop_of_the_manual_fails_exactly_if_rows_are_missing_that_the_policy_would_keep(rig, node, file, tmp_path):
     database, now = rig.create_database(1, duration="7d"), time.time_ns()
     for name, days in [("new", [0]), ("old", [30, 1])]:
@@ -151,6 +155,7 @@ def test_the_loop_of_the_manual_fails_exactly_if_rows_are_missing_that_the_polic
     assert run("old", "absent", "new") == (1, ["restored", "FAILED:", "restored"])
 
 
+@pytest.mark.long
 def test_a_restore_may_create_more_groups_than_a_write(node, database, file, monkeypatch):
     monkeypatch.setattr(writing, "MAX_NEW_GROUPS", 1)
     rows = save(file, range(NOW - 35 * 7 * DAY, NOW, 7 * DAY))
@@ -171,6 +176,7 @@ def test_a_restore_requires_its_copies(node, database, file):
     assert "0 rows stored" in error
 
 
+@pytest.mark.long
 def test_a_running_restore_repeats_a_write_that_has_failed(node, database, file, monkeypatch):
     rows = save_megabytes(file, 3)
     calls, write_columns = itertools.count(), node.write_columns
@@ -200,6 +206,7 @@ def make_busy(monkeypatch, after_bytes, refusals):
     monkeypatch.setattr(restore, "PAUSE_SECONDS", 0)
 
 
+@pytest.mark.long
 def test_a_running_restore_waits_for_a_busy_node(node, database, file, monkeypatch):
     rows = save_megabytes(file, 5)
     make_busy(monkeypatch, after_bytes=3_000_000, refusals=3)
@@ -207,6 +214,7 @@ def test_a_running_restore_waits_for_a_busy_node(node, database, file, monkeypat
     assert read(node, database) == rows
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("after_bytes", "patience"), [(0, TIMEOUT), (3_000_000, 0)], ids=["new", "overdue"])
 def test_a_busy_node_refuses_a_restore(node, database, file, monkeypatch, after_bytes, patience):
     save_megabytes(file, 4)

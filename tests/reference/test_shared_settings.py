@@ -61,6 +61,7 @@ def member(tmp_path):
     return directory
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("member")
 @pytest.mark.parametrize(
     ("variables", "file", "named"),
@@ -144,6 +145,7 @@ def test_a_mistake_does_not_make_a_new_node_join_another_cluster(start, variable
     assert (code, config, text in log, "starting without" in log) == (2, None, True, False), log
 
 
+@pytest.mark.long
 def test_a_new_node_leaves_out_a_broken_file_that_names_no_cluster(start):
     code, config, log = start(file='timout = "5s"')
     assert (code, config.cluster, "starting without" in log) == (0, "default", True), log

@@ -98,6 +98,7 @@ def test_a_newer_row_stays_and_the_values_that_it_has_overwritten_leave(tmp_path
     assert read(storage) == list(storage.recover(1)) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [3, *map(soak, range(4, 30))])  # Few seeds make SQLite swap such a page.
 def test_writes_between_the_steps_move_no_value_out_of_reach(tmp_path, seed, short_steps):
     rng = Random(seed)

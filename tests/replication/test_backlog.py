@@ -38,6 +38,7 @@ def test_twelve_clients_that_wait_for_a_slow_disk_are_never_refused(simulated_cl
         disk.add()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("load", "seconds"), each_value_once((2, 4), (0.02, 0.25, 1.0)))
 def test_overload_keeps_the_disk_at_work_and_writes_within_their_timeout(simulated_clock, load, seconds):
     disk, latencies = Disk(simulated_clock), []

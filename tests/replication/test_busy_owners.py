@@ -48,6 +48,7 @@ def test_running_send_is_awaited_and_not_repeated(db, has_waited):
     db.check()
 
 
+@pytest.mark.long
 @one_way
 def test_many_waiting_writes_look_at_their_sends_less_often(db):
     db.create(nodes=1, replicas=1)
@@ -58,6 +59,7 @@ def test_many_waiting_writes_look_at_their_sends_less_often(db):
     assert sum(1 / write.seconds_to_wait() for write in writes) < 1000
 
 
+@pytest.mark.long
 @one_way
 def test_running_send_outlasts_the_rounds_of_a_failing_owner(db):
     db.create(nodes=2, replicas=2)
@@ -77,6 +79,7 @@ def test_running_send_outlasts_the_rounds_of_a_failing_owner(db):
     db.check()
 
 
+@pytest.mark.long
 @both_ways
 def test_write_stops_waiting_for_an_owner_that_has_left_the_route(db):
     db.create(nodes=2, replicas=2)
@@ -96,6 +99,7 @@ def test_write_stops_waiting_for_an_owner_that_has_left_the_route(db):
     db.check()
 
 
+@pytest.mark.long
 @one_way
 def test_silent_node_that_has_caught_up_gets_the_writes_of_other_shards(db, monkeypatch):
     monkeypatch.setattr("etcdmeta.replication.sends.SILENCE_SECONDS", TIMEOUT)
@@ -117,6 +121,7 @@ def test_silent_node_that_has_caught_up_gets_the_writes_of_other_shards(db, monk
     assert (2, 2) in sent_to
 
 
+@pytest.mark.long
 @both_ways
 def test_refusal_of_a_busy_owner_marks_nobody(db):
     db.create(nodes=2, replicas=2)
@@ -133,6 +138,7 @@ def test_refusal_of_a_busy_owner_marks_nobody(db):
     db.check()
 
 
+@pytest.mark.long
 @one_way
 @pytest.mark.parametrize("busy", [{2}, {1, 2}], ids=["one", "all"])
 def test_owner_that_only_refuses_is_marked_if_its_peer_stores(db, busy):

@@ -63,6 +63,7 @@ def test_write_ends_at_its_limit_and_a_repetition_continues(db, calls, monkeypat
     db.check()
 
 
+@pytest.mark.long
 @one_way
 def test_points_of_many_expired_groups_cost_one_read(db, calls):
     db.create(nodes=1, replicas=1)
@@ -88,6 +89,7 @@ def test_rounds_without_any_owner_cost_one_read(db, calls):
     assert calls == {"read_consistent": 1}
 
 
+@pytest.mark.long
 @one_way
 @pytest.mark.parametrize("at", [NOW, NOW - WEEK], ids=["group exists", "no group"])
 def test_more_copies_than_replicas_can_never_succeed(db, at):

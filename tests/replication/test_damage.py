@@ -42,6 +42,7 @@ def test_a_damaged_copy_refuses_everything_also_after_a_restart(db):
         pytest.fail("the node is not marked yet")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("is_partial", "expected"), [(False, {"admit"}), (True, {"admit", "read"})])
 def test_the_last_copy_does_what_it_still_can(db, is_partial, expected):
     (node,) = db.create(nodes=1, replicas=1)
@@ -56,6 +57,7 @@ def test_an_intact_owner_is_not_marked_in_favour_of_a_damaged_one():
     assert Mark(shard_id=1, attempt=0, stored_on=1).applies(damaged, intact)
 
 
+@pytest.mark.long
 def test_a_damaged_last_copy_is_no_source_and_does_not_block_a_forced_owner(db):
     db.create(nodes=2, replicas=2)
     store = db.store
@@ -89,6 +91,7 @@ def test_a_damaged_copy_is_salvaged_after_its_mark_and_catches_up(db):
     db.check()
 
 
+@pytest.mark.long
 def test_damage_at_the_target_fails_a_running_copy(db):
     db.create(nodes=1, replicas=1)
     target, first_copy = db.add_node(), threading.Lock()
@@ -104,6 +107,7 @@ def test_damage_at_the_target_fails_a_running_copy(db):
     assert owner(db.store.latest(), 2).attempt == 2
 
 
+@pytest.mark.long
 def test_recorded_damage_outlasts_the_loss_of_the_gates_list(db):
     (node,) = db.create(nodes=1, replicas=1)
     node.store.execute(ReportDamage(shard_id=1, node_id=1, reason="a bad row"))
@@ -115,6 +119,7 @@ def test_recorded_damage_outlasts_the_loss_of_the_gates_list(db):
     assert passing(node.gate, db.ticket(1)) == {"admit", "read", "export"}
 
 
+@pytest.mark.long
 def test_an_owner_that_is_forced_to_active_after_its_salvage_serves_again(db):
     node, _ = db.create(nodes=2, replicas=2)
     salvages = []
@@ -137,6 +142,7 @@ def test_an_owner_that_is_forced_to_active_after_its_salvage_serves_again(db):
     assert passing(node.gate, db.ticket(1)) == {"admit", "read", "export"}
 
 
+@pytest.mark.long
 def test_a_node_with_lost_files_starts_beside_a_damaged_owner(db, monkeypatch):
     _, wiped = db.create(nodes=2, replicas=2)
     with monkeypatch.context() as patch:

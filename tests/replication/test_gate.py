@@ -34,6 +34,7 @@ def test_tickets_for_others_are_refused(db):
                 use(text)
 
 
+@pytest.mark.long
 def test_owner_that_copies_takes_only_writes(db):
     db.create(nodes=1, replicas=1)
     gate = db.add_node().gate
@@ -45,6 +46,7 @@ def test_owner_that_copies_takes_only_writes(db):
             enter(admission)
 
 
+@pytest.mark.long
 def test_requests_that_exclude_each_other(db):
     (node,) = db.create(nodes=1, replicas=1)
     db.add_node()
@@ -115,6 +117,7 @@ def test_request_that_is_entered_or_refused_does_not_warn(db):
     assert [warning.message for warning in caught if warning.category is RuntimeWarning] == []
 
 
+@pytest.mark.long
 def test_read_that_may_be_an_export_waits_for_older_writes(db):
     one, two = db.create(nodes=2, replicas=2)
     db.add_node()
@@ -132,6 +135,7 @@ def test_read_that_may_be_an_export_waits_for_older_writes(db):
         assert enter(one.gate.read(db.ticket(1))) == 1
 
 
+@pytest.mark.long
 def test_source_of_a_copy_answers_reads_although_it_cannot_write_its_file(db, monkeypatch, caplog):
     (node,) = db.create(nodes=1, replicas=1)
     db.store.begin_copy(1, 1, db.add_node().id)
@@ -149,6 +153,7 @@ def test_source_of_a_copy_answers_reads_although_it_cannot_write_its_file(db, mo
         enter(node.gate.export(db.ticket(1)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("event", ["export", "read for an export", "drop", "lost file", "new epoch", None])
 def test_floor_survives_a_restart_with_an_old_cache(db, event, tmp_path, etcd_cluster, proxy_factory):
     (node,) = db.create(nodes=1, replicas=1)
@@ -181,6 +186,7 @@ def test_floor_survives_a_restart_with_an_old_cache(db, event, tmp_path, etcd_cl
             enter(use(old if event else db.ticket(1)))
 
 
+@pytest.mark.long
 def test_lost_file_needs_a_decision(db):
     one, two = db.create(nodes=2, replicas=2)
     intact = two.gate_file.read_bytes()
@@ -219,6 +225,7 @@ def test_first_start_of_an_existing_database(db, tmp_path):
     assert [node.uses_gate for node in db.store.snapshot().nodes()] == [True, False]
 
 
+@pytest.mark.long
 def test_file_belongs_to_one_gate(db, meta_store, tmp_path):
     one, _ = db.create(nodes=2, replicas=2)
     with pytest.raises(errors.NodeAlreadyRunning):
@@ -237,6 +244,7 @@ def test_file_belongs_to_one_gate(db, meta_store, tmp_path):
             Gate(*arguments)
 
 
+@pytest.mark.long
 def test_no_points_until_a_restore_is_accepted(etcd_cluster_factory, tmp_path):
     etcd = etcd_cluster_factory(1)
     with Database(etcd_world(etcd, "restored"), tmp_path) as db:

@@ -54,6 +54,7 @@ def test_recorded_damage_that_reaches_the_cache_after_the_start_heals(db):
     assert passing(node.gate, db.ticket(1)) == {"admit", "read", "export"}
 
 
+@pytest.mark.long
 def test_damage_that_has_ended_does_not_return(db, freeze):
     (node,) = db.create(nodes=1, replicas=1)
     db.write(at=NOW + WEEK)
@@ -65,6 +66,7 @@ def test_damage_that_has_ended_does_not_return(db, freeze):
     assert node.gate.damaged_shards() == {2: "another bad row"}
 
 
+@pytest.mark.long
 def test_the_lost_files_of_a_shard_that_has_just_arrived_are_reported(db, freeze):
     db.create(nodes=1, replicas=1)
     node = db.add_node()
@@ -89,6 +91,7 @@ def test_without_a_gate_a_finished_copy_does_not_replace_the_files_again(etcd_cl
     assert node.points[1] == {"written after the copy"}
 
 
+@pytest.mark.long
 def test_a_drain_that_has_ended_cancels_no_copy(db, freeze):
     db.create(nodes=1, replicas=1)
     node = db.add_node()
@@ -101,6 +104,7 @@ def test_a_drain_that_has_ended_cancels_no_copy(db, freeze):
     assert db.statuses() == {1: "active", 2: "active"}
 
 
+@pytest.mark.long
 def test_a_source_that_has_returned_is_kept(db, freeze):
     db.create(nodes=2, replicas=2)
     node = db.add_node()
@@ -115,6 +119,7 @@ def test_a_source_that_has_returned_is_kept(db, freeze):
     assert owner(db.store.latest(), 3).attempt == attempt
 
 
+@pytest.mark.long
 def test_a_copy_does_not_pause_for_long_because_etcd_was_away(db, monkeypatch):
     db.create(nodes=1, replicas=1)
     node = db.add_node()
@@ -127,6 +132,7 @@ def test_a_copy_does_not_pause_for_long_because_etcd_was_away(db, monkeypatch):
     assert node.copies == 0
 
 
+@pytest.mark.long
 def test_a_drain_cancels_a_copy_although_etcd_answers_only_after_many_steps_of_the_jobs(db, monkeypatch):
     db.create(nodes=1, replicas=1)
     node = db.add_node()
@@ -147,6 +153,7 @@ def test_a_drain_cancels_a_copy_although_etcd_answers_only_after_many_steps_of_t
     assert node.copies == 0
 
 
+@pytest.mark.long
 def test_a_node_that_cannot_measure_removes_sizes_that_reach_the_cache_after_the_start(db):
     (node,) = db.create(nodes=1, replicas=1)
     (report,) = ReportSizes.split(1, db.store.latest().position.epoch, {page_of(1)}, {1: 100})

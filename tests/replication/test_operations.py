@@ -24,6 +24,7 @@ def test_drain_under_writes(db):
     db.check()
 
 
+@pytest.mark.long
 @one_way
 def test_move_while_a_router_lags(db):
     db.create(nodes=1, replicas=1)
@@ -48,6 +49,7 @@ def test_returning_node_serves_only_after_it_has_caught_up(db):
     db.check()
 
 
+@pytest.mark.long
 @one_way
 @pytest.mark.parametrize("drained", [1, soak(2)])
 def test_drain_after_a_node_missed_writes(db, drained):
@@ -100,6 +102,7 @@ def test_database_is_dead_and_its_agent_runs(db, etcd_cluster, tmp_path):
     db.check()
 
 
+@pytest.mark.long
 def test_copy_begins_from_the_silent_owner_before_its_mark(db):
     db.create(nodes=2, replicas=2)
     db.add_node().start()
@@ -119,6 +122,7 @@ def test_copy_begins_from_the_silent_owner_before_its_mark(db):
     db.check()
 
 
+@pytest.mark.long
 def test_draining_node_catches_up_a_few_shards_at_a_time(db):
     _, away = db.create(nodes=2, replicas=2)
     away.crash()
@@ -134,6 +138,7 @@ def test_draining_node_catches_up_a_few_shards_at_a_time(db):
     db.check()
 
 
+@pytest.mark.long
 def test_failed_catch_up_is_tried_again_after_a_pause(db):
     _, away = db.create(nodes=2, replicas=2)
     away.crash()
@@ -167,6 +172,7 @@ def test_only_missed_writes_are_caught_up(db):
         db.store.execute(command)
 
 
+@pytest.mark.long
 def test_finished_copy_waits_while_the_cluster_is_read_only(db, caplog):
     db.create(nodes=1, replicas=1)
     exports = []
@@ -179,6 +185,7 @@ def test_finished_copy_waits_while_the_cluster_is_read_only(db, caplog):
     assert len(exports) == 1
 
 
+@pytest.mark.long
 def test_copying_cannot_forget_the_gate(db):
     one, two = db.create(nodes=2, replicas=2)
     for gate in (None, two.gate):
@@ -190,6 +197,7 @@ def test_copying_cannot_forget_the_gate(db):
     assert db.store.wait_for(lambda now: now.node(1).uses_gate)
 
 
+@pytest.mark.long
 def test_drain_without_agents_says_only_what_is_in_its_way(db, caplog):
     db.create(nodes=2, replicas=2)
     for drain in (lambda: admin.drain(db.store, 2), admin.prepare_drain(db.store, 2).run):
@@ -207,6 +215,7 @@ def test_drain_without_agents_says_only_what_is_in_its_way(db, caplog):
     db.check()
 
 
+@pytest.mark.long
 def test_lagging_router_writes_to_an_owner_that_was_forced_active(db):
     db.create(nodes=2, replicas=2)
     knows_both = db.lagging_router()

@@ -55,6 +55,7 @@ def test_silent_owner_is_marked_and_not_awaited_again(db, monkeypatch):
     db.check()
 
 
+@pytest.mark.long
 @one_way
 def test_owner_without_a_lease_is_read_last_and_marked_only_if_it_fails(db):
     db.create(nodes=2, replicas=2)
@@ -67,6 +68,7 @@ def test_owner_without_a_lease_is_read_last_and_marked_only_if_it_fails(db):
     assert db.statuses() == {1: "active", 2: "catching up"}
 
 
+@pytest.mark.long
 @one_way
 def test_many_routers_mark_each_shard_once_and_store_no_text_of_errors(db):
     _, full = db.create(nodes=2, replicas=2)
@@ -79,6 +81,7 @@ def test_many_routers_mark_each_shard_once_and_store_no_text_of_errors(db):
     assert len([entry for entry in db.store.history() if "must catch up" in entry.summary]) == 1
 
 
+@pytest.mark.long
 @one_way
 def test_points_that_bring_their_series_need_no_tags(db):
     db.create(nodes=3, replicas=1)
@@ -109,6 +112,7 @@ def test_points_of_wrong_types_are_refused_before_anything_is_sent(db):
     assert db.nodes[1].points == {1: set(db.acknowledged)}
 
 
+@pytest.mark.long
 @one_way
 def test_bad_points_are_named_and_mark_nobody(db):
     db.create(nodes=2, replicas=2)
@@ -127,6 +131,7 @@ def test_bad_points_are_named_and_mark_nobody(db):
     db.check()
 
 
+@pytest.mark.long
 @one_way
 def test_too_few_copies_acknowledge_nothing_and_mark_nobody(db):
     one, two = db.create(nodes=2, replicas=2)
@@ -139,6 +144,7 @@ def test_too_few_copies_acknowledge_nothing_and_mark_nobody(db):
     assert db.statuses() == ALL_ACTIVE | {3: "copying"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("db", "etcd"), each_value_once(WAYS, ("away", "read-only")), indirect=["db"])
 def test_without_commits_writes_need_all_owners(db, etcd, etcd_cluster, proxy_factory):
     _, two = db.create(nodes=2, replicas=2)
@@ -151,6 +157,7 @@ def test_without_commits_writes_need_all_owners(db, etcd, etcd_cluster, proxy_fa
     db.check()
 
 
+@pytest.mark.long
 @both_ways
 def test_write_does_not_wait_for_a_commit_beyond_its_timeout(db, monkeypatch):
     """A store waits longer than it was told for the outcome of a commit that it has sent."""
@@ -163,6 +170,7 @@ def test_write_does_not_wait_for_a_commit_beyond_its_timeout(db, monkeypatch):
     assert (error.is_retryable, ended) == (True, [])
 
 
+@pytest.mark.long
 @one_way
 def test_another_node_at_the_address_does_not_count(db):
     one, two = db.create(nodes=2, replicas=2)
@@ -187,6 +195,7 @@ def test_agent_without_marks_fails_the_owner(db, monkeypatch):
     assert db.statuses() == {1: "active", 2: "failed" if db.is_async else "catching up"}
 
 
+@pytest.mark.long
 @one_way
 def test_invalid_writes(db):
     db.create(nodes=1, replicas=1)
@@ -206,6 +215,7 @@ def test_invalid_writes(db):
         db.write(min_copies=0)
 
 
+@pytest.mark.long
 @both_ways
 def test_reads_are_consistent_unless_the_cache_is_chosen(db):
     _, two = db.create(nodes=2, replicas=2)

@@ -52,6 +52,7 @@ def test_outputs_equal_those_of_the_plain_evaluation(random, selection, deleted,
     assert status_screen(view, options) == (list(status_table(plain, options, sizes)) if plain else [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("shards", "name", "encoding"), [(0, "a", "utf-8"), (120, 'ö"items": [', "utf-8"), (2, "ö", "ascii")]
 )

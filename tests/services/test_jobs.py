@@ -106,6 +106,7 @@ def test_one_node_runs_a_job_and_another_takes_over(rig):
     assert not read_locks(rig)
 
 
+@pytest.mark.long
 def test_a_run_can_use_its_node_from_the_start_to_the_shutdown(rig, monkeypatch):
     began, found = threading.Event(), []
 
@@ -192,6 +193,7 @@ def test_idle_requests_do_not_grow_with_the_jobs(rig, monkeypatch):
 # --- A leader that is late
 
 
+@pytest.mark.long
 def test_a_paused_run_replaces_neither_progress_nor_points(rig):
     runs, resume = queue.Queue(), threading.Event()
     first = start(rig, lambda run: (runs.put(run), resume.wait(TIMEOUT)), "1d")
@@ -250,6 +252,7 @@ def test_a_long_run_is_reported_and_learns_that_it_has_lost_the_job(rig):
     assert runs[0].fence != runs[1].fence
 
 
+@pytest.mark.long
 def test_a_job_that_loses_its_lock_has_not_failed_and_the_others_keep_theirs(rig):
     runs = []
 
@@ -277,6 +280,7 @@ class Unprintable(Exception):
         raise RuntimeError
 
 
+@pytest.mark.long
 def test_any_exception_ends_only_its_run_and_counts(rig, caplog):
     kinds = [SystemExit, asyncio.CancelledError, StoreClosed, Fenced, Unavailable, ShardUnavailable, Unprintable]
     errors = [kind("no luck") for kind in (*kinds, ValueError, ValueError)]
@@ -299,6 +303,7 @@ def test_any_exception_ends_only_its_run_and_counts(rig, caplog):
     assert "warning" not in rig.do("agent status")
 
 
+@pytest.mark.long
 def test_a_run_that_leaves_a_coroutine_unawaited_fails(rig):
     node = start(rig, forgets_await)
     wait_until(lambda: job_of(node).failures or job_of(node).passes)

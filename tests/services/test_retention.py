@@ -64,6 +64,7 @@ def test_cap(local: World, new_context: PassContexts) -> None:
     assert len(deleted_groups(store)) == 20
 
 
+@pytest.mark.long
 def test_note_is_outdated_when_fewer_groups_are_left(local: World, new_context: PassContexts) -> None:
     store = local.open(clock=WrongClock())
     create_groups(store, 40)
@@ -75,6 +76,7 @@ def test_note_is_outdated_when_fewer_groups_are_left(local: World, new_context: 
     assert note.is_outdated()
 
 
+@pytest.mark.long
 def test_early_pass_does_not_get_around_the_cap(local: World, new_context: PassContexts) -> None:
     """The runner repeats a pass within seconds if it failed, or if the leader lock was lost."""
     store = local.open(clock=WrongClock())
@@ -154,6 +156,7 @@ def test_paused_leader_commits_nothing_after_it_lost_the_lock(
     assert RetentionService().run(new_context(etcd_store, "retention")).startswith("marked")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("world", ["local", soak("etcd")], indirect=True)
 @pytest.mark.parametrize(
     ("databases", "keep", "hours_ago", "marked", "left"),

@@ -38,6 +38,7 @@ def test_downtime(local: World, new_context: PassContexts) -> None:
     assert (service.run(context), store.snapshot().node(1).down_since) == ("node 1 (n1:1) came back", 0)
 
 
+@pytest.mark.long
 def test_the_downtimes_of_many_nodes_share_commits(local: World, new_context: PassContexts) -> None:
     store = local.open(clock=WrongClock())
     for node_id in range(1, 31):

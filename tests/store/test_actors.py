@@ -39,6 +39,7 @@ def test_a_user_is_named_for_commands_and_plans_also_through_an_agent(etcd_clust
     assert PASSWORD not in etcd.etcdctl("get", "--prefix", "/", "--write-out", "fields")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("credentials", [{}, {"user": "root", "password": "never checked"}])
 def test_no_user_is_named_while_authentication_is_off(etcd_cluster, etcd_prefix, credentials):
     with MetaStore.open(

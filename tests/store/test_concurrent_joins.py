@@ -61,6 +61,7 @@ def test_fifty_nodes_join_concurrently(world: World) -> None:
     check_ledger(world)
 
 
+@pytest.mark.long
 @runs_on("agent")
 def test_one_node_joins_with_ten_hosts_concurrently(world: World) -> None:
     stores = [world.open() for _ in range(3)]

@@ -147,6 +147,7 @@ def test_the_last_commit_stays_although_its_clock_is_behind(store):
     assert store.outcome(last.operation_id) == last
 
 
+@pytest.mark.long
 def test_an_interrupted_pass_has_deleted_entries_below_the_floor(world, store, monkeypatch):
     monkeypatch.setattr(ledger_pruning, "_DELETES_PER_FLOOR", 3)
     revisions = {raise_counts(store, 1).revision for _ in range(30)}
@@ -168,6 +169,7 @@ def test_an_interrupted_pass_has_deleted_entries_below_the_floor(world, store, m
     assert max(deleted) < store.latest().cluster.ledger_floor
 
 
+@pytest.mark.long
 def test_a_cache_whose_last_commit_was_pruned_is_neither_a_restore_nor_a_fork(world, store, tmp_path):
     raise_counts(store, 1)
     set_live(world, store, 22)  # the cache's revision is then as high as the floor will be
@@ -183,6 +185,7 @@ def test_a_cache_whose_last_commit_was_pruned_is_neither_a_restore_nor_a_fork(wo
     assert returned.latest().restores == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("commits", [soak(1), 12])
 def test_the_page_reads_only_the_newest_entries(world, store, commits):
     def read_items():

@@ -126,6 +126,7 @@ def test_committed_operation_is_found_after_the_clock_went_back(
     assert store.execute(query("q"), operation_id=operation_id) == outcome
 
 
+@pytest.mark.long
 def test_workflow_continues_after_a_lost_answer(faulty: tuple[MetaStore, LocalStrategy]) -> None:
     store, strategy = faulty
     store.add_node("a:1")
@@ -219,6 +220,7 @@ def test_operation_id_from_the_future_is_refused(local: World, monkeypatch: pyte
     assert store.read_consistent().find_database("a") is None
 
 
+@pytest.mark.long
 @ALSO_THROUGH_AN_AGENT
 @pytest.mark.usefixtures("no_grace")
 def test_outcome_is_unknown_while_etcd_is_away(local: World, faulty: tuple[MetaStore, LocalStrategy]) -> None:
@@ -366,6 +368,7 @@ def test_proxy_drops_the_request(
     check_ledger(world)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_grace")
 def test_outcome_is_unknown_if_no_member_answers(
     behind_proxies: tuple[World, MetaStore, list[Proxy]],

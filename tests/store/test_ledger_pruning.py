@@ -79,6 +79,7 @@ def test_lasting_entries_are_kept(store: MetaStore, clock: ManualClock) -> None:
     assert [entry.command for entry in store.history(limit=None)][:2] == ["set read-only", "set read-only"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "garbage", [b"\xff\xff\xff", soak(b"2\x04nope"), b"2\x02[]", b"2\xa0\x8d\x06" + b"[" * 100_000]
 )

@@ -87,7 +87,8 @@ def test_outage(etcd_cluster, etcd_prefix, proxy_factory):
                 checker.check(name, password)
 
 
-@pytest.mark.parametrize("is_large", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("is_large", [False, True])
 def test_a_password_that_was_changed_during_one_outage_is_invalid_in_the_next(
     etcd_cluster_factory, proxy_factory, is_large
 ):

@@ -124,6 +124,7 @@ def test_consistent_read_never_returns_lost_data(
         late.read_consistent(30)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("commits_since", [0, soak(1), 3])
 def test_consistent_read_through_an_agent_never_returns_lost_data(
     cluster: LocalCluster, store: MetaStore, commits_since: int

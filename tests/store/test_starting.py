@@ -96,6 +96,7 @@ def test_the_wait_ends_when_the_store_is_closed(starting, monkeypatch):
             starting.read_consistent(timeout=3600)
 
 
+@pytest.mark.long
 def test_a_refusal_is_not_waited_out(etcd_cluster_factory):
     etcd = etcd_cluster_factory(1)
     etcd.enable_auth("right")
@@ -150,6 +151,7 @@ def late(etcd_store, starting, proxy, monkeypatch):
     return starting
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name",
     [

@@ -70,6 +70,7 @@ def test_untruncation_conflicts_with_a_concurrent_new_group(local: World) -> Non
     assert any(getattr(compare, "key", None) == info for compare in create.compares)
 
 
+@pytest.mark.long
 def test_many_groups_are_untruncated_in_steps(local: World) -> None:
     store = local.open()
     store.add_node("a:1")

@@ -82,6 +82,7 @@ def test_writes_through_the_node_go_on_and_it_catches_up_only_afterwards(site, c
     assert set(node.storage.times(shard.id)) >= set(times(make_points(2)))
 
 
+@pytest.mark.long
 def test_the_only_owner_refuses_and_serves_again_afterwards(site):
     shard = site.create_shard(replicas=1, points=1)
     (node,) = shard.owners

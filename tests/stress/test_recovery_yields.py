@@ -184,6 +184,7 @@ def test_a_busy_source_only_delays_a_copy(site, monkeypatch):
     assert (refusals, shard.record().last_attempt, set(shard.statuses().values())) == ([], 1, {"active"})
 
 
+@pytest.mark.long
 def test_a_busy_owner_is_no_finding(site, monkeypatch):
     shard = site.create_shard(replicas=2, points=3)
     first, second = shard.owners
@@ -213,6 +214,7 @@ def wait_until_all_serve(cluster, shard_id):
     cluster.store.wait_for(lambda now: all(owner.serves for owner in now.shard(shard_id).owners))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("job_kind", ["copy", soak("share")])
 def test_a_report_pauses_while_writes_wait_at_the_gate(cluster, job_kind):
     shard, hot_shard, (one, two) = cluster.create_shard(1), cluster.create_shard(), cluster.nodes.values()
@@ -243,6 +245,7 @@ def test_a_report_pauses_while_writes_wait_at_the_gate(cluster, job_kind):
     assert has_reported.wait(TIMEOUT)
 
 
+@pytest.mark.long
 def test_no_catch_up_begins_while_a_write_is_stuck_in_the_gate(cluster, caplog):
     caplog.set_level(logging.INFO, "etcdmeta.copies.catching_up")
     shard = cluster.create_shard()
@@ -270,6 +273,7 @@ def test_an_owner_that_is_marked_again_does_not_rejoin_at_once(cluster):
     assert service.find_next() is not None
 
 
+@pytest.mark.long
 def test_a_fence_that_blocks_does_not_stop_a_running_copy(cluster):
     shard, (one, two) = cluster.create_shard(), cluster.nodes.values()
     target = cluster.add_node()
@@ -297,6 +301,7 @@ def test_a_fence_that_blocks_does_not_stop_a_running_copy(cluster):
     assert is_asked.is_set()
 
 
+@pytest.mark.long
 def test_a_verification_that_hangs_lets_the_next_shard_begin(cluster):
     stuck, other = cluster.create_shard(1), cluster.create_shard()
     one, _ = cluster.start(verify_every=None, times=CopyTimes(stall=0.2))

@@ -101,6 +101,7 @@ def test_threads_share_the_next_request_and_not_the_one_on_its_way(store, writer
     assert store.strategy.requests == 2
 
 
+@pytest.mark.long
 def test_more_tasks_than_threads_share_a_request_even_if_some_are_cancelled(store, writer, threads):
     async def read_in_tasks():
         async_store = AsyncMetaStore(store)
@@ -121,6 +122,7 @@ def test_more_tasks_than_threads_share_a_request_even_if_some_are_cancelled(stor
     assert store.strategy.requests == 2
 
 
+@pytest.mark.long
 def test_clients_of_an_agent_share_its_request(store, threads, arrivals):
     store.strategy.requests = 1  # nothing is held while the clients connect
     with serve_agent(store) as agent:

@@ -164,6 +164,7 @@ def test_full_owner_refuses_only_routers_that_can_wait(site, accepted, monkeypat
     assert node.storage.times(shard.id) == [NOW, NOW + 1, NOW + 2]
 
 
+@pytest.mark.long
 def test_write_whose_sender_has_left_is_not_stored(site, accepted):
     (node,) = site.start_nodes(1)
     shard = site.create_shard(replicas=1, points=1)
@@ -178,6 +179,7 @@ def test_write_whose_sender_has_left_is_not_stored(site, accepted):
     assert node.storage.times(shard.id) == [NOW, NOW + 1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("error", "result"),
     [(None, {"is_stored": True}), (errors.PointsRefused("no"), {"reason": "POINTS_REFUSED", "error": "no"})],
@@ -218,6 +220,7 @@ def test_accepted_write_without_a_result_is_not_stored(site, body, monkeypatch):
         shard.others[0].write(shard.database, make_points(1), timeout=0.5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limit", ["etcdmeta.node.asking.intake.MAX_BYTES", "etcdmeta.node.backlogs.MAX_WRITES"])
 def test_client_beyond_the_backlog_gets_503_with_retry_after(site, limit, monkeypatch, caplog):
     monkeypatch.setattr(limit, 1)

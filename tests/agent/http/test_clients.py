@@ -185,6 +185,7 @@ def test_simultaneous_writes_share_one_check(http_agent, database, monkeypatch):
     assert bcrypt.checkpw.call_count == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("grace", "status"), [(3600, 200), (0, 503)])
 def test_logins_during_an_outage(etcd_cluster, etcd_prefix, proxy_factory, grace, status):
     proxy = proxy_factory(etcd_cluster.endpoints[0])
@@ -201,6 +202,7 @@ def test_logins_during_an_outage(etcd_cluster, etcd_prefix, proxy_factory, grace
         assert ask(port, q="SHOW DATABASES", **ADMIN).status == ask(port, "GET /", **ADMIN).status == status
 
 
+@pytest.mark.long
 def test_readers_see_their_own_queries_and_no_token(http_agent, caplog):
     caplog.set_level("DEBUG")
     store, port = http_agent(http_auth=True)

@@ -83,6 +83,7 @@ def test_requests_of_telegraf_grafana_and_curl(http_agent: StartAgent) -> None:
     assert ask(port, q="SHOW USERS", params="[").status == 400
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("http_auth", [False, True])
 def test_collectors_get_503_until_the_first_node_has_created_the_cluster(
     etcd_cluster, etcd_prefix, tmp_path, monkeypatch, http_auth
@@ -119,6 +120,7 @@ def test_collectors_get_503_until_the_first_node_has_created_the_cluster(
         assert ask(port, q="CREATE DATABASE d").status == (403 if http_auth else 200)
 
 
+@pytest.mark.long
 def test_only_a_fault_of_the_statement_comes_with_200(http_agent: StartAgent, monkeypatch: pytest.MonkeyPatch) -> None:
     store, port = http_agent()
     monkeypatch.setattr(store.internal, "submit", Mock(side_effect=errors.Unavailable("no etcd")))
@@ -175,6 +177,7 @@ def test_logins_follow_the_users(http_agent: StartAgent) -> None:
     assert ask(port, **LOGIN | {"p": "other"}).status == 200
 
 
+@pytest.mark.long
 def test_other_machines_need_tls(http_agent: StartAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web.BaseRequest, "remote", "192.0.2.1")
     monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 128)
@@ -197,6 +200,7 @@ def test_other_machines_need_tls(http_agent: StartAgent, tmp_path: Path, monkeyp
     assert ask(port, tls=ssl.create_default_context(cadata=renewed.pem.decode()), **LOGIN).status == 200
 
 
+@pytest.mark.long
 def test_guessing_passwords_blocks_nobody_else(http_agent: StartAgent, monkeypatch: pytest.MonkeyPatch) -> None:
     store, port = http_agent(http_auth=True)
     store.query(ADMIN)

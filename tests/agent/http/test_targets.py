@@ -86,6 +86,7 @@ def test_every_agent_lists_the_agents_of_all_nodes_and_itself(start: Start) -> N
     assert targets(without_node) == {address(first), address(delegating), address(without_node)}
 
 
+@pytest.mark.long
 def test_a_node_that_is_down_stays_until_it_is_removed(start: Start, etcd_store: MetaStore) -> None:
     first, second = start("db-1"), start("db-2")
     second.stop()
@@ -102,6 +103,7 @@ def test_a_node_that_is_down_stays_until_it_is_removed(start: Start, etcd_store:
     assert targets(restarted) == {address(restarted)}
 
 
+@pytest.mark.long
 def test_the_list_follows_what_a_node_reports(start: Start, etcd_store: MetaStore) -> None:
     agent = start("db-1")
     node_id = etcd_store.join_node("db-2:8088", bytes(32)).id
@@ -119,6 +121,7 @@ def test_the_list_follows_what_a_node_reports(start: Start, etcd_store: MetaStor
         assert targets(agent) == {address(agent), *listed}, reported
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("content", [soak(""), soak("[]"), soak('{"nodes": []}'), '{"nodes": {"x": "a:1"}}'])
 def test_a_damaged_file_is_ignored(start: Start, tmp_path: Path, content: str) -> None:
     start("db-1").stop()
@@ -150,6 +153,7 @@ def test_without_etcd_the_list_is_complete_or_refused(start: Start, etcd_store: 
         assert "no metadata yet" in text
 
 
+@pytest.mark.long
 def test_it_needs_no_password_but_a_known_host(start: Start) -> None:
     agent = start("db-1", http_auth=True, metrics_listen="0.0.0.0:0")
     [listed] = targets(agent)

@@ -57,6 +57,7 @@ def send_raw(client: Client, path: str, message: bytes, *, stream: bool = False)
     return client.channel.unary_unary(path)(message, timeout=SECONDS)
 
 
+@pytest.mark.long
 def test_clients_get_every_error_as_it_was_raised(
     client: Client, failing_join: FailingJoin, incidents: Incidents
 ) -> None:
@@ -103,6 +104,7 @@ def test_details_of_a_defect_are_logged_and_not_sent(
     assert client.status().state == "live"  # the agent still works
 
 
+@pytest.mark.long
 def test_invalid_requests_are_refused(client: Client) -> None:
     for method in METHODS:
         for garbage in (b"\xff\xff\xff", b"\x0a\x7fshort", b"\x08"):

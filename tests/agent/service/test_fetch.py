@@ -292,6 +292,7 @@ def test_a_position_of_another_epoch_is_refused_while_etcd_is_unreachable(agents
     assert isinstance(error, AgentBehind)
 
 
+@pytest.mark.long
 def test_data_beyond_the_maximum_age_is_refused(agents: Agents) -> None:
     client = agents.add()
     start = client.fetch().head

@@ -156,6 +156,7 @@ def test_the_history_has_the_actor_the_agent_and_the_certificate(agents: Agents)
         assert isinstance(error, InvalidInput)
 
 
+@pytest.mark.long
 def test_an_agent_with_older_data_than_its_caller_refuses_to_execute(agents: Agents) -> None:
     agents.set_limits(patience=0.3)
     first, second = agents.add(), agents.add()

@@ -221,6 +221,7 @@ def test_a_slow_client_gets_a_snapshot_and_costs_no_memory(agents: Agents) -> No
     assert copy.equals(store)
 
 
+@pytest.mark.long
 def test_a_watch_resumed_at_another_agent_loses_and_repeats_nothing(agents: Agents) -> None:
     clients = [agents.add(), agents.add()]
     copy = ClientCopy(clients[0])

@@ -151,6 +151,7 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
     assert " is the leader, cache live, " in result.out
 
 
+@pytest.mark.long
 def test_warnings_about_release_and_quota(etcd_cli: Cli, etcd_cluster: Cluster) -> None:
     assert etcd_cli("cluster", "init").code == 0
     result = etcd_cli("check")

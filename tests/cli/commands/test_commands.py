@@ -258,6 +258,7 @@ def test_precreate(metrics: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "nothing changed" in metrics("group", "precreate", "metrics", "--ahead", "1d").out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_older_agent", [False, True])
 def test_continuous_queries_are_said_to_be_only_stored(
     metrics: Cli, monkeypatch: pytest.MonkeyPatch, is_older_agent: bool
@@ -280,6 +281,7 @@ def test_subscriptions_are_said_to_be_only_stored(metrics: Cli) -> None:
         assert (created.code, created.err.count("subscriptions are only stored")) == (0, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("noun", "place"), [("cq", "metrics"), ("sub", "metrics.autogen")])
 def test_lists_say_what_is_only_stored(metrics: Cli, noun: str, place: str) -> None:
     assert "only stored" not in metrics(noun, "list").err
@@ -385,6 +387,7 @@ def test_dry_run_writes_nothing(metrics: Cli) -> None:
     assert generation(metrics) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("forms", FORMATS)
 def test_every_list_in_every_format(metrics: Cli, forms: tuple[str, ...]) -> None:
     for noun in ("node", "db", "rp", "group", "cq", "sub", "user"):

@@ -78,6 +78,7 @@ def test_clock_of_one_machine_is_not_trusted(
     assert live_groups(etcd_store, "a") == 1
 
 
+@pytest.mark.long
 def test_each_step_reports_remaining_groups() -> None:
     with MetaStore.open("local://") as store:
         create_groups(store, {"a": 41})

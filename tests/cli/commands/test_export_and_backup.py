@@ -80,6 +80,7 @@ def test_export_as_json(cli: Cli, env: dict[str, str], filled_cluster: tuple[str
     assert cli("export", str(one), "--db", "nope", "--yes", env=env).code == 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["export", "backup"])
 def test_an_import_keeps_custom_records(
     command: str, cli: Cli, env: dict[str, str], etcd_store: MetaStore, tmp_path: Path
@@ -239,6 +240,7 @@ def test_killed_restore_is_resumed(
     assert keys.RESTORE_MARKER not in read_records(filled_cluster[1].strategy, watcher.keyspace)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["backup", "export"])
 def test_unwritable_path_is_a_usage_error(cli: Cli, env: dict[str, str], tmp_path: Path, command: str) -> None:
     for path in (tmp_path / "nowhere" / "file", tmp_path):

@@ -219,6 +219,7 @@ def test_count_nodes() -> None:
     assert count_nodes(builder.snapshot(), now).databases_down == (5,)
 
 
+@pytest.mark.long
 def test_cluster_with_a_learner(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
     etcd = etcd_cluster_factory(1)
     assert cli("cluster", "init", "--endpoints", etcd.endpoints[0]).code == 0
@@ -268,6 +269,7 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
     assert "1 of 1 endpoints answer" in table.lines[0]
 
 
+@pytest.mark.long
 def test_a_lenient_verdict_shows_three_replicas_on_two_nodes_without_counting_them(etcd_cli: Cli) -> None:
     assert etcd_cli("cluster", "init").code == 0
     for host in ("a:8088", "b:8088"):
@@ -291,6 +293,7 @@ def test_missing_cluster_is_a_warning(etcd_cli: Cli) -> None:
     assert "there is no cluster" in result.err
 
 
+@pytest.mark.long
 def test_read_only_cluster_is_reported(etcd_cli: Cli) -> None:
     """A read-only cluster looks healthy, but nothing can be repaired."""
     assert etcd_cli("cluster", "init").code == 0

@@ -84,6 +84,7 @@ def test_problems_as_json(etcd_cli: Cli) -> None:
     assert every.count(": it is 0\n") == 12
 
 
+@pytest.mark.long
 def test_strict_refuses_a_source_with_problems(etcd_cli: Cli) -> None:
     result = etcd_cli("import", RICH, "--strict", "--yes")
     assert result.code == 4
@@ -136,6 +137,7 @@ def test_owner_for_shards_without_owner(etcd_cli: Cli) -> None:
     assert verified.code == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [soak(()), ("--db", "telegraf", "--as", "taken")], ids=["all", "one-database"])
 def test_owner_without_effect_is_a_warning(etcd_cli: Cli, options: tuple[str, ...]) -> None:
     """``--owner`` may be given as a precaution. It must neither fail nor map a node that does not exist."""
@@ -155,6 +157,7 @@ def test_shard_status_reports_missing_owners(etcd_cli: Cli) -> None:
     assert "no owner" in status.out
 
 
+@pytest.mark.long
 def test_selected_databases_and_id_maps(etcd_cli: Cli) -> None:
     assert etcd_cli("import", SMALL, "--yes").code == 0
     conflict = etcd_cli("import", RICH, "--yes")
@@ -197,6 +200,7 @@ def test_queries_of_a_renamed_database_are_changed(etcd_cli: Cli, tmp_path: Path
     assert queries["b"] == "?"
 
 
+@pytest.mark.long
 def test_expired_groups_are_reported_and_can_be_kept(etcd_cli: Cli, etcd_prefix: str, tmp_path: Path) -> None:
     """Retention would delete them soon after an import or a restore."""
     document = json.loads(write_document(make_metadata(groups=3)))
@@ -224,6 +228,7 @@ def test_expired_groups_are_reported_and_can_be_kept(etcd_cli: Cli, etcd_prefix:
         ]
 
 
+@pytest.mark.long
 def test_nodes_are_mapped_to_existing_ones(etcd_cli: Cli) -> None:
     for host in ("x:1", "y:1"):
         etcd_cli("node", "join", "--host", host)
@@ -337,6 +342,7 @@ def test_abort(etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> None:
     assert etcd_cli("import", "--list", "-o", "json").items[0]["state"] == "aborted"
 
 
+@pytest.mark.long
 def test_watchers_see_hidden_records_of_an_unfinished_import(
     etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str
 ) -> None:
@@ -354,6 +360,7 @@ def test_watchers_see_hidden_records_of_an_unfinished_import(
     assert not seen & hidden
 
 
+@pytest.mark.long
 def test_import_through_agents_is_refused(etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> None:
     with MetaStore.open(",".join(etcd_cluster.endpoints), cluster=etcd_prefix, timeout=20) as store:
         store.init_cluster()

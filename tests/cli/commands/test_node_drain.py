@@ -125,6 +125,7 @@ def test_draining_the_last_node_that_takes_shards_needs_confirmation(cluster: Sm
     cluster.check_owners()
 
 
+@pytest.mark.long
 def test_shards_that_cannot_move_are_reported(cluster: SmallCluster) -> None:
     lost = min(cluster.owned(1))
     for node_id in cluster.owners(lost):

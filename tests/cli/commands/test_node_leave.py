@@ -48,6 +48,7 @@ def test_leave_through_etcd_and_through_an_agent(cli: Cli, etcd_store: MetaStore
         assert cli(*leave, "--yes").code == 0, "the same command again is not an error"
 
 
+@pytest.mark.long
 def test_after_a_restore_it_warns_of_kept_files(cli: Cli, etcd_store: MetaStore, data_dir: Path) -> None:
     where = ("--endpoints", ",".join(etcd_store.strategy.endpoints), "--cluster", etcd_store.cluster_name)
     leave = ("node", "leave", "--data-dir", str(data_dir), "--dry-run", *where)
@@ -64,6 +65,7 @@ def test_a_directory_without_an_identity(cli: Cli, tmp_path: Path) -> None:
     assert "does not contain a node that has joined" in result.err
 
 
+@pytest.mark.long
 def test_a_node_that_owns_shards_is_refused_before_the_confirmation(
     cli: Cli, etcd_store: MetaStore, data_dir: Path
 ) -> None:
@@ -79,6 +81,7 @@ def test_a_node_that_owns_shards_is_refused_before_the_confirmation(
     assert etcd_store.read_consistent().node(1).state == "joined"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("verb", ["leave", "remove"])
 def test_a_dry_run_describes_both_steps(cli: Cli, etcd_store: MetaStore, data_dir: Path, verb: str) -> None:
     where = ("--endpoints", ",".join(etcd_store.strategy.endpoints), "--cluster", etcd_store.cluster_name)

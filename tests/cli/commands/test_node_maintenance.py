@@ -55,6 +55,7 @@ def test_only_complete_serving_copies_count(site, etcd_cli):
     site.follow(site.run("etcdmeta node ok-to-stop 1"), "shard explain")
 
 
+@pytest.mark.long
 def test_commands_in_the_json_answer_act_on_the_same_cluster(site, etcd_cli):
     site.create(nodes=1)
     name = site.store.cluster_name
@@ -62,6 +63,7 @@ def test_commands_in_the_json_answer_act_on_the_same_cluster(site, etcd_cli):
     assert f"--cluster {name} shard explain 1`" in item["reasons"][0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("through_agent", [soak(False), True])
 def test_the_answer_waits_for_a_cache_that_has_not_seen_the_partner_stop_or_start(site, through_agent):
     site.create(nodes=2)
@@ -76,6 +78,7 @@ def test_the_answer_waits_for_a_cache_that_has_not_seen_the_partner_stop_or_star
             assert admin.ok_to_stop(store, 1)
 
 
+@pytest.mark.long
 def test_waits_end_when_the_node_has_caught_up(site, etcd_cli, notes):
     site.create(nodes=2)
     admin.start_maintenance(site.store, 2)
@@ -92,6 +95,7 @@ def test_waits_end_when_the_node_has_caught_up(site, etcd_cli, notes):
     assert not site.store.read_consistent().node(2).maintenance_until
 
 
+@pytest.mark.long
 def test_no_yes_after_a_restore_or_without_etcd(etcd_cluster_factory, cli, tmp_path):
     etcd = etcd_cluster_factory(1)
     with MetaStore.open(etcd.endpoints, timeout=TIMEOUT) as store:
@@ -124,6 +128,7 @@ def test_waits_outlast_an_etcd_that_is_away_at_their_start(etcd_cluster_factory,
         assert [wait.result().code for wait in waits] == [0, 0]
 
 
+@pytest.mark.long
 def test_an_agent_without_etcd_is_named_as_the_cause_when_the_time_is_up(etcd_cluster_factory):
     etcd = etcd_cluster_factory(1)
     with MetaStore.open(etcd.endpoints, timeout=TIMEOUT) as store, serve_agent(store) as agent:
@@ -135,6 +140,7 @@ def test_an_agent_without_etcd_is_named_as_the_cause_when_the_time_is_up(etcd_cl
                 admin.ok_to_stop(client, 1, timeout=0)
 
 
+@pytest.mark.long
 def test_bad_input_changes_nothing(etcd_store, etcd_cli):
     etcd_store.add_node("db-1:8088")
     before = etcd_store.latest().generation

@@ -7,6 +7,8 @@ import json
 import time
 from typing import Any
 
+import pytest
+
 from etcdmeta.cli.commands.node import format_node_details
 from etcdmeta.cli.display.output import Output
 from etcdmeta.model.entities import NEVER_CURRENT, Liveness, Node
@@ -160,6 +162,7 @@ def node_with_many_shards() -> Snapshot:
     return cluster.snapshot()
 
 
+@pytest.mark.long
 def test_a_node_with_many_shards_fits_the_terminal() -> None:
     snapshot = node_with_many_shards()
     (item,) = make_node_listing(snapshot, snapshot.nodes()).items

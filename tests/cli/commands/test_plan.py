@@ -81,6 +81,7 @@ def wait_for_note(notes: list[str], text: str) -> None:
     wait_until(lambda: any(text in note for note in notes), f"a command prints {text!r}", SECONDS)
 
 
+@pytest.mark.long
 def test_a_new_plan_takes_active_plans_into_account_and_names_proposed_ones(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").lines[0] == "plan 1 (rebalance) is proposed: 6 moves, 6 waiting"
     again = cluster.run("rebalance", "--dry-run")
@@ -124,6 +125,7 @@ def test_a_plan_is_created_shown_and_executed(cluster: PlanCluster) -> None:
     )
 
 
+@pytest.mark.long
 def test_progress_is_one_line_on_a_terminal(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     with finishing_copies(cluster.store):
@@ -136,6 +138,7 @@ def test_progress_is_one_line_on_a_terminal(cluster: PlanCluster) -> None:
     assert (quiet.code, quiet.out, quiet.err) == (0, "", "")
 
 
+@pytest.mark.long
 def test_nothing_to_move(cluster: PlanCluster) -> None:
     result = cluster.run("replication")
     assert (result.code, result.lines[0]) == (0, "nothing to move")
@@ -152,6 +155,7 @@ def test_apply_option(cluster: PlanCluster) -> None:
     assert (result.code, item["id"], item["state"], len(item["moveList"])) == (0, "1", "done", 6)
 
 
+@pytest.mark.long
 def test_a_dry_run_writes_nothing(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     before = read_keys(cluster.store)
@@ -184,6 +188,7 @@ def test_detach_option(cluster: PlanCluster) -> None:
     assert cluster.plan_state() == PlanState.RUNNING
 
 
+@pytest.mark.long
 @on_real_etcd
 def test_apply_ends_when_the_plan_is_paused(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
@@ -197,6 +202,7 @@ def test_apply_ends_when_the_plan_is_paused(cluster: PlanCluster) -> None:
         assert cluster.run("apply", "1", "--yes").code == 0
 
 
+@pytest.mark.long
 def test_timeout(cluster: PlanCluster) -> None:
     with timing_out(after="no agent runs"):
         result = cluster.run("rebalance", "--apply", "--yes", "--timeout", "1m")
@@ -267,6 +273,7 @@ def test_replication_after_a_change_of_the_policy(cluster: PlanCluster) -> None:
     assert {len(found) for found in cluster.layout()} == {3}
 
 
+@pytest.mark.long
 def test_the_reasons_of_a_delay_are_printed(
     cluster: PlanCluster, monkeypatch: pytest.MonkeyPatch, notes: list[str]
 ) -> None:
@@ -353,6 +360,7 @@ def test_every_format(cluster: PlanCluster, forms: tuple[str, ...]) -> None:
             assert (result.code, bool(result.out)) == (10 if verb[0] == "verify" else 0, True), (verb, kind)
 
 
+@pytest.mark.long
 def test_names_and_moves_of_plans(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     assert cluster.run("list", "-o", "name").out == "1\n"
@@ -373,6 +381,7 @@ WRONG = [
 ]  # fmt: skip
 
 
+@pytest.mark.long
 def test_errors(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     for arguments, code in WRONG:
@@ -385,6 +394,7 @@ def test_without_a_cluster(etcd_cli: Cli) -> None:
         assert etcd_cli("plan", *arguments).code == 3
 
 
+@pytest.mark.long
 def test_whatever_moves_or_deletes_data_shows_extent_and_cause_and_asks(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     assert cluster.cli("rp", "alter", "metrics.autogen", "--replicas", "3").code == 0
@@ -409,6 +419,7 @@ def test_whatever_moves_or_deletes_data_shows_extent_and_cause_and_asks(cluster:
     assert cluster.store.read_consistent().generation == before
 
 
+@pytest.mark.long
 def test_without_a_terminal_a_plan_shows_its_extent_and_starts(cluster: PlanCluster) -> None:
     with finishing_copies(cluster.store):
         assert cluster.run("rebalance").code == 0

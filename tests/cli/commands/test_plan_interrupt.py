@@ -115,6 +115,7 @@ def test_ctrl_c_pauses_the_plan_if_this_process_executes_it(cluster: PlanCluster
     assert cluster.counts() == dict.fromkeys(range(1, 5), 3)
 
 
+@pytest.mark.long
 def test_after_ctrl_c_the_plan_continues_on_the_agent(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     with running_agent(cluster.store):
@@ -125,6 +126,7 @@ def test_after_ctrl_c_the_plan_continues_on_the_agent(cluster: PlanCluster) -> N
             cluster.store.wait_for(lambda snapshot: snapshot.plan(1).state == PlanState.DONE, SECONDS)
 
 
+@pytest.mark.long
 def test_pause_on_interrupt_option(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     with running_agent(cluster.store):
@@ -133,6 +135,7 @@ def test_pause_on_interrupt_option(cluster: PlanCluster) -> None:
         assert cluster.plan_state() == PlanState.PAUSED
 
 
+@pytest.mark.long
 def test_ctrl_c_while_a_plan_is_aborting(cluster: PlanCluster) -> None:
     """The next leader completes the abort."""
     assert cluster.run("rebalance", "--detach", "--yes").code == 0
@@ -151,6 +154,7 @@ def test_apply_only_watches_if_an_agent_is_the_leader(cluster: PlanCluster) -> N
     assert (result.code, "this process carries out" in result.err) == (0, False)
 
 
+@pytest.mark.long
 @on_real_etcd
 def test_apply_takes_over_when_the_agent_stops(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
@@ -187,6 +191,7 @@ def test_lost_leadership_is_acquired_again(cluster: PlanCluster, monkeypatch: py
     assert len(runs) == 2
 
 
+@pytest.mark.long
 def test_other_running_plans_are_named_at_the_end(cluster: PlanCluster) -> None:
     first, second = cluster.shards[:2]
     for move in (Move(first, 1, 3), Move(second, 1, 4)):
@@ -208,6 +213,7 @@ def test_an_unexpected_error_ends_the_command(cluster: PlanCluster, monkeypatch:
     assert (result.code, "unexpected error: ZeroDivisionError: a defect" in result.err) == (1, True)
 
 
+@pytest.mark.long
 def test_apply_only_watches_if_connected_through_agents(cluster: PlanCluster, notes: list[str]) -> None:
     assert cluster.run("rebalance").code == 0
     cluster.store.read_consistent()  # so that its snapshot has the plan
@@ -222,6 +228,7 @@ def test_apply_only_watches_if_connected_through_agents(cluster: PlanCluster, no
     assert "connected through agents: this command only watches plan 1" in results[0].err
 
 
+@pytest.mark.long
 def test_the_result_is_the_same_if_the_agent_is_faster(cluster: PlanCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     start_plan = MetaStore.start_plan
 

@@ -65,6 +65,7 @@ def test_refusals(store, run):
     assert "shard repair" not in words(run("shard status")), "the plan has all shards"
 
 
+@pytest.mark.long
 def test_a_forced_drain_waits_and_can_be_undone(world, store, run):
     report_disk(world, 3, 171, total=200)  # Below the low watermark, the large shard would be tried, too.
     refusal = run("node remove 2 --yes").messages
@@ -87,6 +88,7 @@ def test_a_forced_drain_waits_and_can_be_undone(world, store, run):
     assert owner_statuses(store.read_consistent(), 2) == {1: "active", 2: "active"}
 
 
+@pytest.mark.long
 def test_a_waiting_copy_is_not_called_moving(world, store, run):
     store.begin_copy(1, 1, 3)
     report_waiting(world, store, 1, 3, missing=7)

@@ -38,6 +38,7 @@ def test_tokens_of_subscriptions_are_neither_arguments_nor_shown(query: Cli, etc
     assert not any("s3cret" in run.out + run.err for run in runs)
 
 
+@pytest.mark.long
 def test_passwords_in_the_query_of_a_destination_are_not_shown(query: Cli, etcd_cli: Cli) -> None:
     url = "http://h:9092/in?u=me&p=s3cret&rp=week&api_Token=s3cret&%70=s3cret&a%5Bb%5D.key=s3cret&a=1;p=s3;s3cret"
     create = f"CREATE SUBSCRIPTION s ON d.autogen DESTINATIONS ALL '{url}'"
@@ -51,6 +52,7 @@ def test_passwords_in_the_query_of_a_destination_are_not_shown(query: Cli, etcd_
     assert url in etcd_cli("export", "-", "--format", "json").out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("url", ["http://h:9092?p=s3cret", "http://me:s3cret@h:9092"])
 def test_errors_hide_the_secret_of_a_url_in_the_wrong_place(query: Cli, etcd_cli: Cli, url: str) -> None:
     for arguments, code in (([url], 3), (["s", url], 2), ([url, "--log-format", "json"], 3)):
@@ -72,6 +74,7 @@ def test_deleting_needs_confirmation(query: Cli) -> None:
     assert "dropped" in query("DROP DATABASE d", "--yes").out
 
 
+@pytest.mark.long
 def test_exit_codes(query: Cli) -> None:
     codes = {"": 2, "SHOW": 2, "SHOW SERIES": 2, "SHOW GRANTS FOR u": 3, "CREATE DATABASE e; SHOW GRANTS FOR u": 8}
     assert {text: query(text).code for text in codes} == codes

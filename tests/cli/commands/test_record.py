@@ -64,6 +64,7 @@ def test_a_terminal_gets_the_same_value_without_control_characters(etcd_cli, sto
         assert shown.isascii() == bool(flags)
 
 
+@pytest.mark.long
 def test_commands_that_change_nothing(etcd_cli, store):
     before = read_keys(store)
     for line, (code, message) in {
@@ -91,6 +92,7 @@ def test_commands_that_change_nothing(etcd_cli, store):
     assert read_keys(store) == before
 
 
+@pytest.mark.long
 @on_real_etcd
 def test_a_value_is_replaced_with_consent(etcd_cli, store):
     assert etcd_cli("record", "set", "limits", "1", terminal=True, stdin="y\n").code == 0
@@ -106,6 +108,7 @@ def test_consent_covers_only_the_version_in_the_question(etcd_cli, store, monkey
     assert store.read_consistent().record("limits").value == "newer"
 
 
+@pytest.mark.long
 @on_real_etcd
 def test_a_text_that_is_not_json_can_be_listed_shown_and_deleted(etcd_cli, etcd_cluster, store):
     stored = pb.CustomRecord(text=b"=\x1b[2J\xff", version=1).SerializeToString()

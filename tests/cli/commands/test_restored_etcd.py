@@ -99,6 +99,7 @@ def test_new_processes_refuse_writes_after_each_restore_of_the_same_snapshot(sit
     woken.create_database("not frozen")
 
 
+@pytest.mark.long
 def test_agents_add_what_only_they_know_and_the_operators_flag_stays(site):
     first = start_agent(site, 1).store
     first.set_read_only(True)
@@ -119,6 +120,7 @@ def test_agents_add_what_only_they_know_and_the_operators_flag_stays(site):
     assert operator.create_database("more").id > 500_000 + ID_MARGIN
 
 
+@pytest.mark.long
 def test_older_release_cannot_lift_the_announcement_but_can_accept(site):
     store = start_agent(site, 1).store
     save(site)
@@ -155,6 +157,7 @@ def test_agent_of_a_forgotten_epoch_raises_the_ids_without_freezing(site):
     assert not operator.history(commands=["announce restore"])
 
 
+@pytest.mark.long
 def test_client_learns_of_a_restore_that_its_agent_has_not_announced(site):
     store = site.open_store(cache_file=site.directory / "cache")
     store.add_node("a:1")

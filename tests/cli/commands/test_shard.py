@@ -143,12 +143,14 @@ WRONG = [
 ]
 
 
+@pytest.mark.long
 def test_errors(metrics: Cli) -> None:
     for arguments, code in WRONG:
         result = metrics("shard", *arguments)
         assert (result.code, result.out) == (code, ""), arguments
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("forms", FORMATS)
 def test_every_format(metrics: Cli, forms: tuple[str, ...]) -> None:
     for kind in forms:
@@ -237,6 +239,7 @@ def test_watch_with_timeout(metrics: Cli) -> None:
     assert (result.code, result.out[:3]) == (0, "OK ")
 
 
+@pytest.mark.long
 @on_real_etcd
 def test_a_long_list_goes_through_the_pager(
     environ_of: dict[str, str], metrics: Cli, monkeypatch: pytest.MonkeyPatch
@@ -250,6 +253,7 @@ def test_a_long_list_goes_through_the_pager(
     assert (short.code, "paged" in short.out, "● active" in short.out) == (0, False, True)
 
 
+@pytest.mark.long
 def test_no_color_and_ascii(metrics: Cli) -> None:
     def draw(*flags: str, **variables: str) -> str:
         env = {"PAGER": "", "LANG": "C.UTF-8", "TERM": "xterm", **variables}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from etcdmeta.commands.shard import FailOwner
 from etcdmeta.embedded import Cluster
 from etcdmeta.report.shard_explain import select_shard_events
@@ -54,6 +56,7 @@ def test_timeline_of_one_of_two_shards(etcd_cli: Cli, etcd_cluster: Cluster, etc
     assert "power" in events[1]["summary"]
 
 
+@pytest.mark.long
 def test_operations_in_one_transaction_are_listed_separately(
     etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str
 ) -> None:

@@ -218,6 +218,7 @@ WRONG = [
 ]
 
 
+@pytest.mark.long
 def test_errors(cluster: ThreeNodes) -> None:
     for arguments, code in WRONG:
         result = cluster.cli("shard", *arguments)

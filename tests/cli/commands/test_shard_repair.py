@@ -28,6 +28,7 @@ def fail_owners(cluster: SmallCluster, shard_id: int, *, all_owners: bool = Fals
     return owners[0]
 
 
+@pytest.mark.long
 def test_nothing_to_repair(cluster: SmallCluster) -> None:
     before = cluster.revision()
     result = cluster.cli("shard", "repair")
@@ -135,6 +136,7 @@ def test_errors(cluster: SmallCluster) -> None:
     assert cluster.cli("shard", "repair", "--apply", "--detach").code == 2
 
 
+@pytest.mark.long
 def test_shards_without_owners_can_go_to_the_node_that_has_their_files(cluster: SmallCluster) -> None:
     groups = [cluster.store.create_shard_group("metrics", "autogen", hour * HOUR) for hour in range(10, 24)]
     shards = [shard for group in groups for shard in group.shards[1:]]  # more than one transaction takes

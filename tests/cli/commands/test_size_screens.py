@@ -52,6 +52,7 @@ def test_shards(run):
         assert text in details
 
 
+@pytest.mark.long
 def test_shard_status_has_the_bytes_of_a_plan(run, etcd_store):
     etcd_store.add_node("c:8088")
     report_sizes(etcd_store, 2, dict.fromkeys(range(1, 5), 40 * MIB))
@@ -70,6 +71,7 @@ def test_databases(run):
     assert "Size: 10 MiB All copies: at least 10 MiB (unknown for 1 copy)" in words(run("db show partly").out)
 
 
+@pytest.mark.long
 def test_nodes(run, etcd_store):
     _, first, second = run("node list --sort size").lines
     assert (first[-7:], second[-7:]) == ("≥40 MiB", "≥30 MiB")
@@ -82,6 +84,7 @@ def test_nodes(run, etcd_store):
     assert "large.autogen group 4 active 20 MiB" in details
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("command", "key", "size"), [("shard status", "shard", 70), ("node list", "node", 80)])
 def test_a_new_size_is_a_change_for_watch(run, etcd_store, monkeypatch, command, key, size):
     monkeypatch.setattr("etcdmeta.cli.runtime.session._REFRESH_SECONDS", 0.05)

@@ -28,6 +28,7 @@ def test_a_user_is_refused_in_an_argument(etcd_cli: Cli) -> None:
     assert [(run.code, "geheim" in run.out + run.err) for run in runs] == [(2, False)] * 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("url", [*map(soak, PARAMETERS[:-1]), PARAMETERS[-1]])
 def test_a_parameter_that_is_named_like_a_secret_gets_a_warning(etcd_cli: Cli, url: str) -> None:
     runs = subscribe(etcd_cli, url)
@@ -37,6 +38,7 @@ def test_a_parameter_that_is_named_like_a_secret_gets_a_warning(etcd_cli: Cli, u
     assert harmless.err == f"warning: {NOT_FORWARDED_NOTICE}\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("url", ["http://ann:geheim@h:1", soak(PARAMETERS[0])])
 def test_a_secret_is_refused_as_a_name(etcd_cli: Cli, url: str) -> None:
     refused = [

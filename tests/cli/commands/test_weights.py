@@ -32,6 +32,7 @@ def test_node_weight(cli: Cli) -> None:
     assert (again.code, again.err, "nothing changed" in again.out) == (0, "", True)
 
 
+@pytest.mark.long
 def test_invalid_weights_change_nothing(cli: Cli) -> None:
     for text in ("0", "nan", "inf", "1e9", "1,5", "2TB", ""):
         result = cli("node", "weight", "n1", text)
@@ -46,6 +47,7 @@ def shard_counts(cli: Cli) -> list[int | None]:
     return [item["shardsPerGroup"] for item in cli("rp", "list", "-o", "json").items]
 
 
+@pytest.mark.long
 def test_shards_per_group(cli: Cli) -> None:
     cli("db", "create", "d", "--shards-per-group", "6")
     cli("rp", "create", "d.p", "--duration", "1d", "--replicas", "1", "--shards-per-group", "4")
@@ -66,6 +68,7 @@ def test_shards_per_group(cli: Cli) -> None:
     assert shard_counts(cli) == [6, None]
 
 
+@pytest.mark.long
 def test_export_to_influxdb_names_the_lost_settings(cli: Cli, tmp_path) -> None:
     cli("db", "create", "d", "--shards-per-group", "6")
     result = cli("export", str(tmp_path / "out"), "--format", "influxdb", "--dialect", "0.10")

@@ -70,6 +70,7 @@ def test_shard_status_fits_the_terminal(view):
     assert commands[:2] == ["etcdmeta node show 10", "etcdmeta node list"]
 
 
+@pytest.mark.long
 def test_node_list_shows_every_node_in_trouble_and_counts_the_others(snapshot, listing):
     nodes = NodesView(listing, SNAPSHOT_INFO, "", False, snapshot)
     lines = shortened_node_table(nodes, TERMINAL, 0, keep_order=False)

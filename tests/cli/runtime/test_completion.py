@@ -52,6 +52,7 @@ def test_offers(
     assert (capsys.readouterr().out.split(), ended.value.code) == (words.split(), code)
 
 
+@pytest.mark.long
 def test_bash_adds_file_names_only_for_a_file(cli: Cli, tmp_path: Path) -> None:
     program = tmp_path / "etcdmeta"
     program.write_text(f'#!/bin/sh\nexec {shlex.join(PROGRAM)} "$@"\n')

@@ -97,6 +97,7 @@ def check_advice(cli, arguments, *texts):
         assert not [word for word in ("TSI_", "majority", "More than half") if word in screen], screen
 
 
+@pytest.mark.long
 def test_expired_certificates(cli, etcd_binaries, etcd_cluster, etcd_prefix, tmp_path):
     authority = Authority()
     good = write(tmp_path / "good", authority.server(), authority.pem)
@@ -185,6 +186,7 @@ def test_schema_of_a_newer_version(etcd_cli: Cli, etcd_cluster: Cluster, etcd_pr
         assert (result.code, result.out) == (7, ""), arguments
 
 
+@pytest.mark.long
 def test_record_is_too_large(etcd_cli: Cli) -> None:
     etcd_cli("cluster", "init")
     etcd_cli("db", "create", "metrics")

@@ -36,6 +36,7 @@ def named(etcd_cli: Cli) -> Cli:
     return etcd_cli
 
 
+@pytest.mark.long
 def test_misspelt_names(named: Cli) -> None:
     for line, meant in {
         "db show metrcs": ["metrics"],

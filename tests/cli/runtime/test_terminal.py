@@ -83,6 +83,7 @@ def test_addresses_stay_whole(line: str, width: int, cli: Cli, monkeypatch: pyte
     assert [row for row in result.lines if len(row) > width and not has_command(row)] == []
 
 
+@pytest.mark.long
 def test_the_demo_draws_for_its_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "60")
     reader, writer = pty.openpty()

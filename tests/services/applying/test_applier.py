@@ -138,6 +138,7 @@ def test_plan_is_applied(world: World) -> None:
     check_snapshot(store.snapshot())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("limits", "largest"),
     [
@@ -205,6 +206,7 @@ def test_applier_on_another_store_continues(world: World) -> None:
     history.check_service(shards[:3])
 
 
+@pytest.mark.long
 @runs_on("etcd")
 def test_two_appliers_at_once(world: World) -> None:
     """Even without a leader lock, no step is done twice, and no shard loses service."""
@@ -222,6 +224,7 @@ def test_two_appliers_at_once(world: World) -> None:
     assert [len(owner_statuses(one.snapshot(), shard)) for shard in shards] == [2, 2, 3, 2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("steps", range(1, 8))  # there are no more steps as long as one copy is running
 def test_plan_is_aborted_after_each_step(local: World, steps: int) -> None:
     store = local.open()
@@ -477,6 +480,7 @@ def test_large_plan_is_stored_in_pages_and_a_larger_one_refused(local: World) ->
         store.propose(make_draft(*[Move(1, 1, 2)] * 200_001))
 
 
+@pytest.mark.long
 def test_old_plans_are_deleted(local: World) -> None:
     store = local.open()
     store.init_cluster()
@@ -485,6 +489,7 @@ def test_old_plans_are_deleted(local: World) -> None:
     assert [plan.id for plan in store.snapshot().plans()] == list(range(5, 56))
 
 
+@pytest.mark.long
 def test_applier_ends_when_it_is_no_longer_the_leader(local: World) -> None:
     store = local.open()
     _, plan = start_mixed_plan(store)

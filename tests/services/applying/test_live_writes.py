@@ -48,6 +48,7 @@ def test_drain_copies_only_from_the_drained_node(world):
     assert history.check_limits(plan) == 1
 
 
+@pytest.mark.long
 @runs_on("local")
 @pytest.mark.parametrize(("trouble", "sources"), [("mark", [1, 1, 1, 1]), ("failure behind gates", [1, 2, 1, 2])])
 def test_copy_is_not_given_up(world, trouble, sources):

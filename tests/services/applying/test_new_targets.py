@@ -135,6 +135,7 @@ def test_blocked_plan_tries_rarely_and_continues(scene):
     assert scene.result() == active_on(2, 4)
 
 
+@pytest.mark.long
 @without_etcd
 def test_target_is_not_replaced_or_avoided_because_its_source_fails(scene):
     store, scene.faulty_sources = scene.create(free=2), {1}
@@ -161,6 +162,7 @@ def test_full_node_is_avoided_for_an_hour(scene):
     assert scene.result() == active_on(2, 3)
 
 
+@pytest.mark.long
 @without_etcd
 @pytest.mark.parametrize("stage", [soak("waiting"), "copying", soak("copied"), "marked"])
 def test_target_dies_for_good(scene, stage):
@@ -263,6 +265,7 @@ def test_reasons_name_a_database_that_is_down(scene, node):
     assert "start its database" in scene.obstacles()[0]
 
 
+@pytest.mark.long
 @without_etcd
 def test_owner_on_a_full_disk_tries_one_shard_at_a_time(scene):
     store, scene.full = scene.create(3, free=0), {2}

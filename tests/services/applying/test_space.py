@@ -107,6 +107,7 @@ def test_an_abort_cancels_a_waiting_copy(scene):
     assert (store.latest().plan(1).state, owner_statuses(store.latest(), 1)) == ("aborted", {1: "active", 2: "active"})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loss", ["node", "replicas"])
 def test_automatic_repair_does_what_fits(scene, new_context, loss):
     store = create(scene, [30, 15, 15], [72])
@@ -208,6 +209,7 @@ def test_a_waiting_copy_gets_stuck_when_its_node_dies(scene):
     assert [copy.shard_id for copy in find_stuck_copies(store.read_consistent(), scene.now() + HOUR)] == [1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("size", "begun"), [(1, {1, 2, 3}), (None, {1, 2})])
 def test_one_copy_that_is_known_to_fit_passes_those_that_wait(scene, size, begun):
     store = create(scene, [size] * 4, [50])

@@ -217,6 +217,7 @@ def test_batch_that_is_too_large_is_refused(world: World) -> None:
     check_cache(world, store)
 
 
+@pytest.mark.long
 @runs_on("local")
 def test_refusal_of_many_commands_is_short(world: World) -> None:
     store = world.open()
@@ -226,6 +227,7 @@ def test_refusal_of_many_commands_is_short(world: World) -> None:
     assert len(f"{caught.value} {caught.value.value}") < 300
 
 
+@pytest.mark.long
 @runs_on("etcd", "agent")
 def test_repeated_batch_is_executed_once(world: World) -> None:
     store, other = world.open(), world.open()

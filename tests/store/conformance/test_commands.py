@@ -328,6 +328,7 @@ def test_refusal_has_its_own_error_and_writes_nothing(world: World, case: str) -
     assert len(world.ledger()) == ledger
 
 
+@pytest.mark.long
 @runs_on("agent")
 def test_refusal_is_based_on_current_data(world: World) -> None:
     """The local cache may be behind. Something that another store has just created must not be "not found"."""

@@ -86,6 +86,7 @@ def test_a_version_does_not_come_again_after_a_deletion(store):
         store.delete_record("r", if_version=old)
 
 
+@pytest.mark.long
 @runs_on("etcd")
 def test_concurrent_updates_lose_nothing(world, store):
     async def update_in_tasks():
@@ -153,6 +154,7 @@ def test_values_of_a_newer_program_stop_nothing_and_keep_their_fields(world, sto
     assert store.set_record("other", 1).value == 1
 
 
+@pytest.mark.long
 @runs_on("etcd", "agent")
 def test_records_change_together_once_and_only_under_their_fence(store):
     lease = store.acquire_lease("job", "me")

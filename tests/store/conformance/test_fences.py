@@ -62,6 +62,7 @@ def test_fenced_command_fails_after_the_lock_is_lost(world: World, new_holder: s
     check_ledger(world)
 
 
+@pytest.mark.long
 @runs_on("etcd")
 def test_fenced_command_does_not_affect_others_in_the_same_group_commit(world: World) -> None:
     """If one request of a group commit fails because of its fence, the others must still be committed."""
@@ -78,6 +79,7 @@ def test_fenced_command_does_not_affect_others_in_the_same_group_commit(world: W
     check_ledger(world)
 
 
+@pytest.mark.long
 @runs_on("agent")
 def test_repeated_fenced_command_is_answered_from_the_ledger(world: World) -> None:
     """This works even if the lock is lost by then."""

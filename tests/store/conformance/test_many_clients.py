@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     import pytest
 
 
+@pytest.mark.long
 @runs_on("agent")
 def test_32_clients_create_one_shard_group_together(world: World) -> None:
     stores = [world.open() for _ in range(4)]
@@ -80,6 +81,7 @@ def test_ids_have_no_gaps_and_are_never_reused(world: World) -> None:
     assert (group.id, [shard.id for shard in group.shards]) == (1, [1, 2, 3, 4])
 
 
+@pytest.mark.long
 @runs_on("etcd")
 def test_16_threads_commit_together_and_get_their_own_outcomes(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """One command is refused, one has nothing to change, and two use the same name."""
@@ -130,6 +132,7 @@ def test_16_threads_commit_together_and_get_their_own_outcomes(world: World, mon
     check_ledger(world)
 
 
+@pytest.mark.long
 @runs_on("local")
 def test_many_threads_change_the_same_record(world: World) -> None:
     stores = [world.open() for _ in range(3)]

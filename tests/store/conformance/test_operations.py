@@ -114,6 +114,7 @@ def test_outcome_of_an_unknown_operation(world: World) -> None:
     assert caught.value.operation_id == operation_id
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("world", "stores", "there_before"),
     [

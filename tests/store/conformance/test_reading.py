@@ -62,6 +62,7 @@ def test_snapshot_never_changes(world: World) -> None:
     assert old.revision < store.snapshot().revision
 
 
+@pytest.mark.long
 @runs_on("etcd")
 def test_generations_have_no_gaps_with_several_writers(world: World) -> None:
     stores = [world.open() for _ in range(3)]
