@@ -372,7 +372,6 @@ def test_a_salvage_without_room_waits_and_says_so(cluster, storage, rng, monkeyp
     assert "too little free space" not in shard.explain()
 
 
-@pytest.mark.soak
 @on_both_storages
 def test_the_copy_of_a_lost_file_waits_for_room_and_says_so(cluster, storage, monkeypatch, small_pages):
     shard, victim, intact = make_shard(cluster, 2, storage, points=MANY_POINTS[storage])

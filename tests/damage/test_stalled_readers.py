@@ -72,7 +72,6 @@ def test_a_copy_heals_under_a_stalled_read_which_then_gets_every_point(cluster):
         assert [(tuple(row.key), row.value) for row in (first, *stalled)] == sorted(shard.acknowledged.items())
 
 
-@pytest.mark.soak
 @pytest.mark.long
 def test_a_shard_moves_away_under_a_read_that_is_stalled_on_the_wire(cluster):
     owner = ReferenceNode(cluster)
