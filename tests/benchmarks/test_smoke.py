@@ -177,6 +177,8 @@ def test_a_benchmark_of_reading_reports_its_goals(name: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.soak
+@pytest.mark.timeout(2400)
+@pytest.mark.xdist_group("benchmarks")  # slow, so it must start early
 def test_every_other_row_is_measured_and_reported() -> None:
     results = list(measure(TINY, [name for name in BENCHMARKS if name not in GOALS_OF_READING]))
     goals = [result.row for result in results if result.goal is not None]

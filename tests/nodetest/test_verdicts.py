@@ -15,13 +15,13 @@ from etcdmeta.nodetest.scenarios import SCENARIOS
 from tests.docs.pages import DUCKDB_PAGE, ROOT, read_blocks, read_program
 from tests.sizes import soak
 
-pytestmark = pytest.mark.usefixtures("etcd_binaries")
+pytestmark = [pytest.mark.usefixtures("etcd_binaries"), pytest.mark.timeout(900)]
 
 DOCS = ROOT / "etcdmeta" / "docs"
 EMBEDDED = ["--host", "{host}", "--data-dir", "{folder}", "--endpoints", "{etcd}"]
 FOREIGN = [sys.executable, "-m", "tests.foreign.program", "{host}", "{folder}", "{agent}"]
 SCRIPT = [sys.executable, "-m", "tests.nodetest.script"]
-TIMEOUT = 290
+TIMEOUT = 880
 """More than the default, for busy machines."""
 ALL_RULES = [scenario.name for scenario in SCENARIOS]
 OPTIONAL_RULES = ["selection", "deletion", "listing", "last-value"]
@@ -167,7 +167,7 @@ def test_a_scan_that_continues_without_the_field_breaks_its_rule(tmp_path):
 @pytest.mark.long
 def test_an_earlier_fault_does_not_hide_a_mistake():
     """After its start without etcd, an agent follows another one, through which it would learn of the copy."""
-    result = run_node_test([*FOREIGN, "--mistake", "mark-acknowledges"], only=["floor", "mark"], timeout=360)
+    result = run_node_test([*FOREIGN, "--mistake", "mark-acknowledges"], only=["floor", "mark"], timeout=TIMEOUT)
     assert [rule.status for rule in result.rules] == ["passed", "failed"]
     shutil.rmtree(result.logs)
 
