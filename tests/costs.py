@@ -10,7 +10,7 @@ import pytest
 
 SHOWN = 15
 COLLECTING = "(importing and collecting)"
-SHARED = "(the shared etcd, and other fixtures of the whole run)"
+SHARED = "(shared by all tests: etcd, imports of forked programs)"
 
 
 def pytest_configure(config):

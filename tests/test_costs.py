@@ -20,7 +20,7 @@ def use():
     yield add
     add(children=2)
 """
-OVERHEAD = ["2.0 s  (the shared etcd, and other fixtures of the whole run)", "1.0 s  (importing and collecting)"]
+OVERHEAD = ["2.0 s  (shared by all tests: etcd, imports of forked programs)", "1.0 s  (importing and collecting)"]
 
 
 @pytest.mark.long
