@@ -346,7 +346,7 @@ class Agent:
             self._http_server = server
             log.info("metrics at port %d", server.port)
         if config.data_dir is not None:
-            self._directory = DataDirectory(config.data_dir)
+            self._directory = DataDirectory(config.data_dir, keeps_note=self._gate_file is not None)
             self._membership = NodeMembership(config, self._directory, self._gate_file)
             self._info.node_id = self._membership.identity.node_id
         self._sources = await self._find_sources()

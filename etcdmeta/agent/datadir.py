@@ -10,13 +10,12 @@
 ``members.json``          etcd's members, from its member list (`etcdmeta.agent.sources`)
 ``starts.json``           times at which the node became live (`InterruptionHistory`)
 ``targets.json``          last known HTTP ports of all agents (`etcdmeta.agent.targets`)
-``lock``                  locked by the running agent; holds its pid
+``lock``                  locked by the running agent; holds its pid, and a note (`DirectoryLock`)
 ========================  =============================================================================
 """
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import json
 import logging
@@ -28,8 +27,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Self
 
-from etcdmeta.durable_files import create_folder, is_out_of_space, replace_file
-from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, NodeAlreadyRunning
+from etcdmeta.agent.directory_lock import DirectoryLock
+from etcdmeta.durable_files import create_folder, replace_file
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput
 from etcdmeta.quoting import quote_path
 from etcdmeta.reading import MAX_SETTINGS_BYTES, read_file, read_json
 from etcdmeta.replication.gate_file import Floor, GateFile
@@ -62,10 +62,11 @@ class DataDirectory:
     """A node's data directory, locked by this process until `close`. Usable in ``with``.
 
     Creates a missing directory with mode 0700. Raises `ConfigurationInvalid` if the directory cannot be used, and
-    `NodeAlreadyRunning` if another agent has locked it, be it in another process or in this one.
+    `NodeAlreadyRunning` if another agent has locked it, be it in another process or in this one. For
+    ``keeps_note``, see `DirectoryLock`.
     """
 
-    def __init__(self, path: str | Path) -> None:
+    def __init__(self, path: str | Path, *, keeps_note: bool = False) -> None:
         self.path = Path(path)
         self.cache_file = self.path / CACHE_FILE
         self.identity_file = self.path / IDENTITY_FILE
@@ -74,7 +75,6 @@ class DataDirectory:
         self.members_file = self.path / "members.json"
         self.starts_file = self.path / "starts.json"
         self.targets_file = self.path / "targets.json"
-        self._lock: int | None = None
         try:
             create_folder(self.path, mode=0o700)
             status = self.path.stat()
@@ -89,7 +89,7 @@ class DataDirectory:
                     "only the agent's user and groups may write to its data directory",
                     f"chmod 700 {quote_path(self.path)}; or use a new directory within it",
                 )
-            self._lock = _acquire_lock(self.path / "lock")
+            self.lock = DirectoryLock(self.path / "lock", keeps_note=keeps_note)
         except OSError as error:
             raise _invalid(
                 self.path,
@@ -131,50 +131,13 @@ class DataDirectory:
 
     def close(self) -> None:
         """Releases the lock. May be called again."""
-        lock, self._lock = self._lock, None
-        if lock is not None:
-            # Closing the file releases the lock. The file is not deleted: otherwise another process could create a new
-            # one, and two agents could each lock a file of that name.
-            os.close(lock)
+        self.lock.release()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-
-def _acquire_lock(path: Path) -> int:
-    """Returns the file descriptor that holds the lock. Raises `NodeAlreadyRunning`, OSError."""
-    # flock instead of lockf: it also separates two agents of one process, and closing another descriptor of the file
-    # does not release it.
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-    try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            holder = os.pread(descriptor, 20, 0).decode("ascii", "replace").strip()
-            raise NodeAlreadyRunning(
-                f"another agent uses the data directory {path.parent}" + (f": pid {holder}" if holder else ""),
-                value=str(path.parent),
-                rule="only one agent at a time may use a data directory",
-                remedy="stop the other agent, or give this one its own --data-dir",
-            ) from None
-        _write_pid(descriptor)
-    except BaseException:
-        os.close(descriptor)
-        raise
-    return descriptor
-
-
-def _write_pid(descriptor: int) -> None:
-    """Only the message for a second agent needs the pid, so a full disk does not prevent the start."""
-    try:
-        os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, b"%d\n" % os.getpid(), 0)
-    except OSError as error:
-        if not is_out_of_space(error):
-            raise
 
 
 # --- The identity of a node: the file ``node.json``.

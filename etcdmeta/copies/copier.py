@@ -284,7 +284,7 @@ class Copier(NodeJob):
         async def transfer(report: Report) -> None:
             log.info("copying shard %d from node %d, token %d", copy.shard.id, copy.source, copy.attempt)
             await reporter.report_wait(claim.done, claim.total, missing_bytes=0)
-            await copy_shard(self._context, snapshot, copy, report)
+            await copy_shard(self._context, snapshot, copy, report, reporter.note_fraction)
 
         await self._room.run(claim, transfer, reporter.report)
 

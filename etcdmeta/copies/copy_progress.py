@@ -8,6 +8,7 @@ was not, the record is created again, for example if an operator has deleted it.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from etcdmeta.consensus.base import Ambiguous
 from etcdmeta.copies.copy_requests import RequestedCopy, find_requested_copy
@@ -25,6 +26,11 @@ from etcdmeta.threads import Threads
 _MAX_TRIES = 3
 _NOTABLE_PART = 0.1
 _CALL_TIMEOUT_SECONDS = 3.0
+
+
+class _Measurement(NamedTuple):
+    at: float
+    fraction: float
 
 
 class ProgressReporter:
@@ -58,6 +64,9 @@ class ProgressReporter:
         self._fence = fence
         self._last_written: tuple[float, int | None] | None = None
         self._progressed_at = 0
+        self._fraction: float | None = None
+        self._written_fraction: float | None = None
+        self._first_fraction = _Measurement(at=0.0, fraction=0.0)
         self.last_report_at = last_report_at
         self.cancelled: CopyCancelled | None = None
 
@@ -65,6 +74,12 @@ class ProgressReporter:
     def is_due(self) -> bool:
         """Whether `report` would write now."""
         return self.last_report_at is None or self._monotonic() >= self.last_report_at + self._interval
+
+    def note_fraction(self, fraction: float) -> None:
+        """Takes the part of the work that is done, for the next write. A smaller one than before begins anew."""
+        if self._fraction is None or fraction < self._fraction:
+            self._first_fraction = _Measurement(self._monotonic(), fraction)
+        self._fraction = fraction
 
     async def report(self, done: int | None, total: int | None) -> None:
         """Write the progress if the last report is long enough ago. Raises `CopyCancelled`."""
@@ -91,8 +106,10 @@ class ProgressReporter:
         if self._last_written is not None and done is not None and self._last_written[1] is not None:
             rate = max(0, int((done - self._last_written[1]) / max(now - self._last_written[0], 1e-3)))
         # A transfer that hangs may keep reporting the same number of bytes.
-        if self._last_written is None or done is None or done != self._last_written[1]:
+        has_other_bytes = self._last_written is None or done is None or done != self._last_written[1]
+        if has_other_bytes or self._fraction != self._written_fraction:
             self._progressed_at = self._clock.now()
+        self._written_fraction = self._fraction
         self._last_written, self.last_report_at = (now, done), now
         group = self._copy.group
         record = CopyProgress(
@@ -106,6 +123,8 @@ class ProgressReporter:
             bytes_per_second=None if missing_bytes else rate,
             updated=self._progressed_at,
             missing_bytes=missing_bytes,
+            fraction_done=self._fraction,
+            fraction_per_second=None if missing_bytes else self._measure_pace(now),
         )
         try:
             self._put(record)
@@ -113,6 +132,13 @@ class ProgressReporter:
             raise
         except (EtcdMetaError, Ambiguous):
             return
+
+    def _measure_pace(self, now: float) -> float | None:
+        """Returns the mean since the first fraction, which may include parts that took no time."""
+        first = self._first_fraction
+        if self._fraction is None or self._fraction == first.fraction or now <= first.at:
+            return None
+        return (self._fraction - first.fraction) / (now - first.at)
 
     def _put(self, record: CopyProgress) -> None:
         """Writes the progress record. Raises `CopyCancelled`, and the errors of the store."""

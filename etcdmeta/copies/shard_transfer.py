@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from etcdmeta.copies.sharing import ShareJob, ShareResult
+from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.replication.tickets import Ticket
 
@@ -37,16 +38,29 @@ class CopyJob:
     attempt: int
     _report: Callable[[int | None, int | None], Awaitable[None]]
     ticket: Ticket = _NO_TICKET
+    _note_fraction: Callable[[float], None] | None = None
 
     def __repr__(self) -> str:
         return f"<CopyJob shard {self.shard.id} from node {self.source.node_id}, attempt {self.attempt}>"
 
-    async def report(self, done: int | None, total: int | None) -> None:
+    async def report(self, done: int | None, total: int | None, *, fraction: float | None = None) -> None:
         """Report how many bytes are copied, and how many there are in total. None if unknown.
+
+        A copy that compares more than it fetches has no total. It can give the ``fraction`` of its work that is done,
+        from 0 to 1. The screens then show that, and the time that is left.
 
         This can be called as often as you like: the progress is written at most every 5 s. Call it often, because
         it also pauses while writes are waiting at the gate. Raises `CopyCancelled` if the copy was cancelled.
         """
+        if fraction is not None and not 0 <= fraction <= 1:
+            raise InvalidInput(
+                f"invalid fraction: {fraction}",
+                value=fraction,
+                rule="it is between 0 and 1",
+                remedy="divide the work that is done by all work, or leave it out",
+            )
+        if fraction is not None and self._note_fraction is not None:
+            self._note_fraction(fraction)
         await self._report(done, total)
 
 

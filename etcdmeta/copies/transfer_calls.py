@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import Any
 
 from etcdmeta.callbacks import await_callback
@@ -39,14 +40,16 @@ class _ObservedJob(CopyJob):
         return super().__getattribute__(name)
 
 
-async def copy_shard(context: JobContext, snapshot: Snapshot, copy: RequestedCopy, report: Report) -> None:
+async def copy_shard(
+    context: JobContext, snapshot: Snapshot, copy: RequestedCopy, report: Report, note_fraction: Callable[[float], None]
+) -> None:
     """Raises whatever the transfer does.
 
     A transfer that ignores the ticket is logged. Its copy counts, because a correct one can make an equal ticket.
     """
     source = _find_source(snapshot, copy.source)
     ticket = make_destination(snapshot, copy.group, copy.shard, copy.source).ticket
-    job = _ObservedJob(copy.shard, copy.group, source, copy.attempt, _with_pace(context, report), ticket)
+    job = _ObservedJob(copy.shard, copy.group, source, copy.attempt, _with_pace(context, report), ticket, note_fraction)
     await await_callback("copy", context.transfer.copy(job))
     context.finished_copies += 1
     source_node = context.store.latest().find_node(copy.source)

@@ -325,11 +325,16 @@ class ShardGroup(Record):
         return next((shard for shard in shards if shard.id == shard_id), None)
 
 
+_SLOWEST_FRACTION_PER_SECOND = 1e-9
+"""A slower copy would need decades."""
+
+
 class CopyProgress(Record):
     """The progress of copying a shard to a node. None means unknown.
 
     Nodes report it for display only. Whether a node copies a shard is decided by the shard's owners.
     ``missing_bytes``: if it is not 0, the copy waits until the node's disk has so much more free space.
+    ``fraction_done``: what a copy without ``bytes_total`` reports, such as one that catches up.
     """
 
     database_id: Id
@@ -342,20 +347,27 @@ class CopyProgress(Record):
     bytes_per_second: int | None = None
     updated: int = 0
     missing_bytes: int = 0
+    fraction_done: float | None = None
+    fraction_per_second: float | None = None
 
     @property
     def fraction(self) -> float | None:
         """How much of the copy is done, from 0 to 1."""
         if self.bytes_done is None or not self.bytes_total:
-            return None
+            is_valid = self.fraction_done is not None and 0 <= self.fraction_done <= 1
+            return self.fraction_done if is_valid else None
         return min(1.0, self.bytes_done / self.bytes_total)
 
     @property
     def seconds_left(self) -> float | None:
         """The time until the copy is done, at its current rate."""
-        if self.bytes_done is None or self.bytes_total is None or not self.bytes_per_second:
+        if self.bytes_done is not None and self.bytes_total is not None:
+            left = max(0, self.bytes_total - self.bytes_done)
+            return left / self.bytes_per_second if self.bytes_per_second else None
+        fraction, pace = self.fraction, self.fraction_per_second
+        if fraction is None or pace is None or not pace >= _SLOWEST_FRACTION_PER_SECOND:
             return None
-        return max(0, self.bytes_total - self.bytes_done) / self.bytes_per_second
+        return (1 - fraction) / pace
 
 
 # --- The cluster and its nodes

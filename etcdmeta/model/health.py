@@ -423,7 +423,8 @@ class ShardStatusBuilder:
             if last is not None and should_advance:
                 stalled = self._now - last > COPY_STALL_TIMEOUT
             if progress is not None and (stalled or not should_advance):
-                progress = progress.model_copy(update={"bytes_per_second": None})  # nor is the time left known
+                # Without the rates, the time that is left is unknown, too.
+                progress = progress.model_copy(update={"bytes_per_second": None, "fraction_per_second": None})
         return OwnerDetails(
             owner,
             availability,
@@ -619,7 +620,9 @@ class TotalCopyProgress(NamedTuple):
     @classmethod
     def of(cls, copies: Iterable[CopyProgress]) -> TotalCopyProgress:
         copies = list(copies)
-        sizes = [(copy.fraction, copy.bytes_total) for copy in copies if copy.fraction is not None and copy.bytes_total]
+        fractions = [(copy.fraction, copy.bytes_total) for copy in copies if copy.fraction is not None]
+        # Copies that catch up have no size. If there are no others, each has the same weight.
+        sizes = [(fraction, size) for fraction, size in fractions if size] or [(each, 1) for each, _ in fractions]
         known = [left for copy in copies if (left := copy.seconds_left) is not None]
         total = sum(size for _, size in sizes)
         return cls(

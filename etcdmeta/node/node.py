@@ -50,8 +50,10 @@ from etcdmeta.node.load_meter import LoadMeter
 from etcdmeta.node.loop_calls import LoopCalls, make_stopping_error
 from etcdmeta.node.metrics import NodeMetrics
 from etcdmeta.node.owner.shards import GuardedShards
+from etcdmeta.node.repair.digest_saving import DigestSaver
 from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.node.storage.base import AnyStorage
+from etcdmeta.node.storage.digest_file import DigestFile
 from etcdmeta.node.storage.full_disk import FullDiskCheck
 from etcdmeta.node.storage.missing_disk import MissingDiskCheck
 from etcdmeta.node.storage.shards import LocalShards
@@ -640,12 +642,15 @@ class DatabaseNode(Agent):
         assert self._gate_file is not None
         open_gate = partial(Gate, store, node_id, self._gate_file, shard_files=self._shard_files)
         gate = self._gate = await run_in_thread(open_gate)
+        await run_in_thread(self._open_digests, gate, shards)
         guarded = GuardedShards(gate, shards, self._times)
         peers = Peers(node_id, guarded, certificates, lambda other: store.latest().verification(other) is not None)
         parts.push_async_callback(peers.close)
 
-        self._start_jobs(gate, RowTransfer(store, node_id, shards, peers, self._times))
+        self._start_jobs(gate, RowTransfer(store, node_id, shards, peers, self._times, gate.has_missed_a_start))
         parts.callback(asyncio.ensure_future(shards.watch_files()).cancel)
+        saver = DigestSaver(store, node_id, shards, gate.count_writes, self._clock.now, self._times)
+        parts.callback(asyncio.ensure_future(saver.run()).cancel)
 
         async def send(to: Destination, parts: Sequence[RoutedRows]) -> None:
             with self._load_meter.waiting_for(to.node_id):
@@ -665,6 +670,12 @@ class DatabaseNode(Agent):
         make_deletion = partial(Deletion, AsyncMetaStore(store), peers.deletions, versions, self._times)
         self._serving = _Serving(guarded, writer, reader, make_query, make_listing, make_deletion, calls)
         self._has_started.set()
+
+    def _open_digests(self, gate: Gate, shards: LocalShards) -> None:
+        assert self._directory is not None
+        saved = shards.digests.saved
+        gate.note.on_older_image = saved.forget_all
+        saved.open(DigestFile(self._storage.folder, gate.note, self._directory.lock, self._missing_disk.require_disk))
 
     def _start_jobs(self, gate: Gate, transfer: RowTransfer) -> None:
         jobs = NodeJobs(

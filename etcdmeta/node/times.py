@@ -41,6 +41,9 @@ class NodeTimes(CopyTimes, AgentTimes):
     erasure_stall: float = 30.0
     """How long a deletion, a copy or a verification waits for an erasure that makes no progress."""
 
+    quiet_window: float = 30.0
+    """How long a window of a shard must have had no write before its digest is saved, and how often a node looks."""
+
     # --- Other nodes
 
     send_timeout: float = DEFAULT_SEND_TIMEOUT_SECONDS

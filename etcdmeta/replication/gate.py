@@ -20,6 +20,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication.gate_damage import KnownDamage, make_refusal
 from etcdmeta.replication.gate_file import GateFile
+from etcdmeta.replication.gate_note import GateNote
 from etcdmeta.replication.gate_start import ShardFiles, load_floor, read_current
 from etcdmeta.replication.tickets import MERGE_TOKEN, Ticket, require_trusted
 from etcdmeta.seconds import check_optional_seconds
@@ -105,6 +106,7 @@ class Gate:
         self._threads = Threads("gate", _MAX_WAITING_THREADS)
         self._is_closed = False
         self._is_file_failing = False
+        self.note = GateNote(self._file.found_note, self._write_note)
 
     def close(self) -> None:
         """Refuse all further requests. The file is released when the running ones have ended."""
@@ -228,6 +230,8 @@ class Gate:
         It has marked the node before if it `has_missed_a_start`. So the floor rises too, or an older cache could hide
         these marks after a restart.
         """
+        if self.has_missed_a_start(snapshot):
+            self.note.on_older_image()
         with self._floor_lock:
             starts = 1 + max(self._file.starts or 0, _find_start_count(snapshot, self.node_id))
             if self.has_missed_a_start(snapshot):
@@ -382,6 +386,12 @@ class Gate:
         floor = self._floor._replace(epoch=require_trusted(snapshot).epoch, generation=snapshot.generation)
         self._file.write(floor, starts)
         self._floor = floor
+
+    def _write_note(self, note: str) -> None:
+        with self._floor_lock:
+            self._check_open()
+            self._file.note = note
+            self._file.write(self._floor)
 
     def _check_open(self) -> None:
         if self._is_closed:

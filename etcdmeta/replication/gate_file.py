@@ -51,12 +51,15 @@ class GateFile:
 
     ``starts`` is stored with the floor: how often the node has started. None if the starts are not counted, or if a
     release that does not count them has written the file.
+
+    So is ``note``, the text of a `GateNote`. ``found_note`` is the one that was read, which a write does not repeat.
     """
 
     def __init__(self, path: Path) -> None:
         """Raises `NodeAlreadyRunning`, `ConfigurationInvalid`."""
         self.path = path
         self.starts: int | None = None
+        self.note = self.found_note = ""
         self._absolute_folder = path.parent.absolute()
         self._lock_path = path.with_name(f"{path.name}.lock")
         try:
@@ -113,6 +116,7 @@ class GateFile:
                 return None
             floor = Floor(*(int(fields[name]) for name in Floor._fields))
             self.starts = int(fields["starts"]) if "starts" in fields else None
+            self.found_note = str(fields.get("note", ""))
         except (ValueError, TypeError, KeyError):
             return None
         return floor
@@ -121,9 +125,10 @@ class GateFile:
         """Returns when the floor survives a power failure. ``starts``: a new number. Raises `ConfigurationInvalid`."""
         starts = starts or self.starts
         counted = {} if starts is None else {"starts": starts}
+        noted = {"note": self.note} if self.note else {}
         try:
             self._require_same_disk()
-            self._store({"format": GATE_FILE_FORMAT, **floor._asdict(), **counted})
+            self._store({"format": GATE_FILE_FORMAT, **floor._asdict(), **counted, **noted})
         except OSError as error:
             raise self._unusable(error) from None
         self.starts = starts

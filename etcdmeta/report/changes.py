@@ -132,7 +132,7 @@ def _format_progress(progress: CopyProgress) -> str:
     if progress.missing_bytes:
         return f"waits for {format_size(progress.missing_bytes)} of disk space"
     if progress.bytes_done is None or not progress.bytes_total:
-        return "started"
+        return "started" if progress.fraction is None else f"{int(100 * progress.fraction)} %"
     return f"{100 * progress.bytes_done // progress.bytes_total} %"
 
 

@@ -175,8 +175,8 @@ def test_a_salvage_on_a_full_disk_sets_the_shard_aside_only_once(checked, monkey
 @pytest.fixture(scope="module")
 def site(etcd_cluster, tmp_path_factory):
     with (
-        patch("etcdmeta.node.repair.transfer.RANGE_ROWS", RANGE_ROWS),
-        patch("etcdmeta.node.repair.transfer._RANGES_PER_REQUEST", 8),
+        patch("etcdmeta.node.repair.fetching.RANGE_ROWS", RANGE_ROWS),
+        patch("etcdmeta.node.repair.fetching._RANGES_PER_REQUEST", 8),
         patch("etcdmeta.node.data.column_digests.RANGE_ROWS", RANGE_ROWS),
         shared_rig(etcd_cluster, tmp_path_factory, times=patient_times(settle=0)) as site,
     ):

@@ -147,8 +147,8 @@ def site(etcd_cluster, tmp_path_factory):
 
 @pytest.mark.parametrize("old_rows", [soak(4), 12, soak(20)])
 def test_a_catch_up_ends_although_writes_append_faster(site, monkeypatch, old_rows):
-    monkeypatch.setattr("etcdmeta.node.repair.transfer.RANGE_ROWS", 2)
-    monkeypatch.setattr("etcdmeta.node.repair.transfer._RANGES_PER_REQUEST", 4)
+    monkeypatch.setattr("etcdmeta.node.repair.fetching.RANGE_ROWS", 2)
+    monkeypatch.setattr("etcdmeta.node.repair.fetching._RANGES_PER_REQUEST", 4)
     shard = site.create_shard(replicas=2, points=old_rows)
     source, target = shard.owners
     site.store.fail_owner(shard.id, target.node_id, "away")

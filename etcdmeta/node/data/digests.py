@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.pages import PAGE_BYTES, count_bytes
-from etcdmeta.node.data.rows import Row, RowKey
+from etcdmeta.node.data.rows import Row, RowKey, key_before
 
 RANGE_ROWS = 256
 """The rows of one digest. A missed row costs so many in a copy."""
@@ -88,14 +88,16 @@ class Comparison(NamedTuple):
     """What one node has of a part of a shard, which begins behind the key ``after``.
 
     Each digest describes one *range* of keys: those behind the previous range, up to its ``last``. With ``to_end``, one
-    more range reaches to the end of the shard, and the node has no rows in it. ``as_columns``: the digests are
-    those of `hash_columns`.
+    more range reaches to the time ``end``, and always counts as different. ``as_columns``: the digests are those of
+    `hash_columns`. Without ``wants_rows``, the answer need only say which ranges differ.
     """
 
     after: RowKey
     digests: Sequence[RowDigest]
     to_end: bool = False
     as_columns: bool = False
+    end: int = MAX_TIME
+    wants_rows: bool = True
 
     def start_of(self, index: int) -> RowKey:
         """The key behind which a range begins."""
@@ -103,7 +105,9 @@ class Comparison(NamedTuple):
 
     def end_of(self, index: int) -> RowKey | None:
         """The last key of a range. None if it reaches to the end of the shard."""
-        return self.digests[index].last if index < len(self.digests) else None
+        if index < len(self.digests):
+            return self.digests[index].last
+        return None if self.end == MAX_TIME else key_before(self.end)
 
 
 def digest_scans(

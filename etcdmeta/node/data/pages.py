@@ -104,8 +104,13 @@ class ScanLimit:
 
 def count_text_bytes(batch: Batch) -> int:
     """The size of the rows' texts, with the names in each row."""
-    lengths = (_measure_names(batch["series"]), _measure_names(batch["field"]), pc.binary_length(batch["value"]))
-    return sum(pc.sum(each).as_py() or 0 for each in lengths)
+    return int(pc.sum(measure_texts(batch), min_count=0).as_py())
+
+
+def measure_texts(batch: Batch) -> pa.Array:
+    """For each row, the bytes of its series, its field and its value."""
+    names = pc.add(_measure_names(batch["series"]), _measure_names(batch["field"]))
+    return pc.add(names.cast(pa.int64()), pc.binary_length(batch["value"]))
 
 
 def _measure_names(column: pa.DictionaryArray) -> pa.Array:

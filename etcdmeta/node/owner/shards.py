@@ -16,6 +16,7 @@ from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.node.data.streams import WORKING, Answering, OwnerPages
 from etcdmeta.node.data.tombstones import Tombstone
+from etcdmeta.node.data.windows import WindowDigests
 from etcdmeta.node.owner.deletions import GuardedDeletions, TicketUse
 from etcdmeta.node.owner.extent import measure_extent
 from etcdmeta.node.owner.write_queue import Reports, WriteQueue
@@ -122,6 +123,14 @@ class GuardedShards:
         except WaitTimedOut as error:
             raise NodeBusy(error.message, value=ticket.shard_id, remedy=error.remedy) from error
 
+    async def export_digests(self, ticket: Ticket) -> WindowDigests | None:
+        """Lists the saved digests inside an export, so they cover all older writes. Raises `NodeBusy` until then."""
+        try:
+            async with self._gate.export(ticket) as shard_id:
+                return await self._shards.digests.list_all(shard_id)
+        except WaitTimedOut as error:
+            raise NodeBusy(error.message, value=ticket.shard_id, remedy=error.remedy) from error
+
     async def _continue_after_damage(self, ticket: Ticket, pages: OwnerPages) -> OwnerPages:
         try:
             async with aclosing(pages):
@@ -165,7 +174,8 @@ class GuardedShards:
         async with ask_gate(ticket) as shard_id:
             ranges = await self._shards.find_differences(shard_id, comparison, checks_rows=checks_rows)
             resume = self._gate.prepare_resume(ticket)
-        async with aclosing(_read_inside_gate(self._scan_ranges(shard_id, comparison, ranges), resume)) as pages:
+        wanted = ranges if comparison.wants_rows else []
+        async with aclosing(_read_inside_gate(self._scan_ranges(shard_id, comparison, wanted), resume)) as pages:
             yield Differences(ranges, pages)
 
     async def _scan_ranges(self, shard_id: int, comparison: Comparison, ranges: Sequence[int]) -> OwnerPages:

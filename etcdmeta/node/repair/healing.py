@@ -45,6 +45,7 @@ class RowHealing:
     async def remove_damage(self, shard_id: int) -> None:
         """See `ShardTransfer.salvage`."""
         shards = self._shards
+        await shards.digests.forget(shard_id)  # Files that seem sound may have been put back from a backup.
         if await shards.has_saved_rows(shard_id):
             await shards.salvage(shard_id)
         elif await shards.is_sound(shard_id):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 
 from etcdmeta import clock
 from etcdmeta.node.storage.base import AnyStorage
+from etcdmeta.node.storage.saved_digests import SavedDigests
 from etcdmeta.node.storage.shard_state import ShardState
 from etcdmeta.replication.markers import MarkerFolder
 from etcdmeta.throttle import Throttle
@@ -28,6 +29,7 @@ class ShardCatalog:
         """The valid rows of each shard that is being salvaged. Its files are incomplete until that has ended."""
         self.set_aside = MarkerFolder(storage.folder / "gate.aside")
         """The storage may list these shards only for their old files, so a listing does not show that they exist."""
+        self.digests = SavedDigests()
         self._states: dict[int, ShardState] = {}
         self._storages: dict[type, AnyStorage] = {type(storage): storage}
         self._changed: dict[int, bool] = {}

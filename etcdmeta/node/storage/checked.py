@@ -42,6 +42,8 @@ class CheckedShard:
     it removes the record before the last one. So a recorded shard without rows is damaged, and it is never created
     again until it is dropped or salvaged.
 
+    Each method that changes rows first removes their `SavedDigests`.
+
     Scans include deleted rows that are not erased yet. `LocalShards` hides them.
     """
 
@@ -174,6 +176,7 @@ class CheckedShard:
             self._require_rows()
             files.presence = Presence.HAS_ROWS
         else:
+            self.catalog.digests.forget(self.id)
             with self.noticing_damage(may_be_missing=True):
                 run_callback("create", self.storage.create, self.id)
             files.presence = Presence.EMPTY
@@ -207,10 +210,12 @@ class CheckedShard:
 
     def merge(self, rows: Batch) -> None:
         self.open()
+        self.catalog.digests.forget_windows(self.id, rows)
         with self.freeing_space(), self.noticing_damage():
             self.form().merge(rows)
         state = self.state
         state.merges += 1
+        state.stored_bytes += rows.get_total_buffer_size()
         oldest, newest = time_range(rows)
         has_readable_row = any(MIN_TIME <= time < MAX_TIME for time in (oldest, newest))
         if state.files.presence is Presence.EMPTY and has_readable_row:
@@ -226,6 +231,7 @@ class CheckedShard:
 
     def erase(self, rows: Batch) -> bool:
         """See `RowShard.erase`."""
+        self.catalog.digests.forget_windows(self.id, rows)
         with self.freeing_space(), self.noticing_damage():
             return self.form().erase(rows)
 
@@ -289,6 +295,7 @@ class CheckedShard:
     # --- Damaged files that are set aside
 
     def set_aside(self) -> None:
+        self.catalog.digests.forget(self.id)
         self.catalog.set_aside.add(self.id)
         self.state.has_files_aside = True
         run_callback("set_aside", self.storage.set_aside, self.id)
@@ -363,6 +370,7 @@ class CheckedShard:
 
     def _forget_files(self) -> None:
         """Allows the shard to be created again."""
+        self.catalog.digests.forget(self.id)
         self.state.files.presence = Presence.UNOPENED
         self.catalog.recorded.remove(self.id)  # If this fails, the damage must stay known.
         self.state.files = FilesState()

@@ -26,7 +26,7 @@ from etcdmeta.node.data.batches import (
     last_key,
     replace_column,
 )
-from etcdmeta.node.data.column_digests import RANGES_FOR_COPY, RangeMatcher, describe_page
+from etcdmeta.node.data.column_digests import RangeMatcher
 from etcdmeta.node.data.digests import Comparison, RowDigest
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.queries import Question
@@ -39,6 +39,7 @@ from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.deletions import LocalDeletions
+from etcdmeta.node.storage.digests import LocalDigests
 from etcdmeta.node.storage.full_disk import ProblemReports
 from etcdmeta.node.storage.hangs import LONG_CALL_SECONDS, Call
 from etcdmeta.node.storage.intact_rows import BlockingPages, IntactRows
@@ -91,6 +92,7 @@ class LocalShards:
         self._merges = JoinedMerges(self._calls, self._store_written, self._find_budget)
         self.queries = QueryCalls(storage, self._calls, times)
         self.deletions = LocalDeletions(self._catalog, self._calls, times)
+        self.digests = LocalDigests(self._catalog, self._calls)
         self.sizes = LocalSizes(self._catalog, require_disk, times)
         self._last_stored_at = -math.inf
 
@@ -158,6 +160,10 @@ class LocalShards:
     def stored_at(self, shard_id: int) -> float:
         """Returns when this process last stored rows in the shard. Minus infinity if it never did."""
         return self._catalog.peek(shard_id).stored_at
+
+    def count_stored_bytes(self, shard_id: int) -> int:
+        """Returns the memory of all rows that this process has stored in the shard."""
+        return self._catalog.peek(shard_id).stored_bytes
 
     def _store(self, shard: CheckedShard, rows: Batch) -> None:
         shard.merge(rows)
@@ -267,9 +273,9 @@ class LocalShards:
     # --- Comparing
 
     async def digest(
-        self, shard_id: int, after: RowKey, counts: Sequence[int], *, checks_rows: bool
+        self, shard_id: int, after: RowKey, counts: Sequence[int], *, checks_rows: bool, end: int = MAX_TIME
     ) -> list[RowDigest]:
-        """See `row_digests.digest_rows`. Creates the shard if it has never had rows."""
+        """See `row_digests.digest_rows`, for the ranges before the time ``end``. Creates a shard that is new."""
         shard = self._shard(shard_id)
         digests: list[RowDigest] = []
         slices = RangeSlices(len(counts), self._times.slice)
@@ -279,18 +285,19 @@ class LocalShards:
             digests += await self._calls.run(_make_background_scan(shard_id), slices.timed(digest))
             if sum(each.rows for each in digests) < sum(counts[: part.stop]):  # the end of the shard
                 break
-        return digests
+            if digests[-1].last.time >= end:
+                break
+        return [each for each in digests if each.last.time < end]
 
-    async def describe_columns(self, shard_id: int, after: RowKey) -> Comparison:
-        """Returns the digests of one page, or ``to_end`` if there is none. Creates a shard that has never had rows."""
+    async def read_page(self, shard_id: int, after: RowKey, end: int) -> Batch:
+        """See `CheckedShard.scan`. Creates the shard if it has never had rows."""
         shard = self._shard(shard_id)
 
-        def describe() -> Comparison:
+        def read_page() -> Batch:
             shard.open()
-            page = shard.scan(after, MAX_TIME)
-            return describe_page(after, page, RANGES_FOR_COPY, as_columns=True)._replace(to_end=not page)
+            return shard.scan(after, end)
 
-        return await self._calls.run(_make_background_scan(shard_id), describe)
+        return await self._calls.run(_make_background_scan(shard_id), read_page)
 
     async def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
         """See `row_digests.find_differences`. Ranges for which no time is left count as different."""

@@ -38,6 +38,8 @@ JSON_TYPE = "application/json"
 _MAX_ERROR_BYTES = 4096
 _UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
 _SELECTING_PATHS = (encoding.SELECT_PATH, encoding.QUERY_PATH, encoding.LIST_SERIES_PATH)
+_REPLACEABLE_PATHS = (encoding.SELECT_PATH, encoding.LIST_SERIES_PATH, encoding.EXPORT_DIGESTS_PATH)
+"""Without one of these, the asker gets the same result in a slower way."""
 _WRITING_PATHS = (encoding.WRITE_PATH, encoding.ADD_TOMBSTONES_PATH)
 _COMPARING_PATHS = (encoding.READ_DIFFERENCES_PATH, encoding.EXPORT_DIFFERENCES_PATH)
 
@@ -52,7 +54,7 @@ class CannotCompare(Exception):
 
 
 class PathUnknown(Exception):
-    """The other node does not know selections or queries."""
+    """The other node does not know selections, queries or saved digests."""
 
 
 class ColumnsUnknown(Exception):
@@ -132,7 +134,7 @@ class NodeClient:
             was_turned_away = not has_answer and not isinstance(error, ClientConnectorError | TimeoutError)
             if may_not_know_path and was_turned_away:
                 raise CannotCompare from error
-            if path in (encoding.SELECT_PATH, encoding.LIST_SERIES_PATH) and was_turned_away:
+            if path in _REPLACEABLE_PATHS and was_turned_away:
                 raise PathUnknown from error
             if body_type == encoding.COLUMNS_TYPE and was_turned_away:
                 raise ColumnsUnknown from error
@@ -148,6 +150,8 @@ def _require_abilities(to: Destination, peer: Abilities, path: str, body_type: s
     if body_type == encoding.COLUMNS_TYPE and not peer.knows_columns:
         raise ColumnsUnknown
     if path in _SELECTING_PATHS and (not peer.knows_columns or status in _UNKNOWN_PATH):
+        raise PathUnknown
+    if path == encoding.EXPORT_DIGESTS_PATH and not peer.knows_windows:
         raise PathUnknown
     if path in encoding.DELETION_PATHS and not peer.knows_deletions:
         raise DeletionsUnknown(f"{to.host} does not know deletions; upgrade it")

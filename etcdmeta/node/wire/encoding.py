@@ -1,7 +1,7 @@
 """How requests and errors look between nodes. etcdmeta/docs/wire.md describes it for other languages.
 
 Nodes of all releases share a cluster, so nothing here may change. A node need not know the paths for differences,
-selections, queries and deletions, `CAN_WAIT_HEADER` or `COLUMNS_TYPE`.
+digests, selections, queries and deletions, `CAN_WAIT_HEADER` or `COLUMNS_TYPE`.
 """
 
 from __future__ import annotations
@@ -16,9 +16,11 @@ from aiohttp import StreamReader, web
 from pydantic import BaseModel, FailFast, Field, TypeAdapter
 
 from etcdmeta import errors
+from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.digests import Comparison, RowDigest
 from etcdmeta.node.data.row_json import Int64, encode_json
 from etcdmeta.node.data.rows import RowKey
+from etcdmeta.node.data.windows import DIGEST_BYTES, WindowDigests, Windows
 
 WRITE_PATH = "/shard/write"
 READ_PATH = "/shard/read"
@@ -28,6 +30,9 @@ LIST_SERIES_PATH = "/shard/list-series"
 EXPORT_PATH = "/shard/export"
 READ_DIFFERENCES_PATH = "/shard/read-differences"
 EXPORT_DIFFERENCES_PATH = "/shard/export-differences"
+EXPORT_DIGESTS_PATH = "/shard/export-digests"
+WINDOWS_HEADER = "X-Knows-Windows"
+"""In each answer of a node that knows this path, and the keys ``end`` and ``rows`` of a comparison."""
 INVENTORY_PATH = "/shard/deletion-inventory"
 EXTENT_PATH = "/shard/deletion-extent"
 ADD_TOMBSTONES_PATH = "/shard/add-tombstones"
@@ -70,6 +75,17 @@ class _ComparisonBody(BaseModel):
     ]
     to_end: bool = False
     columns: bool = False
+    end: Int64 = MAX_TIME
+    rows: bool = True
+
+
+class _DigestsBody(BaseModel):
+    start: Int64
+    width: Annotated[Int64, Field(ge=1)]
+    digests: list[Annotated[str, Field(pattern=f"^[0-9a-f]{{{2 * DIGEST_BYTES}}}$")] | None]
+
+
+_DIGESTS = TypeAdapter[_DigestsBody | None](_DigestsBody | None)
 
 
 class WriteReport(BaseModel):
@@ -97,7 +113,13 @@ def encode_comparison(comparison: Comparison) -> bytes:
     # Digests of columns need no counts. With valid ones, a node that has just gone back a release still answers.
     ranges = [(*digest.last, min(digest.rows, _MAX_ROWS_PER_DIGEST), digest.sha256) for digest in comparison.digests]
     body = {"after": comparison.after, "ranges": ranges, "to_end": comparison.to_end}
-    return encode_json(body | {"columns": True} if comparison.as_columns else body)
+    if comparison.as_columns:
+        body["columns"] = True
+    if comparison.end < MAX_TIME:
+        body["end"] = comparison.end
+    if not comparison.wants_rows:
+        body["rows"] = False
+    return encode_json(body)
 
 
 def decode_comparison(body: bytes) -> Comparison:
@@ -117,7 +139,23 @@ def decode_comparison(body: bytes) -> Comparison:
     ]
     if not all(left < right for left, right in pairwise([after, *(digest.last for digest in digests)])):
         raise invalid
-    return Comparison(after, digests, parsed.to_end, parsed.columns)
+    return Comparison(after, digests, parsed.to_end, parsed.columns, parsed.end, parsed.rows)
+
+
+def encode_digests(known: WindowDigests | None) -> bytes:
+    if known is None:
+        return encode_json(None)
+    digests = [None if digest is None else digest.hex() for digest in known.digests]
+    return encode_json({"start": known.windows.start, "width": known.windows.width, "digests": digests})
+
+
+def decode_digests(body: bytes) -> WindowDigests | None:
+    """Raises ValueError."""
+    parsed = _DIGESTS.validate_json(body, strict=True)
+    if parsed is None:
+        return None
+    digests = [None if digest is None else bytes.fromhex(digest) for digest in parsed.digests]
+    return WindowDigests(Windows(parsed.start, parsed.width, len(digests)), digests)
 
 
 def encode_ranges(indexes: Sequence[int]) -> bytes:

@@ -22,6 +22,7 @@ from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.rows import key_before
 from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.node.data.streams import WORKING, Answering, OwnerPages, Working
+from etcdmeta.node.data.windows import WindowDigests
 from etcdmeta.node.owner.shards import Differences, GuardedShards
 from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.abilities import KnownPeers
@@ -41,6 +42,8 @@ from etcdmeta.node.wire.deletion_peers import DeletionPeers
 from etcdmeta.node.wire.paused_reads import PausedReads
 from etcdmeta.replication import Destination, remote_error
 from etcdmeta.threads import run_in_thread
+
+_HAS_TOMBSTONES = f"&{encoding.HAS_TOMBSTONES}=1"
 
 
 class _Download(NamedTuple):
@@ -151,8 +154,17 @@ class Peers:
         self, source: Destination, comparison: Comparison, *, has_tombstones: bool
     ) -> AbstractAsyncContextManager[Differences]:
         """Asks the source of a copy where it differs. Without ``has_tombstones``, it may raise `TombstonesFirst`."""
-        query = f"&{encoding.HAS_TOMBSTONES}=1" if has_tombstones else ""
+        query = _HAS_TOMBSTONES if has_tombstones else ""
         return self._compare(source, encoding.EXPORT_DIFFERENCES_PATH, comparison, query)
+
+    async def export_digests(self, source: Destination, *, has_tombstones: bool) -> WindowDigests | None:
+        """Asks the source of a copy for its saved digests. Also raises `PathUnknown` and `TombstonesFirst`."""
+        query = _HAS_TOMBSTONES if has_tombstones else ""
+        async with self._client.request("GET", source, encoding.EXPORT_DIGESTS_PATH, query=query) as response:
+            try:
+                return encoding.decode_digests(await encoding.receive_page(response.content))
+            except ValueError:
+                raise ShardUnavailable(f"{source.host} sent invalid digests") from None
 
     @asynccontextmanager
     async def _compare(

@@ -51,6 +51,7 @@ _NODE_PATHS = (
     encoding.EXPORT_PATH,
     encoding.READ_DIFFERENCES_PATH,
     encoding.EXPORT_DIFFERENCES_PATH,
+    encoding.EXPORT_DIGESTS_PATH,
     *encoding.DELETION_PATHS,
 )
 
@@ -85,6 +86,7 @@ class NodeServer:
         application.router.add_get(encoding.EXPORT_PATH, self._export, allow_head=False)
         application.router.add_post(encoding.READ_DIFFERENCES_PATH, self._read_differences)
         application.router.add_post(encoding.EXPORT_DIFFERENCES_PATH, self._export_differences)
+        application.router.add_get(encoding.EXPORT_DIGESTS_PATH, self._export_digests, allow_head=False)
         application.router.add_get(encoding.INVENTORY_PATH, self._take_inventory, allow_head=False)
         application.router.add_post(encoding.EXTENT_PATH, self._measure_extent)
         application.router.add_post(encoding.ADD_TOMBSTONES_PATH, self._add_tombstones)
@@ -160,6 +162,7 @@ class NodeServer:
         if not _is_for_nodes(request):
             return
         response.headers[encoding.DELETIONS_HEADER] = "1"
+        response.headers[encoding.WINDOWS_HEADER] = "1"
         has_columns = False
         with suppress(InvalidInput):  # the answer says that the ticket is invalid
             has_columns = self._shards is not None and self._shards.has_columns(_get_ticket(request))
@@ -226,6 +229,11 @@ class NodeServer:
         shards = await self._prepare_export(request)
         async with shards.export_differences(ticket, comparison) as differences:
             return await _stream_differences(request, differences)
+
+    async def _export_digests(self, request: web.Request) -> web.StreamResponse:
+        shards = await self._prepare_export(request)
+        digests = await shards.export_digests(_get_ticket(request))
+        return web.Response(body=encoding.frame(encoding.encode_digests(digests)))
 
     async def _prepare_export(self, request: web.Request) -> GuardedShards:
         shards = await self._wait_for_shards()

@@ -566,20 +566,24 @@ class StorageProblem(_message.Message):
     def __init__(self, kind: _Optional[str] = ..., detail: _Optional[str] = ..., since: _Optional[int] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("attempt", "bytes_done", "bytes_total", "bytes_per_second", "updated", "missing_bytes")
+    __slots__ = ("attempt", "bytes_done", "bytes_total", "bytes_per_second", "updated", "missing_bytes", "fraction_done", "fraction_per_second")
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     BYTES_DONE_FIELD_NUMBER: _ClassVar[int]
     BYTES_TOTAL_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     UPDATED_FIELD_NUMBER: _ClassVar[int]
     MISSING_BYTES_FIELD_NUMBER: _ClassVar[int]
+    FRACTION_DONE_FIELD_NUMBER: _ClassVar[int]
+    FRACTION_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     attempt: int
     bytes_done: int
     bytes_total: int
     bytes_per_second: int
     updated: int
     missing_bytes: int
-    def __init__(self, attempt: _Optional[int] = ..., bytes_done: _Optional[int] = ..., bytes_total: _Optional[int] = ..., bytes_per_second: _Optional[int] = ..., updated: _Optional[int] = ..., missing_bytes: _Optional[int] = ...) -> None: ...
+    fraction_done: float
+    fraction_per_second: float
+    def __init__(self, attempt: _Optional[int] = ..., bytes_done: _Optional[int] = ..., bytes_total: _Optional[int] = ..., bytes_per_second: _Optional[int] = ..., updated: _Optional[int] = ..., missing_bytes: _Optional[int] = ..., fraction_done: _Optional[float] = ..., fraction_per_second: _Optional[float] = ...) -> None: ...
 
 class Plan(_message.Message):
     __slots__ = ("id", "kind", "state", "reason", "author", "created_at", "changed_at", "moves", "pages", "per_target", "per_source", "at_once", "subjects", "replacement", "remove_subjects", "prior_states", "before", "after", "undoes", "undone_by", "note", "relieved")

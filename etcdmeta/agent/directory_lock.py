@@ -1,0 +1,97 @@
+"""`DirectoryLock`: the file ``lock``, which allows one agent at a time in a data directory."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import threading
+from pathlib import Path
+
+from etcdmeta.durable_files import is_out_of_space, sync_folder
+from etcdmeta.errors import NodeAlreadyRunning
+
+_PID_BYTES = 20
+"""All releases read so many bytes for the pid."""
+_MAX_NOTE_BYTES = 100
+
+
+class DirectoryLock:
+    """Locks the file until `release`. Raises `NodeAlreadyRunning`, OSError.
+
+    The file has the pid, and may have a note behind it. Each start removes the note, also that of an earlier release,
+    unless it has ``keeps_note``. So ``found_note`` shows that no other program has run since `keep_note`.
+    """
+
+    def __init__(self, path: Path, *, keeps_note: bool) -> None:
+        self.found_note = ""
+        self._path = path
+        self._mutex = threading.Lock()
+        """A write must not use the descriptor after `release`, when its number may be that of another file."""
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        try:
+            _lock(descriptor, path)
+            if keeps_note:
+                self.found_note = os.pread(descriptor, _MAX_NOTE_BYTES, _PID_BYTES).decode("ascii", "replace").strip()
+            _write_unless_full(descriptor, self.found_note)
+        except BaseException:
+            os.close(descriptor)
+            raise
+        self._descriptor: int | None = descriptor
+
+    def keep_note(self, note: str) -> None:
+        """Returns when it survives a power failure. Raises OSError."""
+        with self._mutex:
+            if self._descriptor is None:
+                raise OSError(errno.ESHUTDOWN, "the agent has stopped")
+            _write(self._descriptor, note)
+            descriptor = os.dup(self._descriptor)
+        try:
+            os.fsync(descriptor)  # It may hang, and `release` must not wait for that.
+        finally:
+            os.close(descriptor)
+        sync_folder(self._path.parent)
+
+    def release(self) -> None:
+        """May be called again."""
+        with self._mutex:
+            descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            # Closing the file releases the lock. The file is not deleted: otherwise another process could create a new
+            # one, and two agents could each lock a file of that name.
+            os.close(descriptor)
+
+
+def _lock(descriptor: int, path: Path) -> None:
+    # flock instead of lockf: it also separates two agents of one process, and closing another descriptor of the file
+    # does not release it.
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        holder = os.pread(descriptor, _PID_BYTES, 0).decode("ascii", "replace").strip()
+        raise NodeAlreadyRunning(
+            f"another agent uses the data directory {path.parent}" + (f": pid {holder}" if holder else ""),
+            value=str(path.parent),
+            rule="only one agent at a time may use a data directory",
+            remedy="stop the other agent, or give this one its own --data-dir",
+        ) from None
+
+
+def _write_unless_full(descriptor: int, note: str) -> None:
+    """Only the message for a second agent needs the pid, so a full disk does not prevent the start."""
+    try:
+        _write(descriptor, note)
+    except OSError as error:
+        if not is_out_of_space(error):
+            raise
+
+
+def _write(descriptor: int, note: str) -> None:
+    """A note is overwritten in place, so that a crash does not lose it."""
+    if note:
+        content = f"{os.getpid():<{_PID_BYTES - 1}}\n{note}\n".encode("ascii", "replace")
+        os.pwrite(descriptor, content, 0)
+        os.ftruncate(descriptor, len(content))
+    else:
+        os.ftruncate(descriptor, 0)
+        os.pwrite(descriptor, b"%d\n" % os.getpid(), 0)

@@ -1,0 +1,123 @@
+"""Windows: fixed parts of a shard's time, each with one digest. An owner that catches up skips those that are equal.
+
+Nodes with different storages compare these digests, so their form never changes. etcdmeta/docs/wire.md describes it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+import pyarrow.compute as pc
+
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node.data.batches import NO_ROWS, Batch, drop_unused_names, int64, join_batches, time_range
+from etcdmeta.node.data.column_digests import hash_columns
+from etcdmeta.node.data.pages import measure_texts
+
+WINDOWS_PER_GROUP = 2048
+DIGEST_BYTES = 16
+EMPTY_DIGEST = hashlib.sha256().digest()[:DIGEST_BYTES]
+"""That of a window without rows."""
+_PIECE_BYTES = 4_000_000
+
+
+class TimeRange(NamedTuple):
+    """The times with ``start <= time < end``."""
+
+    start: int
+    end: int
+
+
+ALL_TIMES = TimeRange(MIN_TIME, MAX_TIME)
+
+
+class Windows(NamedTuple):
+    """``total`` windows of ``width`` nanoseconds. The first also has all earlier times, and the last all later ones."""
+
+    start: int
+    width: int
+    total: int
+
+    @classmethod
+    def of_group(cls, start: int, end: int) -> Windows:
+        """A truncation changes neither of these times, so all owners have the same windows."""
+        duration = min(end - start, MAX_TIME)
+        total = max(1, min(WINDOWS_PER_GROUP, duration))
+        return cls(start, max(1, duration // total), total)
+
+    def index_at(self, time: int) -> int:
+        return min(max(0, (time - self.start) // self.width), self.total - 1)
+
+    def start_of(self, index: int) -> int:
+        """With the index ``total``, this is the end of the last window."""
+        if index == 0:
+            return MIN_TIME
+        return MAX_TIME if index == self.total else self.start + index * self.width
+
+    def find_indexes(self, rows: Batch) -> list[int]:
+        """Returns the windows that have one of the rows."""
+        if not rows:
+            return []
+        first, last = map(self.index_at, time_range(rows))
+        if last - first <= 1:
+            return sorted({first, last})
+        times = pc.max_element_wise(rows["time"], int64(self.start))
+        times = pc.min_element_wise(times, int64(self.start_of(self.total - 1)))
+        indexes = pc.divide(pc.subtract(times, int64(self.start)), int64(self.width))
+        return sorted(indexes.unique().to_pylist())
+
+
+class WindowDigests(NamedTuple):
+    """What one owner knows of its copy: a digest for each window, or None."""
+
+    windows: Windows
+    digests: Sequence[bytes | None]
+
+    def find_ranges_to_compare(self, source: WindowDigests | None) -> list[TimeRange]:
+        """Returns the times in which the source may have rows that this copy lacks, in their order."""
+        if source is None or source.windows != self.windows:
+            return [ALL_TIMES]
+        pairs = zip(self.digests, source.digests, strict=True)
+        may_lack = [theirs is None or theirs not in (ours, EMPTY_DIGEST) for ours, theirs in pairs]
+        ranges = []
+        for is_needed, neighbours in groupby(range(len(may_lack)), key=may_lack.__getitem__):
+            if is_needed:
+                indexes = list(neighbours)
+                ranges.append(TimeRange(self.windows.start_of(indexes[0]), self.windows.start_of(indexes[-1] + 1)))
+        return ranges
+
+
+class WindowHasher:
+    """Computes the digest of a window from its rows, in the order of their keys.
+
+    It cuts the rows into pieces by their own sizes, so the result does not depend on the pages in which they come.
+    """
+
+    def __init__(self) -> None:
+        self._sha256 = hashlib.sha256()
+        self._begun = NO_ROWS
+        """The rows of the piece that is not complete yet."""
+        self._begun_bytes = 0
+
+    def add(self, rows: Batch) -> None:
+        while rows:
+            sizes = pc.cumulative_sum(measure_texts(rows), start=int64(self._begun_bytes))
+            below_limit = pc.less(sizes, int64(_PIECE_BYTES)).true_count
+            self._begun = join_batches([self._begun, drop_unused_names(rows[: below_limit + 1])])
+            if below_limit == len(rows):
+                self._begun_bytes = sizes[-1].as_py()
+            else:
+                self._end_piece()
+            rows = rows[below_limit + 1 :]
+
+    def finish(self) -> bytes:
+        if self._begun:
+            self._end_piece()
+        return self._sha256.digest()[:DIGEST_BYTES]
+
+    def _end_piece(self) -> None:
+        self._sha256.update(bytes.fromhex(hash_columns(self._begun)))
+        self._begun, self._begun_bytes = NO_ROWS, 0

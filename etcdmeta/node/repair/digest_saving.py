@@ -1,0 +1,123 @@
+"""`DigestSaver`: saves the digests of this node's shards in the background, so that catching up can skip windows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+
+from etcdmeta import clock
+from etcdmeta.copies.pace import CountWrites, Pace
+from etcdmeta.errors import EtcdMetaError, RecordUnreadable
+from etcdmeta.model.moves import find_live_shard
+from etcdmeta.node.data.windows import Windows
+from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.times import NodeTimes
+from etcdmeta.store import MetaStore
+from etcdmeta.threads import run_in_thread
+
+MIN_SHARD_BYTES = 1_000_000
+"""All rows of a smaller shard are compared in a moment, and its digests would take much memory for its size."""
+
+
+class DigestSaver:
+    """Works on one shard at a time. ``now`` returns the cluster's time."""
+
+    def __init__(
+        self,
+        store: MetaStore,
+        node_id: int,
+        shards: LocalShards,
+        count_writes: CountWrites,
+        now: Callable[[], int],
+        times: NodeTimes,
+    ) -> None:
+        self._store = store
+        self._node_id = node_id
+        self._shards = shards
+        self._pace = Pace(count_writes, times)
+        self._now = now
+        self._times = times
+        self._earlier_bytes: dict[int, int] = {}
+        """For a storage that does not know its sizes: what each shard had before this process stored rows in it."""
+
+    async def run(self) -> None:
+        """Runs until it is cancelled. Errors of the storage are in the log, and the next round tries again."""
+        is_unfinished = False
+        while True:
+            if not is_unfinished:
+                await asyncio.sleep(self._times.quiet_window)
+            is_unfinished = False
+            with suppress(EtcdMetaError):
+                is_unfinished = await self._run_round()
+
+    async def _run_round(self) -> bool:
+        """Returns whether a shard has used up its time."""
+        sizes = await self._shards.sizes.measure_all()
+        self._earlier_bytes = {shard_id: size for shard_id, size in self._earlier_bytes.items() if shard_id in sizes}
+        is_unfinished = False
+        for shard_id, windows in (await run_in_thread(self._find_shards, sizes)).items():
+            with suppress(EtcdMetaError):
+                if sizes[shard_id] is not None or await self._has_many_rows(shard_id):
+                    is_unfinished |= await self._scan(shard_id, windows)
+        await self._shards.digests.write_file()
+        return is_unfinished
+
+    def _find_shards(self, sizes: Mapping[int, int | None]) -> dict[int, Windows]:
+        """Returns the shards that may need digests, the newest first."""
+        found = {}
+        for shard_id in sorted(sizes, reverse=True):
+            size, known = sizes[shard_id], self._shards.digests.saved.find(shard_id)
+            is_small = size is not None and size < MIN_SHARD_BYTES
+            is_complete = known is not None and known.is_complete
+            if not (is_small or is_complete) and (windows := self._find_windows(shard_id)) is not None:
+                found[shard_id] = windows
+        return found
+
+    def _find_windows(self, shard_id: int) -> Windows | None:
+        """Returns None unless this node serves the shard, and another owner could catch up from it."""
+        found = None
+        with suppress(RecordUnreadable):  # The store reports it, and it must not hold up the other shards.
+            found = find_live_shard(self._store.latest(), shard_id)
+        if found is None:
+            return None
+        group, shard = found
+        owner = shard.owner(self._node_id)
+        if owner is None or not owner.has_intact_copy or len(shard.owners) == 1:
+            return None
+        return Windows.of_group(group.start, group.end)
+
+    async def _has_many_rows(self, shard_id: int) -> bool:
+        """Reads the beginning of the shard once, and from then on counts what is stored."""
+        shards = self._shards
+        if shards.digests.saved.find(shard_id) is not None:
+            return True
+        if shard_id not in self._earlier_bytes:
+            stored, began = shards.count_stored_bytes(shard_id), clock.monotonic()
+            self._earlier_bytes[shard_id] = await shards.digests.measure_rows(shard_id, MIN_SHARD_BYTES) - stored
+            await self._rest(clock.monotonic() - began, is_repeated=True)  # Each start does this again.
+        return self._earlier_bytes[shard_id] + shards.count_stored_bytes(shard_id) >= MIN_SHARD_BYTES
+
+    async def _scan(self, shard_id: int, windows: Windows) -> bool:
+        """Returns whether it has stopped early, to give the other shards their turn."""
+        digests, quiet = self._shards.digests, self._times.quiet_window
+        scan = digests.make_scan(shard_id, windows, self._now(), quiet)
+        deadline = clock.monotonic() + quiet
+        began = clock.monotonic()
+        has_more = await digests.run_step(shard_id, scan.begin)
+        while has_more:
+            saved_before = scan.saved_windows
+            has_more = await digests.run_step(shard_id, scan.take_step)
+            await self._rest(clock.monotonic() - began, is_repeated=scan.is_repeating)
+            began = clock.monotonic()
+            # Only at the end of a window, or one that takes longer than this would never get its digest.
+            if scan.saved_windows > saved_before and began > deadline:
+                return True
+        return False
+
+    async def _rest(self, worked_seconds: float, *, is_repeated: bool) -> None:
+        """New rows are read once, at a pace that keeps up with the writes. Late points can cause work without end."""
+        times = self._times
+        longest_until = clock.monotonic() + worked_seconds * times.rest_per_work
+        await asyncio.sleep(worked_seconds * (times.rest_per_work if is_repeated else times.yield_per_work))
+        await self._pace.wait_for_writes(longest_until)

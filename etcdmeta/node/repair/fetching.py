@@ -1,0 +1,243 @@
+"""`RowFetch`: compares this node's rows with those of a copy's source, and fetches the ranges that differ."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import NamedTuple
+
+from etcdmeta.copies.copying import CopyJob
+from etcdmeta.errors import NodeBusy
+from etcdmeta.node.data.batches import NO_ROWS, Batch, time_range
+from etcdmeta.node.data.column_digests import RANGES_FOR_COPY, describe_page
+from etcdmeta.node.data.digests import RANGE_ROWS, Comparison
+from etcdmeta.node.data.rows import RowKey, key_before
+from etcdmeta.node.data.streams import WORKING, OwnerPages, Working
+from etcdmeta.node.data.windows import ALL_TIMES, TimeRange
+from etcdmeta.node.repair.source_errors import blaming_source
+from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.times import NodeTimes
+from etcdmeta.node.wire.client import CannotCompare, PathUnknown
+from etcdmeta.node.wire.peers import Peers
+from etcdmeta.replication import Destination
+from etcdmeta.threads import run_in_thread
+
+_RANGES_PER_REQUEST = 64
+
+
+class _Part(NamedTuple):
+    """A comparison. If it has one digest for a whole ``page``, a difference needs a second one with smaller ranges."""
+
+    comparison: Comparison
+    page: Batch = NO_ROWS
+
+
+class TimeProgress:
+    """Estimates how much of some ranges of time is compared. Only the times within ``likely`` count."""
+
+    def __init__(self, ranges: Sequence[TimeRange], likely: TimeRange) -> None:
+        self._likely = likely
+        self._total = sum(map(self._measure, ranges))
+        self._finished = 0
+        self._current = TimeRange(0, 0)
+        """What is compared of the range that is being worked on."""
+
+    @property
+    def fraction(self) -> float | None:
+        return (self._finished + self._measure(self._current)) / self._total if self._total else None
+
+    def begin(self, start: int) -> None:
+        self._finished += self._measure(self._current)
+        self._current = TimeRange(start, start)
+
+    def reach(self, time: int) -> None:
+        self._current = self._current._replace(end=max(time, self._current.end))
+
+    def has_reached(self, time: int) -> bool:
+        return time <= self._current.end
+
+    def _measure(self, times: TimeRange) -> int:
+        return max(0, min(times.end, self._likely.end) - max(times.start, self._likely.start))
+
+
+class RowFetch:
+    """One try of one `CopyJob`. ``now`` is the cluster's time.
+
+    - ``is_returning``: this node has served the shard, and has only missed writes. A new owner may replace the source,
+      so it must not rely on old files that nobody has checked. One that returns is verified like any other.
+    - ``has_tombstones``: without it, `pages` may raise `TombstonesFirst`.
+    """
+
+    def __init__(
+        self,
+        shards: LocalShards,
+        peers: Peers,
+        job: CopyJob,
+        times: NodeTimes,
+        *,
+        now: int,
+        is_returning: bool,
+        has_tombstones: bool,
+    ) -> None:
+        self._shards = shards
+        self._peers = peers
+        self._times = times
+        self._shard_id = job.shard.id
+        self._source = Destination(job.source.node_id, job.source.host, job.ticket)
+        self._is_returning = is_returning
+        self._has_tombstones = has_tombstones
+        group = job.group
+        self._likely_times = TimeRange(group.start, now if group.start < now < group.end else group.end)
+        self.progress = TimeProgress([], self._likely_times)
+
+    async def pages(self) -> OwnerPages:
+        """Yields the rows of the ranges in which the source differs, and `WORKING` after each comparison."""
+        ranges = await self._compare_saved_digests()
+        self.progress = TimeProgress(ranges, self._likely_times)
+        try:
+            for times in reversed(ranges):  # The newest one grows while it waits.
+                self.progress.begin(times.start)
+                async with aclosing(self._fetch_times(times)) as pages:
+                    async for rows in pages:
+                        yield rows
+                self.progress.reach(times.end)
+        except CannotCompare:
+            async with aclosing(self._fetch_all()) as pages:
+                async for rows in pages:
+                    yield rows
+
+    # --- Asking the source
+
+    async def _compare_saved_digests(self) -> list[TimeRange]:
+        """Returns the times that are left to compare. It asks again while the source is busy with older writes."""
+        ours = await self._shards.digests.list_all(self._shard_id)
+        if ours is None:
+            return [ALL_TIMES]
+        with suppress(PathUnknown):
+            for refusals in itertools.count(1):
+                with blaming_source(), suppress(NodeBusy):
+                    theirs = await self._peers.export_digests(self._source, has_tombstones=self._has_tombstones)
+                    return ours.find_ranges_to_compare(theirs)
+                await asyncio.sleep(self._times.choose_busy_pause(refusals))
+        return [ALL_TIMES]
+
+    async def _fetch_all(self) -> OwnerPages:
+        self.progress = TimeProgress([ALL_TIMES], self._likely_times)
+        self.progress.begin(ALL_TIMES.start)
+        with blaming_source():
+            async with aclosing(self._peers.export(self._source)) as pages:
+                async for rows in pages:
+                    self._note_rows(rows)
+                    yield rows
+
+    async def _fetch_times(self, times: TimeRange) -> OwnerPages:
+        async with aclosing(self._plan_comparisons(times)) as parts:
+            async for part in parts:
+                # One that looks ahead to the end of a growing shard says nothing about the times before it.
+                is_in_order = self.progress.has_reached(part.comparison.after.time)
+                async with aclosing(self._fetch_differences(part)) as pages:
+                    async for rows in pages:
+                        if is_in_order:
+                            self._note_rows(rows)
+                        yield rows
+                if part.comparison.digests:
+                    self.progress.reach(part.comparison.digests[-1].last.time)
+                yield WORKING
+
+    def _note_rows(self, rows: Batch | Working) -> None:
+        if rows is not WORKING:
+            _, newest = time_range(rows)
+            self.progress.reach(newest)
+
+    async def _fetch_differences(self, part: _Part) -> OwnerPages:
+        """Yields the rows that differ. It asks again while the source is busy with writes from before the copy."""
+        comparison = part.comparison
+        ask = partial(self._peers.export_differences, self._source, has_tombstones=self._has_tombstones)
+        for refusals in itertools.count(1):
+            with blaming_source(), suppress(NodeBusy):
+                if not comparison.wants_rows:
+                    async with ask(comparison) as differences:
+                        async for _ in differences.pages:  # The connection can be used again only after the end.
+                            pass
+                    if not differences.ranges:
+                        return
+                    comparison = await _describe(comparison.after, part.page, RANGES_FOR_COPY)
+                async with ask(comparison) as differences:
+                    async for rows in differences.pages:
+                        yield rows
+                return
+            await asyncio.sleep(self._times.choose_busy_pause(refusals))
+
+    # --- Describing this node's rows
+
+    async def _plan_comparisons(self, times: TimeRange) -> AsyncGenerator[_Part, None]:
+        """Yields comparisons that together cover all keys of these times.
+
+        Writes may append rows faster than they are compared. So as soon as the shard grows, the keys behind its
+        present end are compared, while there are few. That leaves a fixed amount of work.
+        """
+        end = self._shards.make_scan_end(self._shard_id, times.end)
+        async with aclosing(self._describe_own_rows(times)) as parts:
+            async for part in parts:
+                if part.comparison.to_end:
+                    for comparison in self._with_end_first(part.comparison):
+                        yield _Part(comparison)
+                    return
+                yield part
+                if end.time == times.end:
+                    await self._shards.narrow(end)
+                    if end.time < times.end:
+                        yield _Part(Comparison(key_before(end.time), (), to_end=True, end=times.end))
+                if part.comparison.digests[-1].last.time >= end.time:
+                    return
+
+    def _with_end_first(self, last: Comparison) -> list[Comparison]:
+        """Splits the last comparison, so that the keys behind its ranges come first.
+
+        Otherwise the source would also send all rows that are written while it sends those ranges.
+        """
+        may_grow = self._shards.stored_at(self._shard_id) > -math.inf
+        if not (may_grow and last.digests):
+            return [last]
+        return [Comparison(last.digests[-1].last, (), to_end=True, end=last.end), last._replace(to_end=False)]
+
+    async def _describe_own_rows(self, times: TimeRange) -> AsyncGenerator[_Part, None]:
+        """Yields the digests of the own rows. Each comparison is computed while the source works on the last one."""
+        upcoming = asyncio.ensure_future(self._describe_part(key_before(times.start), times.end))
+        try:
+            while not (part := await upcoming).comparison.to_end:
+                after, stored_at = part.comparison.digests[-1].last, self._shards.stored_at(self._shard_id)
+                upcoming = asyncio.ensure_future(self._describe_part(after, times.end))
+                yield part
+                if (await upcoming).comparison.to_end and self._shards.stored_at(self._shard_id) != stored_at:
+                    # The shard may have grown meanwhile, and the source would send all new rows again.
+                    upcoming = asyncio.ensure_future(self._describe_part(after, times.end))
+            yield part
+        finally:
+            upcoming.cancel()
+            await asyncio.gather(upcoming, return_exceptions=True)
+
+    async def _describe_part(self, after: RowKey, end: int) -> _Part:
+        if self._shards.has_columns(self._shard_id) and self._peers.known[self._source.node_id].knows_columns:
+            return await self._describe_columns(after, end)
+        counts = [RANGE_ROWS] * _RANGES_PER_REQUEST
+        digests = await self._shards.digest(self._shard_id, after, counts, checks_rows=not self._is_returning, end=end)
+        return _Part(Comparison(after, digests, to_end=len(digests) < _RANGES_PER_REQUEST, end=end))
+
+    async def _describe_columns(self, after: RowKey, end: int) -> _Part:
+        """Most pages are equal, and one digest for a page costs a fraction of what its small ranges do."""
+        page = await self._shards.read_page(self._shard_id, after, end)
+        if not page:
+            return _Part(Comparison(after, (), to_end=True, as_columns=True, end=end))
+        if len(page) <= RANGE_ROWS or not self._peers.known[self._source.node_id].knows_windows:
+            return _Part(await _describe(after, page, RANGES_FOR_COPY))
+        whole = await _describe(after, page, max_ranges=1)
+        return _Part(whole._replace(wants_rows=False), page)
+
+
+async def _describe(after: RowKey, page: Batch, max_ranges: int) -> Comparison:
+    return await run_in_thread(describe_page, after, page, max_ranges, as_columns=True)

@@ -1,0 +1,171 @@
+"""`SavedDigests`: the digests of the windows of this node's shards.
+
+The invariant: a saved digest is durably gone before the storage gets a call that can change its window.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from etcdmeta import clock
+from etcdmeta.node.data.batches import Batch
+from etcdmeta.node.data.windows import DIGEST_BYTES, EMPTY_DIGEST, WindowDigests, Windows
+from etcdmeta.node.storage.digest_file import DigestFile, Entry
+
+_NO_DIGEST = bytes(DIGEST_BYTES)
+
+
+class ShardDigests:
+    """What is known about the windows of one shard. Only a call that has the shard's turn may change it."""
+
+    def __init__(self, windows: Windows) -> None:
+        self.windows = windows
+        self.joined = bytearray(windows.total * DIGEST_BYTES)
+        """The saved digests, with zeros for a window that has none."""
+        self.empty_from = windows.total
+        """The windows from this one on have no rows. That is not saved, so that appending rows needs no fsync."""
+        self.changed_at: dict[int, float] = {}
+        """When this process last changed each window that has no digest."""
+        self.outdated: set[int] = set()
+        """The windows that a change has robbed of their digests."""
+        self.scanned: int | None = None
+        """The window of which a scan has read a part. A change of that window resets this."""
+        self.next_to_scan = 0
+        self.is_complete = False
+        """Whether a scan has found nothing left to do, and nothing has changed since."""
+
+    @property
+    def has_saved(self) -> bool:
+        return self.joined.count(0) < len(self.joined)
+
+    def find_saved(self, index: int) -> bytes | None:
+        digest = bytes(self.joined[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES])
+        return None if digest == _NO_DIGEST else digest
+
+    def list_all(self) -> WindowDigests:
+        digests = [self.find_saved(index) for index in range(self.empty_from)]
+        return WindowDigests(self.windows, digests + [EMPTY_DIGEST] * (self.windows.total - self.empty_from))
+
+    def apply(self, entry: Entry) -> None:
+        offset = entry.first * DIGEST_BYTES
+        self.joined[offset : offset + len(entry.digests)] = entry.digests
+
+    def note_change(self, indexes: Sequence[int]) -> None:
+        self.changed_at |= dict.fromkeys(indexes, clock.monotonic())
+        self.empty_from = max([self.empty_from, *(index + 1 for index in indexes)])
+        self.is_complete = False
+        if self.scanned in indexes:
+            self.scanned = None
+
+
+class SavedDigests:
+    """Has the digests in memory, and keeps a `DigestFile` as a copy for the next start.
+
+    The methods block. Those that take a shard need its turn, except `find`.
+    """
+
+    def __init__(self) -> None:
+        self._shards: dict[int, ShardDigests] = {}
+        self._file: DigestFile | None = None
+        self._lock = threading.Lock()
+        """Orders the changes of saved digests. A write into a window without one does not wait for it."""
+
+    def open(self, file: DigestFile) -> None:
+        """Takes over the digests of the last run. Call it before any rows change."""
+        with self._lock:
+            for entry in file.load():
+                self._find_or_replace(entry.shard_id, entry.windows).apply(entry)
+            self._shards = {shard_id: known for shard_id, known in self._shards.items() if known.has_saved}
+            self._file = file
+        if self._shards:
+            self.write_if_needed()
+        else:
+            with suppress(OSError):  # A node must start on a damaged disk. The first change of rows tries again.
+                self.forget_all()
+
+    def find(self, shard_id: int) -> ShardDigests | None:
+        return self._shards.get(shard_id)
+
+    def begin(self, shard_id: int, windows: Windows) -> ShardDigests:
+        """Returns what is known of these windows. After a restore, a shard's id can be in a group with others."""
+        known = self.find(shard_id)
+        if known is not None and known.windows != windows:
+            self.forget(shard_id)
+        return self._find_or_replace(shard_id, windows)
+
+    def _find_or_replace(self, shard_id: int, windows: Windows) -> ShardDigests:
+        known = self.find(shard_id)
+        if known is None or known.windows != windows:
+            known = self._shards[shard_id] = ShardDigests(windows)
+        return known
+
+    # --- Saving. A failure is only logged, because the digests in memory stay right.
+
+    def save(self, shard_id: int, known: ShardDigests, digests: Mapping[int, bytes]) -> None:
+        """``digests``: those of consecutive windows, by their indexes."""
+        entry = Entry(shard_id, known.windows, min(digests), b"".join(digests.values()))
+        with self._lock:
+            if self.find(shard_id) is not known:  # `forget_all` needs no turn.
+                return
+            known.apply(entry)
+            for index in digests:
+                known.changed_at.pop(index, None)
+                known.outdated.discard(index)
+            if self._file is not None:
+                self._file.add([entry])
+
+    @property
+    def needs_writing(self) -> bool:
+        """Whether `write_if_needed` has something to do. Any thread may ask, and does not block."""
+        return bool(self._shards) and self._file is not None and self._file.needs_rewrite
+
+    def write_if_needed(self) -> None:
+        """Writes the whole file if there is none, if it lacks changes, or if most of it is outdated."""
+        with self._lock:
+            if self._file is not None and self.needs_writing:
+                shards = self._shards.copy().items()
+                self._file.rewrite(Entry(shard_id, each.windows, 0, bytes(each.joined)) for shard_id, each in shards)
+
+    # --- Removing. After an OSError, the rows must not change.
+
+    def forget_windows(self, shard_id: int, rows: Batch) -> None:
+        """Call it before the storage stores or erases these rows."""
+        self._require_harmless_file()
+        known = self.find(shard_id)
+        if known is None:
+            return
+        indexes = known.windows.find_indexes(rows)
+        if saved := [index for index in indexes if known.find_saved(index) is not None]:
+            self._remove(known, [Entry(shard_id, known.windows, index, _NO_DIGEST) for index in saved])
+            known.outdated.update(saved)
+        known.note_change(indexes)
+
+    def forget(self, shard_id: int) -> None:
+        """Call it before the storage replaces or removes the shard, and when its rows are in doubt."""
+        self._require_harmless_file()
+        known = self.find(shard_id)
+        if known is not None and known.has_saved:
+            self._remove(known, [Entry(shard_id, known.windows, 0, bytes(len(known.joined)))])
+        self._shards.pop(shard_id, None)
+
+    def forget_all(self) -> None:
+        with self._lock:
+            if self._file is not None:
+                self._file.revoke()
+            self._shards = {}
+
+    def _remove(self, known: ShardDigests, entries: Sequence[Entry]) -> None:
+        with self._lock:
+            if self._file is not None:
+                self._file.remove(entries)
+            for entry in entries:
+                known.apply(entry)
+
+    def _require_harmless_file(self) -> None:
+        """A misleading file may have digests that are not in memory."""
+        if self._file is not None and self._file.is_misleading:
+            with self._lock:
+                if self._file.is_misleading:  # It also is while it is being replaced.
+                    self._file.revoke()
