@@ -32,7 +32,7 @@ class DirectoryLock:
         try:
             _lock(descriptor, path)
             if keeps_note:
-                self.found_note = os.pread(descriptor, _MAX_NOTE_BYTES, _PID_BYTES).decode("ascii", "replace").strip()
+                self.found_note = _read_note(descriptor)
             _write_unless_full(descriptor, self.found_note)
         except BaseException:
             os.close(descriptor)
@@ -75,6 +75,13 @@ def _lock(descriptor: int, path: Path) -> None:
             rule="only one agent at a time may use a data directory",
             remedy="stop the other agent, or give this one its own --data-dir",
         ) from None
+
+
+def _read_note(descriptor: int) -> str:
+    try:
+        return os.pread(descriptor, _MAX_NOTE_BYTES, _PID_BYTES).decode("ascii", "replace").strip()
+    except OSError:
+        return ""  # The loss of a note only costs time, so a bad sector does not prevent the start.
 
 
 def _write_unless_full(descriptor: int, note: str) -> None:

@@ -24,11 +24,11 @@ _REGIONS = ("us-east", "us-west", "eu-west", "eu-central", "ap-south")
 _APPS = ("api", "auth", "billing", "cart", "frontend", "mailer", "search", "worker")
 
 
-def make_reports(seed: int = 1) -> Iterator[bytes]:
+def make_reports(seed: int = 1, start: int = START, reports_per_pod: int = REPORTS_PER_POD) -> Iterator[bytes]:
     """Yields reports without end, in the order of their times. The same seed always gives the same reports."""
     rng = Random(seed)
-    hosts = sorted((_Host(number, rng) for number in range(HOSTS)), key=lambda host: host.offset)
-    for interval_start in count(START, INTERVAL):
+    hosts = sorted((_Host(number, rng, reports_per_pod) for number in range(HOSTS)), key=lambda host: host.offset)
+    for interval_start in count(start, INTERVAL):
         for host in hosts:
             if rng.random() >= MISSED_SHARE:
                 yield host.report(interval_start + host.offset)
@@ -42,8 +42,9 @@ def make_bodies(reports: int, lines_per_request: int = LINES_PER_REPORT, seed: i
 
 
 class _Host:
-    def __init__(self, number: int, rng: Random) -> None:
+    def __init__(self, number: int, rng: Random, reports_per_pod: int) -> None:
         self.offset = rng.randrange(0, INTERVAL, _SECOND)
+        self._reports_per_pod = reports_per_pod
         self._rng = rng
         self._tags = f"host=host-{number:04d},region={rng.choice(_REGIONS)}"
         self._cores = rng.choice((8, 16, 32, 64))
@@ -59,7 +60,7 @@ class _Host:
         return "".join(f"{line} {time}\n" for line in lines).encode()
 
     def _keep_or_replace(self, pod: "_Pod") -> "_Pod":
-        has_ended = self._rng.random() < 1 / REPORTS_PER_POD
+        has_ended = self._rng.random() < 1 / self._reports_per_pod
         return _Pod(self._tags, self._rng) if has_ended else pod
 
     def _describe_cpu(self) -> str:

@@ -36,6 +36,7 @@ from tests.benchmarks.ingest import deletions, last_value, queries, query_memory
 from tests.benchmarks.ingest import goals as ingest
 from tests.benchmarks.many_agents import goals as many_agents
 from tests.benchmarks.measure import FULL, QUICK, Result, Scale
+from tests.benchmarks.old_shards import goals as old_shards
 from tests.benchmarks.report import as_json, as_line, as_markdown
 from tests.benchmarks.small_writes import goals as small_writes
 
@@ -61,6 +62,10 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "query_memory": query_memory.run,
     "deletions": deletions.run,
     "catching_up": catching_up.run,
+    "old_shards": old_shards.run_catching_up,
+    "old_shards_duckdb": old_shards.run_duckdb,
+    "old_shards_writing": old_shards.run_writing,
+    "old_shards_rolling": old_shards.run_rolling_restart,
     "large_rows": large_rows.run,
     "overload": overload.run,
     "memory_gc": memory_gc.run,
@@ -108,7 +113,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         help="number of groups; for shards, scattered and sized, of shards; for catching_up, a tenth of the rows; "
         "for ingest, deletions, last_value, *queries and *write_rate, a twentieth of the points; "
         "for series_memory and shards_memory, a twentieth of the series; for query_memory, a tenth of the groups; "
-        "for small_writes, the most connections",
+        "for small_writes, the most connections; for old_shards*, 100,000 stands for 12 hours",
     )
     options = parser.parse_args(arguments)
     scale = QUICK if options.quick else FULL

@@ -77,6 +77,10 @@ GOALS_OF_READING = {
     "fleet_write_rate": 1,
     "series_memory": 2,
     "shards_memory": 2,
+    "old_shards": 5,
+    "old_shards_duckdb": 2,
+    "old_shards_writing": 1,
+    "old_shards_rolling": 0,
 }
 """Benchmark → number of its goals. Each starts its own nodes, so one test for all would risk its timeout."""
 

@@ -8,9 +8,12 @@ All shards are Parquet files, except the victim's in the cells of SQLite. If tha
 starts again as after an upgrade, and so heals into Parquet files.
 
 In the cells of tombstones, the victim has not erased the last deletion yet, so only its tombstone hides these points.
+
+In the cells of saved digests, each of the two nodes misses a late point in turn, and must get it by catching up.
 """
 
 import json
+from dataclasses import replace
 from typing import NamedTuple
 
 import pytest
@@ -23,13 +26,15 @@ from tests.damage.checked_shards import CheckedShard, time_of
 from tests.damage.faults import FAULTS, OLDER_VERSION
 from tests.damage.reference_node import ReferenceNode
 from tests.damage.shard_faults import SHARD_FILES
+from tests.rigs.digests import MIN_SHARD_BYTES, QUIET_SECONDS, wait_for_digests
 from tests.rigs.waiting import wait_until
 from tests.sizes import soak
 
 pytestmark = pytest.mark.long
 
 TOMBSTONE_FILES = ("tombstones", "erased")
-FILES = (*SHARD_FILES, *TOMBSTONE_FILES, "gate", "identity", "cache")
+DIGEST_FILES = ("digests", "lock")
+FILES = (*SHARD_FILES, *TOMBSTONE_FILES, *DIGEST_FILES, "gate", "identity", "cache")
 
 
 class Cell(NamedTuple):
@@ -51,12 +56,15 @@ class Cell(NamedTuple):
 
 
 CELLS = [Cell(file, fault, is_running) for file in FILES for fault in FAULTS for is_running in (False, True)]
+# The link that stands for read errors is refused as the lock for another reason: it might lead out of the directory.
+CELLS = [cell for cell in CELLS if (cell.file, cell.fault) != ("lock", "read errors")]
 CELLS_OF_CI = {
-    # These have each fault and each file. The two files of tombstones count as one.
+    # These have each fault and each file. The two files of tombstones count as one, and so do those for digests.
     Cell("parquet", "block of zeros", is_running=False),
     Cell("list", "emptied", is_running=True),
     Cell("sqlite", "changed byte", is_running=True),
     Cell("tombstones", OLDER_VERSION, is_running=False),
+    Cell("digests", OLDER_VERSION, is_running=False),
     Cell("gate", "deleted", is_running=False),
     Cell("identity", "cut in half", is_running=False),
     Cell("cache", "read errors", is_running=True),
@@ -64,7 +72,11 @@ CELLS_OF_CI = {
 
 
 @pytest.mark.parametrize("cell", [cell if cell in CELLS_OF_CI else soak(cell) for cell in CELLS], ids=str)
-def test_cell(cell, cluster, rng):
+def test_cell(cell, cluster, rng, monkeypatch):
+    if cell.file in DIGEST_FILES:
+        monkeypatch.setattr(MIN_SHARD_BYTES, 0)
+        DigestTrial(cell, cluster, rng).run()
+        return
     kind = TombstoneTrial if cell.file in TOMBSTONE_FILES else Trial
     kind(cell, cluster, rng).run()
 
@@ -242,3 +254,46 @@ class TombstoneTrial(Trial):
                 kept = TombstoneFile(node.database.storage.folder, shard.id)
                 assert not kept.damage
                 assert {time_of(self.ERASED.start), time_of(self.HIDDEN.start)} <= {each.start for each in kept.all}
+
+
+class DigestTrial:
+    """The fault hits ``gate.digests``, or the agent's ``lock``, which has the token of that file."""
+
+    POINTS = range(0, 5000, 1000)
+    """Each is in a window of its own."""
+
+    def __init__(self, cell, cluster, rng):
+        cluster.times = replace(cluster.times, quiet_window=QUIET_SECONDS)
+        self.cell, self.rng = cell, rng
+        self.victim, self.other = ReferenceNode(cluster), ReferenceNode(cluster)
+        self.shard = CheckedShard(cluster, "late")
+        self.path = self.victim.folder / {"digests": "shards/gate.digests", "lock": "agent/lock"}[cell.file]
+
+    def run(self):
+        victim, other, shard = self.victim, self.other, self.shard
+        shard.write(victim, self.POINTS)
+        self.wait_for_digests(victim, other)
+        older = self.path.read_bytes()
+        if self.cell.file == "lock":
+            victim.restart()  # Only a start changes that file.
+        other.stop()
+        shard.write(victim, [1001])
+        if not self.cell.is_running:
+            victim.stop()
+        faults.inflict(self.cell.fault, self.path, self.rng, older)
+        if self.cell.is_running:
+            shard.write(victim, [2001])
+        victim.restart()
+        self.catch_up(other)
+        victim.stop()
+        shard.write(other, [3001])
+        self.catch_up(victim)
+
+    def catch_up(self, node):
+        node.start()
+        self.shard.wait_until_served_by(self.victim, self.other)
+        assert node.stored(self.shard) == self.shard.acknowledged
+        self.wait_for_digests(self.victim, self.other)
+
+    def wait_for_digests(self, *nodes):
+        wait_for_digests([node.database.storage.folder for node in nodes], self.shard.id, len(self.POINTS))

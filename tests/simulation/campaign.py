@@ -12,6 +12,7 @@ from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from etcdmeta.node.data import pages
 from etcdmeta.node.repair.healing import RowHealing
+from etcdmeta.node.times import NodeTimes
 from etcdmeta.report.health_check import collect_health
 from etcdmeta.report.verdicts import TroubleKind
 from tests.points_campaign.checker import find_unsettled
@@ -25,6 +26,7 @@ from tests.points_campaign.truncation import Truncation
 from tests.simulation.checker import Checker
 from tests.simulation.clients import Client
 from tests.simulation.damage import Damage
+from tests.simulation.digests import QUIET_SECONDS, Scans, use_small_windows
 from tests.simulation.faults import Faults
 from tests.simulation.invariants import find_unfinished
 from tests.simulation.listings import GROUP_DURATION, Listing
@@ -57,6 +59,7 @@ LANES = {
     "delete": 40,
     "small-writers": 90,
     "racing-writes": 3,
+    "late-writes": 8,
     "read": 9,
 }
 """The longest rest between two events, in seconds."""
@@ -83,6 +86,7 @@ class Campaign:
         self._options = {
             "grace": dice.choice((1, 20, DEFAULT_GRACE_SECONDS)),
             "verify_every": dice.choice((120, DEFAULT_VERIFY_EVERY_SECONDS, DEFAULT_VERIFY_EVERY_SECONDS)),
+            "times": NodeTimes(quiet_window=dice.choice(QUIET_SECONDS)),
         }
         node_ids = range(1, 1 + (node_count or dice.choice((3, 3, 4, 4, 5))))
         self._nodes = [Node(each, dice.choice((RowsOnDisk, ColumnsOnDisk)), **self._options) for each in node_ids]
@@ -128,6 +132,7 @@ class Campaign:
         # With small pages, the few rows of a run take several steps to read or copy, as a real shard's do.
         page_rows = dice.choice((16, pages.PAGE_ROWS))
         patch.object(pages, "PAGE_ROWS", page_rows).start()
+        use_small_windows(self.checker.figures)
         if dice.random() < 0.5:
             stage.note("damaged copies are salvaged, even if they could be discarded")
             wrap(RowHealing, "_is_replaceable", _compare_and_keep)
@@ -144,6 +149,7 @@ class Campaign:
             self.trace.note(node.name, f"its storage is {type(node.storage).__name__}")
         stage.store.create_database(DATABASE, replicas=replicas, group_duration=GROUP_DURATION)
         self._load.fill_shards(dice)
+        time.sleep(3 * self._options["times"].quiet_window)  # The nodes save the digests of these rows.
 
     def _make_events(self):
         stage, log = self.stage, self.checker
@@ -167,6 +173,7 @@ class Campaign:
             "delete": Deletions(stage, clients, log).cause,
             "small-writers": self._load.write_in_crowd,
             "racing-writes": self._load.write_into_change,
+            "late-writes": partial(self._load.write_late, Scans()),
             "read": self._load.read,
         }
 

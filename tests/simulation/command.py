@@ -131,6 +131,8 @@ def _print_totals(totals):
         "lists answered": totals["lists"],
         "first and last values": totals["searches"],
         "deletions acknowledged": totals["deletions"],
+        "catch-ups": totals["catch-ups"],
+        "those that skipped rows": totals["skipping catch-ups"],
         "steps of threads": totals["steps"],
     }
     print(f"\n{'No finding.':<26}{'in all':>14}{'per minute of CPU':>20}")

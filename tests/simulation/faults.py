@@ -5,6 +5,7 @@ import threading
 import time
 
 from etcdmeta.agent.datadir import CACHE_FILE
+from tests.simulation.digests import meddle_with_files
 from tests.simulation.world.network import CUT, LinkFault
 
 _DURATIONS = (0.5, 3, 8, 15, 30)
@@ -91,6 +92,7 @@ class Faults:
             how = self._end_process(node, dice)
             self._age_cache(node, dice)
             self._last("crash", f"{node.name} {how}", dice)
+            meddle_with_files(self._stage, node, dice)
             node.start()
 
     def _wait_for_sync(self, node, dice):

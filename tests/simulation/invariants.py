@@ -1,4 +1,4 @@
-"""What must hold inside a node whenever one of its threads has run: for its gate, its turns and its shards' states."""
+"""What must hold inside a node whenever one of its threads has run: for its gate, turns, shards and digests."""
 
 import json
 from collections import Counter
@@ -8,6 +8,7 @@ from etcdmeta.cache.state import FollowerState
 from etcdmeta.node.storage.shard_state import Presence, ShardState
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.replication.gate import _EXCLUSIVE, _Use
+from tests.simulation.digests import DigestInvariant
 from tests.simulation.world.scheduler import scheduler
 
 _summarise = attrgetter("files.presence", "files.has_failed", "tombstones", "salvage", "merges", "has_files_aside")
@@ -24,6 +25,7 @@ class Invariants:
         self._local = None
         self._summaries = {}
         self._had_turns = set()
+        self._digests = DigestInvariant(node)
 
     def check(self):
         program = self._node.program
@@ -34,6 +36,7 @@ class Invariants:
             self._local, self._summaries = local, {}
         try:
             self._check_gate(gate)
+            self._digests.check(local.digests.saved)
             if not local._calls._is_closed:  # A shutdown ends the turns of calls that are still running.
                 check_turns(local._calls._turns, self._node.storage.calls)
                 self._check_states(gate, local._catalog, local._calls._turns)

@@ -6,6 +6,7 @@ import time
 from etcdmeta.model.durations import DAY
 from tests.points_campaign.clients import Outcome
 from tests.points_campaign.questions import draw_count, draw_selection, parse_point
+from tests.simulation.digests import HISTORY
 from tests.simulation.listings import draw_listing
 from tests.simulation.world.threads import spawn
 
@@ -23,8 +24,8 @@ class Load:
         self._values = itertools.count(100)
 
     def fill_shards(self, dice):
-        points = [point for age in (0, DAY, _COLD_AGE) for point in self._make_points(20, age, dice)]
-        self._write(self._clients[0], points)
+        ages = [age + dice.randrange(HISTORY) for age in (0, DAY, _COLD_AGE) for _ in range(10)]
+        self._write(self._clients[0], [point for age in ages for point in self._make_points(2, age, dice)])
 
     def write_each_second(self, dice):
         """A write does not wait for the one before. This continues after the faults."""
@@ -58,6 +59,18 @@ class Load:
         for client in dice.sample(self._clients, 3):
             spawn("writer", self._write, client, [self._make_point(neighbour.host, neighbour.time)])
             time.sleep(dice.uniform(0, 0.02))
+
+    def write_late(self, scans, dice):
+        """Writes beside an earlier point: mostly into a window that a node is just reading for its digest."""
+        key = scans.wait_for_next(timeout=5) if dice.random() < 0.6 else None
+        if key is not None and key.series.startswith("cpu,host="):
+            point = self._make_point(key.series.removeprefix("cpu,host="), key.time)
+        elif earlier := sorted(point for point in self._checker.list_acknowledged() if point.startswith("cpu,")):
+            neighbour = parse_point(dice.choice(earlier))
+            point = self._make_point(neighbour.host, neighbour.time)
+        else:
+            return
+        spawn("writer", self._write, dice.choice(self._clients), [point])
 
     def read(self, dice):
         checker, client = self._checker, dice.choice(self._clients)

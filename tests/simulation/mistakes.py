@@ -5,6 +5,8 @@ from etcdmeta.node.asking import reading
 from etcdmeta.node.storage import base
 from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.checked import CheckedShard
+from etcdmeta.node.storage.digest_file import DigestFile
+from etcdmeta.node.storage.saved_digests import ShardDigests
 from tests.points_campaign.node import REMOVALS, wrap
 from tests.simulation.world.storage import RowsOnDisk
 
@@ -46,6 +48,34 @@ def search_overlapping_groups_apart():
     wrap(reading, "_split_into_steps", split)
 
 
+def overlook_writes_during_a_scan():
+    def note_change(original, known, indexes):
+        scanned = known.scanned
+        original(known, [index for index in indexes if index != scanned])
+
+    wrap(ShardDigests, "note_change", note_change)
+
+
+def remove_digests_only_in_memory():
+    wrap(DigestFile, "remove", lambda *_: None)
+
+
+def erase_without_removing_digests():
+    wrap(CheckedShard, "erase", lambda _, shard, rows: shard.form().erase(rows))
+
+
+def trust_digests_after_an_older_release():
+    def load(original, file):
+        file._lock.found_note = file._gate.found_note.partition(" ")[0]
+        return original(file)
+
+    wrap(DigestFile, "load", load)
+
+
+def trust_an_older_file_of_digests():
+    wrap(DigestFile, "_note_length", lambda _, file: file._gate.keep_note(f"{file._token} 0"))
+
+
 MISTAKES = {
     # Releases have had the first four.
     "unsynced-folders": leave_folders_unsynced,
@@ -59,4 +89,9 @@ MISTAKES = {
     "unerased-list": list_unerased_series,
     "short-search": search_only_one_step,
     "no-overlap": search_overlapping_groups_apart,
+    "write-in-scan": overlook_writes_during_a_scan,
+    "kept-on-disk": remove_digests_only_in_memory,
+    "erased-digest": erase_without_removing_digests,
+    "older-release": trust_digests_after_an_older_release,
+    "older-digests": trust_an_older_file_of_digests,
 }

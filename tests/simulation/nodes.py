@@ -1,4 +1,4 @@
-"""`Node`: a machine that runs a whole `DatabaseNode`, with the default times, in one process after the other."""
+"""`Node`: a machine that runs a whole `DatabaseNode`, in one process after the other."""
 
 import asyncio
 from functools import cache, partial

@@ -26,9 +26,14 @@ PLANTED = [
     ("unerased-list", "delete no-erasure", "a list .* deleted or unselected names"),
     ("short-search", "read", "a search .* lacks"),
     ("no-overlap", "truncate", "a search .* lacks"),
+    ("write-in-scan", "late-writes", "has a wrong digest|has a digest in memory"),
+    ("kept-on-disk", "late-writes", "has a digest after a"),
+    ("erased-digest", "delete", "has a digest in memory"),
+    ("older-release", "crash late-writes", "has a wrong digest"),
+    ("older-digests", "crash late-writes", "has a wrong digest"),
 ]
-PLANTED_IN_CI = {"unsynced-folders", "no-mark", "short-search"}
-"""One each for the checks of the disks, of the writes and of the reads. The test of a failure plants a fourth."""
+PLANTED_IN_CI = {"unsynced-folders", "no-mark", "short-search", "kept-on-disk"}
+"""One each for the checks of the disks, the writes, the reads and the digests. The test of a failure has a fifth."""
 
 
 @pytest.fixture

@@ -33,11 +33,14 @@ class StoredShards:
 
 
 class RowsOnDisk(MemoryStorage):
-    """``calls``: the shard of each call that is running."""
+    """``calls``: the shard of each call that is running.
+
+    ``changes``: for each of them that changes rows, its shard and their times. None stands for all times.
+    """
 
     def __init__(self, folder, disk, stored):
         super().__init__(folder)
-        self.rows, self.calls = stored.rows, []
+        self.rows, self.calls, self.changes = stored.rows, [], []
         self._disk, self._stored = disk, stored
 
     def create(self, shard_id):
@@ -48,9 +51,10 @@ class RowsOnDisk(MemoryStorage):
     def merge(self, shard_id, rows):
         """It takes two steps, so that a crash or a full disk can leave a part of the rows."""
         middle = len(rows) // 2
-        for part in filter(None, (rows[:middle], rows[middle:])):
-            self._disk.require_space()
-            super().merge(shard_id, part)
+        with self._changing(shard_id, [row.time for row in rows]):
+            for part in filter(None, (rows[:middle], rows[middle:])):
+                self._disk.require_space()
+                super().merge(shard_id, part)
 
     def scan(self, shard_id, after, end, limit):
         rows = super().scan(shard_id, after, end, limit)
@@ -65,14 +69,15 @@ class RowsOnDisk(MemoryStorage):
         if not self._disk.can_erase:
             raise OSError(errno.ENOSPC, "there is no room to rewrite a file")
         before = {key: row for key in keys if (row := self._find(shard_id).get(key))}
-        super().erase_rows(shard_id, keys)
+        with self._changing(shard_id, [key.time for key in keys]):
+            super().erase_rows(shard_id, keys)
         if keys:
             self._stored.unsynced_erasures[shard_id] |= before
         else:
             self._stored.unsynced_erasures.pop(shard_id, None)
 
     def drop(self, shard_id):
-        with self._call("drop", shard_id):
+        with self._changing(shard_id, None), self._call("drop", shard_id):
             self._stored.remove(shard_id)
 
     def shard_bytes(self, shard_id):
@@ -82,10 +87,22 @@ class RowsOnDisk(MemoryStorage):
         """The answer is the rows themselves, so the client sees each one that would count."""
         return query.rows.read_all()
 
+    def read_times(self, shard_id):
+        """For the simulation's own figures. It takes no time."""
+        return [key.time for key in self.rows.get(shard_id, ())]
+
     def read_keys(self, shard_id):
         """It needs no turn. Like an index, it does not notice unreadable rows."""
         self._disk.access(shard_id)
         return list(self._find(shard_id))
+
+    @contextmanager
+    def _changing(self, *change):
+        self.changes.append(change)
+        try:
+            yield
+        finally:
+            self.changes.remove(change)
 
     @contextmanager
     def _call(self, _method, shard_id):
@@ -103,7 +120,7 @@ class ColumnsOnDisk(ColumnStorage):
     def __init__(self, folder, disk, stored):
         super().__init__(folder)
         self._rows = RowsOnDisk(folder, disk, stored)
-        self.calls = self._rows.calls
+        self.calls, self.changes = self._rows.calls, self._rows.changes
 
     def create(self, shard_id):
         self._rows.create(shard_id)
@@ -129,6 +146,9 @@ class ColumnsOnDisk(ColumnStorage):
 
     def answer_query(self, query):
         return self._rows.answer_query(query)
+
+    def read_times(self, shard_id):
+        return self._rows.read_times(shard_id)
 
     def list_series(self, query):
         """It ignores the selection and the range, and repeats each series."""

@@ -1,0 +1,129 @@
+"""Writes hours of the fleet into one shard, and keeps its files for later runs."""
+
+import os
+import shutil
+import statistics
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.benchmarks import fleet
+from tests.benchmarks.ingest.client import CLIENTS, WRITE, connect, request
+from tests.benchmarks.ingest.nodes import Nodes, start_nodes
+from tests.benchmarks.ingest.tsbs import INTERVAL, START
+from tests.benchmarks.measure import seconds
+from tests.benchmarks.old_shards.idling import wait_until_at_rest
+from tests.benchmarks.processes import read_cpu_seconds
+from tests.compat.versions import REFERENCE_PROGRAM, ROOT
+
+HOUR = 3600 * 10**9
+REPORTS_PER_POD = 6 * HOUR // INTERVAL
+REPORTS_PER_INTERVAL = round(fleet.HOSTS * (1 - fleet.MISSED_SHARE))
+KEPT = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "etcdmeta" / "old-shards"
+
+_RUN_DUCKDB = f"""import sys; sys.path.append({str(ROOT)!r})
+from tests.docs.pages import DUCKDB_PAGE, load_program
+program = load_program(DUCKDB_PAGE)
+program["main"](program["DuckStorage"])"""
+PROGRAMS = {"Parquet": REFERENCE_PROGRAM, "DuckDB": ("-c", _RUN_DUCKDB)}
+
+
+class OldShard(NamedTuple):
+    """So many ``hours`` of the fleet, in one of the `PROGRAMS`."""
+
+    storage: str
+    hours: float
+
+    def __str__(self) -> str:
+        return f"{self.storage}, {self.hours:g} hours of the fleet"
+
+    @property
+    def intervals(self) -> int:
+        return max(1, round(self.hours * HOUR / INTERVAL))
+
+    @property
+    def end(self) -> int:
+        """No point is later. The missed reports are a matter of chance, so this leaves some room."""
+        return START + (self.intervals + 2) * INTERVAL
+
+    @property
+    def folder(self) -> Path:
+        return KEPT / f"{self.storage}-{self.hours:g}"
+
+
+class WriteCost(NamedTuple):
+    """The CPU includes all work in the background. The latencies are those of the requests."""
+
+    cpu_seconds: float
+    median_milliseconds: float
+    p99_milliseconds: float
+
+
+def make_intervals(start: int = START) -> Iterator[bytes]:
+    """Yields ten seconds of the fleet at a time, without end."""
+    reports = fleet.make_reports(start=start, reports_per_pod=REPORTS_PER_POD)
+    while True:
+        yield b"".join(islice(reports, REPORTS_PER_INTERVAL))
+
+
+def write_shard(shard: OldShard, source: Path) -> WriteCost:
+    """Writes one copy with the package in ``source``, and keeps the files unless there are some already.
+
+    A node saves digests only if the shard has another owner. That one is down, so that it takes no core.
+    """
+    with start_nodes(1, source, PROGRAMS[shard.storage]) as nodes:
+        _add_absent_owner(nodes)
+        cpu_before = read_cpu_seconds(*nodes.pids)
+        latencies = sorted(_write_all(nodes.address, islice(make_intervals(), shard.intervals)))
+        cpu_seconds = wait_until_at_rest(*nodes.pids) - cpu_before
+        if not shard.folder.exists():
+            _keep_files(nodes, shard.folder)
+    return WriteCost(cpu_seconds, 1000 * statistics.median(latencies), 1000 * latencies[len(latencies) * 99 // 100])
+
+
+def place_files(shard: OldShard, folders: Sequence[Path]) -> None:
+    """Gives the shard to nodes that are not running. It is built first, if no earlier run has done that."""
+    if not shard.folder.exists():
+        write_shard(shard, ROOT)
+    for folder in folders:
+        shutil.copytree(shard.folder, folder, dirs_exist_ok=True)
+
+
+def _add_absent_owner(nodes: Nodes) -> None:
+    (node,), shard_id = nodes.running, nodes.find_shard().id
+    absent = nodes.store.create_node("absent:8088")
+    nodes.store.begin_copy(shard_id, node.id, absent.id)
+    nodes.store.fail_owner(shard_id, absent.id, "it never runs")
+
+
+def _write_all(address: str, bodies: Iterator[bytes]) -> list[float]:
+    """Returns the seconds of each request. The bodies are made meanwhile, because together they take gigabytes."""
+    lock = threading.Lock()
+
+    def take_body() -> bytes | None:
+        with lock:
+            return next(bodies, None)
+
+    def run_client(_: int) -> list[float]:
+        with connect(address) as connection:
+            return [seconds(partial(request, connection, WRITE, body)) for body in iter(take_body, None)]
+
+    with ThreadPoolExecutor(CLIENTS) as clients:
+        return [latency for latencies in clients.map(run_client, range(CLIENTS)) for latency in latencies]
+
+
+def _keep_files(nodes: Nodes, folder: Path) -> None:
+    (node,) = nodes.running
+    shard_id = nodes.find_shard().id
+    node.stop()
+    unfinished = folder.with_name(f"{folder.name}.unfinished")
+    shutil.rmtree(unfinished, ignore_errors=True)
+    unfinished.mkdir(parents=True)
+    for path in node.shards.iterdir():
+        if path.stem == str(shard_id):
+            shutil.move(path, unfinished)
+    unfinished.rename(folder)

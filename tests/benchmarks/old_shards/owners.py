@@ -1,0 +1,133 @@
+"""The owners of an old shard, of which one misses points and catches up."""
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from etcdmeta import MetaStore, admin
+from etcdmeta.demo.nodes import ReferenceNode, reference_nodes
+from etcdmeta.embedded import Cluster
+from etcdmeta.embedded.ports import PortLease
+from etcdmeta.node.data.windows import Windows
+from tests.benchmarks.ingest.client import DATABASE, WRITE, ask
+from tests.benchmarks.ingest.tsbs import INTERVAL, START
+from tests.benchmarks.old_shards.building import PROGRAMS, OldShard, make_intervals, place_files
+from tests.benchmarks.old_shards.idling import wait_until_at_rest
+from tests.benchmarks.processes import pid_of, read_cpu_seconds
+
+LATE_POINTS = 20
+TIMEOUT = 7200
+
+
+@contextmanager
+def start_owners(shard: OldShard, source: Path, count: int = 2) -> Iterator["Owners"]:
+    """Yields them when they have become idle. ``source``: the folder with the package."""
+    with (
+        Cluster(1, unsafe_no_fsync=True) as etcd,
+        reference_nodes(count) as nodes,
+        _reserve_ports(count) as ports,
+        MetaStore.open(etcd.endpoints, timeout=TIMEOUT) as store,
+    ):
+        options = "--endpoints", etcd.endpoints[0], "--verify-every", "never"
+        owners = Owners(store, nodes, shard, [sys.executable, *PROGRAMS[shard.storage], *options], source)
+        owners.probes = {node: f"127.0.0.1:{port}" for node, port in zip(nodes, ports, strict=True)}
+        owners.prepare()
+        yield owners
+
+
+@contextmanager
+def _reserve_ports(count: int) -> Iterator[Sequence[int]]:
+    lease = PortLease("127.0.0.1", count)
+    try:
+        yield lease.ports
+    finally:
+        lease.release()
+
+
+class Owners:
+    """The methods that measure return the CPU seconds of all nodes, including the start of the one that was away."""
+
+    def __init__(
+        self, store: MetaStore, nodes: list[ReferenceNode], shard: OldShard, command: list[str], source: Path
+    ) -> None:
+        self.nodes = nodes
+        self.probes: dict[ReferenceNode, str] = {}
+        """The address of each node's HTTP port."""
+        self.next_time = shard.end
+        self._intervals = make_intervals(shard.end)
+        self.store = store
+        self.shard_id = 0
+        self._shard = shard
+        self._command = command
+        self._source = source
+
+    def prepare(self) -> None:
+        self.launch(*self.nodes)
+        self.store.create_database(DATABASE, replicas=len(self.nodes))
+        group = self.store.create_shard_group(DATABASE, "", START)
+        (shard,) = group.shards
+        self.shard_id = shard.id
+        for node in self.nodes:
+            node.stop()
+        place_files(self._shard, [node.shards for node in self.nodes])
+        assert [path.stem for path in self._shard.folder.iterdir()] == [str(shard.id)], f"delete {self._shard.folder}"
+        self.launch(*self.nodes)
+        self._fill_half_a_window(Windows.of_group(group.start, group.end))
+        wait_until_at_rest(*map(pid_of, self.nodes))
+
+    def take_interval(self) -> bytes:
+        self.next_time += INTERVAL
+        return next(self._intervals)
+
+    def _fill_half_a_window(self, windows: Windows) -> None:
+        """The newest window is always compared. So shards of all ages get the amount that it has on average."""
+        while not 0 <= (self.next_time - windows.start) % windows.width - windows.width // 2 < INTERVAL:
+            ask(self.nodes[0].host, WRITE, self.take_interval())
+
+    def launch(self, *nodes: ReferenceNode) -> None:
+        for node in nodes:
+            places = "--data-dir", node.folder.name, "--host", node.host, "--listen", node.agent
+            node.launch(
+                [*self._command, *places, "--metrics", self.probes[node]],
+                node.folder.parent,
+                PYTHONPATH=str(self._source),
+            )
+            node.wait_until_ready()
+        self.store.wait_for(lambda snapshot: all(snapshot.is_live(node.id) for node in nodes))
+
+    def miss_ten_seconds(self, end: Callable[[ReferenceNode], None]) -> float:
+        """``end`` stops or kills the node, directly after a write."""
+        ask(self.nodes[0].host, WRITE, self.take_interval())
+        return self._restart(end, self.take_interval())
+
+    def miss_late_points(self) -> float:
+        step = (self._shard.end - START) // LATE_POINTS
+        times = range(START + step // 2, self._shard.end, step)
+        return self._restart(ReferenceNode.stop, b"".join(b"late,host=a value=1 %d\n" % time for time in times))
+
+    def miss_nothing(self) -> float:
+        return self._restart(ReferenceNode.stop, b"")
+
+    def verify(self) -> float:
+        """Each owner compares all its rows, as it does after a start. That also shows whether the copies are equal."""
+        cpu_before = read_cpu_seconds(*map(pid_of, self.nodes))
+        result = admin.verify_shards(self.store, [self.shard_id], timeout=TIMEOUT)
+        assert result.is_complete, result
+        assert not result.differences, result
+        return read_cpu_seconds(*map(pid_of, self.nodes)) - cpu_before
+
+    def _restart(self, end: Callable[[ReferenceNode], None], missed: bytes) -> float:
+        *others, away = self.nodes
+
+        def is_serving(snapshot) -> bool:
+            return snapshot.shard(self.shard_id).owner(away.id).serves
+
+        end(away)
+        if missed:
+            ask(others[0].host, WRITE, missed)
+            assert not is_serving(self.store.read_consistent())
+        cpu_before = read_cpu_seconds(*map(pid_of, others))
+        self.launch(away)
+        self.store.wait_for(is_serving)
+        return read_cpu_seconds(*map(pid_of, self.nodes)) - cpu_before
