@@ -75,9 +75,9 @@ class ProgressReporter:
         """Whether `report` would write now."""
         return self.last_report_at is None or self._monotonic() >= self.last_report_at + self._interval
 
-    def note_fraction(self, fraction: float) -> None:
+    def note_fraction(self, fraction: float | None) -> None:
         """Takes the part of the work that is done, for the next write. A smaller one than before begins anew."""
-        if self._fraction is None or fraction < self._fraction:
+        if fraction is not None and (self._fraction is None or fraction < self._fraction):
             self._first_fraction = _Measurement(self._monotonic(), fraction)
         self._fraction = fraction
 

@@ -27,13 +27,10 @@ class Pace:
 
     async def yield_to_writes(self) -> None:
         """Pauses the job while writes wait."""
-        await self.wait_for_writes(clock.monotonic() + self._throttle.end_work())
-        self.resume()
-
-    async def wait_for_writes(self, until: float) -> None:
-        """Pauses while writes wait, at most until this time of `clock.monotonic`."""
+        until = clock.monotonic() + self._throttle.end_work()
         while self._are_writes_waiting() and (left := until - clock.monotonic()) > 0:
             await asyncio.sleep(min(left, _CHECK_SECONDS))
+        self.resume()
 
     def resume(self) -> None:
         """Call it after any other pause, which must not count as work."""

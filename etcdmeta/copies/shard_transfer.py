@@ -38,7 +38,7 @@ class CopyJob:
     attempt: int
     _report: Callable[[int | None, int | None], Awaitable[None]]
     ticket: Ticket = _NO_TICKET
-    _note_fraction: Callable[[float], None] | None = None
+    _note_fraction: Callable[[float | None], None] | None = None
 
     def __repr__(self) -> str:
         return f"<CopyJob shard {self.shard.id} from node {self.source.node_id}, attempt {self.attempt}>"
@@ -59,7 +59,7 @@ class CopyJob:
                 rule="it is between 0 and 1",
                 remedy="divide the work that is done by all work, or leave it out",
             )
-        if fraction is not None and self._note_fraction is not None:
+        if self._note_fraction is not None:
             self._note_fraction(fraction)
         await self._report(done, total)
 

@@ -41,7 +41,11 @@ class _ObservedJob(CopyJob):
 
 
 async def copy_shard(
-    context: JobContext, snapshot: Snapshot, copy: RequestedCopy, report: Report, note_fraction: Callable[[float], None]
+    context: JobContext,
+    snapshot: Snapshot,
+    copy: RequestedCopy,
+    report: Report,
+    note_fraction: Callable[[float | None], None],
 ) -> None:
     """Raises whatever the transfer does.
 

@@ -649,7 +649,7 @@ class DatabaseNode(Agent):
 
         self._start_jobs(gate, RowTransfer(store, node_id, shards, peers, self._times, gate.has_missed_a_start))
         parts.callback(asyncio.ensure_future(shards.watch_files()).cancel)
-        saver = DigestSaver(store, node_id, shards, gate.count_writes, self._clock.now, self._times)
+        saver = DigestSaver(store, node_id, shards, partial(self._is_writing, gate), self._clock.now, self._times)
         parts.callback(asyncio.ensure_future(saver.run()).cancel)
 
         async def send(to: Destination, parts: Sequence[RoutedRows]) -> None:
@@ -676,6 +676,10 @@ class DatabaseNode(Agent):
         saved = shards.digests.saved
         gate.note.on_older_image = saved.forget_all
         saved.open(DigestFile(self._storage.folder, gate.note, self._directory.lock, self._missing_disk.require_disk))
+
+    def _is_writing(self, gate: Gate) -> bool:
+        """Whether the node works on a write, for a client or as an owner."""
+        return bool(self._intake.backlogs.bytes or gate.count_writes())
 
     def _start_jobs(self, gate: Gate, transfer: RowTransfer) -> None:
         jobs = NodeJobs(

@@ -231,7 +231,7 @@ class Gate:
         these marks after a restart.
         """
         if self.has_missed_a_start(snapshot):
-            self.note.on_older_image()
+            self.note.report_older_image()
         with self._floor_lock:
             starts = 1 + max(self._file.starts or 0, _find_start_count(snapshot, self.node_id))
             if self.has_missed_a_start(snapshot):

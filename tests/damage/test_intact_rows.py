@@ -1,6 +1,7 @@
 """Whoever gives rows from a damaged copy gives all its intact rows: in a merge, and from leftover files."""
 
 import itertools
+from functools import partial
 
 import pytest
 
@@ -8,6 +9,7 @@ from etcdmeta.copies.commits import Commits
 from etcdmeta.errors import InvalidInput
 from etcdmeta.node import Row, Selection
 from etcdmeta.node.data.batches import from_rows
+from etcdmeta.node.wire import abilities
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults
@@ -140,7 +142,13 @@ def test_a_merge_brings_all_intact_rows_and_nothing_calls_it_complete(cluster, s
 
 
 @pytest.mark.parametrize("storage", [StorageWithoutRecovery, soak(ParquetStorage)])
-def test_a_merge_gets_past_damage_that_its_comparison_meets(cluster, storage, rng):
+@pytest.mark.parametrize("asks_for_ranges_first", [False, True])
+def test_a_merge_gets_past_damage_that_its_comparison_meets(cluster, storage, rng, monkeypatch, asks_for_ranges_first):
+    if asks_for_ranges_first:  # A node does so for a large page, once an answer has shown what the source knows.
+        monkeypatch.setattr("etcdmeta.node.repair.fetching.RANGE_ROWS", 4)
+        knowing = partial(abilities.Abilities, knows_columns=True, knows_windows=True)
+        monkeypatch.setattr(abilities, "Abilities", lambda can_share, **_: knowing(can_share))
+
     def harm(shard, node):
         shard.write(node, range(POINTS, 2 * POINTS))
         shard.change_value(node, 0, rng)

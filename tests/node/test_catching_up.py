@@ -1,7 +1,11 @@
 """An owner that has missed writes reads only the windows that may differ, and shows how far it is."""
 
+import asyncio
 import json
+import re
 import shutil
+import threading
+from contextlib import ExitStack
 from dataclasses import replace
 from unittest.mock import Mock, patch
 
@@ -16,6 +20,7 @@ from etcdmeta.node.repair import digest_saving
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.digest_file import DIGEST_FILE_NAME
+from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
@@ -191,9 +196,7 @@ def test_a_missing_file_is_noticed_although_its_windows_are_equal(start_owners, 
     owners.miss(make_points([30], [0]))
     max(owners.target.storage.shard_path(owners.shard.id).glob("*.parquet")).unlink()
     # The search at the start would find it too, but perhaps only after the node has begun to serve.
-    monkeypatch.setattr(
-        "etcdmeta.node.storage.shards.LocalShards.watch_files", lambda _: digest_saving.asyncio.sleep(0)
-    )
+    monkeypatch.setattr("etcdmeta.node.storage.shards.LocalShards.watch_files", lambda _: asyncio.sleep(0))
     owners.catch_up()
     owners.check_equal()
 
@@ -219,35 +222,67 @@ def test_a_source_that_does_not_know_windows_is_compared_in_full(start_owners, m
     owners.check_equal()
 
 
-def test_shard_status_shows_how_far_a_catch_up_is(start_owners):
+@pytest.mark.parametrize("has_digests", [True, False])
+def test_shard_status_shows_how_far_a_catch_up_is(start_owners, monkeypatch, has_digests):
+    """Without digests, the node must also find out that the rows fill only a small part of the group."""
+    monkeypatch.setattr("etcdmeta.node.repair.fetching._STEPS_BEFORE_ESTIMATE", 1)
+    monkeypatch.setattr("etcdmeta.node.repair.fetching._RANGES_PER_REQUEST", 8)
     owners = start_owners()
     owners.miss(make_points(range(HOURS), [99]))
+    if not has_digests:
+        (owners.target.storage.folder / DIGEST_FILE_NAME).unlink()
     owners.restart(0)
-    with owners.source.storage.hold("scan", after_calls=40) as reached:
+    storage, reached, released = owners.source.storage, threading.Event(), threading.Event()
+
+    def scan(shard_id, after, *arguments):
+        if NOW + HOURS // 2 * HOUR <= after.time < NOW + (HOURS // 2 + 1) * HOUR:
+            reached.set()
+            released.wait(TIMEOUT)
+        return MemoryStorage.scan(storage, shard_id, after, *arguments)
+
+    storage.scan = scan
+    with ExitStack() as stack:
+        stack.callback(released.set)
         owners.restart(1)
         assert reached.wait(TIMEOUT)
         screen = owners.rig.run("shard status").text
         (item,) = json.loads(owners.rig.run("shard status -o json").text)["items"]
     (progress,) = [owner["progress"] for owner in item["owners"] if owner["catchingUp"]]
-    assert 0 < progress["fraction"] < 1
+    assert 0.25 < progress["fraction"] < 0.65
     assert progress["secondsLeft"] > 0
-    assert f"n{owners.target.node_id}:catching-up:{int(100 * progress['fraction'])}%" in screen
-    assert " left)" in screen
+    assert re.search(rf"n{owners.target.node_id}:catching-up:\d\d%", screen)
+    assert re.search(r"1 copying \(\d\d %.* left\)", screen)
     owners.shard.wait_until_all_serve()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("storage", [MemoryStorage, ParquetStorage])
-def test_only_large_shards_with_another_owner_get_digests(start_owners, monkeypatch, storage):
+def test_only_large_shards_with_another_owner_get_digests(start_owners, monkeypatch, rng, storage):
     """The storage in memory does not know its sizes."""
     owners = start_owners(storage, storage)
     monkeypatch.setattr(MIN_SHARD_BYTES, 40_000)
     alone, tiny, growing = (owners.rig.create_shard(replicas, points=3) for replicas in (1, 2, 2))
     for shard in (alone, growing):
-        points = [point._replace(fields={"load": f"{hash((point.time, 1))}" * 9}) for point in make_points(range(200))]
-        shard.owners[0].write(shard.database, points[: 160 * POINTS_PER_HOUR], timeout=TIMEOUT)
+        points = [point._replace(fields={"load": rng.randbytes(500).hex()}) for point in make_points(range(4))]
+        shard.owners[0].write(shard.database, points, timeout=TIMEOUT)
     folders = [node.storage.folder for node in owners.nodes]
     wait_until(lambda: all(count_saved_windows(folder, growing.id) for folder in folders))
     for folder in folders:
         shard_ids = {line.split()[1] for line in (folder / DIGEST_FILE_NAME).read_text().splitlines()[1:]}
         assert shard_ids.isdisjoint({str(alone.id), str(tiny.id)})
+
+
+@pytest.mark.parametrize(
+    ("is_writing", "is_repeated", "share"), [(False, False, 1 / 3), (True, False, 1 / 11), (False, True, 1 / 11)]
+)
+def test_saving_digests_takes_a_bounded_share_of_the_time(monkeypatch, is_writing, is_repeated, share):
+    rested = []
+
+    async def sleep(seconds):
+        rested.append(seconds)
+
+    monkeypatch.setattr(digest_saving, "asyncio", Mock(sleep=sleep))
+    monkeypatch.setattr(digest_saving, "clock", Mock(monotonic=lambda: sum(rested)))
+    saver = digest_saving.DigestSaver(Mock(), 1, Mock(), lambda: is_writing, Mock(), DEFAULT_TIMES)
+    asyncio.run(saver._rest(1.0, is_repeated=is_repeated))
+    assert 1 / (1 + sum(rested)) == pytest.approx(share, rel=0.01)

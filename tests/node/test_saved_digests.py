@@ -3,6 +3,7 @@
 import errno
 import hashlib
 import os
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from unittest.mock import Mock
 
@@ -20,7 +21,8 @@ from etcdmeta.node.data.batches import from_rows
 from etcdmeta.node.data.column_digests import hash_columns
 from etcdmeta.node.data.rows import compute_checksum
 from etcdmeta.node.data.tombstones import make_tombstone
-from etcdmeta.node.data.windows import ALL_TIMES, EMPTY_DIGEST, WindowDigests, WindowHasher, Windows
+from etcdmeta.node.data.windows import ALL_TIMES, EMPTY_DIGEST, TimeRange, WindowDigests, WindowHasher, Windows
+from etcdmeta.node.repair.time_progress import TimeProgress
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.digest_file import DIGEST_FILE_NAME, DigestFile
@@ -28,6 +30,7 @@ from etcdmeta.node.storage.digest_scan import DigestScan
 from etcdmeta.node.storage.erasure import Erasure, Step
 from etcdmeta.node.storage.salvage import salvage
 from tests.rigs.memory_storage import MemoryStorage
+from tests.rigs.waiting import TIMEOUT
 
 WINDOWS = Windows(start=0, width=100, total=8)
 TIMES = (*range(100, 105), *range(200, 225), 500)
@@ -331,3 +334,47 @@ def test_the_file_does_not_grow_with_late_points(machine, monkeypatch):
         machine.scan()
     assert machine.file.stat().st_size <= 2 * size
     assert machine.restart() == [1, 2, 5]
+
+
+def test_a_write_does_not_wait_while_the_file_is_replaced(machine, monkeypatch):
+    def write_meanwhile(_note):
+        ThreadPoolExecutor(1).submit(machine.write, 700).result(TIMEOUT)
+
+    machine.file.unlink()
+    machine.write(100, value="new")
+    monkeypatch.setattr(machine.directory.lock, "keep_note", Mock(side_effect=write_meanwhile))
+    machine.saved.write_if_needed()
+    assert not machine.saved.needs_writing
+
+
+def test_only_a_window_whose_rows_had_a_digest_counts_as_read_again(machine):
+    machine.write(203, 300)
+    assert machine.saved.find(1).outdated == {2}
+
+
+# --- Progress
+
+
+def test_progress_counts_only_the_times_that_may_have_rows():
+    tail, middle = TimeRange(900, MAX_TIME), TimeRange(100, 200)
+    progress = TimeProgress([middle, tail], possible=TimeRange(0, 10_000))
+    progress.begin(tail)
+    progress.reach(950)
+    assert progress.fraction is None
+    progress.expect_last_time(1000)
+    assert progress.fraction == 0.25
+    progress.reach(1000)
+    progress.begin(middle)
+    progress.reach(150)
+    assert progress.fraction == 0.75
+    progress.reach(5000)  # A source need not know the end of a range.
+    assert progress.fraction is None
+
+    progress = TimeProgress([ALL_TIMES], possible=TimeRange(0, 10_000))
+    progress.begin(ALL_TIMES)
+    progress.reach(8000)
+    progress.expect_last_time(8400)
+    progress.reach(8100)
+    assert progress.fraction == 0.25
+    progress.reach(9000)  # The source has later rows than this node.
+    assert progress.fraction == 0.5

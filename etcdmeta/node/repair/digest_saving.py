@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from etcdmeta import clock
-from etcdmeta.copies.pace import CountWrites, Pace
 from etcdmeta.errors import EtcdMetaError, RecordUnreadable
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.node.data.windows import Windows
@@ -16,26 +16,29 @@ from etcdmeta.node.times import NodeTimes
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import run_in_thread
 
+log = logging.getLogger("etcdmeta.node")
+
 MIN_SHARD_BYTES = 1_000_000
 """All rows of a smaller shard are compared in a moment, and its digests would take much memory for its size."""
+_CHECK_SECONDS = 0.02
 
 
 class DigestSaver:
-    """Works on one shard at a time. ``now`` returns the cluster's time."""
+    """Works on one shard at a time. ``is_writing``: whether the node has a write. ``now``: the cluster's time."""
 
     def __init__(
         self,
         store: MetaStore,
         node_id: int,
         shards: LocalShards,
-        count_writes: CountWrites,
+        is_writing: Callable[[], bool],
         now: Callable[[], int],
         times: NodeTimes,
     ) -> None:
         self._store = store
         self._node_id = node_id
         self._shards = shards
-        self._pace = Pace(count_writes, times)
+        self._is_writing = is_writing
         self._now = now
         self._times = times
         self._earlier_bytes: dict[int, int] = {}
@@ -48,18 +51,29 @@ class DigestSaver:
             if not is_unfinished:
                 await asyncio.sleep(self._times.quiet_window)
             is_unfinished = False
-            with suppress(EtcdMetaError):
-                is_unfinished = await self._run_round()
+            try:
+                with suppress(EtcdMetaError):
+                    is_unfinished = await self._run_round()
+            except Exception:
+                log.exception("cannot save the digests of the shards, and tries again")
 
     async def _run_round(self) -> bool:
-        """Returns whether a shard has used up its time."""
+        """Returns whether a shard has used up its time.
+
+        Of the shards without writes, only one may do that. Otherwise many old ones would hold up those with writes.
+        """
         sizes = await self._shards.sizes.measure_all()
         self._earlier_bytes = {shard_id: size for shard_id, size in self._earlier_bytes.items() if shard_id in sizes}
-        is_unfinished = False
+        is_unfinished = is_cold_unfinished = False
         for shard_id, windows in (await run_in_thread(self._find_shards, sizes)).items():
+            is_cold = not self._shards.count_stored_bytes(shard_id)
+            if is_cold and is_cold_unfinished:
+                continue
             with suppress(EtcdMetaError):
-                if sizes[shard_id] is not None or await self._has_many_rows(shard_id):
-                    is_unfinished |= await self._scan(shard_id, windows)
+                is_large = sizes[shard_id] is not None or await self._has_many_rows(shard_id)
+                if is_large and await self._scan(shard_id, windows):
+                    is_unfinished = True
+                    is_cold_unfinished |= is_cold
         await self._shards.digests.write_file()
         return is_unfinished
 
@@ -68,6 +82,8 @@ class DigestSaver:
         found = {}
         for shard_id in sorted(sizes, reverse=True):
             size, known = sizes[shard_id], self._shards.digests.saved.find(shard_id)
+            if size is None and known is None:
+                size = self._estimate_bytes(shard_id)
             is_small = size is not None and size < MIN_SHARD_BYTES
             is_complete = known is not None and known.is_complete
             if not (is_small or is_complete) and (windows := self._find_windows(shard_id)) is not None:
@@ -96,7 +112,12 @@ class DigestSaver:
             stored, began = shards.count_stored_bytes(shard_id), clock.monotonic()
             self._earlier_bytes[shard_id] = await shards.digests.measure_rows(shard_id, MIN_SHARD_BYTES) - stored
             await self._rest(clock.monotonic() - began, is_repeated=True)  # Each start does this again.
-        return self._earlier_bytes[shard_id] + shards.count_stored_bytes(shard_id) >= MIN_SHARD_BYTES
+        return (self._estimate_bytes(shard_id) or 0) >= MIN_SHARD_BYTES
+
+    def _estimate_bytes(self, shard_id: int) -> int | None:
+        """None until `_has_many_rows` has read the shard."""
+        earlier = self._earlier_bytes.get(shard_id)
+        return None if earlier is None else earlier + self._shards.count_stored_bytes(shard_id)
 
     async def _scan(self, shard_id: int, windows: Windows) -> bool:
         """Returns whether it has stopped early, to give the other shards their turn."""
@@ -116,8 +137,18 @@ class DigestSaver:
         return False
 
     async def _rest(self, worked_seconds: float, *, is_repeated: bool) -> None:
-        """New rows are read once, at a pace that keeps up with the writes. Late points can cause work without end."""
-        times = self._times
-        longest_until = clock.monotonic() + worked_seconds * times.rest_per_work
-        await asyncio.sleep(worked_seconds * (times.rest_per_work if is_repeated else times.yield_per_work))
-        await self._pace.wait_for_writes(longest_until)
+        """Work that can come again without end gets the long rest. Other work must keep up with the writes.
+
+        So it gets a short one. Only time without a write counts for that, or a busy node would become slower.
+        """
+        long_rest = worked_seconds * self._times.rest_per_work
+        if is_repeated:
+            await asyncio.sleep(long_rest)
+            return
+        until = clock.monotonic() + long_rest
+        left = worked_seconds * self._times.yield_per_work
+        while left > 0 and clock.monotonic() < until:
+            pause = min(left, _CHECK_SECONDS)
+            await asyncio.sleep(pause)
+            if not self._is_writing():
+                left -= pause

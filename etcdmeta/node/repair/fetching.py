@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple
 
 from etcdmeta.copies.copying import CopyJob
 from etcdmeta.errors import NodeBusy
+from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, time_range
 from etcdmeta.node.data.column_digests import RANGES_FOR_COPY, describe_page
 from etcdmeta.node.data.digests import RANGE_ROWS, Comparison
@@ -19,6 +20,7 @@ from etcdmeta.node.data.rows import RowKey, key_before
 from etcdmeta.node.data.streams import WORKING, OwnerPages, Working
 from etcdmeta.node.data.windows import ALL_TIMES, TimeRange
 from etcdmeta.node.repair.source_errors import blaming_source
+from etcdmeta.node.repair.time_progress import TimeProgress
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.client import CannotCompare, PathUnknown
@@ -27,6 +29,9 @@ from etcdmeta.replication import Destination
 from etcdmeta.threads import run_in_thread
 
 _RANGES_PER_REQUEST = 64
+_STEPS_BEFORE_ESTIMATE = 16
+"""Comparisons and pages. The search for the newest row would be a large part of a shorter catch-up."""
+_SEARCH_STEPS = 12
 
 
 class _Part(NamedTuple):
@@ -34,34 +39,6 @@ class _Part(NamedTuple):
 
     comparison: Comparison
     page: Batch = NO_ROWS
-
-
-class TimeProgress:
-    """Estimates how much of some ranges of time is compared. Only the times within ``likely`` count."""
-
-    def __init__(self, ranges: Sequence[TimeRange], likely: TimeRange) -> None:
-        self._likely = likely
-        self._total = sum(map(self._measure, ranges))
-        self._finished = 0
-        self._current = TimeRange(0, 0)
-        """What is compared of the range that is being worked on."""
-
-    @property
-    def fraction(self) -> float | None:
-        return (self._finished + self._measure(self._current)) / self._total if self._total else None
-
-    def begin(self, start: int) -> None:
-        self._finished += self._measure(self._current)
-        self._current = TimeRange(start, start)
-
-    def reach(self, time: int) -> None:
-        self._current = self._current._replace(end=max(time, self._current.end))
-
-    def has_reached(self, time: int) -> bool:
-        return time <= self._current.end
-
-    def _measure(self, times: TimeRange) -> int:
-        return max(0, min(times.end, self._likely.end) - max(times.start, self._likely.start))
 
 
 class RowFetch:
@@ -90,21 +67,20 @@ class RowFetch:
         self._source = Destination(job.source.node_id, job.source.host, job.ticket)
         self._is_returning = is_returning
         self._has_tombstones = has_tombstones
+        self._steps = 0
         group = job.group
-        self._likely_times = TimeRange(group.start, now if group.start < now < group.end else group.end)
-        self.progress = TimeProgress([], self._likely_times)
+        self.progress = TimeProgress([], TimeRange(group.start, now if group.start < now < group.end else group.end))
 
-    async def pages(self) -> OwnerPages:
+    async def pages(self, *, trusts_digests: bool) -> OwnerPages:
         """Yields the rows of the ranges in which the source differs, and `WORKING` after each comparison."""
-        ranges = await self._compare_saved_digests()
-        self.progress = TimeProgress(ranges, self._likely_times)
+        ranges = await self._compare_saved_digests() if trusts_digests else [ALL_TIMES]
+        self.progress = TimeProgress(ranges, self.progress.possible)
         try:
             for times in reversed(ranges):  # The newest one grows while it waits.
-                self.progress.begin(times.start)
+                self.progress.begin(times)
                 async with aclosing(self._fetch_times(times)) as pages:
                     async for rows in pages:
                         yield rows
-                self.progress.reach(times.end)
         except CannotCompare:
             async with aclosing(self._fetch_all()) as pages:
                 async for rows in pages:
@@ -126,12 +102,12 @@ class RowFetch:
         return [ALL_TIMES]
 
     async def _fetch_all(self) -> OwnerPages:
-        self.progress = TimeProgress([ALL_TIMES], self._likely_times)
-        self.progress.begin(ALL_TIMES.start)
+        self.progress = TimeProgress([ALL_TIMES], self.progress.possible)
+        self.progress.begin(ALL_TIMES)
         with blaming_source():
             async with aclosing(self._peers.export(self._source)) as pages:
                 async for rows in pages:
-                    self._note_rows(rows)
+                    await self._note_rows(rows)
                     yield rows
 
     async def _fetch_times(self, times: TimeRange) -> OwnerPages:
@@ -142,16 +118,11 @@ class RowFetch:
                 async with aclosing(self._fetch_differences(part)) as pages:
                     async for rows in pages:
                         if is_in_order:
-                            self._note_rows(rows)
+                            await self._note_rows(rows)
                         yield rows
                 if part.comparison.digests:
-                    self.progress.reach(part.comparison.digests[-1].last.time)
+                    await self._note_time(part.comparison.digests[-1].last.time)
                 yield WORKING
-
-    def _note_rows(self, rows: Batch | Working) -> None:
-        if rows is not WORKING:
-            _, newest = time_range(rows)
-            self.progress.reach(newest)
 
     async def _fetch_differences(self, part: _Part) -> OwnerPages:
         """Yields the rows that differ. It asks again while the source is busy with writes from before the copy."""
@@ -161,8 +132,8 @@ class RowFetch:
             with blaming_source(), suppress(NodeBusy):
                 if not comparison.wants_rows:
                     async with ask(comparison) as differences:
-                        async for _ in differences.pages:  # The connection can be used again only after the end.
-                            pass
+                        async for rows in differences.pages:  # In a merge, a damaged source sends all that it has.
+                            yield rows
                     if not differences.ranges:
                         return
                     comparison = await _describe(comparison.after, part.page, RANGES_FOR_COPY)
@@ -171,6 +142,30 @@ class RowFetch:
                         yield rows
                 return
             await asyncio.sleep(self._times.choose_busy_pause(refusals))
+
+    # --- Progress
+
+    async def _note_rows(self, rows: Batch | Working) -> None:
+        if rows is not WORKING:
+            _, newest = time_range(rows)
+            await self._note_time(newest)
+
+    async def _note_time(self, time: int) -> None:
+        self.progress.reach(time)
+        self._steps += 1
+        if self._is_returning and self._steps >= _STEPS_BEFORE_ESTIMATE and self.progress.lacks_last_time:
+            self.progress.expect_last_time(await self._find_last_time(time))
+
+    async def _find_last_time(self, earliest: int) -> int:
+        """Returns a time shortly after this node's newest row. A storage scans only forwards, so this bisects."""
+        latest = self.progress.possible.end
+        for _ in range(_SEARCH_STEPS):
+            middle = (earliest + latest) // 2
+            if await self._shards.read_page(self._shard_id, key_before(middle), MAX_TIME, limit=1):
+                earliest = middle
+            else:
+                latest = middle
+        return latest
 
     # --- Describing this node's rows
 

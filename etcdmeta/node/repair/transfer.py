@@ -130,7 +130,7 @@ class RowTransfer(ShardTransfer):
             has_tombstones=has_tombstones,
         )
         done = 0
-        async with aclosing(fetch.pages()) as pages:
+        async with aclosing(fetch.pages(trusts_digests=self._may_trust_digests(job))) as pages:
             async for rows in pages:
                 if rows is not WORKING:
                     # The rows are added to the shard, because routers already write to it.

@@ -53,8 +53,10 @@ class DigestFile:
     """
 
     def __init__(self, folder: Path, gate: NoteKeeper, lock: NoteKeeper, require_disk: Callable[[], None]) -> None:
-        self.is_current = False
+        self._is_current = False
         """Whether the log has all changes, so that it can take another one."""
+        self.has_unknown_digests = bool(gate.found_note)
+        """Whether a start may trust digests that `load` has not returned. Then no rows may change before `revoke`."""
         self._path = folder / DIGEST_FILE_NAME
         self._gate = gate
         self._lock = lock
@@ -67,13 +69,8 @@ class DigestFile:
         self._is_failing = False
 
     @property
-    def is_misleading(self) -> bool:
-        """Whether a start may trust the log although it is not current. Then no rows may change before `revoke`."""
-        return self._may_be_trusted and not self.is_current
-
-    @property
     def needs_rewrite(self) -> bool:
-        return not self.is_current or self._length > 2 * self._rewritten_length + _MIN_GARBAGE_BYTES
+        return not self._is_current or self._length > 2 * self._rewritten_length + _MIN_GARBAGE_BYTES
 
     # --- Reading
 
@@ -102,13 +99,15 @@ class DigestFile:
             length += len(line)
         if texts[:1] != [_format_header(token)] or length < int(needed_length):
             raise ValueError("it is damaged, or an older one")
-        return list(map(_parse_entry, texts[1:]))
+        entries = list(map(_parse_entry, texts[1:]))
+        self.has_unknown_digests = False
+        return entries
 
     # --- Writing
 
     def rewrite(self, entries: Iterable[Entry]) -> None:
         """Replaces the log, under a new token. A failure is only logged."""
-        self.is_current, self._may_be_trusted = False, True
+        self._is_current, self._may_be_trusted = False, True
         self._token = secrets.token_hex(_TOKEN_BYTES)
         self._checksum = self._length = 0
         try:
@@ -120,7 +119,8 @@ class DigestFile:
             self._give_up(error)
         else:
             self._rewritten_length = self._length
-            self.is_current, self._is_failing = True, False
+            self._is_current = True
+            self.has_unknown_digests = self._is_failing = False
 
     def add(self, entries: Sequence[Entry]) -> None:
         """Appends new digests if the log is current. A failure is only logged."""
@@ -129,12 +129,12 @@ class DigestFile:
     def remove(self, entries: Sequence[Entry]) -> None:
         """Returns when no start will trust the digests that these entries remove. Raises OSError."""
         self._append(entries, is_removal=True)
-        if self.is_misleading:
+        if self._may_be_trusted and not self._is_current:
             self.revoke()
 
     def revoke(self) -> None:
         """Returns when no start will trust the log. That needs no free space. Raises OSError."""
-        self.is_current = False
+        self._is_current = False
         try:
             if self._may_be_trusted:
                 self._gate.keep_note("")
@@ -144,10 +144,10 @@ class DigestFile:
             with suppress(OSError, EtcdMetaError):  # Without the note, it only takes space.
                 self._require_disk()
                 self._path.unlink()
-        self._may_be_trusted = False
+        self.has_unknown_digests = self._may_be_trusted = False
 
     def _append(self, entries: Sequence[Entry], *, is_removal: bool) -> None:
-        if not self.is_current:
+        if not self._is_current:
             return
         try:
             self._require_disk()
@@ -188,7 +188,7 @@ class DigestFile:
             why = error.strerror if isinstance(error, OSError) else error.message
             log.warning("cannot write %s (%s); until that works, a restart makes catching up slow", self._path, why)
         self._is_failing = True
-        with suppress(OSError):  # The log stays misleading, so the next change of rows tries again.
+        with suppress(OSError):  # The next removal tries again.
             self.revoke()
 
 

@@ -29,7 +29,7 @@ class ShardDigests:
         self.changed_at: dict[int, float] = {}
         """When this process last changed each window that has no digest."""
         self.outdated: set[int] = set()
-        """The windows that a change has robbed of their digests."""
+        """The windows whose rows had a digest before a change removed it."""
         self.scanned: int | None = None
         """The window of which a scan has read a part. A change of that window resets this."""
         self.next_to_scan = 0
@@ -132,19 +132,19 @@ class SavedDigests:
 
     def forget_windows(self, shard_id: int, rows: Batch) -> None:
         """Call it before the storage stores or erases these rows."""
-        self._require_harmless_file()
+        self._revoke_unknown_digests()
         known = self.find(shard_id)
         if known is None:
             return
         indexes = known.windows.find_indexes(rows)
         if saved := [index for index in indexes if known.find_saved(index) is not None]:
+            known.outdated.update(index for index in saved if known.find_saved(index) != EMPTY_DIGEST)
             self._remove(known, [Entry(shard_id, known.windows, index, _NO_DIGEST) for index in saved])
-            known.outdated.update(saved)
         known.note_change(indexes)
 
     def forget(self, shard_id: int) -> None:
         """Call it before the storage replaces or removes the shard, and when its rows are in doubt."""
-        self._require_harmless_file()
+        self._revoke_unknown_digests()
         known = self.find(shard_id)
         if known is not None and known.has_saved:
             self._remove(known, [Entry(shard_id, known.windows, 0, bytes(len(known.joined)))])
@@ -163,9 +163,9 @@ class SavedDigests:
             for entry in entries:
                 known.apply(entry)
 
-    def _require_harmless_file(self) -> None:
-        """A misleading file may have digests that are not in memory."""
-        if self._file is not None and self._file.is_misleading:
+    def _revoke_unknown_digests(self) -> None:
+        """A file that this start could not read may be readable at the next one."""
+        if self._file is not None and self._file.has_unknown_digests:
             with self._lock:
-                if self._file.is_misleading:  # It also is while it is being replaced.
+                if self._file.has_unknown_digests:  # Another thread may have been first.
                     self._file.revoke()

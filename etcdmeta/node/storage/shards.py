@@ -289,13 +289,13 @@ class LocalShards:
                 break
         return [each for each in digests if each.last.time < end]
 
-    async def read_page(self, shard_id: int, after: RowKey, end: int) -> Batch:
+    async def read_page(self, shard_id: int, after: RowKey, end: int, limit: int | None = None) -> Batch:
         """See `CheckedShard.scan`. Creates the shard if it has never had rows."""
         shard = self._shard(shard_id)
 
         def read_page() -> Batch:
             shard.open()
-            return shard.scan(after, end)
+            return shard.scan(after, end, limit)
 
         return await self._calls.run(_make_background_scan(shard_id), read_page)
 

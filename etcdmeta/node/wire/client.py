@@ -39,7 +39,7 @@ _MAX_ERROR_BYTES = 4096
 _UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
 _SELECTING_PATHS = (encoding.SELECT_PATH, encoding.QUERY_PATH, encoding.LIST_SERIES_PATH)
 _REPLACEABLE_PATHS = (encoding.SELECT_PATH, encoding.LIST_SERIES_PATH, encoding.EXPORT_DIGESTS_PATH)
-"""Without one of these, the asker gets the same result in a slower way."""
+"""Without one of these, a node gets the same result in a slower way."""
 _WRITING_PATHS = (encoding.WRITE_PATH, encoding.ADD_TOMBSTONES_PATH)
 _COMPARING_PATHS = (encoding.READ_DIFFERENCES_PATH, encoding.EXPORT_DIFFERENCES_PATH)
 

@@ -95,7 +95,7 @@ def place_files(shard: OldShard, folders: Sequence[Path]) -> None:
 
 def _add_absent_owner(nodes: Nodes) -> None:
     (node,), shard_id = nodes.running, nodes.find_shard().id
-    absent = nodes.store.create_node("absent:8088")
+    absent = nodes.store.add_node("absent:8088")
     nodes.store.begin_copy(shard_id, node.id, absent.id)
     nodes.store.fail_owner(shard_id, absent.id, "it never runs")
 
