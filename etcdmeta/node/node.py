@@ -65,6 +65,7 @@ from etcdmeta.node.wire.peers import Peers
 from etcdmeta.node.wire.server import NodeServer
 from etcdmeta.page import page_routes
 from etcdmeta.replication import Destination, Gate
+from etcdmeta.replication.gate import find_note
 from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 from etcdmeta.services.base import ClusterService
@@ -673,9 +674,9 @@ class DatabaseNode(Agent):
 
     def _open_digests(self, gate: Gate, shards: LocalShards) -> None:
         assert self._directory is not None
-        saved = shards.digests.saved
-        gate.note.on_older_image = saved.forget_all
-        saved.open(DigestFile(self._storage.folder, gate.note, self._directory.lock, self._missing_disk.require_disk))
+        saved, note = shards.digests.saved, find_note(gate)
+        note.on_older_image = saved.forget_all
+        saved.open(DigestFile(self._storage.folder, note, self._directory.lock, self._missing_disk.require_disk))
 
     def _is_writing(self, gate: Gate) -> bool:
         """Whether the node works on a write, for a client or as an owner."""

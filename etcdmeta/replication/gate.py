@@ -106,7 +106,7 @@ class Gate:
         self._threads = Threads("gate", _MAX_WAITING_THREADS)
         self._is_closed = False
         self._is_file_failing = False
-        self.note = GateNote(self._file.found_note, self._write_note)
+        self._note = GateNote(self._file.found_note, self._write_note)
 
     def close(self) -> None:
         """Refuse all further requests. The file is released when the running ones have ended."""
@@ -231,7 +231,7 @@ class Gate:
         these marks after a restart.
         """
         if self.has_missed_a_start(snapshot):
-            self.note.report_older_image()
+            self._note.report_older_image()
         with self._floor_lock:
             starts = 1 + max(self._file.starts or 0, _find_start_count(snapshot, self.node_id))
             if self.has_missed_a_start(snapshot):
@@ -410,6 +410,11 @@ class Gate:
     def _wait_for_others(self, use: _Use, ticket: Ticket, timeout: float) -> None:
         with self._left:
             self._left.wait_for(lambda: not self._must_wait(use, ticket), timeout)
+
+
+def find_note(gate: Gate) -> GateNote:
+    """Returns the note in the gate's file. As an attribute, it would be a public name."""
+    return gate._note  # noqa: SLF001 - the class is in this module
 
 
 def _check_owner(snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:

@@ -137,8 +137,9 @@ def _write_directly(store):
     plan, member = snapshot.plans()[-1], snapshot.node("member:8088")
     progress = snapshot.progress(*next(iter(snapshot.tables.progress)))
     progress_key = keys.progress(progress.database_id, progress.policy_id, progress.shard_id, progress.node_id)
+    new_progress = {"missing_bytes": 10**6, "fraction_done": 0.5, "fraction_per_second": 0.01}
     records = {
-        progress_key: encode_record(progress.model_copy(update={"missing_bytes": 10**6})),
+        progress_key: encode_record(progress.model_copy(update=new_progress)),
         keys.CLUSTER: encode_record(snapshot.cluster.model_copy(update={"ledger_lost_at": 1})),
         keys.node(2): encode_record(snapshot.node(2).model_copy(update={"copies_failed_at": NOW})),
         keys.plan(plan.id): encode_record(plan.model_copy(update={"relieved": {2: 10**9}})),

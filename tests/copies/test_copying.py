@@ -18,7 +18,7 @@ from etcdmeta.copies.copying import CopyJob
 from etcdmeta.copies.file_deletion import UnownedShards
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.embedded import Cluster
-from etcdmeta.errors import CopyCancelled
+from etcdmeta.errors import CopyCancelled, InvalidInput
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -140,6 +140,31 @@ def test_report_interval(local: World, tmp_path: Path) -> None:
 def progress_key(world: World, node_id: int, shard_id: int = 1) -> bytes:
     group = world.open().read_consistent().group_of_shard(shard_id)
     return world.keyspace.absolute(keys.progress(group.database_id, group.policy_id, shard_id, node_id))
+
+
+def test_a_fraction_gives_the_time_left_and_counts_as_progress(local: World, tmp_path: Path) -> None:
+    place, seconds = rig_with_files(local, tmp_path), [0.0]
+    place.store.begin_copy(1, 1, 2)
+    requested = find_requested_copy(place.store.snapshot(), 2, 1)
+    reporter = ProgressReporter(place.store, requested, 2, SystemClock(), lambda: seconds[0])
+
+    def report(at, fraction):
+        seconds[0] = at
+        reporter.note_fraction(fraction)
+        reporter.write(0, None)
+        return place.store.wait_for(lambda s: (p := s.progress(1, 2)).fraction == fraction and p, TIMEOUT)
+
+    first, second = report(1, 0.5), report(11, 0.75)
+    assert (first.seconds_left, second.seconds_left) == (None, pytest.approx(10))
+    assert second.updated > first.updated
+    assert report(12, 0.25).seconds_left is None
+    assert report(13, None).seconds_left is None
+
+
+@pytest.mark.parametrize("fraction", [-0.1, 43, float("nan")])
+def test_an_invalid_fraction_is_refused(fraction) -> None:
+    with pytest.raises(InvalidInput, match="between 0 and 1"):
+        asyncio.run(CopyJob(None, None, None, 1, None).report(1, None, fraction=fraction))
 
 
 @pytest.mark.long

@@ -124,7 +124,7 @@ def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
     [shard] = group.shards
     ticket = make_destination(snapshot, group, shard, target.node.id).ticket
     rows = json.dumps([[2, "forged", "v", 1, "1i"]])
-    requests = [(f"/shard/{name}?ticket={ticket}", None) for name in ("read", "export")]
+    requests = [(f"/shard/{name}?ticket={ticket}", None) for name in ("read", "export", "export-digests")]
     requests += [(f"/shard/read-selected?ticket={ticket}", "{}")]
     requests += [(f"/shard/answer-query?ticket={ticket}", '{"request": "e30=", "timeout": 60}')]
     requests += [(f"/shard/list-series?ticket={ticket}", '{"request": "", "timeout": 60}')]
@@ -136,11 +136,11 @@ def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
         return [answer.status for answer in answers]
 
     foreign = write(tmp_path / "foreign", Authority().client(peer.name, "127.0.0.1"), None)
-    assert try_all(site.client()) == [None] * 6
-    assert try_all(site.client(foreign.cert, foreign.key)) == [None] * 6
-    assert [ask_node(target.node.host, *request, timeout=SECONDS).status for request in requests] == [None] * 6
+    assert try_all(site.client()) == [None] * 7
+    assert try_all(site.client(foreign.cert, foreign.key)) == [None] * 7
+    assert [ask_node(target.node.host, *request, timeout=SECONDS).status for request in requests] == [None] * 7
     for name in ("reader.app.example", "alice.ops.example", "db-2.db.example.org", "*", "*.0.0.1", "127.0.0.*"):
-        assert try_all(site.issue(name)) == [403] * 6, name
+        assert try_all(site.issue(name)) == [403] * 7, name
 
     operator = site.issue("alice.ops.example")
     assert "--allow-join" in ask(operator, target.node.host, *requests[0]).text
@@ -152,8 +152,8 @@ def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
     assert read_shard_file(file) == {OLD_POINT}
 
     # The same requests work for a node. Without the rule, only the address in a certificate makes it a node's.
-    assert try_all(site.issue("db-9.db.example")) == ([200, 200, 200, 200, 200, 204] if allow_join else [403] * 6)
-    assert try_all(peer.as_client()) == [200, 200, 200, 200, 200, 204]
+    assert try_all(site.issue("db-9.db.example")) == ([*6 * [200], 204] if allow_join else [403] * 7)
+    assert try_all(peer.as_client()) == [*6 * [200], 204]
     assert read_shard_file(file) == {OLD_POINT, "forged v=1i 2"}
 
 
