@@ -189,12 +189,12 @@ def test_an_older_image_does_not_trust_its_digests(start_owners, tmp_path, is_ma
 
 
 @pytest.mark.long
-def test_a_missing_file_is_noticed_although_its_windows_are_equal(start_owners, monkeypatch):
+def test_an_emptied_file_is_noticed_although_its_windows_are_equal(start_owners, monkeypatch):
     owners = start_owners(ParquetStorage, ParquetStorage)
     owners.write(make_points([20]))
     wait_for_digests([node.storage.folder for node in owners.nodes], owners.shard.id, HOURS + 1)
     owners.miss(make_points([30], [0]))
-    max(owners.target.storage.shard_path(owners.shard.id).glob("*.parquet")).unlink()
+    max(owners.target.storage.shard_path(owners.shard.id).glob("*.parquet")).write_bytes(b"")
     # The search at the start would find it too, but perhaps only after the node has begun to serve.
     monkeypatch.setattr("etcdmeta.node.storage.shards.LocalShards.watch_files", lambda _: asyncio.sleep(0))
     owners.catch_up()
@@ -261,7 +261,8 @@ def test_only_large_shards_with_another_owner_get_digests(start_owners, monkeypa
     """The storage in memory does not know its sizes."""
     owners = start_owners(storage, storage)
     monkeypatch.setattr(MIN_SHARD_BYTES, 40_000)
-    alone, tiny, growing = (owners.rig.create_shard(replicas, points=3) for replicas in (1, 2, 2))
+    # A node looks at the newest shards first, so it has passed the other two when the first one gets a digest.
+    growing, tiny, alone = (owners.rig.create_shard(replicas, points=3) for replicas in (2, 2, 1))
     for shard in (alone, growing):
         points = [point._replace(fields={"load": rng.randbytes(500).hex()}) for point in make_points(range(4))]
         shard.owners[0].write(shard.database, points, timeout=TIMEOUT)
