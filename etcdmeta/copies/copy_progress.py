@@ -111,6 +111,8 @@ class ProgressReporter:
             self._progressed_at = self._clock.now()
         self._written_fraction = self._fraction
         self._last_written, self.last_report_at = (now, done), now
+        if self._fraction is not None:
+            rate = None  # Such a copy mostly compares, so its few bytes would make the network look stuck.
         group = self._copy.group
         record = CopyProgress(
             database_id=group.database_id,

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import re
 import shutil
 import threading
@@ -16,6 +17,7 @@ from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import DataPoint, Selection
 from etcdmeta.node.data.batches import to_rows
 from etcdmeta.node.data.rows import FIRST_KEY
+from etcdmeta.node.data.windows import EMPTY_DIGEST, WindowDigests, Windows
 from etcdmeta.node.repair import digest_saving
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
@@ -126,12 +128,14 @@ def long(*values):
     ("source", "target"),
     [(ParquetStorage, ParquetStorage), long(Storage, ParquetStorage), long(ParquetStorage, Storage)],
 )
-def test_a_catch_up_reads_only_the_windows_with_missed_points(start_owners, source, target):
+def test_a_catch_up_reads_only_the_windows_with_missed_points(start_owners, caplog, source, target):
     """Both owners restart. The missed points are an overwrite, a late one, one in an empty window, and a new one."""
     owners = start_owners(source, target)
     owners.miss([*make_points([3], [5], "2"), *make_points([7], [99]), *make_points([8, HOURS], [HOUR // 2])])
     owners.restart(0)
-    assert owners.catch_up() == {3, 7, 8, HOURS}
+    with caplog.at_level(logging.INFO, "etcdmeta.node"):
+        assert owners.catch_up() == {3, 7, 8, HOURS}
+    assert f"of the 2048 windows of shard {owners.shard.id}" in caplog.text
     owners.check_equal()
 
 
@@ -202,8 +206,8 @@ def test_an_emptied_file_is_noticed_although_its_windows_are_equal(start_owners,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("answer", ["404", "hangs up"])
-def test_a_source_that_does_not_know_windows_is_compared_in_full(start_owners, monkeypatch, answer):
+@pytest.mark.parametrize("answer", ["404", "hangs up", "other windows"])
+def test_a_source_without_the_same_windows_is_compared_in_full(start_owners, monkeypatch, answer):
     async def hang_up(_server, request):
         request.transport.abort()
         raise ConnectionResetError
@@ -212,6 +216,9 @@ def test_a_source_that_does_not_know_windows_is_compared_in_full(start_owners, m
     owners.miss(make_points([3], [99]))
     if answer == "404":
         monkeypatch.setattr("etcdmeta.node.wire.encoding.EXPORT_DIGESTS_PATH", "/shard/unknown")
+    elif answer == "other windows":
+        other = WindowDigests(Windows(NOW, 1, 2048), [EMPTY_DIGEST] * 2048)
+        monkeypatch.setattr("etcdmeta.node.wire.encoding.decode_digests", lambda _: other)
     else:
         monkeypatch.setattr("etcdmeta.node.wire.server.NodeServer._export_digests", hang_up)
         owners.restart(0)
@@ -251,7 +258,7 @@ def test_shard_status_shows_how_far_a_catch_up_is(start_owners, monkeypatch, has
     assert 0.25 < progress["fraction"] < 0.65
     assert progress["secondsLeft"] > 0
     assert re.search(rf"n{owners.target.node_id}:catching-up:\d\d%", screen)
-    assert re.search(r"1 copying \(\d\d %.* left\)", screen)
+    assert re.search(r"1 copying \(\d\d %, [^,]* left\)", screen)
     owners.shard.wait_until_all_serve()
 
 

@@ -91,8 +91,6 @@ def test_each_time_is_in_one_window(start, duration, times):
         ("aaaa", "abba", [(100, 300)]),
         ("?a0a", "aaa?", [(MIN_TIME, 100), (200, MAX_TIME)]),
         ("a??a", "a?00", [(100, 200)]),
-        ("aaaa", "aaaaa", [ALL_TIMES]),
-        ("aaaa", None, [ALL_TIMES]),
     ],
 )
 def test_which_times_are_compared(ours, theirs, ranges):
@@ -100,7 +98,8 @@ def test_which_times_are_compared(ours, theirs, ranges):
         digests = [{"?": None, "0": EMPTY_DIGEST}.get(letter, letter.encode()) for letter in text]
         return WindowDigests(Windows(0, 100, len(text)), digests)
 
-    assert parse(ours).find_ranges_to_compare(theirs and parse(theirs)) == ranges
+    indexes = parse(ours).find_windows_to_compare(parse(theirs))
+    assert parse(ours).windows.join_neighbours(indexes) == ranges
 
 
 # --- One shard, through restarts

@@ -110,6 +110,18 @@ class Comparison(NamedTuple):
         return None if self.end == MAX_TIME else key_before(self.end)
 
 
+def find_runs(indexes: Sequence[int]) -> Iterator[list[int]]:
+    """Yields the indexes in lists of consecutive ones."""
+    run: list[int] = []
+    for index in indexes:
+        if run and index != run[-1] + 1:
+            yield run
+            run = []
+        run.append(index)
+    if run:
+        yield run
+
+
 def digest_scans(
     scan: _Scan,
     make_digest: Callable[[Sequence[Row], Iterable[str] | None], RowDigest],

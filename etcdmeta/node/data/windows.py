@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from itertools import groupby
 from typing import NamedTuple
 
 import pyarrow.compute as pc
@@ -15,6 +14,7 @@ import pyarrow.compute as pc
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, drop_unused_names, int64, join_batches, time_range
 from etcdmeta.node.data.column_digests import hash_columns
+from etcdmeta.node.data.digests import find_runs
 from etcdmeta.node.data.pages import measure_texts
 
 WINDOWS_PER_GROUP = 2048
@@ -69,6 +69,10 @@ class Windows(NamedTuple):
         indexes = pc.divide(pc.subtract(times, int64(self.start)), int64(self.width))
         return sorted(indexes.unique().to_pylist())
 
+    def join_neighbours(self, indexes: Sequence[int]) -> list[TimeRange]:
+        """Returns the times of these windows, which are in order."""
+        return [TimeRange(self.start_of(run[0]), self.start_of(run[-1] + 1)) for run in find_runs(indexes)]
+
 
 class WindowDigests(NamedTuple):
     """What one owner knows of its copy: a digest for each window, or None."""
@@ -76,18 +80,10 @@ class WindowDigests(NamedTuple):
     windows: Windows
     digests: Sequence[bytes | None]
 
-    def find_ranges_to_compare(self, source: WindowDigests | None) -> list[TimeRange]:
-        """Returns the times in which the source may have rows that this copy lacks, in their order."""
-        if source is None or source.windows != self.windows:
-            return [ALL_TIMES]
-        pairs = zip(self.digests, source.digests, strict=True)
-        may_lack = [theirs is None or theirs not in (ours, EMPTY_DIGEST) for ours, theirs in pairs]
-        ranges = []
-        for is_needed, neighbours in groupby(range(len(may_lack)), key=may_lack.__getitem__):
-            if is_needed:
-                indexes = list(neighbours)
-                ranges.append(TimeRange(self.windows.start_of(indexes[0]), self.windows.start_of(indexes[-1] + 1)))
-        return ranges
+    def find_windows_to_compare(self, source: WindowDigests) -> list[int]:
+        """Returns those in which the source may have rows that this copy lacks. It must have the same windows."""
+        pairs = enumerate(zip(self.digests, source.digests, strict=True))
+        return [index for index, (ours, theirs) in pairs if theirs is None or theirs not in (ours, EMPTY_DIGEST)]
 
 
 class WindowHasher:

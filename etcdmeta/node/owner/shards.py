@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
 from typing import NamedTuple
@@ -10,7 +10,7 @@ from typing import NamedTuple
 from etcdmeta import clock
 from etcdmeta.errors import NodeBusy, ShardDamaged, ShardUnavailable, WaitTimedOut
 from etcdmeta.node.data.batches import Batch, join_batches
-from etcdmeta.node.data.digests import Comparison
+from etcdmeta.node.data.digests import Comparison, find_runs
 from etcdmeta.node.data.pages import PAGE_BYTES
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.selection import EVERYTHING, Selection
@@ -179,7 +179,7 @@ class GuardedShards:
             yield Differences(ranges, pages)
 
     async def _scan_ranges(self, shard_id: int, comparison: Comparison, ranges: Sequence[int]) -> OwnerPages:
-        for run in _join_neighbours(ranges):
+        for run in find_runs(ranges):
             after, last = comparison.start_of(run[0]), comparison.end_of(run[-1])
             async with aclosing(self._shards.pages_between(shard_id, after, last)) as pages:
                 async for page in pages:
@@ -226,14 +226,3 @@ async def _read_inside_gate(
                 joined, size, began = [], 0, clock.monotonic()
     if joined:
         yield join_batches(joined)
-
-
-def _join_neighbours(indexes: Sequence[int]) -> Iterator[list[int]]:
-    run: list[int] = []
-    for index in indexes:
-        if run and index != run[-1] + 1:
-            yield run
-            run = []
-        run.append(index)
-    if run:
-        yield run

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 import math
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
@@ -18,7 +19,7 @@ from etcdmeta.node.data.column_digests import RANGES_FOR_COPY, describe_page
 from etcdmeta.node.data.digests import RANGE_ROWS, Comparison
 from etcdmeta.node.data.rows import RowKey, key_before
 from etcdmeta.node.data.streams import WORKING, OwnerPages, Working
-from etcdmeta.node.data.windows import ALL_TIMES, TimeRange
+from etcdmeta.node.data.windows import ALL_TIMES, TimeRange, WindowDigests
 from etcdmeta.node.repair.source_errors import blaming_source
 from etcdmeta.node.repair.time_progress import TimeProgress
 from etcdmeta.node.storage.shards import LocalShards
@@ -27,6 +28,8 @@ from etcdmeta.node.wire.client import CannotCompare, PathUnknown
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import Destination
 from etcdmeta.threads import run_in_thread
+
+log = logging.getLogger("etcdmeta.node")
 
 _RANGES_PER_REQUEST = 64
 _STEPS_BEFORE_ESTIMATE = 16
@@ -89,17 +92,25 @@ class RowFetch:
     # --- Asking the source
 
     async def _compare_saved_digests(self) -> list[TimeRange]:
-        """Returns the times that are left to compare. It asks again while the source is busy with older writes."""
+        """Returns the times that are left to compare. The log says why, for an operator who waits."""
         ours = await self._shards.digests.list_all(self._shard_id)
-        if ours is None:
+        theirs = None if ours is None else await self._ask_for_digests()
+        if ours is None or theirs is None or ours.windows != theirs.windows:
+            who = "this node" if ours is None else f"node {self._source.node_id}"
+            log.info("comparing all rows of shard %d, because %s has no digests for it", self._shard_id, who)
             return [ALL_TIMES]
+        indexes = ours.find_windows_to_compare(theirs)
+        log.info("comparing %d of the %d windows of shard %d", len(indexes), ours.windows.total, self._shard_id)
+        return ours.windows.join_neighbours(indexes)
+
+    async def _ask_for_digests(self) -> WindowDigests | None:
+        """Asks again while the source is busy with writes from before the copy."""
         with suppress(PathUnknown):
             for refusals in itertools.count(1):
                 with blaming_source(), suppress(NodeBusy):
-                    theirs = await self._peers.export_digests(self._source, has_tombstones=self._has_tombstones)
-                    return ours.find_ranges_to_compare(theirs)
+                    return await self._peers.export_digests(self._source, has_tombstones=self._has_tombstones)
                 await asyncio.sleep(self._times.choose_busy_pause(refusals))
-        return [ALL_TIMES]
+        return None
 
     async def _fetch_all(self) -> OwnerPages:
         self.progress = TimeProgress([ALL_TIMES], self.progress.possible)
