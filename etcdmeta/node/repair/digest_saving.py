@@ -55,7 +55,7 @@ class DigestSaver:
                 with suppress(EtcdMetaError):
                     is_unfinished = await self._run_round()
             except Exception:
-                log.exception("cannot save the digests of the shards, and tries again")
+                log.exception("saving the digests of shards has failed; the node tries again")
 
     async def _run_round(self) -> bool:
         """Returns whether a shard has used up its time.
@@ -141,6 +141,7 @@ class DigestSaver:
 
         So it gets a short one. Only time without a write counts for that, or a busy node would become slower.
         """
+        worked_seconds = min(worked_seconds, self._times.hang)  # A longer step has mostly waited.
         long_rest = worked_seconds * self._times.rest_per_work
         if is_repeated:
             await asyncio.sleep(long_rest)
