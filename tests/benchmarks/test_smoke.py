@@ -172,6 +172,7 @@ def test_hollow_nodes_are_live_and_get_each_commit() -> None:
 
 @pytest.mark.long
 @pytest.mark.soak
+@pytest.mark.timeout(1200)  # Old shards wait several times until their nodes are at rest.
 @pytest.mark.parametrize("name", GOALS_OF_READING)
 def test_a_benchmark_of_reading_reports_its_goals(name: str) -> None:
     results = list(measure(TINY, [name]))

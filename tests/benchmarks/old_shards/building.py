@@ -6,6 +6,7 @@ import statistics
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -120,10 +121,11 @@ def _keep_files(nodes: Nodes, folder: Path) -> None:
     (node,) = nodes.running
     shard_id = nodes.find_shard().id
     node.stop()
-    unfinished = folder.with_name(f"{folder.name}.unfinished")
-    shutil.rmtree(unfinished, ignore_errors=True)
+    unfinished = folder.with_name(f"{folder.name}.unfinished-{os.getpid()}")
     unfinished.mkdir(parents=True)
     for path in node.shards.iterdir():
         if path.stem == str(shard_id):
             shutil.move(path, unfinished)
-    unfinished.rename(folder)
+    with suppress(OSError):  # Another run was faster.
+        unfinished.rename(folder)
+    shutil.rmtree(unfinished, ignore_errors=True)

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from etcdmeta.demo.nodes import ReferenceNode
 from tests.benchmarks.fleet import LINES_PER_REPORT
 from tests.benchmarks.ingest.client import DATABASE, WRITE, ask, connect
+from tests.benchmarks.ingest.tsbs import INTERVAL
 from tests.benchmarks.old_shards.owners import TIMEOUT, Owners
 
 _AWAY_SECONDS = 10
@@ -26,6 +27,9 @@ class Restart(NamedTuple):
 
 def restart_in_turn(owners: Owners) -> list[Restart]:
     """Also checks that each node has all points that were acknowledged meanwhile."""
+    # The hosts miss reports at random, so the times of an interval overlap those of its neighbours.
+    read_newest = f"/read?db={DATABASE}&start={owners.next_time - 3 * INTERVAL}"
+    earlier_points = ask(owners.nodes[0].host, read_newest).count(b"\n")
     load = _Load(owners)
     with ThreadPoolExecutor(1) as background:
         writing = background.submit(load.write_each_second)
@@ -35,7 +39,7 @@ def restart_in_turn(owners: Owners) -> list[Restart]:
             load.stopping.set()
         writing.result()
     for node in owners.nodes:  # A node reads its own copy.
-        found = ask(node.host, f"/read?db={DATABASE}&start={load.first_time}").count(b"\n")
+        found = ask(node.host, read_newest).count(b"\n") - earlier_points
         assert found == load.points, f"node {node.id} has {found:,} of {load.points:,} points"
     return restarts
 
@@ -44,7 +48,6 @@ class _Load:
     def __init__(self, owners: Owners) -> None:
         self.stopping = threading.Event()
         self.points = 0
-        self.first_time = owners.next_time
         self._owners = owners
         self._lock = threading.Lock()
         self._receiver = owners.nodes[0]
