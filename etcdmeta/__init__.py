@@ -14,11 +14,16 @@ from etcdmeta._compat import finder as _finder
 
 if TYPE_CHECKING:
     from etcdmeta import errors
+    from etcdmeta.agent.agent import Agent
+    from etcdmeta.agent.config import AgentConfig
     from etcdmeta.cache.changes import Change, Lagged
+    from etcdmeta.cache.ownership import OwnershipChange
     from etcdmeta.model.custom_records import CustomRecord
     from etcdmeta.model.durations import Duration
+    from etcdmeta.model.entities import Node, Shard, ShardGroup, ShardOwner
     from etcdmeta.model.routing import MissingGroup, Route, point_hash, series_key
     from etcdmeta.model.snapshot import Position, Snapshot
+    from etcdmeta.model.states import OwnerStatus
     from etcdmeta.store import Freshness, HistoryEntry, MetaStore, Outcome, new_operation_id
     from etcdmeta.store.async_store import AsyncMetaStore
     from etcdmeta.store.leases import NamedLease
@@ -32,6 +37,8 @@ _finder.install()
 __version__ = "0.6.0"
 
 __all__ = [
+    "Agent",
+    "AgentConfig",
     "AsyncMetaStore",
     "Change",
     "CustomRecord",
@@ -42,9 +49,15 @@ __all__ = [
     "MetaStore",
     "MissingGroup",
     "NamedLease",
+    "Node",
     "Outcome",
+    "OwnerStatus",
+    "OwnershipChange",
     "Position",
     "Route",
+    "Shard",
+    "ShardGroup",
+    "ShardOwner",
     "Snapshot",
     "errors",
     "new_operation_id",
@@ -53,6 +66,8 @@ __all__ = [
 ]
 
 _MODULES = {
+    "Agent": "etcdmeta.agent.agent",
+    "AgentConfig": "etcdmeta.agent.config",
     "AsyncMetaStore": "etcdmeta.store.async_store",
     "Change": "etcdmeta.cache.changes",
     "CustomRecord": "etcdmeta.model.custom_records",
@@ -63,9 +78,15 @@ _MODULES = {
     "MetaStore": "etcdmeta.store",
     "MissingGroup": "etcdmeta.model.routing",
     "NamedLease": "etcdmeta.store.leases",
+    "Node": "etcdmeta.model.entities",
     "Outcome": "etcdmeta.store",
+    "OwnerStatus": "etcdmeta.model.states",
+    "OwnershipChange": "etcdmeta.cache.ownership",
     "Position": "etcdmeta.model.snapshot",
     "Route": "etcdmeta.model.routing",
+    "Shard": "etcdmeta.model.entities",
+    "ShardGroup": "etcdmeta.model.entities",
+    "ShardOwner": "etcdmeta.model.entities",
     "Snapshot": "etcdmeta.model.snapshot",
     "new_operation_id": "etcdmeta.store",
     "point_hash": "etcdmeta.model.routing",

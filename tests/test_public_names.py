@@ -16,6 +16,8 @@ import etcdmeta.testing
 from etcdmeta import errors
 
 PUBLIC_NAMES = {
+    "Agent",
+    "AgentConfig",
     "AsyncMetaStore",
     "Change",
     "CustomRecord",
@@ -26,9 +28,15 @@ PUBLIC_NAMES = {
     "MetaStore",
     "MissingGroup",
     "NamedLease",
+    "Node",
     "Outcome",
+    "OwnerStatus",
+    "OwnershipChange",
     "Position",
     "Route",
+    "Shard",
+    "ShardGroup",
+    "ShardOwner",
     "Snapshot",
     "errors",
     "new_operation_id",

@@ -30,7 +30,7 @@ from etcdmeta import __version__
 from etcdmeta.agent.authorization import CertificateAuthorizer
 from etcdmeta.agent.certificate_expiry import find_expiries, read_file
 from etcdmeta.agent.cluster_clock import ClusterClock
-from etcdmeta.agent.config import SERVICE_CLASSES, AgentConfig, parse_host_port
+from etcdmeta.agent.config import SERVICE_CLASSES, AgentConfig, parse_host_port, select_services
 from etcdmeta.agent.database_check import DatabaseMonitor, DatabaseState
 from etcdmeta.agent.datadir import DataDirectory
 from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE, DiskMonitor, WatchedDisk, is_disk_report_on
@@ -124,7 +124,7 @@ class Agent:
         self._routes = routes
         self._clock = ClusterClock()
         self._other_etcd: OtherEtcdCheck | None = None
-        self._service_names = config.services
+        self._service_names = select_services(config.services)
         self._info = AgentInfo(version=__version__, host=config.host)
         self._metrics = AgentMetrics(self._info, self._certificate_expiries)
         self.health = HealthMonitor(self._info, times)
@@ -176,7 +176,9 @@ class Agent:
     @property
     def client_endpoints(self) -> str:
         """A value for ``--endpoints`` that reaches this cluster: etcd if the agent uses it, otherwise the agent."""
-        return ",".join(self._sources.etcd) or f"{'agent' if self.config.tls is None else 'agents'}://{self.address}"
+        if self._sources.etcd and not self.config.is_local:
+            return ",".join(self._sources.etcd)
+        return f"{'agent' if self.config.tls is None else 'agents'}://{self.address}"
 
     @property
     def node_id(self) -> int:

@@ -27,6 +27,7 @@ from etcdmeta.services.repair import RepairService
 from etcdmeta.services.retention import RetentionService
 from etcdmeta.services.stuck import StuckCopyService
 from etcdmeta.store.logins import DEFAULT_GRACE_SECONDS, check_grace
+from etcdmeta.store.metastore import LOCAL_ADDRESS
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -60,7 +61,8 @@ class AgentConfig:
     join: tuple[str, ...] = ()
     """Addresses of other agents."""
     endpoints: tuple[str, ...] = ()
-    """Addresses of etcd's members."""
+    """Addresses of etcd's members. For tests, ``("local://",)`` is a new cluster in the agent's memory, which further
+    agents can ``join``."""
     cluster: str = "default"
     labels: Mapping[str, str] = field(default_factory=dict)
     """Labels of the node. If empty, the node keeps those it has."""
@@ -75,8 +77,9 @@ class AgentConfig:
     data_url: str | None = None
     """The database's HTTP API, such as ``http://127.0.0.1:8086``. The HTTP port forwards requests about data to it."""
     services: tuple[str, ...] = ()
-    """Names in `SERVICE_CLASSES`: background jobs of the cluster that this agent may run. An agent without a connection
-    to etcd runs none."""
+    """The background jobs of the cluster that this agent may run. ``"all"`` stands for ``"plans"``, ``"precreation"``,
+    ``"retention"``, ``"stuck"``, ``"ledger"`` and ``"downtime"``; ``"repair"`` must be named. An agent without a
+    connection to etcd runs none."""
     delegate: bool = False
     """Use only other agents, even if etcd is reachable."""
     tls: ServerTls | None = None
@@ -113,6 +116,7 @@ class AgentConfig:
     """The directory with the database's shards. The agent reports how full its disk is. None: that is unknown."""
 
     def __post_init__(self) -> None:
+        self._check_sequences()
         check_grace(self.login_grace)
         check_listen_address(self.listen, self.tls, self.insecure)
         CertificateAuthorizer(self.rules, self.tls)  # checks that the rules can have an effect
@@ -165,7 +169,7 @@ class AgentConfig:
                 rule="agents identify callers by their certificate, and sign in to etcd themselves",
                 remedy="leave out user and password, or let the agent connect to etcd",
             )
-        check_services(self.services)
+        select_services(self.services)  # checks the names
         FollowerConfig(reconnect_delay=self.reconnect_delay)  # checks the value
         check_seconds(self.ttl, "ttl")
         check_optional_seconds(self.timeout)
@@ -174,6 +178,18 @@ class AgentConfig:
             if seconds is not None and seconds <= 0:
                 raise ConfigurationInvalid(
                     f"invalid {name}: {seconds:g} s", value=seconds, rule=f"the {name} must be greater than 0"
+                )
+
+    def _check_sequences(self) -> None:
+        """Python would take a string for a sequence of its letters."""
+        for name, value in (("endpoints", self.endpoints), ("join", self.join), ("services", self.services)):
+            given: object = value
+            if isinstance(given, str) and given:
+                raise ConfigurationInvalid(
+                    f"invalid value for {name}: {given!r}",
+                    value=given,
+                    rule="it is a tuple of strings",
+                    remedy=f"write {name}={tuple(given.split(','))!r}",
                 )
 
     def _check_database_check(self) -> None:
@@ -208,6 +224,11 @@ class AgentConfig:
                 remedy="add --host HOST:PORT",
             )
         check_node_address(self.host)
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the agent keeps a new cluster in its own memory, in place of etcd."""
+        return tuple(self.endpoints) == (LOCAL_ADDRESS,) and not self.delegate
 
     @property
     def listens_on_all_addresses(self) -> bool:
@@ -328,24 +349,25 @@ DEFAULT_SERVICES = tuple(name for name in SERVICE_CLASSES if name != REPAIR_SERV
 
 
 def parse_services(text: str) -> tuple[str, ...]:
-    """Parses ``all``, ``none``, or names separated by commas. Raises `ConfigurationInvalid`."""
-    text = text.removesuffix(",")
-    if text == "all":
-        return DEFAULT_SERVICES
-    if text == "none":
+    """Like `select_services`, for names that are separated by commas."""
+    return select_services([part.strip() for part in text.split(",") if part.strip()])
+
+
+def select_services(names: Sequence[str]) -> tuple[str, ...]:
+    """The services that these names stand for, including ``all`` and ``none``. Raises `ConfigurationInvalid`."""
+    if tuple(names) == ("none",):
         return ()
-    names = tuple(dict.fromkeys(part.strip() for part in text.split(",") if part.strip()))
-    check_services(names)
-    return names
-
-
-def check_services(names: Sequence[str]) -> None:
-    """Raises `ConfigurationInvalid` for an unknown service."""
+    selected: list[str] = []
     for name in names:
-        if name not in SERVICE_CLASSES:
+        if name == "all":
+            selected += DEFAULT_SERVICES
+        elif name in SERVICE_CLASSES:
+            selected.append(name)
+        else:
             raise ConfigurationInvalid(
                 f"there is no service {name!r}",
                 value=name,
                 rule=f"the services are {', '.join(SERVICE_CLASSES)}",
-                remedy="use all, none, or names separated by commas",
+                remedy="use these names or all, or only none",
             )
+    return tuple(dict.fromkeys(selected))

@@ -90,6 +90,13 @@ class NodeMembership:
                 rule="a node belongs to one cluster",
                 remedy="use that cluster's name with --cluster, or another --data-dir for this agent",
             )
+        if config.is_local and self.identity.node_id:
+            raise WrongCluster(
+                f"the data directory {directory.path} belongs to node {self.identity.node_id} of an earlier cluster",
+                value=str(directory.path),
+                rule="local:// is a new cluster at each start",
+                remedy="use an empty directory; to restart a node, let it join another agent that has local://",
+            )
 
     def is_up_to_date(self, snapshot: Snapshot) -> bool:
         """Whether a current snapshot already shows this node as configured, so that it need not join again."""

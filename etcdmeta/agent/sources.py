@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from etcdmeta.agent.config import AgentConfig, parse_host_port
 from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.consensus.base import DelegatingStrategy, MemberStatus, Strategy, WatchStream
+from etcdmeta.consensus.local import LocalStrategy
 from etcdmeta.durable_files import replace_file
 from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, InvalidAddress, StoreClosed, Unavailable
 from etcdmeta.model.outages import PEERS_ENDPOINT as PEERS_ENDPOINT  # noqa: PLC0414 - it belongs to the strategy
@@ -155,6 +156,8 @@ def open_strategy(
     ``other_agents``: returns the agents to follow while etcd is unreachable. ``own_address``,
     ``node``: see `connect_agents`. ``members_file``: see `follow_members`.
     """
+    if config.is_local:
+        return LocalStrategy()
     if sources.etcd:
         etcd = connect_etcd(config, sources.etcd)
         if config.sync:

@@ -290,7 +290,8 @@ class SetOwnerStatus(Command):
     - copying: begins a copy from ``source``, as `BeginCopy` does. The node need not be an owner yet.
     - active: finishes the current copy, whatever its attempt; or lets an owner stay that was leaving. With ``force``
       and a reason, a failed owner serves again as the best copy left; all other owners fail then. Nothing proves that
-      a copy is complete which is finished or forced in this way, so the shard gets a `DataLoss`.
+      a copy is complete which is finished or forced in this way, so the shard gets a `DataLoss`. A node reports its
+      own copy with `FinishCopy` instead.
     - leaving: the owner serves until it is removed.
     - failed: as `FailOwner`. With ``force`` and a reason, even the last owner that serves can be set to failed.
 
@@ -324,7 +325,11 @@ class SetOwnerStatus(Command):
         if owner.status == status:
             return edit.unchanged(f"node {owner.node_id} is already {status} at shard {edit.shard.id}", owner)
         if owner.status == OwnerStatus.COPYING and status == OwnerStatus.ACTIVE:
-            edit.record_data_loss(owner.node_id, "was set to active by hand before it had reported a complete copy")
+            edit.record_data_loss(
+                owner.node_id,
+                "was set to active by hand before it had reported a complete copy",
+                advice="a node reports that with finish_copy, which records no loss",
+            )
             return finish_copy(edit, owner)
         if owner.status == OwnerStatus.FAILED and status == OwnerStatus.ACTIVE:
             return _force_active(edit, owner, self.reason, force=self.force)
@@ -644,14 +649,15 @@ class ShardEdit:
         if owner.catch_up_attempt is not None and not (owner.is_catching_up and status == OwnerStatus.FAILED):
             self.put_owner(owner.node_id, catch_up_attempt=None, has_served=False)
 
-    def record_data_loss(self, node_id: int, cause: str) -> None:
+    def record_data_loss(self, node_id: int, cause: str, advice: str = "") -> None:
         """Stores that this owner serves without a copy that is known to be complete; see `DataLoss`.
 
         Adds a sentence to ``notices``, which `build` passes on.
         """
         self.shard.data_losses.add(time=self.context.now, node_id=node_id, cause=cause)
         del self.shard.data_losses[:-MAX_DATA_LOSSES]
-        self.notices.append(f"shard {self.shard.id} may lack points: node {node_id} {cause}")
+        notice = f"shard {self.shard.id} may lack points: node {node_id} {cause}"
+        self.notices.append(f"{notice}; {advice}" if advice else notice)
 
     def remove_owner(self, node_id: int) -> None:
         while (index := self._index_of(node_id)) is not None:

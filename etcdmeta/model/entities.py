@@ -263,6 +263,11 @@ class Shard(FrozenModel):
     data_losses: tuple[DataLoss, ...] = ()
     drop_attempt: int = 0
 
+    @cached_property
+    def notices(self) -> tuple[str, ...]:
+        """See `Record.notices`."""
+        return ()
+
     def owner(self, node_id: int) -> ShardOwner | None:
         return next((owner for owner in self.owners if owner.node_id == node_id), None)
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import lru_cache
 
 from etcdmeta.commands.base import find_unreadable_keys
+from etcdmeta.model.changed_groups import find_groups_of_changed_policies
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.names import text_to_bytes
 from etcdmeta.model.snapshot import Snapshot
@@ -53,8 +54,7 @@ def _changed_entries(before: Snapshot | None, after: Snapshot, groups: set[int] 
         had, has = _policies(before, database_id), _policies(after, database_id)
         changed = [policy for policy in has.values() if policy != had.get(policy.id)]
         yield pb.ShardMapUpdate(policies=changed, removed_policies=had.keys() - has.keys())
-        for policy_id in had.keys() ^ has.keys():  # an import shows groups that it has stored earlier
-            groups.update(_group_ids(new if policy_id in has else old, database_id, policy_id))
+    groups.update(find_groups_of_changed_policies(old, new))
     for group_id in groups:
         yield _group_entry(after, group_id)
 
@@ -78,11 +78,6 @@ def _policies(snapshot: Snapshot | None, database_id: int) -> dict[int, pb.MapPo
         )
         for policy in snapshot.database_by_id(database_id).policies()
     }
-
-
-def _group_ids(tables: Tables, database_id: int, policy_id: int) -> Iterable[int]:
-    policy = tables.databases[database_id].policies[policy_id]
-    return (group_id for index in (policy.serving, policy.truncated) for _, _, group_id in index)
 
 
 def _group_entry(snapshot: Snapshot, group_id: int) -> pb.ShardMapUpdate:

@@ -8,22 +8,28 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
+from itertools import islice
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from etcdmeta.cache.changes import Change, Lagged
+from etcdmeta.cache.ownership import OwnershipChange
 from etcdmeta.callbacks import refuse_awaitable
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.store.commit_requests import MAX_BATCH_REQUESTS
-from etcdmeta.store.listeners import ChangeStream, seconds_until
+from etcdmeta.store.listeners import ListenerStream, deadline_after, seconds_until
 from etcdmeta.store.metastore import MetaStore
-from etcdmeta.threads import Threads
+from etcdmeta.threads import Threads, run_in_thread
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_CHANGES_PER_THREAD_CALL = 100
 
 
 def _immediate(method: Callable[Concatenate[MetaStore, P], T]) -> Callable[Concatenate[AsyncMetaStore, P], T]:
@@ -102,7 +108,19 @@ class AsyncMetaStore:
     def changes(self, since: Snapshot | None = None, *, timeout: float | None = None) -> AsyncIterator[Change | Lagged]:
         """Like `MetaStore.changes`, for ``async for``. It also ends when its task is cancelled."""
         check_optional_seconds(timeout)
-        return _follow(self.sync.changes(since), timeout)  # subscribes now, not at the first iteration
+        stream = self.sync.changes(since)  # subscribes now, not at the first iteration
+
+        async def take() -> list[Change | Lagged]:
+            return _take_ready(stream, 1)
+
+        return _follow(stream, take, timeout)
+
+    def follow_shards(self, node_id: int, *, timeout: float | None = None) -> AsyncIterator[OwnershipChange]:
+        """Like `MetaStore.follow_shards`, for ``async for``. It also ends when its task is cancelled."""
+        check_optional_seconds(timeout)
+        stream = self.sync.follow_shards(node_id)
+        # In a thread, because the first comparison reads all shard groups.
+        return _follow(stream, partial(run_in_thread, _take_ready, stream, _CHANGES_PER_THREAD_CALL), timeout)
 
     async def wait_for(self, predicate: Callable[[Snapshot], T], timeout: float | None = None) -> T:
         """Like `MetaStore.wait_for`. The predicate runs on the event loop."""
@@ -192,15 +210,26 @@ class AsyncMetaStore:
     revoke = _awaited(MetaStore.revoke)
 
 
-async def _follow(stream: ChangeStream, timeout: float | None) -> AsyncIterator[Change | Lagged]:
+def _take_ready(stream: ListenerStream[T], limit: int) -> list[T]:
+    return list(islice(iter(stream.poll, None), limit))
+
+
+async def _follow(
+    stream: ListenerStream[T], take: Callable[[], Awaitable[list[T]]], timeout: float | None
+) -> AsyncIterator[T]:
+    """``take`` returns some of the items that the stream has already."""
     published = _Wakeup()
     stream.on_publication = published.set
+    patience = math.inf if timeout is None else timeout
+    deadline = deadline_after(patience)
     with stream:
         while not stream.closed:
-            if (item := stream.poll()) is not None:
-                yield item
-                await asyncio.sleep(0)  # lets other tasks run while thousands of changes are waiting
-            elif not await published.wait(timeout):
+            if items := await take():
+                for item in items:
+                    yield item
+                    await asyncio.sleep(0)  # lets other tasks run while thousands of changes are waiting
+                deadline = deadline_after(patience)
+            elif not await published.wait(seconds_until(deadline)):
                 return
 
 

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from etcdmeta.placement.layout import PlanDraft
 else:
     commands = LazyModule("etcdmeta.commands.catalog")  # defining all commands takes 30 ms; many processes only read
-R = TypeVar("R", bound=Record | DatabaseView | PolicyView)
+R = TypeVar("R", bound=Record | Shard | DatabaseView | PolicyView)
 
 
 class CommandMethods(ABC):
@@ -446,13 +446,18 @@ class CommandMethods(ABC):
 
         `finish_copy` needs the owner's ``attempt``.
         """
-        self.execute(commands.BeginCopy(shard_id=shard_id, source=source, target=target), timeout=timeout)
-        return self.latest().shard(shard_id)
+        outcome = self.execute(commands.BeginCopy(shard_id=shard_id, source=source, target=target), timeout=timeout)
+        return _with_notices(self.latest().shard(shard_id), outcome)
 
     def finish_copy(self, shard_id: int, node_id: int, attempt: int, *, timeout: float | None = None) -> Shard:
-        """Make a copying owner active. Raises `StaleAttempt` if a newer copy has begun since."""
-        self.execute(commands.FinishCopy(shard_id=shard_id, node_id=node_id, attempt=attempt), timeout=timeout)
-        return self.latest().shard(shard_id)
+        """Report that a copy is complete and on disk. The owner becomes active. Repeating this changes nothing.
+
+        ``attempt``: that of the owner when the copy began. Raises `StaleAttempt` if this copy was cancelled, has
+        failed, or has begun again.
+        """
+        command = commands.FinishCopy(shard_id=shard_id, node_id=node_id, attempt=attempt)
+        outcome = self.execute(command, timeout=timeout)
+        return _with_notices(self.latest().shard(shard_id), outcome)
 
     def fail_owner(
         self,
@@ -469,11 +474,11 @@ class CommandMethods(ABC):
         ``attempt``: only if the owner is at this attempt; otherwise raises `StaleAttempt`. The last owner that serves
         needs ``force``; otherwise raises `ServiceWouldEnd`.
         """
-        self.execute(
+        outcome = self.execute(
             commands.FailOwner(shard_id=shard_id, node_id=node_id, reason=reason, attempt=attempt, force=force),
             timeout=timeout,
         )
-        return self.latest().shard(shard_id)
+        return _with_notices(self.latest().shard(shard_id), outcome)
 
     def cancel_copy(
         self, shard_id: int, node_id: int, *, attempt: int | None = None, timeout: float | None = None
@@ -497,15 +502,18 @@ class CommandMethods(ABC):
     ) -> Shard:
         """Set an owner's status by hand. Raises `TransitionRefused` if the change is not allowed.
 
+        After a copy, call `finish_copy` instead. Setting a copying owner to active proves no complete copy, so the
+        shard gets a `DataLoss`: the screens then say that it may lack points.
+
         With ``force`` and a ``reason``, a failed owner becomes active if no other can serve. All others fail then.
         """
-        self.execute(
+        outcome = self.execute(
             commands.SetOwnerStatus(
                 shard_id=shard_id, node_id=node_id, status=status, source=source, reason=reason, force=force
             ),
             timeout=timeout,
         )
-        return self.latest().shard(shard_id)
+        return _with_notices(self.latest().shard(shard_id), outcome)
 
     def remove_owner(
         self,

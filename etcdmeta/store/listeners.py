@@ -11,9 +11,10 @@ import itertools
 import math
 import threading
 import time
+from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple, Self
+from typing import Any, NamedTuple, Self, TypeVar
 from weakref import WeakSet
 
 from etcdmeta.cache.changes import Change, Lagged
@@ -22,6 +23,8 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.transaction import RawEvent
 from etcdmeta.seconds import check_seconds
+
+T = TypeVar("T")
 
 MAX_QUEUED_CHANGES = 10_000
 """For each listener."""
@@ -53,7 +56,7 @@ class ChangeListeners:
         self._prefix = prefix
         self._mutex = threading.Lock()
         self._taps: tuple[Callable[[Publication], None], ...] = ()
-        self._streams: WeakSet[ChangeStream] = WeakSet()  # a reader may just stop reading
+        self._streams: WeakSet[ListenerStream[Any]] = WeakSet()  # a reader may just stop reading
         self._current: Snapshot | None = None
         self._closed = False
 
@@ -94,13 +97,19 @@ class ChangeListeners:
     def subscribe(self, since: Snapshot | None, timeout: float | None = None) -> ChangeStream:
         """All changes from now on, after the difference between ``since`` and now. See `MetaStore.changes`."""
         stream = ChangeStream(timeout)
-        with self._mutex:
-            self._streams.add(stream)
-            stream.closed = self._closed
-            current = self._current
+        current = self.add(stream)
         if since is not None and current is not None and since.position != current.position:
             stream.missed = iter(_without_indexes(diff_snapshots(since, current)))
         return stream
+
+    def add(self, stream: ListenerStream[Any]) -> Snapshot | None:
+        """Offer the current snapshot to a stream, and then all later ones. Returns the current one."""
+        with self._mutex:
+            self._streams.add(stream)
+            stream.closed = self._closed
+            if self._current is not None:
+                stream.offer(self._current, ())
+            return self._current
 
     def close(self) -> None:
         with self._mutex:
@@ -113,21 +122,17 @@ def _without_indexes(changes: Iterable[Change]) -> tuple[Change, ...]:
     return tuple([change for change in changes if not change.is_index])
 
 
-class ChangeStream(Iterator[Change | Lagged]):
-    """The result of `MetaStore.changes`. One thread iterates over it, and any thread may `close` it."""
+class ListenerStream(Iterator[T]):
+    """A listener that a program reads as an iterator. One thread iterates over it, and any thread may `close` it."""
 
     def __init__(self, timeout: float | None = None) -> None:
         self.closed = False
-        self.missed: Iterator[Change] = iter(())
-        """Changes from before the subscription. They do not count towards the limit."""
         self.on_publication: Callable[[], None] = lambda: None
-        """Called by the publishing thread with every snapshot, and at the end. It wakes a reader that is a task."""
+        """Called by the publishing thread when there may be an item, and at the end. It wakes a task that reads."""
         self._timeout = math.inf if timeout is None else check_seconds(timeout)
-        self._mutex = threading.Lock()
         self._changed = Signal()
-        self._items: deque[Change | Lagged] = deque()
 
-    def __next__(self) -> Change | Lagged:
+    def __next__(self) -> T:
         item = self.wait(self._timeout)
         if item is None:
             self.close()
@@ -140,12 +145,19 @@ class ChangeStream(Iterator[Change | Lagged]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def poll(self) -> Change | Lagged | None:
+    @abstractmethod
+    def poll(self) -> T | None:
         """The next item if there is one already, otherwise None."""
-        with self._mutex:
-            return next(self.missed, None) or (self._items.popleft() if self._items else None)
 
-    def wait(self, timeout: float) -> Change | Lagged | None:
+    @abstractmethod
+    def offer(self, snapshot: Snapshot, changes: Sequence[Change]) -> None:
+        """Called by the publishing thread with each snapshot. It must not block."""
+
+    @abstractmethod
+    def _has_items(self) -> bool:
+        """Whether something was offered since `poll` returned None."""
+
+    def wait(self, timeout: float) -> T | None:
         """The next item, or None if the stream is closed or none comes within ``timeout`` seconds.
 
         Unlike the iteration, this leaves the stream open, so a reader can do other work and miss no change.
@@ -154,7 +166,7 @@ class ChangeStream(Iterator[Change | Lagged]):
         while not self.closed:
             if (item := self.poll()) is not None:
                 return item
-            if not self._changed.wait_until(lambda: bool(self._items) or self.closed, deadline):
+            if not self._changed.wait_until(lambda: self._has_items() or self.closed, deadline):
                 break
         return None
 
@@ -162,6 +174,26 @@ class ChangeStream(Iterator[Change | Lagged]):
         """End the iteration, also if it is waiting in another thread."""
         self.closed = True
         self._wake()
+
+    def _wake(self) -> None:
+        self._changed.notify()
+        self.on_publication()
+
+
+class ChangeStream(ListenerStream[Change | Lagged]):
+    """The result of `MetaStore.changes`. One thread iterates over it, and any thread may `close` it."""
+
+    def __init__(self, timeout: float | None = None) -> None:
+        super().__init__(timeout)
+        self.missed: Iterator[Change] = iter(())
+        """Changes from before the subscription. They do not count towards the limit."""
+        self._mutex = threading.Lock()
+        self._items: deque[Change | Lagged] = deque()
+
+    def poll(self) -> Change | Lagged | None:
+        """The next item if there is one already, otherwise None."""
+        with self._mutex:
+            return next(self.missed, None) or (self._items.popleft() if self._items else None)
 
     def offer(self, snapshot: Snapshot, changes: Sequence[Change]) -> None:
         """Add changes without blocking. If the queue is full, replace all of it by a `Lagged` with this snapshot."""
@@ -176,9 +208,8 @@ class ChangeStream(Iterator[Change | Lagged]):
                 self._items.extend(changes)
         self._wake()
 
-    def _wake(self) -> None:
-        self._changed.notify()
-        self.on_publication()
+    def _has_items(self) -> bool:
+        return bool(self._items)
 
 
 class Signal:

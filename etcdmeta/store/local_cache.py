@@ -23,6 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from etcdmeta.cache import messages
 from etcdmeta.cache.config import FollowerConfig
@@ -65,6 +66,7 @@ from etcdmeta.store.listeners import (
     WATCH_LATE_SECONDS,
     ChangeListeners,
     ChangeStream,
+    ListenerStream,
     RevisionWaiters,
     Signal,
     seconds_until,
@@ -221,6 +223,15 @@ class LocalCache:
             with self._mutex:
                 pass
         return self.listeners.subscribe(since, timeout)
+
+    def add_stream(self, stream: ListenerStream[Any]) -> None:
+        """The stream begins at a snapshot that is at least as new as any that the caller has seen.
+
+        Raises `StoreClosed`, `ForkedProcess`.
+        """
+        self.check_open()
+        with self._mutex:  # Readers see a snapshot just before the listeners do.
+            self.listeners.add(stream)
 
     def read_consistent(self, deadline: float) -> Snapshot:
         """A snapshot with everything that was committed before this call.

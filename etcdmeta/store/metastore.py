@@ -73,6 +73,7 @@ from etcdmeta.store.operations import (
     new_operation_id,
     operation_time,
 )
+from etcdmeta.store.ownership_stream import OwnershipStream
 from etcdmeta.store.passwords import is_valid_text
 from etcdmeta.store.preparation import before_commit
 from etcdmeta.store.record_methods import RecordMethods
@@ -330,6 +331,20 @@ class MetaStore(CommandMethods, RecordMethods):
         that an import has loaded, but not published yet. Any thread can end the iteration with `ChangeStream.close`.
         """
         return self._cache.subscribe(since, timeout)
+
+    def follow_shards(self, node_id: int, *, timeout: float | None = None) -> OwnershipStream:
+        """The shards that a node owns now, and then each change of its owner record in any shard.
+
+        The changes always add up to what `Snapshot.shards_of` lists, also after an outage, a compaction or a restore
+        of etcd. If steps are no longer known, or the reader is very slow, one change stands for several of a shard.
+        A shard whose group is deleted, or whose database is dropped, is no longer owned.
+
+        Ends when the store is closed, or if there was no change for ``timeout`` seconds (None: never). Any thread can
+        end the iteration with `OwnershipStream.close`.
+        """
+        stream = OwnershipStream(node_id, timeout)
+        self._cache.add_stream(stream)
+        return stream
 
     # --- Writing. The methods for the single commands are in `CommandMethods` and `RecordMethods`.
 
@@ -644,6 +659,7 @@ def _login() -> str:
 
 # --- Choosing how to connect and how to commit.
 
+LOCAL_ADDRESS = "local://"
 _AGENT_SCHEMES = ("agent://", "agents://")
 
 
@@ -662,7 +678,7 @@ def open_strategy(
     Raises `InvalidAddress`, `ConfigurationInvalid`.
     """
     text = endpoints if isinstance(endpoints, str) else ",".join(endpoints)
-    if text == "local://":
+    if text == LOCAL_ADDRESS:
         from etcdmeta.consensus.local import LocalCluster, LocalStrategy  # noqa: PLC0415 - rarely used
 
         return LocalStrategy(LocalCluster())

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from etcdmeta.agent.config import DEFAULT_SERVICES, SERVICE_CLASSES, check_services, parse_services
+from etcdmeta.agent.config import DEFAULT_SERVICES, SERVICE_CLASSES, parse_services, select_services
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.errors import ConfigurationInvalid, Fenced, Unavailable
 from etcdmeta.services import runner as runner_module
@@ -250,6 +250,6 @@ def test_service_names() -> None:
     assert parse_services("none") == ()
     assert parse_services("repair, plans,plans") == ("repair", "plans")
     with pytest.raises(ConfigurationInvalid, match="no service 'plan'"):
-        check_services(["plan"])
+        select_services(["plan"])
     made: list[ClusterService] = [kind() for kind in SERVICE_CLASSES.values()]
     assert [service.name for service in made] == list(SERVICE_CLASSES)
