@@ -1,7 +1,7 @@
 """The metadata of a clustered time-series database. It is stored in etcd, and each node has a copy in memory.
 
-Start with `MetaStore`. All errors are in `etcdmeta.errors`. Names are imported when they are first used, so that
-``import etcdmeta`` is fast.
+Start with `MetaStore`, or with `Agent` for a server. All errors are in `etcdmeta.errors`. Names are imported when they
+are first used, so that ``import etcdmeta`` is fast.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from etcdmeta._compat import finder as _finder
+from etcdmeta.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from etcdmeta import errors
@@ -33,8 +34,6 @@ if TYPE_CHECKING:
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")
 
 _finder.install()
-
-__version__ = "0.6.0"
 
 __all__ = [
     "Agent",
@@ -94,12 +93,16 @@ _MODULES = {
 }
 
 
-def __getattr__(name: str) -> Any:
+def _import_name(name: str) -> Any:
     if name == "errors":
         return import_module("etcdmeta.errors")
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(_MODULES[name]), name)
+
+
+if not TYPE_CHECKING:  # A type checker would accept any misspelled name.
+    __getattr__ = _import_name
 
 
 def __dir__() -> list[str]:

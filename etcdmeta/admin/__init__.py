@@ -148,12 +148,16 @@ _MODULES = {
 }
 
 
-def __getattr__(name: str) -> Any:
+def _import_name(name: str) -> Any:
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = getattr(import_module(f"etcdmeta.{_MODULES[name]}"), name)
     # The command line imports from the modules instead, and adds the flags that its user gave.
     return globals().setdefault(name, value if isinstance(value, type) else names_cluster(value))
+
+
+if not TYPE_CHECKING:  # A type checker would accept any misspelled name.
+    __getattr__ = _import_name
 
 
 def __dir__() -> list[str]:

@@ -30,10 +30,14 @@ _MODULES = {
 }
 
 
-def __getattr__(name: str) -> Any:
+def _import_name(name: str) -> Any:
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+
+
+if not TYPE_CHECKING:  # A type checker would accept any misspelled name.
+    __getattr__ = _import_name
 
 
 def __dir__() -> list[str]:

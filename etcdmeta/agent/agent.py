@@ -26,7 +26,6 @@ from typing import Any, Self
 
 from aiohttp import web
 
-from etcdmeta import __version__
 from etcdmeta.agent.authorization import CertificateAuthorizer
 from etcdmeta.agent.certificate_expiry import find_expiries, read_file
 from etcdmeta.agent.cluster_clock import ClusterClock
@@ -72,6 +71,7 @@ from etcdmeta.services.base import ClusterService
 from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.threads import run_in_thread
+from etcdmeta.version import __version__
 
 log = logging.getLogger("etcdmeta.agent")
 

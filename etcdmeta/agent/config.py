@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
+from typing import Final, Literal, cast
 
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.limits import Limits
@@ -34,6 +35,9 @@ log = logging.getLogger("etcdmeta.agent")
 _DATA_URL = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:[0-9]{1,5})?(/[\w./-]*)?")
 _WILDCARD_HOSTS = ("0.0.0.0", "[::]", "")
 """Hosts in `AgentConfig.listen` that mean every address of the machine."""
+
+ServiceName = Literal["all", "none", "plans", "precreation", "retention", "stuck", "ledger", "downtime", "repair"]
+"""The name "all" stands for each service but "repair", for which an operator must decide."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,10 +80,9 @@ class AgentConfig:
     """Ask for a user's password at the HTTP port, also on loopback and with TLS; see `etcdmeta.agent.http.auth`."""
     data_url: str | None = None
     """The database's HTTP API, such as ``http://127.0.0.1:8086``. The HTTP port forwards requests about data to it."""
-    services: tuple[str, ...] = ()
-    """The background jobs of the cluster that this agent may run. ``"all"`` stands for ``"plans"``, ``"precreation"``,
-    ``"retention"``, ``"stuck"``, ``"ledger"`` and ``"downtime"``; ``"repair"`` must be named. An agent without a
-    connection to etcd runs none."""
+    services: tuple[ServiceName, ...] = ()
+    """The background jobs of the cluster that this agent may run, usually ``("all",)``. Plans move shards only if some
+    agent runs them. An agent without a connection to etcd runs none."""
     delegate: bool = False
     """Use only other agents, even if etcd is reachable."""
     tls: ServerTls | None = None
@@ -331,8 +334,8 @@ def check_listen_address(listen: str, tls: ServerTls | None, insecure: bool) -> 
 
 # --- The cluster's services: background jobs, each of which runs on one agent at a time.
 
-REPAIR_SERVICE = "repair"
-SERVICE_CLASSES: Mapping[str, Callable[[], ClusterService]] = MappingProxyType(
+REPAIR_SERVICE: Final = "repair"
+SERVICE_CLASSES: Mapping[ServiceName, Callable[[], ClusterService]] = MappingProxyType(
     {
         "plans": PlanService,
         "precreation": PrecreationService,
@@ -348,21 +351,21 @@ DEFAULT_SERVICES = tuple(name for name in SERVICE_CLASSES if name != REPAIR_SERV
 """The services that ``all`` selects. Repair is not among them, because an operator must decide for it."""
 
 
-def parse_services(text: str) -> tuple[str, ...]:
+def parse_services(text: str) -> tuple[ServiceName, ...]:
     """Like `select_services`, for names that are separated by commas."""
     return select_services([part.strip() for part in text.split(",") if part.strip()])
 
 
-def select_services(names: Sequence[str]) -> tuple[str, ...]:
+def select_services(names: Sequence[str]) -> tuple[ServiceName, ...]:
     """The services that these names stand for, including ``all`` and ``none``. Raises `ConfigurationInvalid`."""
     if tuple(names) == ("none",):
         return ()
-    selected: list[str] = []
+    selected: list[ServiceName] = []
     for name in names:
         if name == "all":
             selected += DEFAULT_SERVICES
         elif name in SERVICE_CLASSES:
-            selected.append(name)
+            selected.append(cast("ServiceName", name))
         else:
             raise ConfigurationInvalid(
                 f"there is no service {name!r}",

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from etcdmeta.api.offered import PACKAGE, find_members, is_described
+from etcdmeta.api.offered import PACKAGE, Alias, find_members, is_described
 from etcdmeta.errors import NotFound
 
 
@@ -82,10 +82,11 @@ def _find_contents(modules: Iterable[str], entries: Iterable[ApiEntry]) -> list[
 
 
 def _without_repeats(entries: Iterable[ApiEntry]) -> list[ApiEntry]:
-    """Keeps the first path of each class and function. Constants all stay, because equal ones may be one object."""
+    """Keeps the first path of each class, function and alias. Constants all stay: equal ones may be one object."""
     first: dict[object, ApiEntry] = {}
     for entry in entries:
-        first.setdefault(entry.value if is_described(entry.value) else entry.path, entry)
+        is_constant = not is_described(entry.value) and not isinstance(entry.value, Alias)
+        first.setdefault(entry.path if is_constant else entry.value, entry)
     return list(first.values())
 
 

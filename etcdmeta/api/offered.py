@@ -1,22 +1,14 @@
-"""Finds the classes, functions and constants that the library offers.
-
-Offered is what ``etcdmeta`` or one of its direct subpackages has in ``__all__``, what the manual imports, the errors,
-the commands, and every class and type alias that those take or return.
-
-This module imports nothing of etcdmeta by name, so that it can describe earlier releases, too.
-"""
+"""Loads the classes, functions and constants that ``public_names.toml`` lists, and finds their members."""
 
 from __future__ import annotations
 
 import ast
 import inspect
-import pkgutil
 import re
 import sys
-from collections import deque
-from collections.abc import Iterable, Iterator
+import tomllib
 from functools import cache, cached_property
-from importlib import import_module
+from importlib import import_module, resources
 from types import ModuleType, UnionType
 from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
 
@@ -38,44 +30,34 @@ class Alias(NamedTuple):
     doc: str
 
 
-def find_offered(manual: str, more: Iterable[str] = ()) -> dict[str, Any]:
-    """Returns what is offered, by import path. An object can have several paths; the first is the preferred one.
+class PublicNames(NamedTuple):
+    """Import paths, in the order of the list. ``accidental``: internals that stay only because a release had them."""
 
-    ``manual``: the text of all pages. ``more``: paths of further objects or packages.
-    """
-    found = {path: pkgutil.resolve_name(":".join(path.rsplit(".", 1))) for path in _find_roots(manual, more)}
-    found = {path: value for path, value in found.items() if not inspect.ismodule(value)}
-    seen, queue = set(map(id, found.values())), deque(found.values())
-    while queue:
-        for used in _used_classes(queue.popleft()):
-            if id(used) not in seen:
-                seen.add(id(used))
-                module, name = used[:2] if isinstance(used, Alias) else (used.__module__, used.__name__)
-                found[f"{module}.{name}"] = used
-                queue.append(used)
-    return found
+    intended: tuple[str, ...]
+    accidental: tuple[str, ...]
 
 
-def _find_roots(manual: str, more: Iterable[str]) -> Iterator[str]:
-    for name in [PACKAGE, *(module.name for module in _submodules(PACKAGE) if module.ispkg), *more]:
-        value = pkgutil.resolve_name(name)
-        if inspect.ismodule(value):
-            yield from (f"{name}.{exported}" for exported in getattr(value, "__all__", ()))
-        else:
-            yield name
-    for name, names in re.findall(r"from (etcdmeta[\w.]*) import (\([^)]*\)|[\w, ]+)", manual):
-        yield from (f"{name}.{imported}" for imported in re.findall(r"(\w+)(?: as \w+)?", names))
-    yield from (f"{name}.{imported}" for imported, name in re.findall(r"`(\w+)` from `(etcdmeta[\w.]*)`", manual))
-    for name in [f"{PACKAGE}.errors", *(module.name for module in _submodules(f"{PACKAGE}.commands"))]:
-        for attribute, value in vars(import_module(name)).items():
-            is_defined_here = inspect.isclass(value) and value.__module__ == name and not attribute.startswith("_")
-            if is_defined_here and (issubclass(value, Exception) or "NAME" in vars(value)):
-                yield f"{name}.{attribute}"
+@cache
+def read_public_names() -> PublicNames:
+    tables = tomllib.loads(resources.files(__package__).joinpath("public_names.toml").read_text(encoding="utf-8"))
+
+    def list_paths(table: str) -> tuple[str, ...]:
+        return tuple(f"{module}.{name}" for module, names in tables[table].items() for name in names)
+
+    return PublicNames(intended=list_paths("intended"), accidental=list_paths("accidental"))
 
 
-def _submodules(package: str) -> list[pkgutil.ModuleInfo]:
-    modules = pkgutil.iter_modules(import_module(package).__path__, f"{package}.")
-    return [module for module in modules if "._" not in module.name]
+def find_offered() -> dict[str, Any]:
+    """Returns what is offered, by import path. An object can have several paths; the first is the preferred one."""
+    names = read_public_names()
+    return {path: _load(path) for path in (*names.intended, *names.accidental)}
+
+
+def _load(path: str) -> Any:
+    module, _, name = path.rpartition(".")
+    value = getattr(import_module(module), name)
+    alias = _find_alias(module, name) if get_origin(value) else None
+    return alias or value
 
 
 def is_described(value: Any) -> bool:
@@ -144,36 +126,6 @@ def format_annotation(annotation: Any) -> str:
     return f"{name}[{', '.join(arguments)}]" if arguments else {"NoneType": "None", "Ellipsis": "..."}.get(name, name)
 
 
-def _used_classes(value: Any) -> Iterator[type | Alias]:
-    """Yields the classes and aliases in an alias, or in the annotations of a function or a class's public members."""
-    if isinstance(value, Alias):
-        yield from _named_classes(value.definition, value.module)
-    if not is_described(value):
-        return
-    if inspect.isclass(value):
-        for name, owner in find_members(value).items():
-            yield from _named_classes(inspect.get_annotations(owner).get(name, ""), owner.__module__)
-            if inspect.isfunction(function := unwrap_member(vars(owner).get(name))):
-                yield from _used_classes(function)
-        yield from _used_classes(value.__init__)
-    else:
-        function = inspect.unwrap(value)
-        for name, annotation in inspect.get_annotations(function).items():
-            if not name.startswith("_"):
-                yield from _named_classes(annotation, function.__module__)
-
-
-def _named_classes(annotation: object, module_name: str) -> Iterator[type | Alias]:
-    module = sys.modules[module_name]
-    for name in re.findall(r"(?<![\w.])[A-Z]\w+", format_annotation(annotation)):
-        source = module_name if name in vars(module) else _find_imports(module).get(name, module_name)
-        value = getattr(import_module(source), name, None) if source.startswith(PACKAGE) else None
-        if inspect.isclass(value) and is_described(value):
-            yield value
-        elif get_origin(value) and (alias := _find_alias(source, name)):
-            yield alias
-
-
 @cache
 def _find_alias(module_name: str, name: str) -> Alias | None:
     """Follows imports to the module that defines the alias."""
@@ -188,13 +140,6 @@ def _find_alias(module_name: str, name: str) -> Alias | None:
             doc = ast.get_docstring(ast.Module(body[index + 1 : index + 2], [])) or ""
             return Alias(module_name, name, format_annotation(getattr(module, name)), doc)
     return None
-
-
-@cache
-def _find_imports(module: ModuleType) -> dict[str, str]:
-    """Name → the module from which it is imported under ``if TYPE_CHECKING``."""
-    nodes = [node for block in _parse(module).body if isinstance(block, ast.If) for node in block.body]
-    return {alias.name: node.module or "" for node in nodes if isinstance(node, ast.ImportFrom) for alias in node.names}
 
 
 @cache

@@ -1,51 +1,66 @@
-"""The first screen of ``etcdmeta help api``: the names that most programs need, by task."""
+"""The names that most programs need, by task. They are the first screen of ``etcdmeta help api``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
 
 TITLE = "The Python API"
 
-OVERVIEW = f"""\
-{TITLE}: what most programs need
+TASKS: dict[str, dict[str, str]] = {
+    "Read and change the metadata": {
+        "etcdmeta.MetaStore": "Connects with open(), and makes all changes",
+        "etcdmeta.AsyncMetaStore": "The same for asyncio",
+        "etcdmeta.Snapshot": "All metadata in memory: store.snapshot()",
+        "etcdmeta.ShardGroup": "The shards of one range of time",
+        "etcdmeta.Shard": "A part of the data, with its owners",
+        "etcdmeta.ShardOwner": "A node that has a shard, and its status",
+        "etcdmeta.OwnerStatus": "active, copying, leaving or failed",
+        "etcdmeta.Node": "A server of the database, and its address",
+        "etcdmeta.Change": "A changed record, from store.changes()",
+    },
+    "Build a server on the metadata alone (`etcdmeta help server`)": {
+        "etcdmeta.Agent": "Joins the cluster, and keeps the node live",
+        "etcdmeta.AgentConfig": "The node's folder, addresses and cluster",
+        "MetaStore.follow_shards": "The node's shards, and then each change",
+        "etcdmeta.OwnershipChange": "One such change",
+        "MetaStore.finish_copy": "Reports a complete copy of a shard",
+        "MetaStore.fail_owner": "Reports a failed copy, or lost files",
+        "Snapshot.route": "Finds the shard and the owners of a point",
+    },
+    "Or let the library replicate the points (`etcdmeta help storage`)": {
+        "etcdmeta.node.ShardStorage": "Base class of a storage that takes rows",
+        "etcdmeta.node.ColumnStorage": "Base class of one that takes Arrow columns",
+        "etcdmeta.node.DatabaseNode": "Runs it: write, read, query and delete",
+        "etcdmeta.reference.main": "Runs your storage as a server with HTTP",
+        "etcdmeta.node.DataPoint": "A point: time, measurement, tags and fields",
+        "etcdmeta.node.TableLayout": "Which columns of a table are tags and fields",
+        "etcdmeta.node.Selection": "Which series to read, query or delete",
+    },
+    "Administer the cluster": {
+        "etcdmeta.admin.health": "Checks etcd, the nodes and the shards",
+        "etcdmeta.admin.drain": "Moves all shards off a node",
+        "etcdmeta.admin.backup": "Backs up the metadata",
+        "etcdmeta.node.save_points": "Backs up the points",
+    },
+    "Handle errors, and test your code": {
+        "etcdmeta.errors.EtcdMetaError": "Base class of all errors",
+        "etcdmeta.errors.Unavailable": "etcd or a shard cannot be used at the moment",
+        "etcdmeta.errors.NotAcknowledged": "Some points of a write are not safely stored",
+        "etcdmeta.testing.local_store": "A MetaStore that needs no etcd",
+        "etcdmeta.nodetest.run_node_test": "Checks whether your node loses points",
+    },
+}
 
-Read and change the metadata
-  etcdmeta.MetaStore               Connects with open(), and makes all changes
-  etcdmeta.AsyncMetaStore          The same for asyncio
-  etcdmeta.Snapshot                All metadata in memory: store.snapshot()
-
-Make a node from your storage
-  etcdmeta.node.ShardStorage       Base class of a storage that takes rows
-  etcdmeta.node.ColumnStorage      Base class of one that takes Arrow columns
-  etcdmeta.node.DatabaseNode       Runs your storage as a node of the cluster
-  etcdmeta.agent.AgentConfig       The node's folder, addresses and cluster
-  etcdmeta.reference.main          Runs your storage as a server with HTTP
-
-Write, read, query and delete points
-  DatabaseNode.write               Writes points; write_columns takes a table
-  DatabaseNode.read                Reads rows; read_columns gives Arrow columns
-  DatabaseNode.query               Lets a storage of each shard answer a query
-  DatabaseNode.delete              Deletes the selected points from all copies
-  etcdmeta.node.DataPoint          A point: time, measurement, tags and fields
-  etcdmeta.node.TableLayout        Which columns of a table are tags and fields
-  etcdmeta.node.Selection          Which series to read, query or delete
-
-Administer the cluster
-  etcdmeta.admin.health            Checks etcd, the nodes and the shards
-  etcdmeta.admin.drain             Moves all shards off a node
-  etcdmeta.admin.backup            Backs up the metadata
-  etcdmeta.node.save_points        Backs up the points
-
-Handle errors
-  etcdmeta.errors.EtcdMetaError    Base class of all errors
-  etcdmeta.errors.Unavailable      etcd or a shard cannot be used at the moment
-  etcdmeta.errors.NotAcknowledged  Some points of a write are not safely stored
-
-Test your code
-  etcdmeta.testing.local_store     A MetaStore that needs no etcd
-  etcdmeta.nodetest.run_node_test  Checks whether your node loses points
-
-Import a name from its package: from etcdmeta.node import DatabaseNode
-A ready-made storage is etcdmeta.reference.parquet.ParquetStorage.
-`etcdmeta help queries` has a whole program that uses it.
-
+_MORE = """\
 To see more:
-  etcdmeta help api DatabaseNode.write  # one class, function or method
-  etcdmeta help api node                # one package
-  etcdmeta help api etcdmeta            # everything; a pipe gets that, too"""
+  etcdmeta help api MetaStore.follow_shards  # one class, function or method
+  etcdmeta help api node                     # one package
+  etcdmeta help api etcdmeta                 # everything; a pipe gets that, too"""
+
+
+def format_overview() -> Iterator[str]:
+    yield f"{TITLE}: what most programs need"
+    for task, names in TASKS.items():
+        yield from ("", task)
+        yield from (f"  {name:31}  {text}" for name, text in names.items())
+    yield from ("", *_MORE.splitlines())

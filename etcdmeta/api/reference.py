@@ -17,11 +17,14 @@ from etcdmeta.api.offered import (
     format_annotation,
     is_described,
     read_attributes,
+    read_public_names,
     unwrap_member,
 )
+from etcdmeta.api.overview import TASKS
 
 _INTRODUCTION = """Later versions keep everything that is listed here, and everything that earlier releases offered.
 A name that was replaced gives a DeprecationWarning with its successor. All other names are private."""
+_ACCIDENTAL = "An internal part that stays only because a release has offered it. New programs do not need it."
 _BUILT_IN_ERRORS = (TimeoutError, ValueError)
 _INDENT = "    "
 
@@ -34,6 +37,8 @@ def format_reference(offered: Mapping[str, Any], name: str = PACKAGE, *, width: 
     entries, others = look_up(offered, name)
     classes = {value for value in offered.values() if inspect.isclass(value)}
     lines = [*_wrap_text(_INTRODUCTION, "", width), ""] if name == PACKAGE else []
+    if name == PACKAGE:
+        entries = _put_most_needed_first(entries)
     for entry in entries:
         lines += _format_with_members(entry, classes, width)
         lines += [""] * bool(lines[-1])
@@ -43,13 +48,22 @@ def format_reference(offered: Mapping[str, Any], name: str = PACKAGE, *, width: 
     return lines[:-1]
 
 
+def _put_most_needed_first(entries: list[ApiEntry]) -> list[ApiEntry]:
+    most_needed = [path for names in TASKS.values() for path in names]
+    places = {path: place for place, path in enumerate(most_needed)}
+    return sorted(entries, key=lambda entry: places.get(entry.path, len(places)))
+
+
 def _format_with_members(entry: ApiEntry, classes: set[type], width: int) -> Iterator[str]:
     path, value = entry.path, entry.value
     members = find_members(value) if inspect.isclass(value) else {}
     if entry.member:
         yield from _format_entry(*_describe_member(path, entry.member, members[entry.member]), "", width)
         return
-    yield from _format_entry(*_describe_object(path, value, classes), "", width)
+    heading, text = _describe_object(path, value, classes)
+    if path in read_public_names().accidental:
+        text = f"{_ACCIDENTAL}\n\n{text}".strip()
+    yield from _format_entry(heading, text, "", width)
     bases = classes & set(getattr(value, "__mro__", ())[1:])
     inherited = {member for base in bases for member in find_members(base)}
     for member, owner in members.items():

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from etcdmeta import __version__
 from etcdmeta.backup.file import Backup, belongs_in_backup, encode_backup, find_id_counters, parse_backup
 from etcdmeta.cache.continuity import find_emptied_cluster
 from etcdmeta.cache.metadata import ClusterMetadata, load_metadata, load_snapshot
@@ -26,6 +25,7 @@ from etcdmeta.records.codec import decode_record
 from etcdmeta.records.pb import backup_pb2 as pb
 from etcdmeta.records.transaction import KeyValue
 from etcdmeta.store.metastore import MetaStore
+from etcdmeta.version import __version__
 
 READ_TIMEOUT: Final = 600.0
 """Seconds for reading all records of a large cluster over a slow connection."""

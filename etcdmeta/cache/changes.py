@@ -6,7 +6,7 @@ both snapshots is cheap, because they share everything that did not change.
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from etcdmeta.model.custom_records import CLUSTER_SCOPE
 from etcdmeta.model.entities import Database, Record, RetentionPolicy
@@ -15,6 +15,25 @@ from etcdmeta.records.codec import RECORD_TYPES, decode_record
 from etcdmeta.records.keys import RecordKind, RecordRef
 
 ChangeAction = Literal["created", "changed", "removed"]
+
+ChangeKind = Literal[
+    "cluster",
+    "node",
+    "liveness",
+    "database",
+    "policy",
+    "group",
+    "progress",
+    "plan",
+    "user",
+    "grant",
+    "query",
+    "subscription",
+    "custom record",
+    "import",
+]
+"""The kinds of records in `MetaStore.changes`. A shard and its owners are part of a "group". A later release can add
+kinds."""
 
 INDEX_KINDS = frozenset(
     {
@@ -69,8 +88,8 @@ class Change:
         return f"<{self.kind} {self.where} {self.action} at generation {self.generation}>"
 
     @property
-    def kind(self) -> str:
-        return self.ref[0].value
+    def kind(self) -> ChangeKind:
+        return cast("ChangeKind", self.ref[0].value)  # Only etcdmeta's own listeners get `INDEX_KINDS`.
 
     @property
     def is_index(self) -> bool:

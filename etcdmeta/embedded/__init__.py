@@ -44,11 +44,15 @@ _MODULES = {
 }
 
 
-def __getattr__(name: str) -> Any:
+def _import_name(name: str) -> Any:
     for module, names in _MODULES.items():
         if name in names:
             return getattr(import_module(f"{__name__}.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+if not TYPE_CHECKING:  # A type checker would accept any misspelled name.
+    __getattr__ = _import_name
 
 
 def __dir__() -> list[str]:

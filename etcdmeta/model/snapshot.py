@@ -73,7 +73,7 @@ from etcdmeta.model.shard_index import ShardIndex, ShardsByPattern
 from etcdmeta.model.size_page import SizePage
 from etcdmeta.model.size_record import page_of
 from etcdmeta.model.size_totals import DataSize, SizeSums, SizeTotal, add_up_sizes
-from etcdmeta.model.states import NodeState, OwnerStatus, Privilege
+from etcdmeta.model.states import AnyOwnerStatus, NodeState, OwnerStatus, Privilege
 from etcdmeta.model.tables import (
     DatabaseTable,
     DecodedRecordCache,
@@ -404,7 +404,7 @@ class Snapshot:
         return None if group is None else group.shard(shard_id)
 
     def shards_of(
-        self, node_id: int | None, status: str | None = None
+        self, node_id: int | None, status: AnyOwnerStatus | None = None
     ) -> Iterator[tuple[ShardGroup, Shard, ShardOwner]]:
         """All shards that a node owns, except in deleted groups. None: those of all nodes.
 

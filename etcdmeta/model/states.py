@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from types import MappingProxyType
-from typing import Final, NamedTuple, assert_never
+from typing import Final, Literal, NamedTuple, assert_never
 
 from etcdmeta.errors import TransitionRefused
 
@@ -29,6 +29,9 @@ class OwnerStatus(StrEnum):
     LEAVING = "leaving"
     FAILED = "failed"
 
+
+AnyOwnerStatus = OwnerStatus | Literal["active", "copying", "leaving", "failed"]
+"""A status as an argument."""
 
 StoredOwnerStatus = OwnerStatus | str
 """A known status, or the text of one that only a newer version knows."""
@@ -234,6 +237,9 @@ class Privilege(StrEnum):
         return self.number & wanted.number == wanted.number  # the numbers are bit sets
 
 
+AnyPrivilege = Privilege | Literal["none", "read", "write", "all", "NONE", "READ", "WRITE", "ALL"]
+"""A privilege as an argument."""
+
 _PRIVILEGE_NUMBERS: Final[Mapping[Privilege, int]] = MappingProxyType(
     {Privilege.NONE: 0, Privilege.READ: 1, Privilege.WRITE: 2, Privilege.ALL: 3}
 )
@@ -244,3 +250,7 @@ class SubscriptionMode(StrEnum):
 
     ANY = "ANY"
     ALL = "ALL"
+
+
+AnySubscriptionMode = SubscriptionMode | Literal["ANY", "ALL", "any", "all"]
+"""A mode as an argument."""

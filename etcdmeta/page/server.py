@@ -14,7 +14,6 @@ from importlib import resources
 
 from aiohttp import web
 
-from etcdmeta import __version__
 from etcdmeta.agent import Agent
 from etcdmeta.agent.http.auth import Authenticator
 from etcdmeta.agent.http.refusal_page import adapt_to_browser
@@ -34,6 +33,7 @@ from etcdmeta.report.parse import parse_id
 from etcdmeta.report.verdicts import Trouble
 from etcdmeta.threads import run_in_thread
 from etcdmeta.throttle import Throttle
+from etcdmeta.version import __version__
 
 MAX_STREAMS = 64
 """Each viewer costs work at each change, and the port's connections are meant for collectors and monitoring."""

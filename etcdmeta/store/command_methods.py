@@ -31,7 +31,14 @@ from etcdmeta.errors import (
 from etcdmeta.model.entities import ClusterRecord, ContinuousQuery, Node, Record, Shard, ShardGroup, Subscription, User
 from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, Move, MovePlan, PlanLimits, PlanState
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
-from etcdmeta.model.states import NodeState, Privilege, StoredOwnerStatus, SubscriptionMode
+from etcdmeta.model.states import (
+    AnyOwnerStatus,
+    AnyPrivilege,
+    AnySubscriptionMode,
+    NodeState,
+    Privilege,
+    SubscriptionMode,
+)
 from etcdmeta.model.times import AnyTime, to_time
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.records.codec import encode_moves
@@ -256,7 +263,7 @@ class CommandMethods(ABC):
         database: str,
         policy: str,
         name: str,
-        mode: SubscriptionMode | str,
+        mode: AnySubscriptionMode,
         destinations: Iterable[str],
         *,
         timeout: float | None = None,
@@ -493,7 +500,7 @@ class CommandMethods(ABC):
         self,
         shard_id: int,
         node_id: int,
-        status: StoredOwnerStatus,
+        status: AnyOwnerStatus,
         *,
         source: int | None = None,
         reason: str = "",
@@ -641,7 +648,7 @@ class CommandMethods(ABC):
         """Drop a user with the password. All grants end at once."""
         return self.execute(commands.DropUser(name=name), timeout=timeout)
 
-    def grant(self, user: str, database: str, privilege: Privilege | str, *, timeout: float | None = None) -> Outcome:
+    def grant(self, user: str, database: str, privilege: AnyPrivilege, *, timeout: float | None = None) -> Outcome:
         """Set a user's privilege on a database: read, write or all. Raises `UserNotFound`, `DatabaseNotFound`."""
         return self.execute(
             commands.GrantPrivilege(user=user, database=database, privilege=parse_enum(Privilege, privilege)),
@@ -649,7 +656,7 @@ class CommandMethods(ABC):
         )
 
     def revoke(
-        self, user: str, database: str, privilege: Privilege | str = Privilege.ALL, *, timeout: float | None = None
+        self, user: str, database: str, privilege: AnyPrivilege = Privilege.ALL, *, timeout: float | None = None
     ) -> Outcome:
         """Take a privilege on a database away from a user. Raises `UserNotFound`, `DatabaseNotFound`."""
         return self.execute(

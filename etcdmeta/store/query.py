@@ -12,7 +12,6 @@ from typing import Protocol
 
 from pydantic.alias_generators import to_camel
 
-from etcdmeta import __version__
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.database import DropDatabase
 from etcdmeta.commands.group import DeleteShardGroup
@@ -36,6 +35,7 @@ from etcdmeta.store.local_cache import Freshness
 from etcdmeta.store.operations import Outcome
 from etcdmeta.store.passwords import hash_password
 from etcdmeta.store.preparation import before_commit
+from etcdmeta.version import __version__
 
 IDEMPOTENT_DROPS = (DropDatabase, DropPolicy, DropContinuousQuery)
 """In InfluxQL these succeed if the object does not exist."""

@@ -6,8 +6,8 @@ import random
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 from weakref import WeakValueDictionary
 
 from pydantic import BaseModel
@@ -29,6 +29,11 @@ if TYPE_CHECKING:
     from etcdmeta.commands import catalog as commands
 else:
     commands = LazyModule("etcdmeta.commands.catalog")
+
+M = TypeVar("M", bound=BaseModel)
+
+PlainJson = Mapping[str, Any] | Sequence[Any] | str | float
+"""A JSON value other than null. To a type checker, ``float`` includes ``int`` and ``bool``."""
 
 _TURNS: WeakValueDictionary[Hashable, threading.Lock] = WeakValueDictionary()
 
@@ -73,6 +78,45 @@ class RecordMethods(ABC):
             merged = snapshot.record(name, database).merge(value)
             command = commands.SetRecord.of(name, merged, database=database, if_version=if_version)
         return self._commit_record(command, fence, seconds_until(deadline))
+
+    @overload
+    def update_record(
+        self,
+        name: str,
+        change: Callable[[M], M],
+        *,
+        model: type[M],
+        default: M | PlainJson | None = None,
+        database: str = "",
+        fence: Fence | None = None,
+        timeout: float | None = None,
+    ) -> CustomRecord: ...
+
+    @overload
+    def update_record(
+        self,
+        name: str,
+        change: Callable[[M], M],
+        *,
+        model: None = None,
+        default: M,
+        database: str = "",
+        fence: Fence | None = None,
+        timeout: float | None = None,
+    ) -> CustomRecord: ...
+
+    @overload
+    def update_record(
+        self,
+        name: str,
+        change: Callable[[Any], PlainJson],
+        *,
+        model: None = None,
+        default: PlainJson | None = None,
+        database: str = "",
+        fence: Fence | None = None,
+        timeout: float | None = None,
+    ) -> CustomRecord: ...
 
     def update_record(
         self,

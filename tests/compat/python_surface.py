@@ -9,14 +9,9 @@ import enum
 import inspect
 import pkgutil
 import re
-import runpy
 from functools import cache
-from pathlib import Path
-from types import SimpleNamespace
 
-# By path, because `etcdmeta` is an earlier release while that is recorded.
-offered = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[2] / "etcdmeta" / "api" / "offered.py")))
-find_members = offered.find_members
+from etcdmeta.api.offered import find_members, find_offered, is_described
 
 
 @cache
@@ -25,9 +20,9 @@ def _attributes(cls):
     return {name for name in find_members(cls) if not hasattr(cls, name)}
 
 
-def describe_python(manual, more):
+def describe_python():
     """Yields a path and its description, for each object, and for each member that is not described at a base."""
-    found = offered.find_offered(manual, more)
+    found = find_offered()
     classes = {value: path for path, value in reversed(found.items()) if inspect.isclass(value)}
     for path, value in found.items():
         name = ":".join(path.rsplit(".", 1))
@@ -43,7 +38,7 @@ def describe_python(manual, more):
 
 def describe_object(value, prefer=()):
     """``(a b= * c=5)`` for what can be called: ``=`` marks optional arguments; those after ``*`` need their name."""
-    if not offered.is_described(value):
+    if not is_described(value):
         return ""
     if inspect.isclass(value) and (issubclass(value, enum.Enum) or vars(value).get("_is_protocol")):
         return ""

@@ -14,7 +14,6 @@ import re
 import sys
 import tempfile
 import tomllib
-import warnings
 from contextlib import closing
 from functools import cache
 from importlib import import_module
@@ -29,18 +28,6 @@ from tests.compat.python_surface import describe_python, find_python_breaks
 from tests.compat.versions import SURFACES, Version
 
 SOURCE = Path(etcdmeta.__file__).parents[1]
-ALSO_OFFERED = (
-    "etcdmeta.cli.main.main",
-    "etcdmeta.cli.page",
-    "etcdmeta.commands.planning",
-    "etcdmeta.copies.copying",
-    "etcdmeta.services.copying",
-    "etcdmeta.store.importing",
-    "etcdmeta.testing.certificates.make_certificates",
-    "etcdmeta.testing.stores.make_certificates",
-    "etcdmeta.testing.stores.serve_agent",
-)
-"""By the releases that have them, although no example imports them."""
 
 
 @cache
@@ -247,23 +234,13 @@ def find_breaks(recorded, today):
 # --- recording
 
 
-def _exists(path):
-    """Not as an old name: the module behind that has private names, too."""
-    try:
-        with warnings.catch_warnings(action="error", category=DeprecationWarning):
-            value = pkgutil.resolve_name(path)
-    except (ImportError, AttributeError, DeprecationWarning):
-        return False
-    return not inspect.ismodule(value) or hasattr(value, "__file__")
-
-
 def record(release, file):
     manual = "\n".join(page.read_text() for page in [SOURCE / "README.md", *sorted(SOURCE.glob("etcdmeta/docs/*.md"))])
     paths = {path.replace("ID", "1") for path in re.findall(r"`(?:GET |POST )?(/[\w/]*)[`?]", manual)}
     with Cluster(1, unsafe_no_fsync=True) as etcd:
         found = describe_interfaces(etcd.endpoints, "surface", {"/", *paths})
     lines = {name: " ".join(words) for name, words in found.items() if words or not name.startswith("required")}
-    lines |= {f"python {path}": text for path, text in describe_python(manual, filter(_exists, ALSO_OFFERED))}
+    lines |= {f"python {path}": text for path, text in describe_python()}
     head = f"# What etcdmeta {etcdmeta.__version__} (commit {release}) offers. Written by scripts/record-release.\n"
     text = "".join(f"{name}: {words}\n" if words else f"{name}\n" for name, words in sorted(lines.items()))
     file.write_text(head + text)

@@ -57,10 +57,11 @@ def test_a_terminal_gets_a_short_overview_whose_names_and_commands_work(terminal
     assert max(map(len, text.splitlines())) <= 80
     names = re.findall(r"^  ([\w.]+)  ", text, re.MULTILINE)
     commands = re.findall(r"^  (etcdmeta help .*)", text, re.MULTILINE)
-    assert (len(names), len(commands)) == (24, 3)
-    offered = find_offered("\n".join(page.read_text() for page in Path(etcdmeta.__file__).parent.glob("docs/*.md")))
+    assert (len(names), len(commands)) == (32, 3)
+    offered = find_offered_once()
     for name in names:
         typed = name.rpartition(".")[2] if name.startswith("etcdmeta.") else name
+        typed = "reference.main" if typed == "main" else typed  # The command line has one, too.
         (heading,) = find_headings("\n".join(format_reference(offered, typed)))
         assert heading.endswith(name)
     for command in commands:
@@ -80,7 +81,7 @@ def test_a_pipe_gets_the_overview_and_the_whole_reference(terminal):
     ("name", "shown", "only_named"),
     [
         ("node", r"etcdmeta\.node\..*", "etcdmeta.commands.node"),
-        ("store", r"etcdmeta\.store\..*", "etcdmeta.agent.Agent.store"),
+        ("store", r"etcdmeta\.store\..*", "etcdmeta.Agent.store"),
         ("backup", r"etcdmeta\.admin\.backup", "etcdmeta.backup"),
         ("user", r".*\.user", "etcdmeta.commands.user"),
     ],
@@ -108,7 +109,7 @@ def test_an_inherited_member_is_shown_once(terminal):
 
 def test_one_name(terminal):
     assert terminal.run("etcdmeta help api AgentConfig.join").splitlines() == [
-        "etcdmeta.agent.AgentConfig.join: tuple[str, ...]",
+        "etcdmeta.AgentConfig.join: tuple[str, ...]",
         "    Addresses of other agents.",
     ]
     assert "did you mean create_database?" in terminal.run("etcdmeta help api MetaStore.create_databse")
@@ -119,7 +120,7 @@ def test_one_name(terminal):
 def test_every_name_in_the_manual_a_signature_or_a_warning_has_an_entry():
     package = Path(etcdmeta.__file__).parent
     manual = "\n".join(page.read_text() for page in package.glob("docs/*.md"))
-    text = "\n".join(format_reference(find_offered(manual), width=9999))
+    text = "\n".join(format_reference(find_offered_once(), width=9999))
     entries = re.findall(r"^(?:    )?(?:class |async )?([\w.]+)([(:].*| = .*|)$", text, re.MULTILINE)
     quoted = " ".join(re.findall(r"`(?!etcdmeta.agent.v1)([\w.=]+)(?:\([^`]*)?`", manual))
     used = set(re.findall(r"\b(?:[a-z]+_\w+|[A-Z][a-z]\w+)", quoted))

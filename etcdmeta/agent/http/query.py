@@ -20,7 +20,6 @@ from typing import IO, TypeVar
 
 from aiohttp import web
 
-from etcdmeta import __version__
 from etcdmeta.agent.http.auth import Authenticator
 from etcdmeta.agent.http.body import CHUNK_BYTES, read_body
 from etcdmeta.agent.http.cluster_state import is_fault_of_statement, make_request_error, require_created_cluster
@@ -57,6 +56,7 @@ from etcdmeta.store import MetaStore
 from etcdmeta.store.operations import Operation, Outcome, make_operation_id
 from etcdmeta.store.query import StatementExecutor
 from etcdmeta.threads import run_in_thread
+from etcdmeta.version import __version__
 
 log = logging.getLogger("etcdmeta.agent")
 

@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from etcdmeta.api.offered import find_offered
-from etcdmeta.api.overview import OVERVIEW, TITLE
+from etcdmeta.api.overview import TITLE, format_overview
 from etcdmeta.api.reference import format_reference
 from etcdmeta.cli.runtime.app import PROGRAM, make_root_command, single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession
@@ -59,7 +59,7 @@ def help_(
         lines.append(f"  {'api':{width}}  {TITLE}")
         session.output.print_lines([f"Usage: {PROGRAM} help TOPIC", "", *sorted(lines)])
     elif topic[0] == "api":
-        lines = _format_api(".".join(topic[1:]), "\n".join(pages.values()), session)
+        lines = _format_api(".".join(topic[1:]), session)
         session.output.flags = {}
         print_via_pager(session, lines)
     elif len(topic) == 1 and topic[0] in pages:
@@ -71,16 +71,16 @@ def help_(
         make_root_command().main([*topic, "--help"], prog_name=PROGRAM, standalone_mode=False, obj=session)
 
 
-def _format_api(name: str, manual: str, session: CliSession) -> list[str]:
+def _format_api(name: str, session: CliSession) -> list[str]:
     """Without a name, a terminal gets the overview. In a pipe the whole reference follows, so that grep finds all."""
     if not name and session.output.is_terminal:
-        return OVERVIEW.splitlines()
+        return list(format_overview())
     width = min(shutil.get_terminal_size().columns, MAX_WIDTH)
     with session.show_progress("reading the docstrings"):
-        offered = find_offered(manual)
+        offered = find_offered()
         if name:
             return format_reference(offered, name, width=width)
-        return [*OVERVIEW.splitlines(), "", *format_reference(offered, width=width)]
+        return [*format_overview(), "", *format_reference(offered, width=width)]
 
 
 def _read_pages() -> Iterator[tuple[str, str]]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import sys
 from glob import glob
 
-from etcdmeta import __version__
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded.binaries import find_binaries
 from etcdmeta.errors import EtcdMetaError
+from etcdmeta.version import __version__
 
 _LIBRARIES = ("grpcio", "protobuf", "etcd3", "pydantic", "typer")
 
