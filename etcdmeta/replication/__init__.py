@@ -2,7 +2,7 @@
 
 A `Router` or `AsyncRouter` sends points to their owners, each batch with a `Ticket`. On the owner, a `Gate` checks the
 ticket. `etcdmeta.copies.copying.Copying` takes the same gate, moves shards and catches up after missed writes. The
-database supplies storage and network. ``etcdmeta help embedding`` shows how. `etcdmeta.node` does all of it for a
+database supplies storage and network. ``etcdmeta help replication`` shows how. `etcdmeta.node` does all of it for a
 database that supplies only storage.
 """
 

@@ -29,6 +29,7 @@ PAGES = (
     ROOT / "tests" / "simulation" / "README.md",
 )
 DUCKDB_PAGE = ROOT / "etcdmeta" / "docs" / "duckdb.md"
+SERVER_PAGE = ROOT / "etcdmeta" / "docs" / "server.md"
 COLUMNS = 80
 """Every screen fits a terminal of this width."""
 
@@ -64,6 +65,15 @@ def read_program(page: Path) -> Block:
         if block.language == "python":
             text += "\n" * (block.line - 1 - text.count("\n")) + block.text
     return Block(page, 1, "python", text)
+
+
+def is_own_server(block: Block) -> bool:
+    """Whether this is the program of the page on a server of your own. It takes an argument, and never ends."""
+    return block.page.name == SERVER_PAGE.name and "sys.argv" in block.text
+
+
+def read_server() -> Block:
+    return next(filter(is_own_server, read_blocks(SERVER_PAGE)))
 
 
 def load_program(page: Path) -> dict[str, object]:

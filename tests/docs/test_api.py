@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import io
+import pkgutil
 import re
+import warnings
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 import etcdmeta
-from etcdmeta import MetaStore
+from etcdmeta import MetaStore, errors
 from etcdmeta._compat.tables import MEMBERS, NAMES
 from etcdmeta.api.offered import find_offered
 from etcdmeta.api.reference import format_reference
 from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
-from tests.docs.pages import CommandLine
+from tests.compat.surface import read_surface
+from tests.compat.versions import RELEASES
+from tests.docs.pages import CommandLine, find_blocks
 
 find_offered_once = cache(find_offered)
 """Each command would search the same package again."""
@@ -148,3 +153,43 @@ def test_a_name_is_found_by_the_path_that_it_had_in_a_release(terminal):
 @pytest.mark.long
 def test_a_class_has_the_text_of_a_private_base_to_which_it_refers(terminal):
     assert "\n    BaseStorage: " in terminal.run("etcdmeta help api ShardStorage")
+
+
+@pytest.mark.long
+def test_the_whole_reference_begins_with_what_a_builder_needs(terminal):
+    most_needed = re.findall(r"^  (etcdmeta\.[\w.]+)  ", terminal.run("etcdmeta help api"), re.MULTILINE)
+    assert find_headings(terminal.run("etcdmeta help api etcdmeta"))[: len(most_needed)] == most_needed
+    assert "An internal part" in terminal.run("etcdmeta help api ClusterClock")
+    assert "An internal part" not in terminal.run("etcdmeta help api Shard")
+
+
+def is_old_name(path):
+    try:
+        with warnings.catch_warnings(action="error", category=DeprecationWarning):
+            pkgutil.resolve_name(path)
+    except (DeprecationWarning, ImportError, AttributeError):  # tests/compat says which ones may be gone.
+        return True
+    return False
+
+
+@pytest.mark.long
+def test_the_list_of_public_names_has_all_that_a_release_has_offered():
+    keys = {key.removeprefix("python ") for release in RELEASES for key in read_surface(release)}
+    released = {key for key in keys if re.fullmatch(r"etcdmeta[\w.]*:\w+", key)}
+    assert len(released) > 700
+    unlisted = {path for path in released if path.replace(":", ".") not in find_offered_once()}
+    assert [path for path in unlisted if not is_old_name(path)] == []
+
+
+@pytest.mark.long
+def test_the_list_of_public_names_has_what_packages_export_and_examples_import():
+    """Add the name to etcdmeta/api/public_names.toml, or keep it out of ``__all__`` and the manual."""
+    subpackages = [found.name for found in pkgutil.iter_modules(etcdmeta.__path__, "etcdmeta.") if found.ispkg]
+    packages = [import_module(name) for name in ("etcdmeta", *subpackages)]
+    used = {f"{package.__name__}.{name}" for package in packages for name in getattr(package, "__all__", ())}
+    for block in find_blocks("python"):
+        for module, names in re.findall(r"^from (etcdmeta[\w.]*) import (\([^)]*\)|[\w, ]+)", block.text, re.MULTILINE):
+            used |= {f"{module}.{name}" for name in re.findall(r"(\w+)(?: as \w+)?", names)}
+    used |= {f"etcdmeta.errors.{name}" for name, value in vars(errors).items() if hasattr(value, "reason")}
+    modules = {"etcdmeta.errors", *subpackages}
+    assert used - modules - find_offered_once().keys() == set()

@@ -18,16 +18,14 @@ from pathlib import Path
 import pytest
 from google.rpc import error_details_pb2
 
-import etcdmeta
-from etcdmeta import MetaStore, admin, agent, embedded, errors, node, replication, testing
+from etcdmeta import MetaStore, admin, testing
+from etcdmeta.api.offered import read_public_names
 from etcdmeta.cli.runtime import exit_codes
 from etcdmeta.cli.runtime.app import PROGRAM, make_root_command
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.settings import CliSettings
-from etcdmeta.copies import copying
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.ports import PortLease
-from etcdmeta.reference import parquet, storage
 from etcdmeta.report.printed_commands import has_command
 from etcdmeta.rpc import commands as rpc_commands
 from etcdmeta.rpc.pb import agent_pb2, node_pb2
@@ -43,6 +41,7 @@ from tests.docs.pages import (
     Block,
     CommandLine,
     find_blocks,
+    is_own_server,
     matches,
     normalize,
     read_blocks,
@@ -70,7 +69,9 @@ def find_table(text: str, heading: str) -> list[list[str]]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("block", PROGRAMS, ids=lambda block: block.name)
+@pytest.mark.parametrize(
+    "block", [block for block in PROGRAMS if not is_own_server(block)], ids=lambda block: block.name
+)
 def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: str, tmp_path, monkeypatch) -> None:
     if block.page in (page("storage"), page("queries"), page("deleting")):  # its node creates a folder
         monkeypatch.chdir(tmp_path)
@@ -187,7 +188,7 @@ def test_help_does_not_break_options() -> None:
 def find_command_lines() -> list[str]:
     """Those that no other test runs: in the text, and in blocks."""
     lines = [line for block in find_blocks("sh") for line in block.text.replace("\\\n", "").splitlines()]
-    lines = [line.partition(" | ")[0].removesuffix(" &") for line in lines]
+    lines = [re.split(" [|>] ", line)[0].removesuffix(" &") for line in lines]
     lines += [line[2:] for block in find_blocks("text") for line in block.text.splitlines() if line.startswith("$ ")]
     for path in PAGES:
         written, _, _generated = path.read_text().partition(reference.MARKER)
@@ -283,6 +284,7 @@ def test_named_parts_of_the_library_exist() -> None:
     calls = {*agent_pb2.DESCRIPTOR.services_by_name["Metadata"].methods_by_name}
     calls |= {*node_pb2.DESCRIPTOR.services_by_name["DataNode"].methods_by_name}
     calls |= {command.__name__ for command in rpc_commands.COMMANDS.values()}
+    known = calls | ALERTS | {path.rpartition(".")[2] for path in read_public_names().intended}
     for path in [ROOT / "README.md", *(ROOT / "etcdmeta" / "docs").glob("*.md")]:
         text = path.read_text()
         for name in re.findall(r"`store\.(\w+)", text):
@@ -292,20 +294,7 @@ def test_named_parts_of_the_library_exist() -> None:
         for name in re.findall(r"`((?:etcd|meta|proxy|local)_\w+)`", text):
             assert hasattr(plugin, name) or hasattr(testing, name), name
         for name in re.findall(r"`([A-Z][a-z]\w+)`", text):
-            places = (
-                builtins,
-                errors,
-                etcdmeta,
-                agent,
-                embedded,
-                copying,
-                node,
-                replication,
-                parquet,
-                storage,
-                error_details_pb2,
-            )
-            assert name in calls | ALERTS or any(hasattr(place, name) for place in places), f"{path.name}: {name}"
+            assert name in known or hasattr(builtins, name) or hasattr(error_details_pb2, name), f"{path.name}: {name}"
 
 
 # --- tables

@@ -16,7 +16,7 @@ from tests.docs.shell import PATIENCE_SECONDS, Shell
 TUTORIAL = ROOT / "etcdmeta" / "docs" / "tutorial.md"
 ETCD_PORT = "12379"
 PORT = re.compile(rf"\b(?:{ETCD_PORT}|180\d\d)\b")
-SCREEN_COMMAND = re.compile(r"etcdmeta (agent status|node list|record list|shard status|shard explain|shard wait)")
+SCREEN_COMMAND = re.compile(r"tail |etcdmeta (agent status|node list|record list|shard (status|explain|wait))")
 """These commands change nothing. A reader runs them some seconds after a step, so the test may repeat them."""
 POLL_SECONDS = 3
 """Each repetition starts Python. Without a pause, a wait for the end of a lease would occupy a core."""
@@ -40,7 +40,7 @@ VARIABLE_PARTS = (
 
 
 class Step(NamedTuple):
-    """A block of commands, with the block of output that follows it. Or a piece of my_node.py."""
+    """A block of commands, with the block of output that follows it. Or a piece of the program."""
 
     language: str
     text: str
@@ -79,7 +79,7 @@ def play(shell, commands, output):
         return matches(comparable(output), comparable(shell.screen))
 
     shell.paste(commands)
-    if commands.endswith("&\n"):
+    if commands.endswith("&\n") and output:
         shell.read_until(lambda: shows_output() and shell.screen.endswith("\n"))
     deadline = time.monotonic() + PATIENCE_SECONDS
     while SCREEN_COMMAND.match(commands) and not shows_output() and time.monotonic() < deadline:
@@ -98,7 +98,7 @@ def lease_etcd_port():
         lease.release()
 
 
-def follow_steps(tmp_path, steps):
+def follow_steps(tmp_path, steps, program="my_node.py"):
     """Follows steps of a page in a new terminal. Only the ports differ, and the time limit of `node test`."""
     if shutil.which("curl") is None:
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("curl is not installed")
@@ -121,8 +121,8 @@ def follow_steps(tmp_path, steps):
         with closing(Shell(ROOT, environ)) as shell:
             for step in steps:
                 if step.language == "python":
-                    with (shell.directory / "my_node.py").open("a") as program:
-                        program.write(step.text)
+                    with (shell.directory / program).open("a") as file:
+                        file.write(adapt(step.text))
                 else:
                     play(shell, adapt(step.text), adapt(step.output))
             play(shell, "jobs -r\n", output="")

@@ -1,0 +1,124 @@
+"""The program of the manual's page on a server of your own, on three nodes, with etcd in containers."""
+
+import subprocess
+import sys
+import time
+
+import pytest
+
+from etcdmeta import MetaStore, admin
+from tests.docker.compose import NAMES
+from tests.docs.pages import read_server
+from tests.rigs.waiting import TIMEOUT, wait_until
+
+pytestmark = [pytest.mark.docker, pytest.mark.long, pytest.mark.xdist_group("docker"), pytest.mark.timeout(600)]
+
+WITH_SLOW_TRANSFER = """
+import runpy, shutil, sys
+
+copytree = shutil.copytree
+
+def copy_when_released(*arguments, **options):
+    print("transfer begins", flush=True)
+    sys.stdin.read()
+    return copytree(*arguments, **options)
+
+shutil.copytree = copy_when_released
+runpy.run_path("server.py", run_name="__main__")
+"""
+"""Runs the program unchanged. Its transfers take until its input is closed."""
+
+
+class Servers:
+    """The servers run in one folder. ``number`` is also the id of the node."""
+
+    def __init__(self, folder, store):
+        self.folder = folder
+        self._store = store
+        self._processes = {}
+
+    def start(self, number):
+        with (self.folder / f"{number}.log").open("w") as log:
+            command = [sys.executable, "-c", WITH_SLOW_TRANSFER, f"db-{number}:8088"]
+            self._processes[number] = subprocess.Popen(command, cwd=self.folder, stdin=subprocess.PIPE, stdout=log)
+        self._store.wait_for(lambda now: now.is_live(number))
+
+    def release_transfers(self, number):
+        self._processes[number].stdin.close()
+
+    def read_log(self, number):
+        return (self.folder / f"{number}.log").read_text()
+
+    def wait_for_line(self, number, text):
+        wait_until(lambda: text in self.read_log(number), lambda: self.read_log(number))
+
+    def kill_all(self):
+        for process in self._processes.values():
+            with process:
+                process.kill()
+
+
+@pytest.fixture
+def store(compose, etcd_prefix):
+    with MetaStore.open(compose.endpoints.values(), cluster=etcd_prefix, timeout=TIMEOUT, sync=False) as opened:
+        yield opened
+
+
+@pytest.fixture
+def servers(compose, store, tmp_path):
+    printed = 'endpoints=("127.0.0.1:12379",),'
+    program = read_server().text
+    assert printed in program
+    ours = f"endpoints={tuple(compose.endpoints.values())!r}, cluster={store.cluster_name!r},"
+    (tmp_path / "server.py").write_text(program.replace(printed, ours))
+    running = Servers(tmp_path, store)
+    yield running
+    running.kill_all()
+
+
+def test_a_move_ends_although_etcd_restarts_in_the_middle(compose, store, servers):
+    servers.start(1)
+    servers.start(2)
+    store.create_database("metrics", replicas=2)
+    (shard,) = store.create_shard_group("metrics", "", time.time_ns()).shards
+    for number in (1, 2):
+        folder = servers.folder / f"db-{number}:8088" / str(shard.id)
+        wait_until(folder.exists)
+        (folder / "points").write_text("cpu load=0.5")
+    servers.start(3)
+
+    (plan,) = admin.prepare_drain(store, 1).run(wait=False)
+    servers.wait_for_line(3, "transfer begins")
+    try:
+        compose.compose("stop", "--timeout=1", *NAMES)
+        servers.release_transfers(3)
+        servers.wait_for_line(3, "no etcd member could answer")
+    finally:
+        compose.compose("start", *NAMES)
+    for name in NAMES:
+        compose.wait_for_health(name)
+    store.wait_live()
+
+    servers.wait_for_line(1, "no longer owned")
+    servers.wait_for_line(3, f"shard {shard.id}: active")
+    assert servers.read_log(1).splitlines() == [
+        f"shard {shard.id}: {status}" for status in ("active", "leaving", "no longer owned")
+    ]
+    assert (servers.folder / "db-3:8088" / str(shard.id) / "points").read_text() == "cpu load=0.5"
+    moved = store.read_consistent().shard(shard.id)
+    assert ({owner.node_id: owner.status for owner in moved.owners}, moved.data_losses) == (
+        {2: "active", 3: "active"},
+        (),
+    )
+
+    # A copy that was cancelled meanwhile does not end the server, and one whose source lacks the files is reported.
+    store.wait_for(lambda now: now.plan(plan.id).has_ended)
+    store.undrain_node(1)
+    store.begin_copy(shard.id, source=2, target=1)
+    servers.wait_for_line(1, "transfer begins")
+    store.cancel_copy(shard.id, 1)
+    (servers.folder / "db-3:8088" / str(shard.id)).rename(servers.folder / "elsewhere")
+    store.begin_copy(shard.id, source=3, target=1)
+    servers.release_transfers(1)
+    servers.wait_for_line(1, f"shard {shard.id}: failed")
+    assert "No such file" in store.read_consistent().shard(shard.id).owner(1).reason
