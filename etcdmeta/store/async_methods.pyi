@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Any, Self, overload
+from typing import Any, overload
 
 from etcdmeta.cache.config import DEFAULT_RECONNECT_DELAY
 from etcdmeta.commands.base import Command, PreparedTransaction
@@ -20,6 +20,7 @@ from etcdmeta.model.states import AnyOwnerStatus, AnyPrivilege, AnySubscriptionM
 from etcdmeta.model.times import AnyTime
 from etcdmeta.placement.layout import PlanDraft
 from etcdmeta.store.arguments import AnyDuration
+from etcdmeta.store.async_store import AsyncMetaStore
 from etcdmeta.store.leases import DEFAULT_LEASE_SECONDS, NamedLease
 from etcdmeta.store.ledger import HistoryEntry, PruneResult, TouchedKey
 from etcdmeta.store.local_cache import Freshness
@@ -51,7 +52,7 @@ class AsyncMethods:
         wait: bool = True,
         sync: bool = True,
         reconnect_delay: float = DEFAULT_RECONNECT_DELAY,
-    ) -> AbstractAsyncContextManager[Self]:
+    ) -> AbstractAsyncContextManager[AsyncMetaStore]:
         """Connect to a cluster, and wait until its metadata is loaded.
 
         ``endpoints``: where to connect to:

@@ -1,4 +1,4 @@
-"""Applying a change to a snapshot, and finding the group of a time, in a small and a large snapshot. No etcd.
+"""Applying a change, following a node's shards, and finding the group of a time, in a small and a large snapshot.
 
 The search is measured up to the stored record (`PolicyView.group_id_at`, then its row), without decoding. The cache of
 decoded groups holds all of 100 groups but only a twentieth of 100,000, so it would dominate the result. The search for
@@ -18,6 +18,7 @@ from etcdmeta.consensus.etcd.messages import kv as messages
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.pb import records_pb2 as pb
+from etcdmeta.store.ownership_stream import OwnershipStream
 from tests.benchmarks.dataset import DATABASE, HOUR, group_key, group_value, shuffled, snapshot_of, start_of
 from tests.benchmarks.measure import Pair, Result, Scale, Spread, ratio
 
@@ -31,6 +32,7 @@ def run(scale: Scale) -> Iterator[Result]:
     small, large = snapshot_of(SMALL), snapshot_of(scale.groups)
     setting = f"no etcd; {scale.groups:,} groups ÷ {SMALL}"
     yield from _apply(scale, setting, small, large)
+    yield from _follow(scale, setting, small, large)
     yield from _find(scale, setting, small, large)
 
 
@@ -89,6 +91,36 @@ def _apply(scale: Scale, setting: str, small: Snapshot, large: Snapshot) -> Iter
     what = "applying one commit of a random group"
     yield ratio(5, what, setting, pairs, unit="µs", goal=2.0)
     yield Result(5, what, f"no etcd; {scale.groups:,} groups", Spread.of([p.ours for p in pairs]), "µs", 15.0)
+
+
+# --- Following the shards of a node
+
+
+class _OwnerFeed(_CommitFeed):
+    """Its commits change the owner records of node 1, which follows its shards."""
+
+    def __init__(self, snapshot: Snapshot, groups: int, seed: int) -> None:
+        super().__init__(snapshot, groups, seed)
+        self._stream = OwnershipStream(1)
+        self._stream.offer(snapshot, ())
+        list(iter(self._stream.poll, None))
+
+    def follow(self) -> float:
+        """Applies commits until one changes an owner. Returns the microseconds that the node needs to learn of it."""
+        while True:
+            self.apply(self.next())
+            start_time = time.perf_counter()
+            self._stream.offer(self._published.snapshot, ())
+            changes = list(iter(self._stream.poll, None))
+            taken = time.perf_counter() - start_time
+            if changes:
+                return 1e6 * taken
+
+
+def _follow(scale: Scale, setting: str, small: Snapshot, large: Snapshot) -> Iterator[Result]:
+    feeds = [_OwnerFeed(large, scale.groups, seed=1), _OwnerFeed(small, SMALL, seed=2)]
+    pairs = [_measure_together(scale, [feed.follow for feed in feeds]) for _ in range(scale.rounds)]
+    yield ratio(5, "following one change of a node's owner record", setting, pairs, unit="µs", goal=2.0)
 
 
 # --- Finding groups

@@ -16,8 +16,8 @@ HEAD = '''\
 # Written by scripts/gen-async-stub from the methods of MetaStore. Do not edit.
 
 from contextlib import AbstractAsyncContextManager
-from typing import Self
 
+from etcdmeta.store.async_store import AsyncMetaStore
 from etcdmeta.store.metastore import MetaStore
 from etcdmeta.threads import Threads
 {imports}
@@ -40,17 +40,19 @@ def write_stub():
             declaration = _declare(function, inspect.getdoc(original), is_async=inspect.iscoroutinefunction(wrapper))
             imports.update(_find_imports(declaration, sys.modules[original.__module__]))
             if isinstance(wrapper, classmethod):
-                declaration.returns = ast.parse("AbstractAsyncContextManager[Self]", mode="eval").body
+                # Jedi cannot follow `Self` through `async with`.
+                declaration.returns = ast.parse("AbstractAsyncContextManager[AsyncMetaStore]", mode="eval").body
             methods.append(textwrap.indent(ast.unparse(declaration), "    "))
     text = HEAD.format(imports="\n".join(sorted(imports))) + "\n\n".join(methods)
-    return _run_ruff(["format"], _run_ruff(["check", "--select=I", "--fix"], text))
+    return _run_ruff(["format"], _run_ruff(["check", "--select=I,F401", "--fix"], text))
 
 
 def _declare(function, docstring, *, is_async):
     """The definition of a function, with only the docstring as its body."""
     (definition,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body
-    indented = textwrap.indent(docstring + "\n" * ("\n" in docstring), "    ").lstrip() + "    " * ("\n" in docstring)
-    definition.body = [ast.Expr(ast.Constant(indented))]
+    if "\n" in docstring:
+        docstring = textwrap.indent(docstring, "    ").lstrip() + "\n    "
+    definition.body = [ast.Expr(ast.Constant(docstring))]
     return ast.AsyncFunctionDef(**vars(definition)) if is_async else definition
 
 

@@ -19,6 +19,7 @@ from tests.faults.conftest import disconnect
 from tests.faults.replay import ChangeReplay
 from tests.sizes import soak
 from tests.store.invariants import check_cache, check_ledger
+from tests.store.ownership import OwnershipReplay
 from tests.store.worlds import (
     HOUR,
     NOW,
@@ -323,3 +324,39 @@ def test_older_backup_is_restored(site: FaultyCluster, tmp_path: Path, watching:
     assert other.create_database("by-the-other").id > highest
     check_cache(site.world, other)
     check_cache(site.world, follower)
+
+
+@pytest.mark.long
+def test_a_node_follows_its_shards_through_an_outage_a_compaction_and_a_restore(site, tmp_path) -> None:
+    def move_and_create(hour: int) -> None:
+        _, shard, _ = next(writer.snapshot().shards_of(1, "active"))
+        writer.finish_copy(shard.id, 2, writer.begin_copy(shard.id, 1, 2).owner(2).attempt)
+        writer.remove_owner(shard.id, 1)
+        writer.create_shard_group("metrics", "", NOW + hour * HOUR)
+
+    writer, follower = site.writer(), site.proxied()
+    create_nodes(writer, 2)
+    writer.create_database("metrics", group_duration="1h", shards_per_group=4)
+    writer.create_shard_group("metrics", "", NOW)
+    replay = OwnershipReplay(follower, 1)
+    replay.follow_to(writer.snapshot())
+    site.cluster.snapshot(tmp_path / "backup")
+    backed_up = writer.snapshot()
+
+    for hour, is_compacted in ((1, False), (2, True)):
+        disconnect(follower, site.proxies[0])
+        move_and_create(hour)
+        if is_compacted:
+            site.world.compact(site.world.revision())
+        site.proxies[0].heal()
+        replay.follow_to(writer.snapshot())
+    assert follower.counters()["compactions"] > 0
+
+    writer.close()
+    site.cluster.restore(tmp_path / "backup")
+    replay.follow_to(backed_up)
+    wait_live(follower)
+    follower.accept_restore()
+    writer = site.writer()
+    move_and_create(3)
+    replay.follow_to(writer.snapshot())

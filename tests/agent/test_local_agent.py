@@ -1,0 +1,59 @@
+"""An `Agent` with ``local://``, as in the tests of a builder."""
+
+import pytest
+
+from etcdmeta import Agent, AgentConfig, MetaStore, admin, errors
+from etcdmeta.agent.config import DEFAULT_SERVICES, select_services
+from tests.rigs.waiting import TIMEOUT
+from tests.store.worlds import NOW
+
+
+@pytest.fixture
+def make_agent(tmp_path):
+    def make(name, **settings):
+        place = {"host": f"{name}:8088", "data_dir": tmp_path / name, "listen": "127.0.0.1:0"}
+        return Agent(AgentConfig(**place, timeout=TIMEOUT, **settings))
+
+    return make
+
+
+def test_the_services_move_a_shard_between_nodes_that_share_a_local_cluster(make_agent):
+    with make_agent("db-1", endpoints=("local://",), services=("all",)) as first:
+        first.store.create_database("metrics")
+        (shard,) = first.store.create_shard_group("metrics", "", NOW).shards
+        with make_agent("db-2", join=(first.address,)) as second:
+            changes = second.store.follow_shards(second.node_id, timeout=TIMEOUT)
+            admin.prepare_drain(first.store, first.node_id).run(wait=False)
+            copy = next(changes)
+        with make_agent("db-2", join=(first.address,)) as restarted:
+            assert next(restarted.store.follow_shards(restarted.node_id, timeout=TIMEOUT)).after == copy.after
+            restarted.store.finish_copy(shard.id, restarted.node_id, copy.after.attempt)
+            with MetaStore.open(first.client_endpoints, timeout=TIMEOUT) as client:
+                client.wait_for(lambda now: [owner.node_id for owner in now.shard(shard.id).owners] == [2])
+
+
+def test_the_directory_of_an_earlier_cluster_is_refused_and_stays_as_it_is(make_agent, etcd_cluster, tmp_path):
+    def read_files():
+        return {path.name: path.read_bytes() for path in (tmp_path / "db-1").iterdir() if path.name != "lock"}
+
+    with make_agent("db-1", endpoints=etcd_cluster.endpoints, cluster="before-local"):
+        pass
+    files = read_files()
+    with pytest.raises(errors.WrongCluster, match="new cluster at each start"):
+        make_agent("db-1", endpoints=("local://",), cluster="before-local").start()
+    assert read_files() == files
+
+
+@pytest.mark.parametrize(
+    ("names", "selected"),
+    [(("all",), DEFAULT_SERVICES), (("all", "repair", "plans"), (*DEFAULT_SERVICES, "repair")), (("none",), ())],
+)
+def test_names_that_stand_for_several_services(names, selected):
+    assert select_services(AgentConfig(endpoints=("local://",), services=names).services) == selected
+
+
+@pytest.mark.parametrize(("name", "text"), [("endpoints", "local://"), ("join", "db-1:8188"), ("services", "all")])
+def test_a_string_in_place_of_a_tuple_is_refused(name, text):
+    with pytest.raises(errors.ConfigurationInvalid) as refusal:
+        AgentConfig(**{"endpoints": ("local://",), name: text})
+    assert refusal.value.remedy == f"write {name}=({text!r},)"
