@@ -277,7 +277,7 @@ def _stale_attempt(edit: ShardEdit, node_id: int, attempt: int, why: str) -> Sta
         f"this attempt of node {node_id} to copy shard {edit.shard.id} is over: {why}",
         value=attempt,
         rule="only the latest attempt can finish or fail",
-        remedy="delete what this attempt has copied, and read the shard's owners again",
+        remedy="stop this copy, keep the shard's files, and read its owners again",
     )
 
 

@@ -14,16 +14,17 @@ from tests.rigs.waiting import TIMEOUT, wait_until
 pytestmark = [pytest.mark.docker, pytest.mark.long, pytest.mark.xdist_group("docker"), pytest.mark.timeout(600)]
 
 WITH_SLOW_TRANSFER = """
-import runpy, shutil, sys
+import pathlib, runpy, sys
 
-copytree = shutil.copytree
+read_bytes = pathlib.Path.read_bytes
 
-def copy_when_released(*arguments, **options):
-    print("transfer begins", flush=True)
-    sys.stdin.read()
-    return copytree(*arguments, **options)
+def read_when_released(path):
+    if path.name.isdigit():
+        print("transfer begins", flush=True)
+        sys.stdin.read()
+    return read_bytes(path)
 
-shutil.copytree = copy_when_released
+pathlib.Path.read_bytes = read_when_released
 runpy.run_path("server.py", run_name="__main__")
 """
 """Runs the program unchanged. Its transfers take until its input is closed."""
@@ -33,21 +34,24 @@ class Servers:
     """The servers run in one folder. ``number`` is also the id of the node."""
 
     def __init__(self, folder, store):
-        self.folder = folder
+        self._folder = folder
         self._store = store
         self._processes = {}
 
     def start(self, number):
-        with (self.folder / f"{number}.log").open("w") as log:
+        with (self._folder / f"{number}.log").open("w") as log:
             command = [sys.executable, "-c", WITH_SLOW_TRANSFER, f"db-{number}:8088"]
-            self._processes[number] = subprocess.Popen(command, cwd=self.folder, stdin=subprocess.PIPE, stdout=log)
+            self._processes[number] = subprocess.Popen(command, cwd=self._folder, stdin=subprocess.PIPE, stdout=log)
         self._store.wait_for(lambda now: now.is_live(number))
 
     def release_transfers(self, number):
         self._processes[number].stdin.close()
 
+    def shard_file(self, number, shard_id):
+        return self._folder / f"db-{number}:8088" / str(shard_id)
+
     def read_log(self, number):
-        return (self.folder / f"{number}.log").read_text()
+        return (self._folder / f"{number}.log").read_text()
 
     def wait_for_line(self, number, text):
         wait_until(lambda: text in self.read_log(number), lambda: self.read_log(number))
@@ -82,9 +86,8 @@ def test_a_move_ends_although_etcd_restarts_in_the_middle(compose, store, server
     store.create_database("metrics", replicas=2)
     (shard,) = store.create_shard_group("metrics", "", time.time_ns()).shards
     for number in (1, 2):
-        folder = servers.folder / f"db-{number}:8088" / str(shard.id)
-        wait_until(folder.exists)
-        (folder / "points").write_text("cpu load=0.5")
+        wait_until(servers.shard_file(number, shard.id).exists)
+        servers.shard_file(number, shard.id).write_text("cpu load=0.5\n")
     servers.start(3)
 
     (plan,) = admin.prepare_drain(store, 1).run(wait=False)
@@ -104,7 +107,7 @@ def test_a_move_ends_although_etcd_restarts_in_the_middle(compose, store, server
     assert servers.read_log(1).splitlines() == [
         f"shard {shard.id}: {status}" for status in ("active", "leaving", "no longer owned")
     ]
-    assert (servers.folder / "db-3:8088" / str(shard.id) / "points").read_text() == "cpu load=0.5"
+    assert set(servers.shard_file(3, shard.id).read_text().splitlines()) == {"cpu load=0.5"}
     moved = store.read_consistent().shard(shard.id)
     assert ({owner.node_id: owner.status for owner in moved.owners}, moved.data_losses) == (
         {2: "active", 3: "active"},
@@ -117,7 +120,7 @@ def test_a_move_ends_although_etcd_restarts_in_the_middle(compose, store, server
     store.begin_copy(shard.id, source=2, target=1)
     servers.wait_for_line(1, "transfer begins")
     store.cancel_copy(shard.id, 1)
-    (servers.folder / "db-3:8088" / str(shard.id)).rename(servers.folder / "elsewhere")
+    servers.shard_file(3, shard.id).unlink()
     store.begin_copy(shard.id, source=3, target=1)
     servers.release_transfers(1)
     servers.wait_for_line(1, f"shard {shard.id}: failed")
