@@ -1,7 +1,6 @@
 """Everything that a version offers, as lines ``kind name: words``, and what today's code lacks of such lines.
 
-``scripts/record-release`` runs this module with the code of a release. So it finds what it needs by name, in whichever
-module that is.
+``scripts/record-release`` runs this module as it is in the commit of a release.
 """
 
 from __future__ import annotations
