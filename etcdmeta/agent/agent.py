@@ -359,7 +359,7 @@ class Agent:
             self._incident_files = IncidentFiles(self.store, self._directory.path)
             self._create_task(self._keep_incident_files(self._incident_files))
         self._create_task(report_restores(self.store))
-        if self._info.snapshot() is not None:
+        if self._info.snapshot() is not None and not config.is_local:  # A local cluster can answer at once.
             freshness = self.store.freshness()
             log.warning(
                 "serving data from the cache file, %.1f s old, until the agent is up to date",

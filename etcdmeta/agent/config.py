@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
-from typing import Final, Literal, cast
 
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.limits import Limits
@@ -35,9 +34,6 @@ log = logging.getLogger("etcdmeta.agent")
 _DATA_URL = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:[0-9]{1,5})?(/[\w./-]*)?")
 _WILDCARD_HOSTS = ("0.0.0.0", "[::]", "")
 """Hosts in `AgentConfig.listen` that mean every address of the machine."""
-
-ServiceName = Literal["all", "none", "plans", "precreation", "retention", "stuck", "ledger", "downtime", "repair"]
-"""The name "all" stands for each service but "repair", for which an operator must decide."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,9 +76,10 @@ class AgentConfig:
     """Ask for a user's password at the HTTP port, also on loopback and with TLS; see `etcdmeta.agent.http.auth`."""
     data_url: str | None = None
     """The database's HTTP API, such as ``http://127.0.0.1:8086``. The HTTP port forwards requests about data to it."""
-    services: tuple[ServiceName, ...] = ()
-    """The background jobs of the cluster that this agent may run, usually ``("all",)``. Plans move shards only if some
-    agent runs them. An agent without a connection to etcd runs none."""
+    services: tuple[str, ...] = ()
+    """The background jobs of the cluster that this agent may run, such as the one that moves shards. ``("all",)``
+    selects each but ``"repair"``; `etcdmeta help agents` has the names. An agent without a connection to etcd runs
+    none."""
     delegate: bool = False
     """Use only other agents, even if etcd is reachable."""
     tls: ServerTls | None = None
@@ -231,7 +228,7 @@ class AgentConfig:
     @property
     def is_local(self) -> bool:
         """Whether the agent keeps a new cluster in its own memory, in place of etcd."""
-        return tuple(self.endpoints) == (LOCAL_ADDRESS,) and not self.delegate
+        return tuple(self.endpoints or ()) == (LOCAL_ADDRESS,) and not self.delegate
 
     @property
     def listens_on_all_addresses(self) -> bool:
@@ -334,8 +331,8 @@ def check_listen_address(listen: str, tls: ServerTls | None, insecure: bool) -> 
 
 # --- The cluster's services: background jobs, each of which runs on one agent at a time.
 
-REPAIR_SERVICE: Final = "repair"
-SERVICE_CLASSES: Mapping[ServiceName, Callable[[], ClusterService]] = MappingProxyType(
+REPAIR_SERVICE = "repair"
+SERVICE_CLASSES: Mapping[str, Callable[[], ClusterService]] = MappingProxyType(
     {
         "plans": PlanService,
         "precreation": PrecreationService,
@@ -351,21 +348,21 @@ DEFAULT_SERVICES = tuple(name for name in SERVICE_CLASSES if name != REPAIR_SERV
 """The services that ``all`` selects. Repair is not among them, because an operator must decide for it."""
 
 
-def parse_services(text: str) -> tuple[ServiceName, ...]:
+def parse_services(text: str) -> tuple[str, ...]:
     """Like `select_services`, for names that are separated by commas."""
     return select_services([part.strip() for part in text.split(",") if part.strip()])
 
 
-def select_services(names: Sequence[str]) -> tuple[ServiceName, ...]:
+def select_services(names: Sequence[str]) -> tuple[str, ...]:
     """The services that these names stand for, including ``all`` and ``none``. Raises `ConfigurationInvalid`."""
     if tuple(names) == ("none",):
         return ()
-    selected: list[ServiceName] = []
+    selected: list[str] = []
     for name in names:
         if name == "all":
             selected += DEFAULT_SERVICES
         elif name in SERVICE_CLASSES:
-            selected.append(cast("ServiceName", name))
+            selected.append(name)
         else:
             raise ConfigurationInvalid(
                 f"there is no service {name!r}",

@@ -35,6 +35,8 @@ class PublicNames(NamedTuple):
 
     intended: tuple[str, ...]
     accidental: tuple[str, ...]
+    private_members: dict[str, list[str]]
+    """By the name of their class."""
 
 
 @cache
@@ -44,7 +46,9 @@ def read_public_names() -> PublicNames:
     def list_paths(table: str) -> tuple[str, ...]:
         return tuple(f"{module}.{name}" for module, names in tables[table].items() for name in names)
 
-    return PublicNames(intended=list_paths("intended"), accidental=list_paths("accidental"))
+    return PublicNames(
+        intended=list_paths("intended"), accidental=list_paths("accidental"), private_members=tables["private_members"]
+    )
 
 
 def find_offered() -> dict[str, Any]:
@@ -77,7 +81,8 @@ def find_members(cls: type) -> dict[str, type]:
             is_public = not name.startswith(("_", "model_")) or _PROTOCOLS.fullmatch(name)
             if is_public and not hasattr(vars(base).get(name), "__deprecated__"):
                 members[name] = base
-    return members
+    private = read_public_names().private_members.get(cls.__name__, ())
+    return {name: base for name, base in members.items() if name not in private}
 
 
 def read_attributes(cls: type) -> dict[str, str]:

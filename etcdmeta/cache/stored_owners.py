@@ -29,7 +29,7 @@ class _ShardKey(NamedTuple):
     """Identifies a shard within the id of its group. After a restore, the same two ids can belong to other data."""
 
     shard_id: int
-    database_id: int
+    database: bytes
     policy_id: int
     start: int
 
@@ -64,9 +64,18 @@ def _read_owners(tables: Tables, group_id: int, node_id: int) -> dict[_ShardKey,
     group = parse_group(keep_shards_of(value, node_id))
     if group.HasField("deleted_at"):
         return {}
+    database = _read_database_name(tables, database_id)
     return {
-        _ShardKey(shard.id, database_id, policy_id, group.start): owner
+        _ShardKey(shard.id, database, policy_id, group.start): owner
         for shard in group.shards
         for owner in shard.owners
         if owner.node_id == node_id
     }
+
+
+def _read_database_name(tables: Tables, database_id: int) -> bytes:
+    """The name never changes, and unlike the id, it means the same in each history."""
+    row = tables.databases[database_id].info
+    assert row is not None  # Its policy is visible.
+    value, *_ = row
+    return pb.Database.FromString(value).name

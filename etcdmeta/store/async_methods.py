@@ -41,7 +41,7 @@ def _opening(open_store: Callable[..., MetaStore]) -> Callable[..., AbstractAsyn
         opened = thread.submit(open_store, *args, **kwargs)
         thread.close()
         try:
-            store = cls(await asyncio.wrap_future(opened))
+            store = cls._wrap(await asyncio.wrap_future(opened))
         except asyncio.CancelledError:
             opened.add_done_callback(_close_abandoned)
             raise
@@ -62,8 +62,8 @@ class AsyncMethods:
     """Base class of `AsyncMetaStore`."""
 
     sync: MetaStore
-    """The same store with blocking methods, for example for `etcdmeta.copies.copying.Copying`."""
     _threads: Threads
+    _wrap: Callable[[MetaStore], Any]
 
     open = classmethod(_opening(MetaStore.open))
 

@@ -11,7 +11,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from typing import TypeVar
 
 from etcdmeta.cache.changes import Change, Lagged
@@ -41,9 +41,15 @@ class AsyncMetaStore(AsyncMethods):
     def __init__(self, store: MetaStore) -> None:
         """Use a store that is open already, such as that of an agent in this process."""
         self.sync = store
+        """The same store with blocking methods, for example for `etcdmeta.copies.copying.Copying`."""
         self._threads = Threads("async", MAX_BATCH_REQUESTS)
         self._read_threads = Threads("async-read", MAX_BATCH_REQUESTS)
         """Apart from the others, so that a crowd of readers does not hold up commands."""
+
+    @staticmethod
+    def _wrap(store: MetaStore) -> AsyncMetaStore:
+        """For `open`. It does not use a subclass, whose constructor may take other arguments."""
+        return AsyncMetaStore(store)
 
     async def close(self) -> None:
         """Close the store. Calls that wait end with `StoreClosed` or `OutcomeUnknown`, and `changes` ends."""
@@ -106,7 +112,7 @@ async def _follow(
     with stream:
         while not stream.closed:
             if items := await take():
-                for item in items:
+                for item in takewhile(lambda _: not stream.closed, items):
                     yield item
                     await asyncio.sleep(0)  # lets other tasks run while thousands of changes are waiting
                 deadline = deadline_after(patience)

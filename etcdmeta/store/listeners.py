@@ -24,7 +24,7 @@ from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.transaction import RawEvent
 from etcdmeta.seconds import check_seconds
 
-T = TypeVar("T")
+Item = TypeVar("Item")
 
 MAX_QUEUED_CHANGES = 10_000
 """For each listener."""
@@ -122,7 +122,7 @@ def _without_indexes(changes: Iterable[Change]) -> tuple[Change, ...]:
     return tuple([change for change in changes if not change.is_index])
 
 
-class ListenerStream(Iterator[T]):
+class ListenerStream(Iterator[Item]):
     """A listener that a program reads as an iterator. One thread iterates over it, and any thread may `close` it."""
 
     def __init__(self, timeout: float | None = None) -> None:
@@ -132,7 +132,7 @@ class ListenerStream(Iterator[T]):
         self._timeout = math.inf if timeout is None else check_seconds(timeout)
         self._changed = Signal()
 
-    def __next__(self) -> T:
+    def __next__(self) -> Item:
         item = self.wait(self._timeout)
         if item is None:
             self.close()
@@ -146,7 +146,7 @@ class ListenerStream(Iterator[T]):
         self.close()
 
     @abstractmethod
-    def poll(self) -> T | None:
+    def poll(self) -> Item | None:
         """The next item if there is one already, otherwise None."""
 
     @abstractmethod
@@ -157,7 +157,7 @@ class ListenerStream(Iterator[T]):
     def _has_items(self) -> bool:
         """Whether something was offered since `poll` returned None."""
 
-    def wait(self, timeout: float) -> T | None:
+    def wait(self, timeout: float) -> Item | None:
         """The next item, or None if the stream is closed or none comes within ``timeout`` seconds.
 
         Unlike the iteration, this leaves the stream open, so a reader can do other work and miss no change.

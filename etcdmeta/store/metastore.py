@@ -337,7 +337,8 @@ class MetaStore(CommandMethods, RecordMethods):
 
         The changes always add up to what `Snapshot.shards_of` lists, also after an outage, a compaction or a restore
         of etcd. If steps are no longer known, or the reader is very slow, one change stands for several of a shard.
-        A shard whose group is deleted, or whose database is dropped, is no longer owned.
+        A shard whose group is deleted, or whose database is dropped, is no longer owned. A node that has not
+        joined yet owns nothing.
 
         Ends when the store is closed, or if there was no change for ``timeout`` seconds (None: never). Any thread can
         end the iteration with `OwnershipStream.close`.

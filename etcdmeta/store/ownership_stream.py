@@ -30,7 +30,20 @@ class OwnershipStream(ListenerStream[OwnershipChange]):
         self._differences: Iterator[OwnershipChange] = iter(())
 
     def poll(self) -> OwnershipChange | None:
-        """The next change if the store has one already, otherwise None."""
+        """The next change if the store has one already, otherwise None. An exception closes the stream."""
+        try:
+            return self._take_next()
+        except BaseException:
+            self.close()  # The rest of the comparison is lost, for example after Ctrl-C.
+            raise
+
+    def close(self) -> None:
+        """End the iteration, also if it is waiting in another thread."""
+        super().close()
+        with self._mutex:
+            self._waiting.clear()
+
+    def _take_next(self) -> OwnershipChange | None:
         while (change := next(self._differences, None)) is None:
             with self._mutex:
                 if not self._waiting:

@@ -32,6 +32,15 @@ def test_the_services_move_a_shard_between_nodes_that_share_a_local_cluster(make
                 client.wait_for(lambda now: [owner.node_id for owner in now.shard(shard.id).owners] == [2])
 
 
+def test_an_agent_that_joins_may_have_none_as_its_endpoints(make_agent):
+    """That is what argparse gives for an option that is left out."""
+    with (
+        make_agent("db-1", endpoints=("local://",)) as first,
+        make_agent("db-2", endpoints=None, join=(first.address,)) as second,
+    ):
+        assert second.node_id == 2
+
+
 def test_the_directory_of_an_earlier_cluster_is_refused_and_stays_as_it_is(make_agent, etcd_cluster, tmp_path):
     def read_files():
         return {path.name: path.read_bytes() for path in (tmp_path / "db-1").iterdir() if path.name != "lock"}

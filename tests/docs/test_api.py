@@ -19,6 +19,8 @@ from etcdmeta.api.offered import find_offered
 from etcdmeta.api.reference import format_reference
 from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.rpc.commands import COMMANDS
+from etcdmeta.store.ownership_stream import OwnershipStream
 from tests.compat.surface import read_surface
 from tests.compat.versions import RELEASES
 from tests.docs.pages import CommandLine, find_blocks
@@ -163,6 +165,12 @@ def test_the_whole_reference_begins_with_what_a_builder_needs(terminal):
     assert "An internal part" not in terminal.run("etcdmeta help api Shard")
 
 
+@pytest.mark.long
+def test_the_reference_leaves_out_members_that_the_list_calls_private(terminal):
+    shown = re.findall(r"^    (\w+)", terminal.run("etcdmeta help api OwnershipStream"), re.MULTILINE)
+    assert {name for name in shown if hasattr(OwnershipStream(1), name)} == {"closed", "poll", "wait", "close"}
+
+
 def is_old_name(path):
     try:
         with warnings.catch_warnings(action="error", category=DeprecationWarning):
@@ -191,5 +199,6 @@ def test_the_list_of_public_names_has_what_packages_export_and_examples_import()
         for module, names in re.findall(r"^from (etcdmeta[\w.]*) import (\([^)]*\)|[\w, ]+)", block.text, re.MULTILINE):
             used |= {f"{module}.{name}" for name in re.findall(r"(\w+)(?: as \w+)?", names)}
     used |= {f"etcdmeta.errors.{name}" for name, value in vars(errors).items() if hasattr(value, "reason")}
+    used |= {f"{command.__module__}.{command.__name__}" for command in COMMANDS.values()}
     modules = {"etcdmeta.errors", *subpackages}
     assert used - modules - find_offered_once().keys() == set()

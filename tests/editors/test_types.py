@@ -10,7 +10,6 @@ from typing import get_args
 import pytest
 
 from etcdmeta import AsyncMetaStore, OwnerStatus
-from etcdmeta.agent.config import SERVICE_CLASSES, ServiceName
 from etcdmeta.api.offered import find_members
 from etcdmeta.cache.changes import INDEX_KINDS, ChangeKind
 from etcdmeta.model.states import AnyOwnerStatus, AnyPrivilege, AnySubscriptionMode, Privilege, SubscriptionMode
@@ -64,10 +63,6 @@ def test_each_value_of_an_enum_can_be_passed_as_a_string(alias, enum):
     _, literal = get_args(alias)
     assert set(get_args(literal)) >= set(enum)
     assert {text.lower() for text in get_args(literal)} == {value.lower() for value in enum}
-
-
-def test_each_service_can_be_named():
-    assert set(get_args(ServiceName)) == {"all", "none", *SERVICE_CLASSES}
 
 
 def test_the_type_and_the_manual_list_each_kind_of_change():

@@ -106,3 +106,15 @@ def test_an_async_predicate_is_not_taken_for_true(meta_store):
         meta_store.wait_for(never)
     with pytest.raises(TypeError, match="without async"):
         asyncio.run(AsyncMetaStore(meta_store).wait_for(never))
+
+
+def test_a_subclass_with_another_constructor_can_open_a_store():
+    class Named(AsyncMetaStore):
+        def __init__(self, store, name):
+            super().__init__(store)
+
+    async def main():
+        async with Named.open("local://") as store:
+            assert (await store.add_node("a:1")).id == 1
+
+    asyncio.run(main())

@@ -4,6 +4,7 @@ import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -135,14 +136,13 @@ def change_at_random(store, rng):
 def test_the_changes_add_up_however_slow_the_reader_is(meta_store, rng, monkeypatch, queue):
     monkeypatch.setattr("etcdmeta.store.ownership_stream.MAX_QUEUED_CHANGES", queue)
     replays = [OwnershipReplay(meta_store, node_id) for node_id in create_nodes(meta_store)]
-    most = 0
+    meta_store.create_database("a", replicas=2, shards_per_group=12)
+    meta_store.create_shard_group("a", "", NOW)
     for _ in range(30):
         for _ in range(rng.randint(1, 10)):
             change_at_random(meta_store, rng)
         for replay in replays:
             replay.follow_to(meta_store.snapshot())
-            most = max(most, len(replay.owned))
-    assert most > 5
 
 
 def test_a_reader_that_is_too_slow_gets_one_change_for_several(meta_store, monkeypatch):
@@ -153,28 +153,41 @@ def test_a_reader_that_is_too_slow_gets_one_change_for_several(meta_store, monke
     assert [(change.before, change.after.status) for change in read_now(stream)] == [(None, "active")]
 
 
-@pytest.mark.parametrize("groups_before", [0, 1], ids=["same group id", "another group id"])
-def test_a_shard_whose_id_means_other_data_after_a_restore_is_removed_first(groups_before):
-    """The other history comes from a backup of a cluster with the same id, in which ids were given out again."""
-    cluster = LocalCluster()
+@pytest.mark.parametrize(
+    ("database", "at", "shards"),
+    [("other", NOW, 2), ("metrics", NOW + 70 * DAY, 2), ("metrics", NOW, 1)],
+    ids=["another database", "another time", "another group"],
+)
+def test_a_shard_whose_id_means_other_data_after_a_restore_is_removed_first(database, at, shards):
+    """Before anybody has noticed the restore, a writer has given out the same ids again."""
+    cluster, other = LocalCluster(), LocalCluster()
     with local_store(LocalStrategy(cluster)) as store:
         store.add_node("a:1")
-        store.create_database("metrics")
-        other = LocalCluster()
         other.restore(cluster.save())
+        store.create_database("metrics", shards_per_group=2)
+        store.create_shard_group("metrics", "", NOW)
         with local_store(LocalStrategy(other)) as branch:
-            branch.create_shard_group("metrics", "", NOW + 70 * DAY)
-            branch.create_shard_group("metrics", "", NOW + 140 * DAY)
-        store.create_database("wide", shards_per_group=1 + groups_before)
-        lost = store.create_shard_group("wide", "", NOW)
+            branch.create_database(database, shards_per_group=shards)
+            for week in range(2):
+                branch.create_shard_group(database, "", at + 7 * DAY * week)
         stream = store.follow_shards(1)
         read_now(stream)
 
         cluster.restore(other.save())
-        store.wait_for(lambda snapshot: snapshot.find_database("wide") is None)
-        changes = [stream.wait(TIMEOUT) for _ in range(lost.shard_count + 2)]
-    reused = [(change.database, change.after is None) for change in changes if change.shard.id == lost.shards[-1].id]
-    assert reused == [("wide", True), ("metrics", False)]
+        changes = (change for change in iter(lambda: stream.wait(TIMEOUT), None) if change.shard.id == 2)
+        removed, added = next(changes), next(changes)
+    assert (removed.database, removed.after) == ("metrics", None)
+    assert (added.database, added.before) == (database, None)
+
+
+def test_an_interrupted_comparison_ends_the_stream(meta_store, monkeypatch):
+    """Otherwise a reader that goes on would never learn of the remaining shards."""
+    create_shard(meta_store)
+    stream = meta_store.follow_shards(1)
+    monkeypatch.setattr(stored_owners, "parse_group", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        next(stream)
+    assert stream.closed
 
 
 def test_a_change_reads_only_its_own_group(meta_store, monkeypatch):
@@ -266,6 +279,20 @@ def test_a_task_follows_until_it_is_cancelled_or_the_store_is_closed(etcd_store)
 
     shard = create_shard(etcd_store)
     asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+
+
+def test_a_task_gets_no_change_after_the_store_is_closed(meta_store):
+    async def main():
+        store = AsyncMetaStore(meta_store)
+        changes = store.follow_shards(1)
+        await anext(changes)
+        await store.close()
+        assert [change async for change in changes] == []
+
+    create_shard(meta_store, "first")
+    meta_store.create_database("second", shards_per_group=10)
+    meta_store.create_shard_group("second", "", NOW)
+    asyncio.run(main())
 
 
 def test_changes_of_other_nodes_do_not_prolong_the_timeout_of_a_task(meta_store):
