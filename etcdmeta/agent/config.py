@@ -16,7 +16,7 @@ from etcdmeta.agent.tls import ServerTls
 from etcdmeta.cache.config import DEFAULT_RECONNECT_DELAY, FollowerConfig
 from etcdmeta.commands.node import check_weight
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress, InvalidInput
-from etcdmeta.model.names import check_node_address, is_loopback
+from etcdmeta.model.names import check_node_address, is_loopback, mask_passwords
 from etcdmeta.seconds import check_optional_seconds, check_seconds
 from etcdmeta.services.base import ClusterService
 from etcdmeta.services.downtime import DowntimeService
@@ -185,11 +185,12 @@ class AgentConfig:
         for name, value in (("endpoints", self.endpoints), ("join", self.join), ("services", self.services)):
             given: object = value
             if isinstance(given, str) and given:
+                shown = mask_passwords(given)
                 raise ConfigurationInvalid(
-                    f"invalid value for {name}: {given!r}",
-                    value=given,
-                    rule="it is a tuple of strings",
-                    remedy=f"write {name}={tuple(given.split(','))!r}",
+                    f"invalid value for {name}: {shown!r}",
+                    value=shown,
+                    rule="it must be a tuple of strings",
+                    remedy=f"write {name}={tuple(shown.split(','))!r}",
                 )
 
     def _check_database_check(self) -> None:
@@ -368,6 +369,6 @@ def select_services(names: Sequence[str]) -> tuple[str, ...]:
                 f"there is no service {name!r}",
                 value=name,
                 rule=f"the services are {', '.join(SERVICE_CLASSES)}",
-                remedy="use these names or all, or only none",
+                remedy="use these names, or 'all'; to run no service, use 'none' alone",
             )
     return tuple(dict.fromkeys(selected))

@@ -19,7 +19,7 @@ class OwnershipChange(FrozenModel):
 
     shard: Shard
     group: ShardGroup
-    """It has the shard's range of time."""
+    """The group of the shard, which has its range of time."""
     database: str
     policy: str
     before: ShardOwner | None
@@ -30,7 +30,7 @@ class OwnershipChange(FrozenModel):
     """The node from which to copy the shard, if the status is ``copying``."""
 
     def is_current(self, snapshot: Snapshot) -> bool:
-        """Whether the snapshot still shows the node as `after` does.
+        """Whether the node's owner record in this snapshot is still `after`.
 
         For a copy, this turns false when it has finished, has failed, was cancelled, or has begun again.
         """

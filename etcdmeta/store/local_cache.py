@@ -225,7 +225,7 @@ class LocalCache:
         return self.listeners.subscribe(since, timeout)
 
     def add_stream(self, stream: ListenerStream[Any]) -> None:
-        """The stream begins at a snapshot that is at least as new as any that the caller has seen.
+        """Subscribes a stream. Its first snapshot is at least as new as any that the caller has seen.
 
         Raises `StoreClosed`, `ForkedProcess`.
         """

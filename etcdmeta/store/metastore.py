@@ -336,9 +336,9 @@ class MetaStore(CommandMethods, RecordMethods):
         """The shards that a node owns now, and then each change of its owner record in any shard.
 
         The changes always add up to what `Snapshot.shards_of` lists, also after an outage, a compaction or a restore
-        of etcd. If steps are no longer known, or the reader is very slow, one change stands for several of a shard.
-        A shard whose group is deleted, or whose database is dropped, is no longer owned. A node that has not
-        joined yet owns nothing.
+        of etcd. Several changes of a shard can arrive as one, if etcd no longer has them or the reader is very slow.
+        A shard whose group is deleted, or whose database is dropped, is no longer owned. A node that has not joined yet
+        owns nothing.
 
         Ends when the store is closed, or if there was no change for ``timeout`` seconds (None: never). Any thread can
         end the iteration with `OwnershipStream.close`.

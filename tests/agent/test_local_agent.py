@@ -66,3 +66,9 @@ def test_a_string_in_place_of_a_tuple_is_refused(name, text):
     with pytest.raises(errors.ConfigurationInvalid) as refusal:
         AgentConfig(**{"endpoints": ("local://",), name: text})
     assert refusal.value.remedy == f"write {name}=({text!r},)"
+
+
+def test_the_refusal_of_a_string_hides_its_password():
+    with pytest.raises(errors.ConfigurationInvalid, match="etcd-1:2379") as refusal:
+        AgentConfig(endpoints="https://root:secret@etcd-1:2379")
+    assert "secret" not in f"{refusal.value} {refusal.value.value}"

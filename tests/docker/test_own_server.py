@@ -3,6 +3,7 @@
 import subprocess
 import sys
 import time
+from contextlib import contextmanager
 
 import pytest
 
@@ -39,10 +40,20 @@ class Servers:
         self._processes = {}
 
     def start(self, number):
+        self.launch(number)
+        self._store.wait_for(lambda now: now.is_live(number))
+
+    def launch(self, number):
         with (self._folder / f"{number}.log").open("w") as log:
             command = [sys.executable, "-c", WITH_SLOW_TRANSFER, f"db-{number}:8088"]
             self._processes[number] = subprocess.Popen(command, cwd=self._folder, stdin=subprocess.PIPE, stdout=log)
-        self._store.wait_for(lambda now: now.is_live(number))
+
+    def kill(self, number):
+        with self._processes.pop(number) as process:
+            process.kill()
+
+    def cache_file(self, number):
+        return self._folder / f"db-{number}:8088" / "agent" / "picture.cache"
 
     def release_transfers(self, number):
         self._processes[number].stdin.close()
@@ -57,9 +68,8 @@ class Servers:
         wait_until(lambda: text in self.read_log(number), lambda: self.read_log(number))
 
     def kill_all(self):
-        for process in self._processes.values():
-            with process:
-                process.kill()
+        for number in list(self._processes):
+            self.kill(number)
 
 
 @pytest.fixture
@@ -80,6 +90,42 @@ def servers(compose, store, tmp_path):
     running.kill_all()
 
 
+@contextmanager
+def stopped_etcd(compose):
+    try:
+        compose.compose("stop", "--timeout=1", *NAMES)
+        yield
+    finally:
+        compose.compose("start", *NAMES)
+        for name in NAMES:
+            compose.wait_for_health(name)
+
+
+def test_a_copy_that_only_an_old_cache_file_asks_for_is_not_made(compose, store, servers):
+    servers.start(1)
+    store.create_database("metrics")
+    (shard,) = store.create_shard_group("metrics", "", time.time_ns()).shards
+    servers.start(2)
+    attempt = store.begin_copy(shard.id, source=1, target=2).owner(2).attempt
+    servers.wait_for_line(2, "transfer begins")
+    servers.kill(2)
+    # The agent saves its cache only now and then, so a store saves the running copy in its place.
+    settings = {"cluster": store.cluster_name, "timeout": TIMEOUT, "sync": False}
+    with MetaStore.open(compose.endpoints.values(), cache_file=servers.cache_file(2), **settings) as saving:
+        saving.read_consistent()
+    store.finish_copy(shard.id, 2, attempt)
+    servers.shard_file(2, shard.id).write_text("a newer point\n")
+
+    with stopped_etcd(compose):
+        servers.launch(2)
+        servers.release_transfers(2)
+        servers.wait_for_line(2, "no etcd member could answer")
+    servers.wait_for_line(2, f"shard {shard.id}: active")
+    assert servers.read_log(2).startswith(f"shard {shard.id}: copying")
+    assert "transfer begins" not in servers.read_log(2)
+    assert servers.shard_file(2, shard.id).read_text() == "a newer point\n"
+
+
 def test_a_move_ends_although_etcd_restarts_in_the_middle(compose, store, servers):
     servers.start(1)
     servers.start(2)
@@ -92,14 +138,9 @@ def test_a_move_ends_although_etcd_restarts_in_the_middle(compose, store, server
 
     (plan,) = admin.prepare_drain(store, 1).run(wait=False)
     servers.wait_for_line(3, "transfer begins")
-    try:
-        compose.compose("stop", "--timeout=1", *NAMES)
+    with stopped_etcd(compose):
         servers.release_transfers(3)
         servers.wait_for_line(3, "no etcd member could answer")
-    finally:
-        compose.compose("start", *NAMES)
-    for name in NAMES:
-        compose.wait_for_health(name)
     store.wait_live()
 
     servers.wait_for_line(1, "no longer owned")
