@@ -17,13 +17,7 @@ from tests.benchmarks.ingest import loads, side_by_side
 from tests.benchmarks.ingest.baselines import Influxd, VictoriaMetrics
 from tests.benchmarks.ingest.client import DATABASE, ask, read_all
 from tests.benchmarks.ingest.readers import MEAN_PARAMETERS, Mean, Scope, spell_parameters
-from tests.benchmarks.ingest.side_by_side import (
-    ALLOWED_MILLISECONDS,
-    Question,
-    SideBySide,
-    check_same_rows,
-    start_side_by_side,
-)
+from tests.benchmarks.ingest.side_by_side import Question, SideBySide, check_same_rows, start_side_by_side
 from tests.benchmarks.ingest.traffic import count_bytes
 from tests.benchmarks.ingest.tsbs import INTERVAL, START
 from tests.benchmarks.measure import Pair, Result, Scale, format_amount, ratio, seconds
@@ -31,7 +25,6 @@ from tests.benchmarks.measure import Pair, Result, Scale, format_amount, ratio, 
 ROW = 43
 MINUTE = 60 * 10**9
 MEAN = Aggregation(every=MINUTE, functions=("mean",))
-ALLOWED_BYTES = 4000
 
 
 def run_regular(scale: Scale) -> Iterator[Result]:
@@ -108,8 +101,8 @@ def compare_with_storage(servers: SideBySide) -> Result:
     for scope in islice(servers.vary_whole_range(), side_by_side.WARM_UP_ROUNDS + servers.rounds):
         answer = servers.reader.average_minutes(scope)
         check_same_rows(answer.rows, expected, "the means of the nodes and of the storage")
-        pairs.append(Pair(max(0, answer.milliseconds - ALLOWED_MILLISECONDS), 1000 * seconds(alone)))
-    what = f"the mean through the cluster, less {ALLOWED_MILLISECONDS} ms ÷ the storage alone"
+        pairs.append(Pair(answer.milliseconds, 1000 * seconds(alone)))
+    what = "the mean through the cluster ÷ the storage alone"
     return ratio(ROW, what, servers.load.title, pairs[-servers.rounds :], unit="ms", goal=1.2)
 
 
@@ -124,13 +117,13 @@ def compare_bytes(servers: SideBySide) -> Iterator[Result]:
     }
     owners = [node.host for node in servers.nodes.find_owners()]
     for title, path in paths.items():
-        what, setting = f"bytes between nodes, less {ALLOWED_BYTES:,} ÷ {title}", f"{servers.load.title}, 1 round"
+        what, setting = f"bytes between nodes ÷ {title}", f"{servers.load.title}, 1 round"
         request = partial(ask, servers.reader.address, f"{path}&db={DATABASE}")
         moved = count_bytes(owners, request)
         if moved is None:
             yield Result(ROW, what, setting, None, "×", goal=3)
         else:
-            yield ratio(ROW, what, setting, [Pair(max(0, moved - ALLOWED_BYTES), len(request()))], unit="B", goal=3)
+            yield ratio(ROW, what, setting, [Pair(moved, len(request()))], unit="B", goal=3)
 
 
 def compare_with_writing(servers: SideBySide) -> Result:

@@ -5,7 +5,7 @@ import shutil
 import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import count, islice
 from typing import NamedTuple
 
@@ -25,8 +25,6 @@ from tests.benchmarks.ingest.readers import (
 from tests.benchmarks.measure import Pair, Result, Spread, format_amount, format_rounds, ratio
 
 ROW = 75
-ALLOWED_MILLISECONDS = 10
-"""For the way through the cluster, which a single server does not have."""
 WARM_UP_ROUNDS = 4
 MAX_RESTARTS = 3
 _READERS = {Influxd: InfluxdReader, VictoriaMetrics: VictoriaMetricsReader}
@@ -79,18 +77,18 @@ class SideBySide:
     def compare(
         self, title: str, questions: Iterator[Question], goals: Mapping[type[Baseline], float | None]
     ) -> Iterator[Result]:
-        """Yields a result for each baseline in ``goals``. It shows our whole time beside the ratio."""
+        """Yields a result for each baseline in ``goals``."""
         for question in islice(questions, WARM_UP_ROUNDS):
             self._ask_all(question)
         rounds = [self._ask_all(question) for question in islice(questions, self.rounds)]
-        whole_time = format_amount(statistics.median(each.ours for each in rounds), "ms")
         for baseline, goal in goals.items():
-            what = f"{title}, less {ALLOWED_MILLISECONDS} ms ÷ {baseline.PROGRAM}"
+            what = f"{title} ÷ {baseline.PROGRAM}"
             if baseline in self.peers:
-                pairs = [Pair(max(0, each.ours - ALLOWED_MILLISECONDS), each.peers[baseline]) for each in rounds]
-                yield replace(ratio(ROW, what, self.load.title, pairs, unit="ms", goal=goal), ours=whole_time)
+                pairs = [Pair(each.ours, each.peers[baseline]) for each in rounds]
+                yield ratio(ROW, what, self.load.title, pairs, unit="ms", goal=goal)
             else:
-                yield Result(ROW, what, self.load.title, None, "×", goal, ours=whole_time)
+                ours = format_amount(statistics.median(each.ours for each in rounds), "ms")
+                yield Result(ROW, what, self.load.title, None, "×", goal, ours=ours)
 
     def time_first_read(self, title: str, questions: Iterator[Question]) -> Result:
         """Call it before any other read. It shows the work that the writes have left to their first reader."""
