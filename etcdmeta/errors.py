@@ -466,7 +466,7 @@ class ClusterDestroyed(ClusterProblem):
 
 
 class ClusterRestored(ClusterProblem):
-    """etcd was restored from an older backup. Writes fail until ``etcdmeta cluster accept-restore``."""
+    """etcd was restored from an older backup. Writes fail until ``cluster recover`` or ``accept-restore``."""
 
 
 # --- etcd or an agent did not answer as needed

@@ -77,7 +77,7 @@ class AgentConfig:
     data_url: str | None = None
     """The database's HTTP API, such as ``http://127.0.0.1:8086``. The HTTP port forwards requests about data to it."""
     services: tuple[str, ...] = ()
-    """The background jobs of the cluster that this agent may run, such as the one that moves shards. ``("all",)``
+    """The services of the cluster that this agent may run, such as the one that moves shards. ``("all",)``
     selects each but ``"repair"``; `etcdmeta help agents` has the names. An agent without a connection to etcd runs
     none."""
     delegate: bool = False
@@ -330,7 +330,7 @@ def check_listen_address(listen: str, tls: ServerTls | None, insecure: bool) -> 
     )
 
 
-# --- The cluster's services: background jobs, each of which runs on one agent at a time.
+# --- The cluster's services: background tasks, each of which runs on one agent at a time.
 
 REPAIR_SERVICE = "repair"
 SERVICE_CLASSES: Mapping[str, Callable[[], ClusterService]] = MappingProxyType(

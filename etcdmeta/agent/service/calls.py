@@ -124,7 +124,7 @@ class UnaryMethods:
             "the caller has seen data that this agent's etcd does not have: etcd was restored",
             value=caller_position.revision,
             rule="after a restore of etcd, a process that has seen the lost data must not write",
-            remedy="read the metadata again; if the restore is not accepted yet: `etcdmeta cluster accept-restore`",
+            remedy="read the metadata again; if the restore is not accepted yet, see `etcdmeta help recovery`",
         )
 
     # --- named leases

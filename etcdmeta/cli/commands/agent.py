@@ -24,17 +24,13 @@ if TYPE_CHECKING:
 app = command_group("agent")
 
 _EPILOG = """
-The first agent creates the cluster:
+Run this beside each database node. The first agent creates the cluster:
 
 \b
   etcdmeta agent run --data-dir /var/lib/etcdmeta --host db-1:8088 \\
     --endpoints etcd-1:2379,etcd-2:2379,etcd-3:2379
 
-Other agents need only the address of one that is running:
-
-\b
-  etcdmeta agent run --data-dir /var/lib/etcdmeta --host db-2:8088 \\
-    --join db-1:8188
+Other machines can --join only an agent that listens for them; see `etcdmeta help agents`.
 
 All options that take a value can also be set in the table [agent] of the configuration file, without the
 leading hyphens. --user, --cacert, --cert and --key are for connections to etcd. Connections to other agents use the
@@ -116,8 +112,8 @@ class AgentOptions:
         str | None,
         typer.Option(
             metavar="[HOST:]PORT",
-            help="The HTTP port: the status page, /query for clients of InfluxDB, /metrics, /targets, /health and "
-            "/ready; only on loopback without HOST.",
+            help="The HTTP port: the status page, /query for clients of InfluxDB, /metrics, /targets, /health, "
+            "/ready and /caught-up; only on loopback without HOST.",
         ),
     ] = None
     http_auth: Annotated[
@@ -152,14 +148,14 @@ class AgentOptions:
         str | None,
         typer.Option(
             metavar="NAMES",
-            help="Which background jobs this agent may run: all (except repair), none, or a list such as "
-            "plans,retention. The other jobs are precreation, stuck, ledger, downtime and repair. "
-            "Each job runs on one agent at a time.  [default: all]",
+            help="Which services of the cluster this agent may run: all (except repair), none, or a list such as "
+            "plans,retention. The others are precreation, stuck, ledger, downtime and repair. "
+            "Each runs on one agent at a time.  [default: all]",
         ),
     ] = None
     auto_repair: Annotated[
         bool,
-        typer.Option("--auto-repair", help="Also run the job repair: make new copies of shards whose node stays down."),
+        typer.Option("--auto-repair", help="Also run the service repair, which replaces copies on lost nodes."),
     ] = False
     tls_cert: Annotated[str | None, typer.Option(metavar="FILE", help="Certificate chain of this agent (PEM).")] = None
     tls_key: Annotated[str | None, typer.Option(metavar="FILE", help="Private key of the certificate (PEM).")] = None
@@ -292,7 +288,7 @@ def _refuse_flags_for_etcd(session: CliSession, options: AgentOptions) -> None:
             raise ConfigurationInvalid(
                 f"{flag} has no effect with --delegate",
                 value=flag,
-                rule="an agent that delegates does not connect to etcd, and runs no background jobs",
+                rule="an agent that delegates does not connect to etcd, and runs no services",
                 remedy=f"leave out {flag} or --delegate",
             )
 

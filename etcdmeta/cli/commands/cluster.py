@@ -69,8 +69,8 @@ def init(
     "accept-restore",
     YES,
     DRY_RUN,
-    epilog="After etcd was restored from a snapshot, all changes are refused until you have checked what was lost and "
-    "run this command once.",
+    epilog="After etcd was restored from a snapshot, all changes are refused. The agents usually still have the lost "
+    "ones, so try `etcdmeta cluster recover` first, which brings them back. `etcdmeta help recovery` has all steps.",
 )
 def accept_restore(
     session: CliSession,
@@ -86,12 +86,14 @@ def accept_restore(
         int, typer.Option("--generation", metavar="N", help="Highest generation seen before the restore.")
     ] = 0,
 ) -> None:
-    """Accept a restored etcd, and allow changes again."""
+    """Give up the changes that a restored etcd has lost."""
     snapshot, _ = session.read_snapshot()
     notice = snapshot.cluster.announced_restore if snapshot.cluster else None
     extent = f"{notice.restored_generation}, up to {notice.lost_generation}" if notice else str(snapshot.generation)
     confirm(
-        session, f"this gives up all changes made after generation {extent}; {id_margin} ids of each kind are skipped"
+        session,
+        f"this gives up all changes made after generation {extent}, which `etcdmeta cluster recover` may bring back; "
+        f"{id_margin} ids of each kind are skipped",
     )
     timeout = session.remaining_seconds()
     command = session.store().internal.acceptance(id_margin=id_margin, generation=generation, timeout=timeout)

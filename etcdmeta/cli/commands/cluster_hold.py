@@ -86,7 +86,7 @@ def files(session: CliSession) -> None:
 )
 def delete_files(
     session: CliSession,
-    nodes: Annotated[list[str] | None, typer.Argument(metavar="[NODE]...", help="Id or host. Default: all.")] = None,
+    nodes: Annotated[list[str] | None, typer.Argument(metavar="NODE", help="Id or host. Default: all.")] = None,
     shard: OnlyShards = None,
     discard: Annotated[
         bool, typer.Option("--discard", help="Skip the hand-over, and give up the points that the owners lack.")
@@ -164,7 +164,7 @@ def release(session: CliSession) -> None:
 def release_files(
     session: CliSession,
     nodes: Annotated[
-        list[str] | None, typer.Argument(metavar="[NODE]...", help="Id or host. Default: all that have reported.")
+        list[str] | None, typer.Argument(metavar="NODE", help="Id or host. Default: all that have reported.")
     ] = None,
     shard: OnlyShards = None,
 ) -> None:

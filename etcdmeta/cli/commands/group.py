@@ -110,7 +110,7 @@ def delete(
     ids: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[ID]...",
+            metavar="ID",
             help="Ids of shard groups; with --expired: databases or policies (DB[.POLICY]), or nothing for all.",
         ),
     ] = None,

@@ -47,7 +47,9 @@ def help_(
     topic: Annotated[
         list[str] | None,
         typer.Argument(
-            help="A page of the manual, or a command such as: shard status.", autocompletion=_complete_topic
+            metavar="TOPIC",
+            help="A page of the manual, or a command such as: shard status.",
+            autocompletion=_complete_topic,
         ),
     ] = None,
 ) -> None:

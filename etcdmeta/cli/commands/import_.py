@@ -1,4 +1,4 @@
-"""``etcdmeta import``: imports metadata from InfluxDB or from files of etcdmeta, completely or not at all."""
+"""``etcdmeta import``: imports metadata from InfluxDB or from files of etcdmeta."""
 
 from __future__ import annotations
 
@@ -93,7 +93,8 @@ SOURCE can be:
   InfluxDB 0.9, 0.10     state.bin, a raft snapshot directory, a fetch response
   etcdmeta               a backup or a JSON export
 
-If an import is interrupted, run the same command again to finish it, or use --abort to remove what it has written.
+An import takes several transactions, and a large one becomes visible part by part. If it is interrupted, run the same
+command again to finish it, or use --abort to remove what it has written.
 
 Exit code: 0 imported, 2 SOURCE cannot be read, 4 SOURCE has problems that cannot be repaired, or it conflicts with
 existing metadata.""",
@@ -114,7 +115,7 @@ def import_(
     abort: Annotated[bool, typer.Option("--abort", help="Remove what the unfinished import has written.")] = False,
     reason: Reason = "",
 ) -> None:
-    """Import metadata from InfluxDB, an export or a backup: all of it, or nothing.
+    """Import metadata from InfluxDB, an export or a backup.
 
     If the source has problems, they are listed with what will be done about each, and you are asked before anything is
     written. Ids are kept if the cluster is empty. Otherwise new ones are assigned, and --map shows them.

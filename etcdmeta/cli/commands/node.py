@@ -173,7 +173,7 @@ def join(
 def label(
     session: CliSession,
     node: Annotated[str, typer.Argument(metavar="NODE", help="The node, by id or host.")],
-    labels: Annotated[list[str], typer.Argument(metavar="LABEL...", help="zone=a sets a label, zone- removes it.")],
+    labels: Annotated[list[str], typer.Argument(metavar="LABEL", help="zone=a sets a label, zone- removes it.")],
 ) -> None:
     """Set or remove labels of a node."""
     values, removed = parse_label_changes(labels)

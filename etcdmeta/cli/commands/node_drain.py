@@ -65,7 +65,7 @@ from etcdmeta.report.plan_review import describe_left_out
 )
 def drain(
     session: CliSession,
-    nodes: Annotated[list[str], typer.Argument(metavar="NODE...", help="Nodes, by id or host.")],
+    nodes: Annotated[list[str], typer.Argument(metavar="NODE", help="Nodes, by id or host.")],
     options: ImmediatePlanOptions,
     force: WaitForSpace = False,
 ) -> int:
@@ -108,7 +108,7 @@ def _report_drained(session: CliSession, node_ids: Sequence[int]) -> int:
 )
 def undrain(
     session: CliSession,
-    nodes: Annotated[list[str], typer.Argument(metavar="NODE...", help="Nodes, by id or host.")],
+    nodes: Annotated[list[str], typer.Argument(metavar="NODE", help="Nodes, by id or host.")],
     abort: Annotated[bool, typer.Option("--abort", help="Abort the plan that drains the node.")] = False,
     reason: Reason = "",
 ) -> None:

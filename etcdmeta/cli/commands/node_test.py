@@ -68,7 +68,7 @@ class _WithProgram(Subcommand):
 @subcommand(app, "test", epilog=_EPILOG, cls=_WithProgram)
 def check_node(
     session: CliSession,
-    command: Annotated[list[str], typer.Argument(metavar="COMMAND…", help="The program and its arguments.")],
+    command: Annotated[list[str], typer.Argument(metavar="COMMAND", help="The program and its arguments.")],
     only: Annotated[list[str] | None, typer.Option(metavar="RULE", help="Test only this rule; repeatable.")] = None,
 ) -> int:
     """Test that a database node of your own, in any language, loses no point."""

@@ -93,7 +93,7 @@ def list_(
 @subcommand(app, "show")
 def show(
     session: CliSession,
-    ids: Annotated[list[int], typer.Argument(metavar="ID...", parser=_parse_plan_id, help="Ids of plans.")],
+    ids: Annotated[list[int], typer.Argument(metavar="ID", parser=_parse_plan_id, help="Ids of plans.")],
     moves: Annotated[bool, typer.Option("--moves", help="Show all moves; with -o json, print only the moves.")] = False,
     zone_label: ZoneLabel = ZONE_LABEL,
 ) -> None:
@@ -148,7 +148,7 @@ def rebalance(session: CliSession, options: PlanOptions, force: WaitForSpace = F
 @subcommand(app, "decommission", YES, DRY_RUN, epilog=_DRAFT_EPILOG)
 def decommission(
     session: CliSession,
-    nodes: Annotated[list[str], typer.Argument(metavar="NODE...", help="Nodes, by id or host.")],
+    nodes: Annotated[list[str], typer.Argument(metavar="NODE", help="Nodes, by id or host.")],
     options: PlanOptions,
     remove: Annotated[
         bool, typer.Option("--remove", help="Remove the nodes for good at the end. Asks for confirmation.")
@@ -171,7 +171,7 @@ def replication(
     session: CliSession,
     options: PlanOptions,
     policy: Annotated[
-        str | None, typer.Argument(metavar="[DB[.POLICY]]", help="Only shards of this database or policy.")
+        str | None, typer.Argument(metavar="DB[.POLICY]", help="Only shards of this database or policy.")
     ] = None,
     force: WaitForSpace = False,
 ) -> int:

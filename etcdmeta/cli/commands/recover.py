@@ -53,7 +53,7 @@ def recover(
     files: Annotated[
         list[Path] | None,
         typer.Argument(
-            metavar="[FILE]...",
+            metavar="FILE",
             help="The last backup, for passwords and the history; files from the data directories of agents.",
         ),
     ] = None,

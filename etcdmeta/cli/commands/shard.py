@@ -34,7 +34,7 @@ from etcdmeta.report.text import describe_copy, format_optional_time, format_siz
 
 app = command_group("shard")
 
-ShardIds = Annotated[list[int], typer.Argument(metavar="ID...", parser=parse_shard_id, help="Ids of shards.")]
+ShardIds = Annotated[list[int], typer.Argument(metavar="ID", parser=parse_shard_id, help="Ids of shards.")]
 
 # --- ``shard status``
 

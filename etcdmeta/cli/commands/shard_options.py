@@ -26,7 +26,7 @@ from etcdmeta.report.shard_status import (
 parse_shard_id = partial(parse_id, what="shard")
 OptionalShardIds = Annotated[
     list[int] | None,
-    typer.Argument(metavar="[ID]...", parser=parse_shard_id, help="Only these shards; default: all."),
+    typer.Argument(metavar="ID", parser=parse_shard_id, help="Only these shards; default: all."),
 ]
 
 

@@ -19,9 +19,10 @@ _SECONDS_BETWEEN_NOTES = 10.0
 @subcommand(
     app,
     "verify",
-    epilog="Each node that has rows of a shard sends the serving owners those that they lack, at full speed. Nothing "
-    "is deleted, and writes can continue. Without IDs, the table has only the shards with a finding. Ctrl-C ends only "
-    "the waiting.\n\nExit code: 0 all are verified, 8 some are not, 124 not done before --timeout.",
+    epilog="Each node that has rows of a shard sends the serving owners those that they lack, at full speed. An owner "
+    "that has missed a deletion gets it, too, and deletes those points. Writes can continue. Without IDs, the table "
+    "has only the shards with a finding. Ctrl-C ends only the waiting."
+    "\n\nExit code: 0 all are verified, 8 some are not, 124 not done before --timeout.",
 )
 def verify(
     session: CliSession,

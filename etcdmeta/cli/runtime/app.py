@@ -32,6 +32,7 @@ from typer.exceptions import TyperException
 from typer.models import OptionInfo, ParameterInfo
 
 from etcdmeta.cli.runtime.completion import find_completer
+from etcdmeta.cli.runtime.help_format import HelpLayout
 from etcdmeta.cli.runtime.known_names import suggest_similar_names
 from etcdmeta.cli.runtime.session import CliSession, check_at_generation
 from etcdmeta.cli.tree import COMMANDS, HELP_SECTIONS, LOG_FORMATS, OUTPUT_FORMATS, TopLevelCommand, translate_command
@@ -139,7 +140,7 @@ def _with_completion(param: inspect.Parameter, group: str, command: str) -> insp
     return param.replace(annotation=Annotated[get_args(param.annotation)[0], declared])
 
 
-class _SuggestingGroup(TyperGroup):
+class _SuggestingGroup(HelpLayout, TyperGroup):
     """Answers an unknown command with a usage error that names the right one."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
@@ -148,36 +149,8 @@ class _SuggestingGroup(TyperGroup):
         return super().resolve_command(ctx, args)
 
 
-class _HelpFormatter(typer.Context.formatter_class):  # type: ignore[valid-type,misc]  # typer does not export it
-    """Keeps options, `commands` and [defaults] on one line, by hiding their hyphens and spaces while typer wraps."""
-
-    _UNBREAKABLE = re.compile(r"`[^`]*`|\[[^]]*\]|-")
-    _MAX_LENGTH = 44  # of the narrowest column; typer would cut a longer word anywhere
-
-    def write_text(self, text: str) -> None:
-        super().write_text(self._protect(text))
-
-    def write_dl(self, rows: Sequence[tuple[str, str]]) -> None:
-        super().write_dl([(term, self._protect(text)) for term, text in rows])
-
-    def getvalue(self) -> str:
-        return str(super().getvalue()).replace("\0", "-").replace("\1", " ")
-
-    def _protect(self, text: str) -> str:
-        def hide(match: re.Match[str]) -> str:
-            return match[0].replace("-", "\0").replace(" ", "\1" if len(match[0]) <= self._MAX_LENGTH else " ")
-
-        return self._UNBREAKABLE.sub(hide, text)
-
-
-class _Context(typer.Context):
-    formatter_class = _HelpFormatter
-
-
 class RootGroup(_SuggestingGroup):
     """The top level: lists `COMMANDS`, and imports only the one that is called."""
-
-    context_class = _Context
 
     def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002  typer's signature
         return [command.name for command in COMMANDS]
@@ -221,7 +194,6 @@ def _load_subcommand(group: str, name: str) -> TyperGroup | None:
 class _GlobalOptionsMixin:
     """Accepts the global options, and mentions them in the help. An own option of the same name takes precedence."""
 
-    context_class: Any = _Context
     epilog: str | None
 
     def get_params(self, ctx: Any) -> list[Any]:
@@ -239,7 +211,7 @@ class SubcommandGroup(_GlobalOptionsMixin, _SuggestingGroup):
     """A group of subcommands that accepts the global options, too."""
 
 
-class Subcommand(_GlobalOptionsMixin, TyperCommand):
+class Subcommand(_GlobalOptionsMixin, HelpLayout, TyperCommand):
     """A command that accepts the global options, too."""
 
     def invoke(self, ctx: Any) -> Any:

@@ -53,7 +53,7 @@ complete --no-files --arguments '(__etcdmeta_completion)' --command etcdmeta""",
 }
 """By the name of the shell."""
 
-_PATHS: Final = {"FILE": OFFER_FILES, "SOURCE": OFFER_FILES, "COMMAND…": OFFER_FILES, "DIR": OFFER_FOLDERS}
+_PATHS: Final = {"FILE": OFFER_FILES, "SOURCE": OFFER_FILES, "COMMAND": OFFER_FILES, "DIR": OFFER_FOLDERS}
 
 
 def find_completer(group: str, command: str, metavar: str, option: str | None) -> Callable[[Any], list[str]] | None:
