@@ -1,17 +1,6 @@
 """A node's data directory: its identity, its cache file, and the lock that allows one agent at a time.
 
-========================  =============================================================================
-``node.json``             identity: node id, cluster and secret (`NodeIdentity`)
-``node.json.copy``        the same with a checksum, from which a lost or damaged ``node.json`` is restored
-``picture.cache``         the last snapshot of the metadata, for a start while etcd is unreachable
-``picture.cache.changes`` in a large cluster, what has changed since (`etcdmeta.store.cache_file`)
-``incident-….cache``      the last snapshot before etcd lost data (`etcdmeta.agent.incidents`)
-``sources.json``          endpoints that the node used last (`etcdmeta.agent.sources`)
-``members.json``          etcd's members, from its member list (`etcdmeta.agent.sources`)
-``starts.json``           times at which the node became live (`InterruptionHistory`)
-``targets.json``          last known HTTP ports of all agents (`etcdmeta.agent.targets`)
-``lock``                  locked by the running agent; holds its pid, and a note (`DirectoryLock`)
-========================  =============================================================================
+"The directory of an agent" in schemas/formats.md describes its files.
 """
 
 from __future__ import annotations

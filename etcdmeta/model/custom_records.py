@@ -61,6 +61,29 @@ class CustomRecord(Record):
     def merge(self, changed: BaseModel) -> Any:
         """A changed value as plain JSON, with the fields of this record that its model does not know.
 
+        Assigning the value that the model has read is no change. These are stored as the model writes them: a simple
+        value that was moved to another key, and a changed part that the model reads in another shape, such as
+        ``Json[…]``. If a before-validator renames a field, let it prefer the new name, because the old one stays.
+
+        Without ``extra="allow"``, a nested model gets the unknown fields of:
+
+        - itself, if it was changed, renamed or moved;
+        - its original, if ``model_copy`` has made it;
+        - the one that it replaces, if it is new and has the same name, or no name;
+        - nothing, if it is new and has another name.
+
+        Two objects have the same name if their JSON has the same ``id`` (or ``_id``) and the same ``name``. Without
+        these, they must agree in ``kind``, in ``type``, and in the first key that ends in ``_id``, ``Id``, ``uid``,
+        ``name``, ``login`` or ``email``. Models must also agree in their first string beside ``kind`` and ``type``. A
+        dict or a dataclass in a list counts as new, unless it is the very object that `update_record` has passed.
+
+        The logger ``etcdmeta.records`` warns of these guesses:
+
+        - A new object has replaced one with unknown fields.
+        - One of several items that the model reads as equal was removed.
+        - A list was changed from which a validator or a set drops items. These items are deleted.
+        - A validator would read the stored form of a part as another value. That part is stored as the model writes it.
+
         Raises `RecordUnreadable`, `InvalidInput`.
         """
         return UnknownFields(self.name, self.value, self.parse(type(changed))).add_to(changed)

@@ -18,12 +18,15 @@ from etcdmeta.cli.runtime.app import PROGRAM
 from etcdmeta.cli.runtime.session import CliSession
 
 ROOT = Path(__file__).parents[2]
+README = ROOT / "README.md"
+MANUAL = sorted((ROOT / "etcdmeta" / "docs").glob("*.md"))
 PAGES = (
-    ROOT / "README.md",
-    *sorted((ROOT / "etcdmeta" / "docs").glob("*.md")),
+    README,
+    *MANUAL,
     ROOT / "etcdmeta" / "README.md",
     ROOT / ".github" / "CONTRIBUTING.md",
     ROOT / "schemas" / "README.md",
+    ROOT / "schemas" / "formats.md",
     ROOT / "tests" / "README.md",
     ROOT / "tests" / "benchmarks" / "README.md",
     ROOT / "tests" / "simulation" / "README.md",

@@ -25,12 +25,12 @@ def test_each_group_has_guarantees() -> None:
     """Other pages link to these headings."""
     groups = dict(re.findall(r"^## ([^\n]+)\n(.*?)(?=^## |\Z)", TEXT, re.MULTILINE | re.DOTALL))
     assert [heading for heading, text in groups.items() if "\n### " in text] == [
-        "Points",
-        "Damaged copies",
         "Reading metadata",
         "Changing metadata",
         "While etcd is unreachable",
         "When etcd loses data",
+        "Points",
+        "Damaged copies",
         "Moving shards and deleting files",
     ]
 

@@ -132,21 +132,21 @@ def test_a_rule_that_does_not_fit_the_node_is_named_with_the_reason(kind, status
 
 
 @pytest.fixture
-def node_of_the_readme(tmp_path):
-    [program] = [block.text for block in read_blocks(DOCS.parents[1] / "README.md") if "MyStorage" in block.text]
+def node_in_memory(tmp_path):
+    [program] = [block.text for block in read_blocks(DOCS / "storage.md") if "class MyStorage" in block.text]
     (tmp_path / "my_node.py").write_text(program)
     return [*SCRIPT, str(tmp_path / "my_node.py"), *EMBEDDED]
 
 
 @pytest.mark.long
-def test_the_node_of_the_readme_works(node_of_the_readme):
-    assert run_node_test(node_of_the_readme, only=["storage", "copy", "versions"], timeout=TIMEOUT).passed
+def test_the_node_in_memory_works(node_in_memory):
+    assert run_node_test(node_in_memory, only=["storage", "copy", "versions"], timeout=TIMEOUT).passed
 
 
 @pytest.mark.long
 @pytest.mark.soak
-def test_the_node_of_the_readme_loses_points_if_all_owners_crash(node_of_the_readme):
-    result = run_node_test(node_of_the_readme, only="durability", timeout=TIMEOUT)
+def test_the_node_in_memory_loses_points_if_all_owners_crash(node_in_memory):
+    result = run_node_test(node_in_memory, only="durability", timeout=TIMEOUT)
     assert not result.passed
     shutil.rmtree(result.logs)
     assert result.failure.name == "durability"

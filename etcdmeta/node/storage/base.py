@@ -61,7 +61,7 @@ class BaseStorage(ABC):
         """Return the bytes that the shard's files take on the disk, without those set aside. Screens and plans use it.
 
         Be quick, and read no rows. This overlaps all other calls, even `drop`. None, or any exception, only means that
-        the size is unknown.
+        the size is unknown. For many small files, count their blocks (``st_blocks * 512``), but at least their length.
         """
         return None
 
@@ -87,14 +87,17 @@ class BaseStorage(ABC):
     def set_aside(self, shard_id: int) -> None:
         """Remove a damaged shard, so that `create` makes a new one. Another owner has its rows, or the node saved them.
 
-        By default this is `drop`. Override it, and `drop_set_aside`, to keep the files for an expert.
+        By default this is `drop`. Override it, and `drop_set_aside`, to keep the files for an expert. `drop` must then
+        delete those, too. If `shards` lists a shard of which only such files are left, `scan` must raise
+        `ShardDamaged` for it.
         """
         run_callback("drop", self.drop, shard_id)
 
     def drop_set_aside(self, shard_id: int) -> None:  # noqa: B027 - it is optional
         """Delete the files that `set_aside` has kept, if there are any. Leave the shard itself as it is.
 
-        The node calls this when the copy has healed and is verified, or earlier if the disk needs the space.
+        The node calls this when the copy has healed and is verified, or earlier if the disk needs the space or points
+        are deleted. Without it, the files stay until the shard is dropped, and healing may have to wait for space.
         """
 
 

@@ -4,7 +4,7 @@ Every reader of Arrow loads the stream. But those readers notice no changed valu
 two batches for complete. So each batch has a *checksum* in its custom metadata: the CRC-32 of the stream up to the end
 of that batch, without the digits of the checksums. The last batch is empty, and no other is.
 
-Backups have this format, so later releases must read it. etcdmeta/docs/input.md describes it.
+Backups have this format, so later releases must read it. schemas/formats.md describes it.
 """
 
 from __future__ import annotations
