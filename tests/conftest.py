@@ -1,6 +1,7 @@
 import gc
 import os
 import random
+import shutil
 import signal
 import time
 from collections.abc import Generator, Iterator
@@ -151,3 +152,14 @@ def etcd_prefix(etcd_prefix: str, request: pytest.FixtureRequest) -> Iterator[st
         deletes = tuple(DeleteRange(start, start + b"\xff") for start in starts)
         with closing(EtcdStrategy(request.getfixturevalue("etcd_cluster").endpoints)) as etcd:
             etcd.transact(Transaction((), deletes), deadline=time.monotonic() + 60)
+
+
+@pytest.fixture(scope="module")
+def chromium():
+    from tests.page.viewers import open_chromium  # Most runs need no selenium.
+
+    program, driver = shutil.which("chromium"), shutil.which("chromedriver")
+    if program is None or driver is None:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("install chromium and chromium-driver")
+    with open_chromium(program, driver) as browser:
+        yield browser

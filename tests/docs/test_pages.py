@@ -36,7 +36,9 @@ from tests.docs import reference
 from tests.docs.pages import (
     COLUMNS,
     DUCKDB_PAGE,
+    MANUAL,
     PAGES,
+    README,
     ROOT,
     Block,
     CommandLine,
@@ -340,7 +342,7 @@ def test_the_configuration_file_is_valid(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("fact", "home"),
     [
-        (r"\b0\.[12]\.0\b|(?:[Rr]eleases?|[Vv]ersions?|etcdmeta|[Aa]gents of) (?:up to )?0\.[12]\b", "changes"),
+        (r"\b0\.[1-5]\.0\b|(?:[Rr]eleases?|[Vv]ersions?|etcdmeta|[Aa]gents of) (?:up to )?0\.[1-5]\b", "changes"),
         (r"100,000 ids", "recovery"),
         (r"3\.5\.33", "production"),
     ],
@@ -370,6 +372,29 @@ def test_a_term_is_defined_in_one_page(term: str, home: str) -> None:
     assert [path for path in manual if re.search(rf"(?<!\*)\*{term}\*", path.read_text())] == [page(home)]
 
 
+@pytest.mark.parametrize(
+    "term", ["linearizable", "in-sync replica", "anti-entropy", "coordinator", "backpressure", "clock skew"]
+)
+def test_an_expert_finds_the_terms_of_the_field(term: str) -> None:
+    found = {path for path in MANUAL if term in path.read_text().lower()}
+    assert found > {page("glossary")}
+
+
+def test_the_help_has_no_raw_forms() -> None:
+    """Those of typer are ``[[ID]...]...``, ``{NAME}``, ``<list[int]>`` and ``x>=1``."""
+    helps = page("commands").read_text().partition(reference.MARKER)[2]
+    assert re.findall(r"\[\[|\.\.\.[]}]\.\.\.|^Usage: .*\{|<[\w[]|x[<>]=", helps, re.MULTILINE) == []
+    assert "Usage: etcdmeta shard status [OPTIONS] [ID...]\n" in helps
+    assert "Usage: etcdmeta node label [OPTIONS] NODE LABEL...\n" in helps
+    assert "--sort health|size " in helps
+
+
+def test_the_help_of_accept_restore_names_the_way_that_loses_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+    CommandLine({}).run("etcdmeta cluster accept-restore --help")
+    assert "`etcdmeta cluster recover`" in capsys.readouterr().out
+
+
 def test_lengths() -> None:
-    """The README is read by people who have not decided yet."""
-    assert len((ROOT / "README.md").read_text().splitlines()) <= 200
+    """The README is read by people who have not decided yet. To add to the manual, cut something else."""
+    assert len(README.read_text().split()) <= 1300
+    assert sum(len(path.read_text().split()) for path in MANUAL) < 95_000

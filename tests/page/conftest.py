@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,7 +15,7 @@ from etcdmeta.agent.times import DEFAULT_TIMES, AgentTimes
 from etcdmeta.embedded import Cluster
 from etcdmeta.page import page_routes
 from etcdmeta.store import MetaStore
-from tests.page.viewers import SECONDS, Page, create_groups, open_chromium
+from tests.page.viewers import SECONDS, Page, create_groups
 
 
 @pytest.fixture
@@ -46,15 +44,6 @@ def nodes(
     etcd_store.wait_for(lambda snapshot: all(map(snapshot.is_live, agents)), SECONDS)
     create_groups(etcd_store, "metrics", 6)
     return agents
-
-
-@pytest.fixture(scope="module")
-def chromium() -> Iterator[webdriver.Chrome]:
-    program, driver = shutil.which("chromium"), shutil.which("chromedriver")
-    if program is None or driver is None:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("install chromium and chromium-driver")
-    with open_chromium(program, driver) as browser:
-        yield browser
 
 
 @pytest.fixture

@@ -1,0 +1,45 @@
+"""Lays the pages out for Sphinx. Each keeps its path in the repository, so that the links between them hold."""
+
+import re
+import shutil
+from pathlib import Path
+
+from tests.docs.pages import PAGES, README, ROOT
+from tests.docs.site.api_pages import API_INDEX, write_api_pages
+
+_LINKED_FILE = re.compile(r"\]\(([^):#]+)[^):]*\)")
+_HTML_ANCHOR = re.compile(r'^<a id="(\w+)"></a>', re.MULTILINE)
+_CONTENTS_LINE = re.compile(r"^- \*\*(?P<caption>[\w ]+):\*\* (?P<links>.*)", re.MULTILINE)
+
+
+def write_sources(folder: Path) -> None:
+    for page in PAGES:
+        text = page.read_text(encoding="utf-8")
+        for link in _LINKED_FILE.findall(text):
+            if not link.endswith(".md"):
+                linked = (page.parent / link).resolve()
+                shutil.copy(linked, _make_place(folder, linked))
+        # Sphinx checks each link, but it does not see the anchors that are written in HTML.
+        text = _HTML_ANCHOR.sub(r"(\1)=\n", text)
+        if page == README:
+            (folder / "index.md").write_text(text + _format_navigation(text), encoding="utf-8")
+        else:
+            _make_place(folder, page).write_text(text, encoding="utf-8")
+    write_api_pages(folder)
+
+
+def _make_place(folder: Path, file: Path) -> Path:
+    place = folder / file.relative_to(ROOT)
+    place.parent.mkdir(parents=True, exist_ok=True)
+    return place
+
+
+def _format_navigation(readme: str) -> str:
+    """The side bar has the groups and the order of the README's list of pages."""
+    contents = readme.partition("\n## Documentation\n")[2]
+    groups = {line["caption"]: _LINKED_FILE.findall(line["links"]) for line in _CONTENTS_LINE.finditer(contents)}
+    groups["Look up"].insert(0, API_INDEX)
+    lines = []
+    for caption, pages in groups.items():
+        lines += ["", "```{toctree}", f":caption: {caption}", ":hidden:", "", *pages, "```"]
+    return "\n".join(lines)
