@@ -209,7 +209,10 @@ def _own_node_metrics(info: AgentInfo) -> Iterator[Metric]:
     yield own_gauge("disk_size_bytes", text, disk.total_bytes if disk else None)
     text = "The part of the used space that the database's files take."
     yield own_gauge("disk_database_bytes", text, disk.database_bytes if disk else None)
-    text = "Size of the node's copies of shards, as far as it has reported them."
+    text = (
+        "Size of the node's copies of shards, as far as it has reported them. "
+        "Databases beyond the 100 lowest ids, and leftover files of dropped ones, count as other."
+    )
     stored = GaugeMetricFamily("etcdmeta_stored_bytes", text, labels=("node", "database_id"))
     if snapshot is not None:
         for database_id, size in _sum_sizes_by_database(snapshot, info.node_id).items():

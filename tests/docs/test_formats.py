@@ -81,7 +81,7 @@ def check_cache_file(path):
         key_length, value_length, _mod, _create, _version = struct.unpack(">IIQQQ", body[:32])
         key, body = body[32 : 32 + key_length], body[32 + key_length :]
         records[key], body = body[:value_length], body[value_length:]
-    assert records_pb2.Database.FromString(records[b"state/db/0000000000000001/info"]).name == "metrics"
+    assert records_pb2.Database.FromString(records[b"state/db/0000000000000001/info"]).name == b"metrics"
 
 
 def check_gate_file(path):

@@ -173,7 +173,7 @@ def test_help_turns_a_link_into_the_command_that_shows_the_page() -> None:
 def test_help_shows_the_text_of_a_link_within_the_page_without_its_anchor() -> None:
     shown = " ".join(CommandLine({"PAGER": "cat"}).run("etcdmeta help guarantees").split())
     assert "A method that commits several steps has the whole timeout" in shown
-    assert '"The fault campaign" (tests/README.md in the repository)' in shown
+    assert "the table of faults (tests/README.md in the repository)" in shown
     assert re.findall(r"\S*#[a-z]\S*", shown) == []
 
 

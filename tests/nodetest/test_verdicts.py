@@ -173,7 +173,8 @@ def test_an_earlier_fault_does_not_hide_a_mistake():
 
 
 def test_the_manual_has_each_rule():
-    listed = re.findall(r"^\| `([a-z-]+)` \|", (DOCS / "node-test.md").read_text(), re.MULTILINE)
+    _, _, rules = (DOCS / "node-test.md").read_text().partition("\n## The rules\n")
+    listed = re.findall(r"^\| `([a-z-]+)` \|", rules, re.MULTILINE)
     assert listed == [scenario.name for scenario in SCENARIOS]
     for scenario in SCENARIOS:
         assert f"## {scenario.heading}\n" in Path(DOCS, f"{scenario.page}.md").read_text()

@@ -69,8 +69,8 @@ def init(
     "accept-restore",
     YES,
     DRY_RUN,
-    epilog="After etcd was restored from a snapshot, all changes are refused. The agents usually still have the lost "
-    "ones, so try `etcdmeta cluster recover` first, which brings them back. `etcdmeta help recovery` has all steps.",
+    epilog="After etcd was restored from a snapshot, all changes are refused. The agents usually still have what etcd "
+    "has lost, so first try `etcdmeta cluster recover`, which brings it back. `etcdmeta help recovery` has all steps.",
 )
 def accept_restore(
     session: CliSession,
@@ -86,7 +86,7 @@ def accept_restore(
         int, typer.Option("--generation", metavar="N", help="Highest generation seen before the restore.")
     ] = 0,
 ) -> None:
-    """Give up the changes that a restored etcd has lost."""
+    """Give up what etcd has lost, and allow changes again."""
     snapshot, _ = session.read_snapshot()
     notice = snapshot.cluster.announced_restore if snapshot.cluster else None
     extent = f"{notice.restored_generation}, up to {notice.lost_generation}" if notice else str(snapshot.generation)

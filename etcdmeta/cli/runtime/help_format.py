@@ -69,8 +69,12 @@ class HelpLayout:
             self.format_commands(ctx, formatter)
 
 
+def _name_argument(argument: Any) -> str:
+    return str(argument.metavar or argument.name.upper())
+
+
 def _spell_argument(argument: Any) -> str:
-    name: str = argument.metavar
+    name = _name_argument(argument)
     if argument.nargs != 1:
         name += "..."
     return name if argument.required else f"[{name}]"
@@ -79,7 +83,7 @@ def _spell_argument(argument: Any) -> str:
 def _describe_argument(argument: Any, ctx: Any) -> _HelpRow:
     plain = copy(argument)
     plain.required = False  # The usage line says that already.
-    return _HelpRow(argument.metavar, _HelpRow(*plain.get_help_record(ctx)).description)
+    return _HelpRow(_name_argument(argument), _HelpRow(*plain.get_help_record(ctx)).description)
 
 
 def _describe_option(option: Any, ctx: Any) -> _HelpRow:

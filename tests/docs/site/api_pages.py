@@ -27,7 +27,11 @@ def write_api_pages(folder: Path) -> None:
     index.parent.mkdir()
     index.write_text("\n".join(_format_index(sorted(packages))), encoding="utf-8")
     for package, descriptions in packages.items():
-        lines = [f"# The package {package}", "", *(line for described in descriptions for line in _format_object(described))]
+        lines = [
+            f"# The package {package}",
+            "",
+            *(line for described in descriptions for line in _format_object(described)),
+        ]
         index.with_name(f"{package}.md").write_text("\n".join(lines), encoding="utf-8")
 
 
