@@ -26,6 +26,7 @@ from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.settings import CliSettings
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.ports import PortLease
+from etcdmeta.influxdb.pb import meta_pb2
 from etcdmeta.report.printed_commands import has_command
 from etcdmeta.rpc import commands as rpc_commands
 from etcdmeta.rpc.pb import agent_pb2, node_pb2
@@ -287,6 +288,7 @@ def test_named_parts_of_the_library_exist() -> None:
     calls |= {*node_pb2.DESCRIPTOR.services_by_name["DataNode"].methods_by_name}
     calls |= {command.__name__ for command in rpc_commands.COMMANDS.values()}
     known = calls | ALERTS | {path.rpartition(".")[2] for path in read_public_names().intended}
+    known |= {*meta_pb2.ShardInfo.DESCRIPTOR.fields_by_name}
     for path in [ROOT / "README.md", *(ROOT / "etcdmeta" / "docs").glob("*.md")]:
         text = path.read_text()
         for name in re.findall(r"`store\.(\w+)", text):
