@@ -121,7 +121,8 @@ class EtcdMetaError(Exception):
     is what to do next; each of the last three is None where it does not apply. ``str()`` joins message, rule and
     remedy.
 
-    ``reason`` identifies the class in JSON output and in messages between agents, for example ``DATABASE_NOT_FOUND``.
+    ``reason`` identifies the class in JSON output and in messages between agents. It is the name of the class
+    in capitals, with underscores between the words, such as ``DATABASE_NOT_FOUND``.
     It does not change between releases.
     """
 

@@ -295,7 +295,7 @@ SCENARIOS = (
         "A read with a selection returns exactly the selected points.",
         select_among_similar_series,
         "node-test",
-        "Selections",
+        "Optional rules",
     ),
     Scenario(
         "read",
@@ -400,21 +400,21 @@ SCENARIOS = (
         "A deletion removes exactly the selected points for good, and a later write stays.",
         delete_while_an_owner_is_down,
         "node-test",
-        "Deletions",
+        "Optional rules",
     ),
     Scenario(
         "listing",
         "A list has every selected series and field, and none that is deleted.",
         list_changing_series,
         "node-test",
-        "Lists of series",
+        "Optional rules",
     ),
     Scenario(
         "last-value",
         "The first and the last value are right, in whichever shard group they are.",
         find_values_in_several_groups,
         "node-test",
-        "First and last values",
+        "Optional rules",
     ),
     Scenario(
         "verify",

@@ -31,16 +31,17 @@ def site(tmp_path_factory):
     ("words", "result", "text"),
     [
         ("OwnerIDs", "InfluxDB", "The package meta"),
-        ("anti-entropy", "Verification and leftover files", "Verification is the cluster's anti-entropy."),
-        ("files.list", "Stored formats", "etcdmeta parquet 1"),
-        ("begin_copy", "etcdmeta.MetaStore.begin_copy", "Make the node target an owner that copies the shard"),
+        ("in-sync replica", "Glossary", "It has every acknowledged point"),
+        ("headerSha256", "Stored formats", "etcdmeta parquet 1"),
+        ("write_columns", "etcdmeta.node.DatabaseNode.write_columns", "class etcdmeta.node.DatabaseNode"),
     ],
 )
-def test_the_search_leads_to_the_page(site, chromium, words, result, text):
+def test_the_first_result_of_a_search_is_the_right_page(site, chromium, words, result, text):
     wait = WebDriverWait(chromium, PATIENCE_SECONDS)
     chromium.set_window_size(1400, 900)
     chromium.get(f"{site}/index.html")
     chromium.find_element(By.NAME, "q").send_keys(f"{words}\n")
-    link = wait.until(lambda _: chromium.find_element(By.XPATH, f"//ul[@class='search']//a[.='{result}']"))
+    link = wait.until(lambda _: chromium.find_element(By.CSS_SELECTOR, "ul.search a"))
+    assert link.text.startswith(result)
     chromium.get(link.get_attribute("href"))
     assert text in chromium.find_element(By.TAG_NAME, "article").text

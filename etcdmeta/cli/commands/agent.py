@@ -148,8 +148,8 @@ class AgentOptions:
         str | None,
         typer.Option(
             metavar="NAMES",
-            help="Which services of the cluster this agent may run: all (except repair), none, or a list such as "
-            "plans,retention. The others are precreation, stuck, ledger, downtime and repair. "
+            help="Which services of the cluster this agent may run: all (except repair), none, or some of "
+            "plans, retention, precreation, stuck, ledger, downtime and repair, separated by commas. "
             "Each runs on one agent at a time.  [default: all]",
         ),
     ] = None

@@ -9,6 +9,7 @@ from tests.docs.site.api_pages import API_INDEX, write_api_pages
 
 _LINKED_FILE = re.compile(r"\]\(([^):#]+)[^):]*\)")
 _HTML_ANCHOR = re.compile(r'^<a id="(\w+)"></a>', re.MULTILINE)
+_TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
 _CONTENTS_LINE = re.compile(r"^- \*\*(?P<caption>[\w ]+):\*\* (?P<links>.*)", re.MULTILINE)
 
 
@@ -21,11 +22,21 @@ def write_sources(folder: Path) -> None:
                 shutil.copy(linked, _make_place(folder, linked))
         # Sphinx checks each link, but it does not see the anchors that are written in HTML.
         text = _HTML_ANCHOR.sub(r"(\1)=\n", text)
+        if page.name == "glossary.md":
+            text = _TABLE.sub(_add_index_entries, text)
         if page == README:
             (folder / "index.md").write_text(text + _format_navigation(text), encoding="utf-8")
         else:
             _make_place(folder, page).write_text(text, encoding="utf-8")
     write_api_pages(folder)
+
+
+def _add_index_entries(table: re.Match[str]) -> str:
+    """The search ranks the index's main entries, those with ``!``, first. So a term leads to the glossary."""
+    _titles, _rule, *rows = table[0].splitlines()
+    terms = [term.strip() for row in rows for term in re.match(r"\|([^|]+)", row)[1].split(",")]
+    entries = ", ".join(f"!{term}" for term in terms)
+    return f"```{{index}} {entries}\n```\n\n{table[0]}"
 
 
 def _make_place(folder: Path, file: Path) -> Path:
