@@ -10,6 +10,10 @@ from typing import Any, NamedTuple
 import typer
 from typer.core import TyperArgument, TyperGroup, TyperOption
 
+_CHOICES = re.compile(r"<(?:list\[)?([^]>]+)]?>")
+_LOWER_LIMIT = re.compile(r"\bx>=(\d+)")
+_RANGE = re.compile(r"\b(\d+)<=x<=(\d+)")
+
 
 class _HelpFormatter(typer.Context.formatter_class):  # type: ignore[valid-type,misc]  # typer does not export it
     """Keeps options, `commands` and [defaults] on one line, by hiding their hyphens and spaces while typer wraps."""
@@ -87,12 +91,8 @@ def _describe_argument(argument: Any, ctx: Any) -> _HelpRow:
 
 
 def _describe_option(option: Any, ctx: Any) -> _HelpRow:
-    plain = copy(option)
-    choices = option.type_descriptor.choices
-    if choices and not option.metavar:
-        plain.metavar = "|".join(str(getattr(choice, "value", choice)) for choice in choices)
-    if option.min is not None and not option.count:
-        limits = f"At least {option.min}." if option.max is None else f"From {option.min} to {option.max}."
-        plain.help = f"{option.help} {limits}"
-        plain.min = plain.max = None
-    return _HelpRow(*plain.get_help_record(ctx))
+    """Respells typer's text, because each of its versions keeps the choices and the range in other attributes."""
+    row = _HelpRow(*option.get_help_record(ctx))
+    description = _LOWER_LIMIT.sub(r"at least \1", row.description)
+    description = _RANGE.sub(r"\1 to \2", description)
+    return _HelpRow(_CHOICES.sub(r"\1", row.spelling), description)
