@@ -62,18 +62,38 @@ def _describe_object(path: str, value: Any, classes: set[type]) -> Description:
         return Description("value", path, "", value=repr(value) if isinstance(value, int | float | str) else "")
     if not inspect.isclass(value):
         return _describe_function(path, value, inspect.getdoc(value) or "")
-    text = inspect.cleandoc(value.__doc__ or "")
-    texts = [] if text.startswith(f"{value.__name__}(") else [text]  # what Python writes for dataclasses and tuples
-    # A private base has no entry in which a reader could follow the reference.
-    named = [base for base in value.__bases__ if is_described(base) and f"`{base.__name__}`" in text]
-    texts += [f"{base.__name__}: {inspect.getdoc(base)}" for base in named if base not in classes]
-    constructor = vars(value).get("__init__")
-    texts.append(inspect.cleandoc(constructor.__doc__ or "") if constructor else "")
-    if bases := [base.__name__ for base in value.__mro__[1:] if base in classes or base in _BUILT_IN_ERRORS]:
-        texts.append(f"Subclass of {', '.join(bases)}.")
-    has_no_arguments = issubclass(value, enum.Enum | Exception) or vars(value).get("_is_protocol")
-    arguments = "" if has_no_arguments else _format_arguments(value, typed=not inspect.get_annotations(value))
-    return Description("class", path, "\n\n".join(filter(None, texts)), signature=arguments)
+    return _describe_class(path, value, classes)
+
+
+def _describe_class(path: str, cls: type, classes: set[type]) -> Description:
+    constructor = vars(cls).get("__init__")
+    paragraphs = [
+        _read_own_docstring(cls),
+        *_quote_private_bases(cls, classes),
+        inspect.cleandoc(constructor.__doc__ or "") if constructor else "",
+        _name_offered_bases(cls, classes),
+    ]
+    has_no_arguments = issubclass(cls, enum.Enum | Exception) or vars(cls).get("_is_protocol")
+    arguments = "" if has_no_arguments else _format_arguments(cls, typed=not inspect.get_annotations(cls))
+    return Description("class", path, "\n\n".join(filter(None, paragraphs)), signature=arguments)
+
+
+def _read_own_docstring(cls: type) -> str:
+    """Leaves out the one that Python writes for a dataclass or a named tuple."""
+    text = inspect.cleandoc(cls.__doc__ or "")
+    return "" if text.startswith(f"{cls.__name__}(") else text
+
+
+def _quote_private_bases(cls: type, classes: set[type]) -> list[str]:
+    """Returns the docstring of each private base that the class refers to, because such a base has no entry."""
+    private = [base for base in cls.__bases__ if is_described(base) and base not in classes]
+    named = [base for base in private if f"`{base.__name__}`" in _read_own_docstring(cls)]
+    return [f"{base.__name__}: {inspect.getdoc(base)}" for base in named]
+
+
+def _name_offered_bases(cls: type, classes: set[type]) -> str:
+    bases = [base.__name__ for base in cls.__mro__[1:] if base in classes or base in _BUILT_IN_ERRORS]
+    return f"Subclass of {', '.join(bases)}." if bases else ""
 
 
 def _describe_member(title: str, name: str, owner: type) -> Description:
