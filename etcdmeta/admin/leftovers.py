@@ -18,9 +18,9 @@ from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.plan import FinishPlan
 from etcdmeta.commands.policy import DropPolicy
 from etcdmeta.commands.shard import CancelCopy, RemoveOwner
-from etcdmeta.copies.report_turns import stretch_period
 from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.errors import Refused, WaitTimedOut
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.leftover_files_rules import (
     Origin,
@@ -29,7 +29,6 @@ from etcdmeta.model.leftover_files_rules import (
     find_listed_leftovers,
     find_released,
 )
-from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.hold_notices import describe_kept_files
@@ -138,8 +137,8 @@ def _wait_for_lists(operator: Operator, node_ids: Sequence[int]) -> list[int]:
 
 def _find_turn_seconds(snapshot: Snapshot) -> float:
     """How long a node may wait for its turn to list dropped shards."""
-    live = snapshot.tables.liveness
-    return stretch_period(DEFAULT_TIMES.progress, len(live)) if is_large_cluster(live) else 0.0
+    size = ClusterSize.of(snapshot)
+    return size.report_period(DEFAULT_TIMES.progress) if size.delays_reports else 0.0
 
 
 def _is_late(snapshot: Snapshot, node_id: int, cause: HistoryEntry) -> bool:

@@ -44,7 +44,7 @@ def verify_shards(
     """Give each serving owner of these shards, or of all, the rows that any other node has. Writes may continue.
 
     Returns when no node can do any more; check ``is_complete``. ``report`` gets the progress. A node that makes no
-    progress for ``patience`` seconds counts as one that does not answer. If more than 30 nodes verify at once, they
+    progress for ``patience`` seconds counts as one that does not answer. If many nodes verify at once, they
     report less often, and that delay is added.
 
     Raises `InvalidInput`, `ShardNotFound`, `ReadOnly`, `Refused` if the cluster is restored meanwhile, and

@@ -7,18 +7,16 @@ unless even the late answers show that its clock is wrong.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from etcdmeta.model.clock_vote import Reading
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import MINUTE, SECOND
 from etcdmeta.model.entities import Liveness
-from etcdmeta.model.liveness_reports import Urgency, is_large_cluster, time_until_turn
 
 MAX_ROUND_TRIP = SECOND
-_QUIET_FOR_EACH_NODE = SECOND
-"""So that all nodes together repeat one question a second at most."""
 
 
 class _Pauses(NamedTuple):
@@ -48,7 +46,7 @@ class Asker(NamedTuple):
     """What the time of a question depends on. ``own``, ``origin``: of the machine's clock, and of the time in use."""
 
     node_id: int
-    live_node_ids: Sequence[int]
+    size: ClusterSize
     witnesses: Collection[int]
     own: int
     origin: int
@@ -125,14 +123,13 @@ class ClockQuestions:
             self.due_at = self._needed_since
             return
         pauses = self._choose_pauses(asker)
-        earliest = max(self._needed_since, self._last.asked_at + self._find_pause(pauses, len(asker.live_node_ids)))
+        earliest = max(self._needed_since, self._last.asked_at + self._find_pause(pauses, asker.size))
         if earliest == self._earliest:
             return  # Nodes that come and go must not move the turn.
-        self.due_at = self._earliest = earliest
-        if is_large_cluster(asker.live_node_ids):
-            is_routine = asker.was_confirmed or pauses is _ON_SLOW_ETCD
-            urgency = Urgency.ROUTINE if is_routine else Urgency.SOON
-            self.due_at += time_until_turn(asker.live_node_ids, asker.node_id, earliest + asker.origin, urgency)
+        is_routine = asker.was_confirmed or pauses is _ON_SLOW_ETCD
+        turn = asker.size.time_until_liveness_turn(asker.node_id, earliest + asker.origin, is_soon=not is_routine)
+        self._earliest = earliest
+        self.due_at = earliest + turn
 
     def _choose_pauses(self, asker: Asker) -> _Pauses | None:
         """None if the witnesses have answered the last question promptly."""
@@ -140,13 +137,13 @@ class ClockQuestions:
         is_open = not question.revision or not question.awaited.isdisjoint(asker.witnesses)
         if not question.number or not (is_open or question.has_late_answer):
             return None
-        if asker.origin != asker.own and not is_open and not is_large_cluster(asker.live_node_ids):
+        if asker.origin != asker.own and not is_open and not asker.size.avoids_clock_questions:
             return _WITH_WRONG_CLOCK  # The answers were too late to choose between the two times.
         agreeing = sum(answer.confirms(asker.own) for answer in question.answers.values())
         return _WITH_WRONG_CLOCK if 2 * agreeing < len(question.answers) else _ON_SLOW_ETCD
 
-    def _find_pause(self, pauses: _Pauses | None, live_nodes: int) -> int:
+    def _find_pause(self, pauses: _Pauses | None, size: ClusterSize) -> int:
         if pauses is None:
             return 0
         pause = min(pauses.first << self._repetitions, pauses.longest)
-        return max(pause, live_nodes * _QUIET_FOR_EACH_NODE) if pauses is _ON_SLOW_ETCD else pause
+        return max(pause, size.question_pause) if pauses is _ON_SLOW_ETCD else pause

@@ -12,7 +12,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from itertools import islice
 from operator import attrgetter
 from statistics import median_low
@@ -20,9 +20,9 @@ from typing import NamedTuple
 
 from etcdmeta.agent.clock_questions import Asker, ClockQuestions
 from etcdmeta.model.clock_vote import TOLERANCE, Reading, choose_origin, find_majority
+from etcdmeta.model.cluster_size import WITNESSES, ClusterSize
 from etcdmeta.model.durations import MINUTE, SECOND
 from etcdmeta.model.entities import ClockReport, Liveness
-from etcdmeta.model.liveness_reports import WITNESSES, is_large_cluster
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.operations import Clock, SystemClock
@@ -82,7 +82,7 @@ class ClusterClock:
         self._was_compared = False
         """Whether a witness has ever answered, or shown the machine's time. Until then, no time is better than that."""
 
-        self._live_node_ids: Sequence[int] = ()
+        self._size = ClusterSize(())
         self._has_snapshot = self._is_live = self._is_witness = False
         self._witnesses: list[int] = []
         """Without this node."""
@@ -216,8 +216,8 @@ class ClusterClock:
         return self._answered_revision, self._offset, self._questions.due_at, self._is_witness
 
     def _note_live_nodes(self, snapshot: Snapshot) -> None:
-        self._live_node_ids = snapshot.tables.live_node_ids
-        records = map(snapshot.liveness, self._live_node_ids)
+        self._size = ClusterSize.of(snapshot)
+        records = map(snapshot.liveness, snapshot.tables.live_node_ids)
         able = (record.node_id for record in records if record is not None and record.clock_report is not None)
         chosen = list(islice(able, WITNESSES))
         others = [node_id for node_id in chosen if node_id != self._node_id]
@@ -278,7 +278,7 @@ class ClusterClock:
 
     def _is_patient(self) -> bool:
         """A cache that lacks the node's own key may be catching up after an outage, and then shows few live nodes."""
-        return is_large_cluster(self._live_node_ids) or not self._is_live
+        return self._size.avoids_clock_questions or not self._is_live
 
     def _find_expected(self, witness: int) -> Reading | None:
         """What a witness's records should show. While they do, nobody asks it.
@@ -290,7 +290,7 @@ class ClusterClock:
             return self._readings[witness]
         if self._offset:  # Only answers end a contradiction or a correction.
             return None
-        has_agreed = witness in self._matching and is_large_cluster(self._live_node_ids)
+        has_agreed = witness in self._matching and self._size.avoids_clock_questions
         return Reading(self._own, self._own) if self._was_own_confirmed or has_agreed else None
 
     # --- The decision
@@ -349,7 +349,7 @@ class ClusterClock:
             return
         asker = Asker(
             node_id=self._node_id,
-            live_node_ids=self._live_node_ids,
+            size=self._size,
             witnesses=self._witnesses,
             own=self._own,
             origin=self._origin,

@@ -11,12 +11,12 @@ from prometheus_client.core import Metric
 from etcdmeta.agent.etcd_usage import EtcdUsage
 from etcdmeta.agent.metric_families import counter, gauge
 from etcdmeta.model.clocks import find_clock_offsets
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.disks import level_of
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.model.files_after_restore_rules import kept_files
 from etcdmeta.model.health import Health
-from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.obstacles import Obstacle, ObstacleKind, find_blocked_plans
@@ -34,8 +34,6 @@ _OBSTACLES_WITH_AN_ALERT = {
     ObstacleKind.SOURCE_FAILS,
     ObstacleKind.OWNER_FAILED,
 }
-EXPORTING_AGENTS = 5
-"""How many agents of a large cluster export the samples of other nodes."""
 
 
 def exports_other_nodes(snapshot: Snapshot, node_id: int) -> bool:
@@ -44,11 +42,12 @@ def exports_other_nodes(snapshot: Snapshot, node_id: int) -> bool:
     If all agents of a large cluster did, the number of series would grow with the square of the nodes. So only the
     first few do, of those that have an HTTP port and a current cache.
     """
-    if not node_id or not is_large_cluster(snapshot.tables.liveness):
+    limit = ClusterSize.of(snapshot).max_speakers
+    if not node_id or limit is None:
         return True
     reports = map(snapshot.liveness, sorted(other for other in snapshot.tables.liveness if other < node_id))
     able = (report for report in reports if report and report.metrics_address and not report.cache_age)
-    return len(list(islice(able, EXPORTING_AGENTS))) < EXPORTING_AGENTS
+    return len(list(islice(able, limit))) < limit
 
 
 def trouble_metrics(view: StatusView, node_id: int = 0) -> Iterator[Metric]:

@@ -11,7 +11,7 @@ Rules ("Leases and clocks" in schemas/README.md):
 - While the check of the database fails, the process keeps the key and says so in its value. The key must stay: it keeps
   a second process out, and it is the fence of a database that commits while it starts.
 - A problem of the node's storage is in the value, too, but the node stays live: a full disk can still be read.
-- How soon a new value is written depends on the change and the cluster's size: `ReportSchedule`.
+- How soon a new value is written depends on the `Urgency` of the change, and on the `ClusterSize`.
 - After a process has died, its node is down after one TTL at the earliest and two TTLs at the latest. The lease lasts
   one renewal interval longer than the TTL, because a process can die just before it renews. It takes longer only if
   etcd elects a new leader meanwhile, because a new leader restarts all leases.
@@ -31,7 +31,6 @@ from pathlib import Path
 from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.agent.database_check import DatabaseState
 from etcdmeta.agent.datadir import InterruptionHistory
-from etcdmeta.agent.report_schedule import ReportSchedule
 from etcdmeta.commands.node import RecordDowntime
 from etcdmeta.consensus.leased_key import LeasedKey
 from etcdmeta.errors import (
@@ -44,9 +43,11 @@ from etcdmeta.errors import (
     StoreClosed,
 )
 from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, DiskUsage, Liveness, NodeLoad, OtherEtcdReport, StorageProblem
-from etcdmeta.model.liveness_reports import is_large_cluster, speaks_for_cluster
+from etcdmeta.model.liveness_reports import MAX_UPDATE_INTERVAL_SECONDS, Urgency, is_clock_answer, urgency_of_change
+from etcdmeta.model.report_schedule import Pace, ReportSchedule
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.model.times import format_time
@@ -159,7 +160,9 @@ class Heartbeat:
         self._load = load
 
         self._live_since = 0  # nanoseconds since 1970; 0 while this process does not hold the key
-        self._schedule = ReportSchedule(ttl)
+        self._schedule = ReportSchedule()
+        self._stored: Liveness | None = None  # the value of the key, if it is known
+        self._sent_at = self._seen_at = 0.0  # when a write of it was last sent, and last reached the node's own cache
         self._reported_age = 0
         self._disturbed_at = -math.inf  # the last outage or lost key
         self._speaks_for_cluster = True  # in the last snapshot
@@ -235,15 +238,14 @@ class Heartbeat:
         if self._cluster_clock is not None:
             self._cluster_clock.observe(publication)
         if self._node_id in publication.find_liveness_changes():
-            self._schedule.note_seen(self._monotonic())
+            self._seen_at = self._monotonic()
         record, earlier_key = publication.snapshot.liveness(self._node_id), self._seen_key
         self._seen_key = 0 if record is None else record.create_revision
         if earlier_key and not self._seen_key:
             self._vanished_key = earlier_key
             self.wake()
         spoke_for_cluster = self._speaks_for_cluster
-        live_node_ids = publication.snapshot.tables.live_node_ids
-        self._speaks_for_cluster = record is not None and speaks_for_cluster(live_node_ids, self._node_id)
+        self._speaks_for_cluster = record is not None and ClusterSize.of(publication.snapshot).is_speaker(self._node_id)
         if self._speaks_for_cluster and not spoke_for_cluster:
             self.wake()
 
@@ -376,12 +378,11 @@ class Heartbeat:
         if not self.key.renew():
             return self._mark_lost("its lease has expired")
         record = self._build_record(self._live_since, self._interruptions.interruptions())
-        live_node_ids = self._store.latest().tables.live_node_ids
-        update_due = self._schedule.find_due_time(record, live_node_ids, self._monotonic(), self._clock.now())
+        update_due = self._find_due_time(record)
         is_in_doubt = self._has_key_vanished() or self._snapshot_shows_other_holder()
         if self._monotonic() >= update_due or is_in_doubt:
             self._vanished_key = 0
-            self._schedule.note_sending(self._monotonic())
+            self._stored, self._sent_at = None, self._monotonic()
             if not self.key.write(encode_record(record)):
                 return self._mark_lost("its key was deleted from etcd, or another process holds it")
             self._note_stored(record, self._monotonic())
@@ -389,8 +390,36 @@ class Heartbeat:
         delay = min(self.key.next_renewal, update_due) - self._monotonic()
         return delay if self._cluster_clock is None else min(delay, self._cluster_clock.seconds_until_question())
 
+    def _find_due_time(self, record: Liveness) -> float:
+        """When ``record`` must be written. Infinite if the stored one will do."""
+        now = self._monotonic()
+        pace = Pace() if self._stored is None else self._choose_pace(self._stored, record, now)
+        if pace is None:
+            self._schedule.cancel_turns()
+            return math.inf
+        return self._schedule.find_due_time(now, pace)
+
+    def _choose_pace(self, stored: Liveness, record: Liveness, now: float) -> Pace | None:
+        size = ClusterSize.of(self._store.latest())
+        if is_clock_answer(stored, record):
+            arrived_at = self._seen_at if self._seen_at >= self._sent_at else now
+            return Pace(pause=size.answer_pause(delay=arrived_at - self._sent_at))
+        urgency = urgency_of_change(stored, record)
+        if urgency is Urgency.AT_ONCE:
+            return Pace()
+        is_clock_old = bool(stored.clock) and now >= self._schedule.reported_at + MAX_UPDATE_INTERVAL_SECONDS
+        if record.clock:  # Few nodes have one in their records, so they need no turns.
+            has_changed = record.model_copy(update={"clock": stored.clock}) != stored
+            return Pace(pause=self._ttl / 2) if has_changed or is_clock_old else None
+        if urgency is Urgency.NONE and not is_clock_old:
+            return None
+        is_soon = urgency is Urgency.SOON
+        turn = size.time_until_liveness_turn(self._node_id, self._clock.now(), is_soon=is_soon)
+        return Pace(pause=self._ttl / 2, turn=turn / SECOND, is_soon=is_soon)
+
     def _note_stored(self, record: Liveness, stored_at: float) -> None:
-        self._schedule.note_stored(record, stored_at)
+        self._schedule.note_report(stored_at)
+        self._stored = record
         self._reported_age = record.cache_age
 
     def _end_downtime(self) -> bool:
@@ -398,7 +427,7 @@ class Heartbeat:
 
         The service ``downtime`` can miss a short return, and the next outage would then count from the earlier one.
         """
-        snapshot, record = self._store.latest(), self._schedule.stored
+        snapshot, record = self._store.latest(), self._stored
         node = snapshot.find_node(self._node_id)
         is_live = self._live_since and record is not None and not record.database_problem
         if not (is_live and node and node.down_since and snapshot.cluster and not snapshot.cluster.read_only):
@@ -471,11 +500,10 @@ class Heartbeat:
         """The other nodes leave their clocks out instead of letting them age, because every release skips those."""
         snapshot, fence = self._store.latest(), self.key.fence()
         if fence is None or snapshot.revision < fence.create_revision:
-            # When all nodes start or return together, their caches show for a moment that hardly any is live.
-            return speaks_for_cluster([node.id for node in snapshot.nodes()], self._node_id)
+            return ClusterSize.of_members(snapshot).is_speaker(self._node_id)
         if self._cluster_clock is not None and self._cluster_clock.is_witness:
             return True
-        return speaks_for_cluster(snapshot.tables.live_node_ids, self._node_id)
+        return ClusterSize.of(snapshot).is_speaker(self._node_id)
 
     def _round_cache_age(self, seconds: float) -> int:
         """Returns nanoseconds. An age that is normal counts as 0, because each change of the record costs a write."""
@@ -485,7 +513,7 @@ class Heartbeat:
             return 0
         # After an outage all caches are old for a moment. In a large cluster, saying so would only prolong it.
         has_just_returned = self._monotonic() < self._disturbed_at + self._ttl
-        if has_just_returned and is_large_cluster(self._store.latest().nodes()):
+        if has_just_returned and ClusterSize.of_members(self._store.latest()).delays_reports:
             return self._reported_age
         return int(seconds) * SECOND
 

@@ -26,9 +26,9 @@ from etcdmeta.backup.other_etcd import (
 from etcdmeta.backup.sources import read_source
 from etcdmeta.consensus.base import Strategy
 from etcdmeta.errors import EtcdMetaError, InvalidInput
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.entities import Liveness, OtherEtcdReport
 from etcdmeta.model.epochs import ClusterState, supersedes
-from etcdmeta.model.liveness_reports import speaks_for_cluster
 from etcdmeta.model.other_etcd import MOVE_STEPS
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
@@ -168,7 +168,7 @@ class OtherEtcdCheck:
     ) -> dict[str, ClusterState]:
         """Asks only the agents of nodes that are down here. ``last``: those that the previous call found."""
         snapshot = store.latest()
-        if not speaks_for_cluster(snapshot.tables.live_node_ids, info.node_id):
+        if not ClusterSize.of(snapshot).is_speaker(info.node_id):
             return {}  # Otherwise all agents would call the same nodes, and all would report them.
         if not _has_absent_agent(snapshot):
             self._agents.clear()

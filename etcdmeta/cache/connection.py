@@ -23,7 +23,6 @@ from etcdmeta.cache.messages import Action
 from etcdmeta.cache.state import FollowerCounters
 from etcdmeta.errors import EtcdMetaError, PermissionDenied, Unauthenticated, Unavailable
 from etcdmeta.model.backoff import backoff_delay
-from etcdmeta.model.liveness_reports import MAX_NODES_OF_SMALL_CLUSTER, is_large_cluster
 from etcdmeta.model.outages import PEERS_ENDPOINT, name_endpoint
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
@@ -457,18 +456,6 @@ EPHEMERAL_RANGES = {
     RecordKind.LIVENESS: (b"state/live/", b"state/live0"),
     RecordKind.PROGRESS: (b"state/progress/", b"state/progress0"),
 }
-
-
-def ephemeral_check_delay(config: FollowerConfig, snapshot: Snapshot, random: Callable[[], float]) -> float:
-    """The seconds until the next comparison.
-
-    It reads a key of each live node. So in a large cluster the delay grows with the nodes, which keeps the bytes for
-    each cache the same, and it is random, because caches that start together would otherwise read together.
-    """
-    live_node_ids = snapshot.tables.liveness
-    if not is_large_cluster(live_node_ids):
-        return config.ephemeral_check_interval
-    return config.ephemeral_check_interval * len(live_node_ids) / MAX_NODES_OF_SMALL_CLUSTER * (0.5 + random())
 
 
 def find_divergence(

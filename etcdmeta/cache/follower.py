@@ -36,7 +36,6 @@ from etcdmeta.cache.connection import (
     UpstreamFreshness,
     WatchMonitor,
     cancel_error,
-    ephemeral_check_delay,
     find_divergence,
     is_compaction,
 )
@@ -69,6 +68,7 @@ from etcdmeta.cache.state import (
     follower_state,
 )
 from etcdmeta.errors import ClusterDestroyed, ConfigurationInvalid, EtcdMetaError, SchemaTooNew, Unavailable
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.outages import combine_failures, name_endpoint
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.transaction import RawHeader
@@ -591,7 +591,8 @@ class Follower:
             self._backoff.mark_healthy(self._now)
 
     def _schedule_ephemeral_check(self) -> None:
-        delay = ephemeral_check_delay(self._config, self._published.current, self._random)
+        size = ClusterSize.of(self._published.current)
+        delay = size.ephemeral_check_delay(self._config.ephemeral_check_interval, self._random)
         self._next_ephemeral_check = self._now + delay
 
     def _on_inconsistency_found(self, item: messages.InconsistencyFound) -> None:

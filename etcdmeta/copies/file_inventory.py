@@ -13,13 +13,13 @@ from etcdmeta.commands.hold import ReportFiles
 from etcdmeta.commands.replication import SetGateUse
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.dropped_files import DroppedFiles
-from etcdmeta.copies.report_turns import ReportTurn
 from etcdmeta.errors import EtcdMetaError, Refused, StoreClosed, Unavailable
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.epochs import MAX_ID_MARGIN
 from etcdmeta.model.files_after_restore_record import FileReport
 from etcdmeta.model.files_after_restore_rules import next_report, was_restored
 from etcdmeta.model.leftover_files_rules import Origin, find_leftovers, find_places
-from etcdmeta.model.liveness_reports import is_large_cluster
+from etcdmeta.model.report_schedule import ReportSchedule
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.store.ids import read_next_ids
@@ -27,7 +27,6 @@ from etcdmeta.store.ids import read_next_ids
 log = logging.getLogger(__name__)
 
 _LEDGER_TIMEOUT_SECONDS = 60.0
-_SECONDS_PER_LEDGER_READ = 1.0
 
 
 class Findings(NamedTuple):
@@ -59,7 +58,7 @@ class FileInventory:
         self._cluster_id: int | None = None
         self._unstored: FileReport | None = None
         self._restores_in_ledger: dict[int, bool] = {}
-        self._ledger_turn = ReportTurn(context.node_id)
+        self._ledger_schedule = ReportSchedule()
         self._dropped_files = DroppedFiles(context.node_id, context.gate_path)
 
     async def take(self) -> Findings:
@@ -136,9 +135,8 @@ class FileInventory:
 
     def _require_ledger_turn(self, snapshot: Snapshot) -> None:
         """A group expires on all nodes at once. If each read the whole ledger then, they would overload etcd."""
-        live = snapshot.tables.liveness
-        period = len(live) * _SECONDS_PER_LEDGER_READ
-        if is_large_cluster(live) and not self._ledger_turn.is_due(self._context.monotonic(), period):
+        pace = ClusterSize.of(snapshot).pace_of_ledger_read(self._context.node_id)
+        if not self._ledger_schedule.is_due(self._context.monotonic(), pace):
             raise Unavailable("the node waits for its turn to read the ledger")
 
     def _skip_ids(self, shard_id: int) -> None:

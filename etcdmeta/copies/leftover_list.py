@@ -9,12 +9,12 @@ from typing import NamedTuple
 from etcdmeta import clock
 from etcdmeta.commands.leftovers import DiscardShardFiles, ReportLeftovers
 from etcdmeta.copies.context import JobContext
-from etcdmeta.copies.report_turns import ReportTurn, stretch_period
 from etcdmeta.errors import EtcdMetaError, InvalidInput
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.leftover_files_rules import Fate, Origin, make_batches
-from etcdmeta.model.liveness_reports import is_large_cluster
+from etcdmeta.model.report_schedule import Pace, ReportSchedule
 
 REPORTS_IN_A_ROW = 8
 """After these, there is one report in each interval, so that a long drain does not flood the ledger."""
@@ -36,20 +36,16 @@ class LeftoverList:
     def __init__(self, context: JobContext, grace: int | None, interval: float) -> None:
         self._context = context
         self._grace = grace
-        self._interval = interval
-        self._reports_left = float(REPORTS_IN_A_ROW)
-        self._counted_at = clock.monotonic()
-        self._turn = ReportTurn(context.node_id)
-        self._drop_turn = ReportTurn(context.node_id)
+        self._schedule = ReportSchedule(interval, allowance=REPORTS_IN_A_ROW - 1)  # The first report is not early.
         self.store_again_at = math.inf
-        """When the turn comes for dropped shards that the last `store` has held back, by the monotonic clock."""
+        """When the list is due that the last `store` has held back, by the monotonic clock."""
         self._requested: set[int] = set()
         self._outdated: set[int] = set()
         """Shards whose requests were meant for earlier files. They are not listed until the record has lost those."""
 
     def allow_reports(self) -> None:
         """An operator may be waiting for the list."""
-        self._reports_left = REPORTS_IN_A_ROW
+        self._schedule.refill_allowance()
 
     def read_requests(self, record: Leftovers | None, leftovers: Collection[int], gained: Collection[int]) -> Requests:
         """The requests that apply to ``leftovers``, which must not be older than the record.
@@ -78,19 +74,24 @@ class LeftoverList:
         batches = make_batches({i: fate for i, fate in fates.items() if i not in self._outdated}, self._requested)
         is_current = not batches if record is None else (record.batches, record.grace) == (batches, self._grace)
         record = record or Leftovers(node_id=context.node_id, epoch=epoch)
-        if is_current or self._waits_for_turn(record, batches, origins) or not self._may_report():
+        if is_current:
+            self._schedule.cancel_turns()
+            return
+        now = clock.monotonic()
+        due_at = self._schedule.find_due_time(now, self._find_turn(record, batches, origins) or Pace())
+        if now < due_at:
+            self.store_again_at = due_at
             return
         command = ReportLeftovers.of(record.model_copy(update={"batches": batches, "grace": self._grace}))
         outcome = context.commits.try_once(command)
         if command.gave_intact_rows and isinstance(outcome, InvalidInput):  # An older agent does not know that field.
             outcome = context.commits.try_once(command.model_copy(update={"gave_intact_rows": ()}))
         if not isinstance(outcome, EtcdMetaError):
-            self._turn.note_report(clock.monotonic())
-            self._drop_turn.note_report(clock.monotonic())
+            self._schedule.note_report(clock.monotonic())
 
-    def _waits_for_turn(
+    def _find_turn(
         self, record: Leftovers, batches: Sequence[LeftoverBatch], origins: Mapping[int, Origin]
-    ) -> bool:
+    ) -> Pace | None:
         """A group expires on all its owners at once, and so do their grace periods begin and end. Nobody acts on that.
 
         An operator may wait for moved shards, for the answer to a request, and for the list of a full disk. One may
@@ -98,29 +99,18 @@ class LeftoverList:
         """
         context = self._context
         snapshot = context.store.latest()
-        live = snapshot.tables.liveness
-        if not is_large_cluster(live) or self._requested:
-            return False
+        size = ClusterSize.of(snapshot)
+        if not size.delays_reports or self._requested:
+            return None
         if level_of(snapshot.disk_usage(context.node_id)) not in (None, DiskLevel.BELOW_LOW):
-            return False
+            return None
         moved = {shard_id for shard_id, origin in origins.items() if origin is Origin.MOVED}
         if _find_fates(batches, moved) != _find_fates(record.batches, moved):
-            return False
+            return None
         dropped = {shard_id for shard_id, origin in origins.items() if origin is Origin.DROPPED}
         if _find_fates(batches, dropped.difference(record.shard_ids)):  # those of a pruned group are listed already
-            if self._drop_turn.is_due(clock.monotonic(), stretch_period(context.times.progress, len(live))):
-                return False
-            self.store_again_at = self._drop_turn.due_at
-        return not self._turn.is_due(clock.monotonic(), stretch_period(context.times.size_period, len(live)))
-
-    def _may_report(self) -> bool:
-        now = clock.monotonic()
-        earned = (now - self._counted_at) / self._interval if self._interval > 0 else math.inf
-        self._reports_left, self._counted_at = min(REPORTS_IN_A_ROW, self._reports_left + earned), now
-        if self._reports_left < 1:
-            return False
-        self._reports_left -= 1
-        return True
+            return size.pace_in_turns(context.node_id, size.report_period(context.times.progress), is_soon=True)
+        return size.pace_in_turns(context.node_id, size.report_period(context.times.size_period))
 
 
 def _find_fates(batches: Sequence[LeftoverBatch], shard_ids: Collection[int]) -> dict[int, Fate]:

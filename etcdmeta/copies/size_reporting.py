@@ -1,21 +1,21 @@
-"""Keeps the sizes of a node's copies in the metadata close to those on its disk. `SizeSchedule` says how close."""
+"""Keeps the sizes of a node's copies in the metadata close to those on its disk."""
 
 from __future__ import annotations
 
 import logging
 import math
 from collections.abc import Iterable, Mapping
-from copy import copy
+from typing import NamedTuple
 
 from etcdmeta import clock
 from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.own_shards import OwnShards
-from etcdmeta.copies.report_turns import ReportTurn, stretch_period
-from etcdmeta.copies.size_schedule import SizeChange, SizeSchedule, compare_sizes
+from etcdmeta.copies.times import CopyTimes
 from etcdmeta.errors import InvalidInput, ReadOnly
-from etcdmeta.model.liveness_reports import is_large_cluster
+from etcdmeta.model.cluster_size import ClusterSize
+from etcdmeta.model.report_schedule import Pace, ReportSchedule
 from etcdmeta.model.size_record import page_of, to_size
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.store.listeners import Publication
@@ -24,6 +24,36 @@ from etcdmeta.throttle import Throttle
 log = logging.getLogger(__name__)
 
 _IDLE_REST_PER_WORK = 200
+MAX_ALLOWANCE = 100
+"""Enough to follow a load of an hour into an empty node."""
+_LARGE_FRACTION = 0.05
+_KEPT_FOR_LARGE_CHANGES = 70
+_KEPT_FOR_THEIR_ENDS = 10
+
+
+class SizeChange(NamedTuple):
+    """How the sizes on a node's disk differ from the reported ones."""
+
+    shard_ids: frozenset[int] = frozenset()
+    is_large: bool = False
+
+
+def compare_sizes(reported: Mapping[int, int], actual: Mapping[int, int]) -> SizeChange:
+    """A change is large if it has a twentieth of the node's bytes, or if a copy with bytes has come or gone."""
+    shard_ids = frozenset(shard_id for shard_id, _ in reported.items() ^ actual.items())
+    pairs = [(reported.get(shard_id, 0), actual.get(shard_id, 0)) for shard_id in shard_ids]
+    has_come_or_gone = any(bool(old) != bool(new) for old, new in pairs)
+    changed_bytes = sum(abs(new - old) for old, new in pairs)
+    return SizeChange(shard_ids, has_come_or_gone or changed_bytes > _LARGE_FRACTION * sum(actual.values()))
+
+
+def choose_early_pace(times: CopyTimes, *, is_large: bool, is_at_rest: bool) -> Pace:
+    """For a node that needs no turn. ``is_at_rest``: the sizes have stopped changing."""
+    if is_large:
+        reserve = 0 if is_at_rest else _KEPT_FOR_THEIR_ENDS
+    else:
+        reserve = _KEPT_FOR_LARGE_CHANGES if is_at_rest else MAX_ALLOWANCE
+    return Pace(pause=min(times.progress, times.size_period), reserve=reserve)
 
 
 class SizeReporting(NodeJob):
@@ -38,8 +68,7 @@ class SizeReporting(NodeJob):
     def __init__(self, context: JobContext) -> None:
         super().__init__(context)
         times = context.times
-        self._schedule = SizeSchedule(times)
-        self._turn = ReportTurn(context.node_id)
+        self._schedule = ReportSchedule(times.size_period, MAX_ALLOWANCE)
         self._shards = OwnShards(context.node_id)
         self._busy = Throttle(times.rest_per_work, shortest=times.measure, longest=times.longest_retry)
         self._idle = Throttle(_IDLE_REST_PER_WORK, shortest=times.idle_measure, longest=times.size_period)
@@ -90,18 +119,17 @@ class SizeReporting(NodeJob):
     async def _follow_disk(self, epoch: int) -> Sleep:
         if self._is_look_due():
             await self._look()
-        schedule = copy(self._schedule)  # A report that fails must not use up the allowance.
-        if self._change.shard_ids and self._may_report(schedule):
+        if self._change.shard_ids and self._schedule.is_due(clock.monotonic(), self._choose_pace()):
             await self._context.threads.run(self._commit, epoch, self._change.shard_ids)
-            self._schedule, self._change = schedule, SizeChange()
-            self._turn.note_report(clock.monotonic())
+            self._change = SizeChange()
+            self._schedule.note_report(clock.monotonic())
         return Sleep(self._busy.rest_seconds, rest=self._busy.rest_seconds)
 
-    def _may_report(self, schedule: SizeSchedule) -> bool:
-        now, live = clock.monotonic(), self._context.store.latest().tables.liveness
-        if is_large_cluster(live):
-            return self._turn.is_due(now, stretch_period(self._context.times.size_period, len(live)))
-        return schedule.take_turn(now, is_large=self._change.is_large, is_at_rest=self._is_at_rest)
+    def _choose_pace(self) -> Pace:
+        context = self._context
+        size = ClusterSize.of(context.store.latest())
+        in_turns = size.pace_in_turns(context.node_id, size.report_period(context.times.size_period))
+        return in_turns or choose_early_pace(context.times, is_large=self._change.is_large, is_at_rest=self._is_at_rest)
 
     def _is_look_due(self) -> bool:
         has_stored_rows = self._context.count_changes() != self._counted_changes

@@ -9,9 +9,8 @@ from etcdmeta.commands.damage import CountStart, RaiseStartCount
 from etcdmeta.copies.context import DamageGate, JobContext
 from etcdmeta.copies.healing import mark_own_copies
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
-from etcdmeta.copies.report_turns import find_phase
 from etcdmeta.errors import InvalidInput
-from etcdmeta.model.liveness_reports import is_large_cluster
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.gate import OLD_DISK
 from etcdmeta.store.listeners import Publication
@@ -45,10 +44,11 @@ class StartCount(NodeJob):
             await self._raise_count()
         if context.count_ended_writes is None:
             return Sleep()
-        if is_start and is_large_cluster(context.store.latest().tables.liveness):
-            # Nodes that have started together would otherwise always commit together.
-            return Sleep(context.times.raise_start_count * find_phase(context.node_id))
-        return Sleep(context.times.raise_start_count)
+        period = context.times.raise_start_count
+        pace = ClusterSize.of(context.store.latest()).pace_in_turns(context.node_id, period)
+        if is_start and pace and pace.turn:
+            return Sleep(pace.turn)  # Nodes that have started together would otherwise always commit together.
+        return Sleep(period)
 
     def _is_raise_due(self) -> bool:
         return self._uncommitted is not None or self._context.count_changes() != self._counted_changes

@@ -54,7 +54,7 @@ class CopyTimes:
     """After this time without a change, a load counts as ended."""
 
     size_period: float = 300.0
-    """The longest time for which a changed size is not reported, in a small cluster. See `stretch_period`."""
+    """The longest time for which a changed size is not reported, in a small cluster. See `ClusterSize`."""
 
     rest_per_work: float = 10.0
     """The rest after a look at all files or all damaged shards, so that looking takes a tenth of the time."""

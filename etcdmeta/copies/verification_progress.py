@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from etcdmeta.copies.report_turns import stretch_period
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.pb import records_pb2 as pb
 
 
-def find_progress_period(snapshot: Snapshot, shortest: float) -> float:
+def find_progress_period(snapshot: Snapshot, usual: float) -> float:
     """In seconds. It grows with the nodes that work on a request, so that their commits together do not."""
     tables = snapshot.tables
-    records = (value for node_id, (value, *_) in tables.verifications.items() if node_id in tables.liveness)
-    return stretch_period(shortest, sum(map(_has_open_request, records)))
+    working = (node_id for node_id, (value, *_) in tables.verifications.items() if _has_open_request(value))
+    return ClusterSize(sorted(node_id for node_id in working if node_id in tables.liveness)).report_period(usual)
 
 
 def _has_open_request(value: bytes) -> bool:

@@ -8,26 +8,18 @@ from collections.abc import Sequence
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified
 from etcdmeta.copies.context import JobContext
-from etcdmeta.copies.report_turns import ReportTurn, stretch_period
 from etcdmeta.copies.verification_news import VerificationNews
 from etcdmeta.copies.verification_schedule import Cause, VerificationSchedule
 from etcdmeta.errors import EtcdMetaError, InvalidInput
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import HOUR, MINUTE, SECOND
-from etcdmeta.model.liveness_reports import is_large_cluster
-from etcdmeta.model.verification_record import (
-    MAX_RECORDED_FINDINGS,
-    MAX_SPANS,
-    Finding,
-    VerifiedSpan,
-    format_rows_and_tombstones,
-)
+from etcdmeta.model.report_schedule import Pace, ReportSchedule
+from etcdmeta.model.verification_record import MAX_RECORDED_FINDINGS, Finding, VerifiedSpan, format_rows_and_tombstones
 from etcdmeta.model.verification_results import find_current_record, summarise_times
 
 log = logging.getLogger(__name__)
 
 _REPORTS_PER_PERIOD = 24
-_SPANS_IN_LARGE_CLUSTER = 32
-"""Each `RaiseStartCount` writes the whole record again: to every cache, and into etcd's history."""
 
 
 class VerificationReports:
@@ -39,7 +31,7 @@ class VerificationReports:
         self._clock = context.clock
         self._longest_interval = max(MINUTE, (period or 0) // _REPORTS_PER_PERIOD)
         self._interval = min(HOUR, self._longest_interval)
-        self._turn = ReportTurn(context.node_id)
+        self._schedule = ReportSchedule()
         self._unreported_since: int | None = None
         """When the first shard was verified whose time is not reported yet."""
         self._awaits_batch = False
@@ -106,7 +98,7 @@ class VerificationReports:
 
         In a large cluster a start is routine, because all nodes may start at once.
         """
-        if cause is Cause.FORCED_CHANGE or not self._is_cluster_large():
+        if cause is Cause.FORCED_CHANGE or not ClusterSize.of(self._context.store.latest()).delays_reports:
             self._awaits_batch = self._unreported_since is not None
 
     def is_due(self, next_cause: Cause | None) -> bool:
@@ -119,21 +111,18 @@ class VerificationReports:
             return True
         if self._unreported_since is None:
             return False
-        if self._is_cluster_large():
-            return self._turn.is_due(self._context.monotonic(), self._find_turn_period())
+        if pace := self._find_pace_in_turns():
+            return self._schedule.is_due(self._context.monotonic(), pace)
         if next_cause is not None:
             return now - self._unreported_since >= self._interval
         record = find_current_record(self._context.store.latest(), self._context.node_id)
         return record is None or now - record.reported_at >= self._interval
 
-    def _is_cluster_large(self) -> bool:
-        return is_large_cluster(self._context.store.latest().tables.liveness)
-
-    def _find_turn_period(self) -> float:
-        """In seconds."""
+    def _find_pace_in_turns(self) -> Pace | None:
         context = self._context
-        stretched = stretch_period(context.times.size_period, len(context.store.latest().tables.liveness))
-        return min(max(self._interval / SECOND, stretched), self._longest_interval / SECOND)
+        size = ClusterSize.of(context.store.latest())
+        period = max(self._interval / SECOND, size.report_period(context.times.size_period))
+        return size.pace_in_turns(context.node_id, min(period, self._longest_interval / SECOND))
 
     async def report_times(self) -> None:
         """Commits when each shard was verified, and which problems are solved, if any of that is new."""
@@ -142,7 +131,7 @@ class VerificationReports:
         snapshot, solved = self._news.snapshot, self._find_solved()
         if self._unreported_since is None and not solved:
             return
-        limit = _SPANS_IN_LARGE_CLUSTER if self._is_cluster_large() else MAX_SPANS
+        limit = ClusterSize.of(self._context.store.latest()).max_verified_spans
         spans = await self._context.threads.run(_summarise_schedule, self._news.schedule, limit)
         command = ReportVerified(
             node_id=self._context.node_id,
@@ -155,7 +144,7 @@ class VerificationReports:
         if await self._try_or_wait(command):
             self._unreported_since, self._awaits_batch = None, False
             self._solved.clear()
-            self._turn.note_report(self._context.monotonic())
+            self._schedule.note_report(self._context.monotonic())
 
     # --- Committing
 

@@ -7,9 +7,9 @@ from statistics import median_high, median_low
 from typing import Final, NamedTuple
 
 from etcdmeta.model.clock_vote import TOLERANCE
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import Liveness
-from etcdmeta.model.liveness_reports import WITNESSES, is_large_cluster
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 
@@ -50,9 +50,7 @@ def peer_clocks(snapshot: Snapshot, node_id: int) -> list[int]:
 
     In a large cluster, only the nodes with the lowest ids report theirs.
     """
-    node_ids = snapshot.tables.live_node_ids
-    if is_large_cluster(node_ids):
-        node_ids = node_ids[:WITNESSES]
+    node_ids = snapshot.tables.live_node_ids[: ClusterSize.of(snapshot).max_speakers]
     records = [record for record in _liveness_records(snapshot, node_ids) if record.node_id != node_id and record.clock]
     if len(records) == 1:  # its correction may only repeat the caller's own clock
         return [records[0].clock]

@@ -12,8 +12,8 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from etcdmeta.errors import ClusterRestored, InvalidInput
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.entities import ClusterRecord, EpochStart, Liveness
-from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.snapshot import Snapshot
 
 ID_MARGIN = 100_000
@@ -203,7 +203,7 @@ def is_generation_unreported(snapshot: Snapshot, liveness: Liveness) -> bool:
     In a large cluster a commit alone causes no report. Only a node that reports its clock keeps its lag up to date.
     """
     return (
-        is_large_cluster(snapshot.tables.liveness)
+        ClusterSize.of(snapshot).delays_reports
         and not (liveness.cache_age and liveness.clock)
         and liveness.generation < snapshot.generation
         and not _may_be_of_other_history(snapshot, liveness)

@@ -1,27 +1,16 @@
-"""How soon an agent writes its liveness record again.
-
-Every cache receives every record. If all agents reported each commit, or anything else that they all notice at the same
-moment, the events that etcd sends would grow with the square of the nodes. So in a large cluster only a few agents
-report their generation and their clock. For the other changes the agents take turns, which limits the writes of the
-whole cluster. Only what another node must act on at once does not wait.
-"""
+"""How soon an agent writes its liveness record again. Only what another node must act on at once does not wait."""
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Sequence, Sized
 from enum import Enum, auto
 from typing import Final
 
 from etcdmeta.model.disks import DiskLevel, level_of
-from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import DiskUsage, Liveness
 from etcdmeta.model.load import is_busy
 
-MAX_NODES_OF_SMALL_CLUSTER: Final = 20
-"""With the default TTL an agent reports every 5 s at most, so this many stay within the routine rate without turns."""
-WITNESSES: Final = 5
-"""So many live nodes, those with the lowest ids, tell the others the time."""
+MAX_UPDATE_INTERVAL_SECONDS: Final = 300.0
+"""After this time a report is due even without changes, if the stored record contains the node's clock."""
 
 
 class Urgency(Enum):
@@ -35,9 +24,6 @@ class Urgency(Enum):
     """Likewise, but these turns are shorter. They matter when the same thing happens to all nodes."""
     AT_ONCE = auto()
     """Routing, placement or plans depend on it."""
-
-
-_TURN_LENGTHS: Final = {Urgency.ROUTINE: SECOND // 4, Urgency.SOON: SECOND // 40}
 
 
 def urgency_of_change(stored: Liveness, new: Liveness) -> Urgency:
@@ -75,27 +61,10 @@ def _is_urgent_disk_change(stored: DiskUsage | None, new: DiskUsage | None) -> b
     return level_of(new) is DiskLevel.ABOVE_HIGH and new.revision > stored.revision
 
 
-def is_large_cluster(nodes: Sized) -> bool:
-    """Whether the rules for a large cluster apply. ``nodes``: those that have a liveness record, or are expected to."""
-    return len(nodes) > MAX_NODES_OF_SMALL_CLUSTER
+def is_clock_answer(stored: Liveness, new: Liveness) -> bool:
+    """Whether ``new`` answers a further question about the clock, and has no news of a problem."""
+    return _answered_revision(new) != _answered_revision(stored) and stored.has_same_problems(new)
 
 
-def speaks_for_cluster(live_node_ids: Sequence[int], node_id: int) -> bool:
-    """Whether a node reports what all nodes would report alike. In a large cluster, only those with the lowest ids do.
-
-    ``live_node_ids`` must be sorted.
-    """
-    return not is_large_cluster(live_node_ids) or node_id <= live_node_ids[WITNESSES - 1]
-
-
-def time_until_turn(live_node_ids: Sequence[int], node_id: int, now: int, urgency: Urgency = Urgency.ROUTINE) -> int:
-    """Nanoseconds from ``now`` to the next turn of the node's agent. ``live_node_ids`` must be sorted.
-
-    The turns follow the order of the ids, and need no coordination. If clocks differ, some turns coincide, but each
-    agent still has only one in each round.
-    """
-    place = bisect_left(live_node_ids, node_id)
-    is_listed = place < len(live_node_ids) and live_node_ids[place] == node_id
-    turns = len(live_node_ids) if is_listed else len(live_node_ids) + 1
-    turn_length = _TURN_LENGTHS[urgency]
-    return (place * turn_length - now) % (turns * turn_length)
+def _answered_revision(record: Liveness) -> int:
+    return 0 if record.clock_report is None else record.clock_report.answered_revision

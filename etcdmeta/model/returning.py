@@ -7,6 +7,7 @@ would stay on the first nodes for its whole life.
 
 from __future__ import annotations
 
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import Node
 from etcdmeta.model.snapshot import Snapshot
@@ -14,13 +15,11 @@ from etcdmeta.model.states import NodeState
 
 RETURN_TIME = 10 * SECOND
 """How long after one node the next may take to get its lease back."""
-_RETURN_TIME_OF_EACH_NODE = SECOND // 5
-"""With authentication, each sign-in takes about half of that on one of etcd's cores."""
 
 
 def find_longest_return(snapshot: Snapshot) -> int:
     """How long after the first node the last one may take to get its lease back, in nanoseconds."""
-    return max(RETURN_TIME, len(snapshot.nodes()) * _RETURN_TIME_OF_EACH_NODE)
+    return max(RETURN_TIME, ClusterSize.of_members(snapshot).return_time)
 
 
 def find_returning_nodes(snapshot: Snapshot, now: int) -> frozenset[int]:

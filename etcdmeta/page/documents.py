@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 
 from etcdmeta.agent.sources import PEERS_ENDPOINT
 from etcdmeta.cache.state import FollowerState
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.health import DAMAGED, Health, HealthSummary
-from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.outages import NO_MAJORITY
 from etcdmeta.model.shard_index import nodes_of
@@ -33,7 +33,7 @@ from etcdmeta.report.health_listing import EtcdMemberItem, make_member_item
 from etcdmeta.report.history import make_history_listing
 from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import Listing, SnapshotInfo, make_envelope
-from etcdmeta.report.nodes import has_slow_reports, make_node_listing
+from etcdmeta.report.nodes import make_node_listing
 from etcdmeta.report.plan_view import describe_plan, make_plan_listing
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.shard_explain import explain_from_store, make_explanation_listing
@@ -126,7 +126,7 @@ def read_sizes(store: MetaStore) -> dict[str, Document]:
     largest = make_status_listing(view, by_size[: min(MAX_LISTED, len(sizes))] if sizes else [])
     nodes = make_node_listing(snapshot, snapshot.nodes())
     listings: dict[str, Listing[Any]] = {
-        "nodes": replace(nodes, summary={"slowReports": True}) if has_slow_reports(snapshot) else nodes,
+        "nodes": replace(nodes, summary={"slowReports": True}) if ClusterSize.of(snapshot).delays_reports else nodes,
         "databases": make_database_listing(snapshot.databases()),
         "largest": replace(largest, summary=size_json(by_size.total_size())),
     }
@@ -183,7 +183,7 @@ def read_history(store: MetaStore) -> dict[str, Document]:
     """Return the document ``history``: the last operations, newest first. Raises `Unavailable`."""
     snapshot = store.snapshot()
     info = SnapshotInfo.of(snapshot, store.freshness().age)
-    if is_large_cluster(snapshot.tables.liveness):  # Its ledger is long, and grows every second.
+    if ClusterSize.of(snapshot).has_long_ledger:
         deadline, wanted = store.internal.deadline(None), HistoryFilter(with_sizes=False)
         operations = read_last_commits(store.strategy, store.keyspace, snapshot, MAX_LISTED, deadline, wanted)
     else:

@@ -14,7 +14,6 @@ from etcdmeta.model.entities import NEVER_CURRENT, Node
 from etcdmeta.model.epochs import generations_behind, is_generation_unreported
 from etcdmeta.model.health import NodeCondition, condition_of
 from etcdmeta.model.labels import show_label
-from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.load import is_busy
 from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import Snapshot
@@ -335,11 +334,6 @@ def has_outdated_generation(snapshot: Snapshot, item: NodeItem) -> bool:
 def format_generation(snapshot: Snapshot, item: NodeItem) -> str:
     """``1284``, or ``≥1284`` if the node has probably come further since its report."""
     return f"≥{item.generation}" if has_outdated_generation(snapshot, item) else or_unknown(item.generation)
-
-
-def has_slow_reports(snapshot: Snapshot) -> bool:
-    """Whether the rates of the nodes and the figures of their disks can be minutes old."""
-    return is_large_cluster(snapshot.tables.liveness)
 
 
 def rank_by_trouble(item: NodeItem, *, is_silent: bool, is_current: bool) -> int | None:

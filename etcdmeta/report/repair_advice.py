@@ -6,10 +6,9 @@ This asks the planner, which reads all shards. So it does that only if there is 
 from __future__ import annotations
 
 from collections.abc import Collection
-from statistics import median_low
 
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.copy_space import find_rooms
-from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_repair
 from etcdmeta.placement.plan_space import describe_missing_bytes, describe_ways_to_space, find_missing_bytes
@@ -21,8 +20,7 @@ def advise_on_space_for_repair(snapshot: Snapshot, now: int, shards: Collection[
     rooms = find_rooms(snapshot)
     if not rooms:
         return []
-    # Among many nodes some disk is always full, and the planner avoids it. `shard repair` itself checks every disk.
-    room = median_low(rooms.values()) if is_large_cluster(snapshot.tables.liveness) else min(rooms.values())
+    room = ClusterSize.of(snapshot).room_for_repair(rooms.values())  # `shard repair` itself checks every disk.
     if _find_largest_size(snapshot, shards) <= room:
         return []
     draft = plan_repair(snapshot, shards=shards, now=now)

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from etcdmeta.errors import TooStale
 from etcdmeta.model.clocks import limit_by_peer_clocks, peer_clocks
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import DAY
-from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.model.times import format_time
 from etcdmeta.store import MetaStore
 
@@ -30,7 +30,7 @@ def agreed_time(store: MetaStore, own: int, node_id: int) -> int:
     peers = peer_clocks(snapshot, node_id)
     if peers:
         return limit_by_peer_clocks(own, peers)
-    if is_large_cluster(snapshot.tables.live_node_ids):
+    if ClusterSize.of(snapshot).needs_peer_clock:
         raise TooStale(
             "no other node confirms the clock of this machine: the nodes that report the time have just gone down",
             value=own,

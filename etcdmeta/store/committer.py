@@ -20,7 +20,7 @@ from etcdmeta.errors import (
     Unavailable,
     WaitTimedOut,
 )
-from etcdmeta.model.liveness_reports import is_large_cluster
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_secret
@@ -163,7 +163,7 @@ class EtcdCommitter:
 
         snapshot = self._cache.wait_for_first_snapshot(deadline)
         before = (self._clock.now() if now is None else now) - LEDGER_RETENTION_NS
-        selection = PruneSelection(before, is_early=is_large_cluster(snapshot.tables.liveness))
+        selection = PruneSelection(before, is_early=ClusterSize.of(snapshot).has_long_ledger)
         return LedgerPruning(self._strategy, self._keyspace, raise_floor, deadline, fence).run(selection)
 
     def close(self) -> None:

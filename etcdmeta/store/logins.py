@@ -14,8 +14,8 @@ from typing import NamedTuple
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.user import SetPassword
 from etcdmeta.errors import EtcdMetaError, InvalidInput, LimitReached, Unavailable, WaitTimedOut
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.entities import User
-from etcdmeta.model.liveness_reports import is_large_cluster
 from etcdmeta.records import keys
 from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.store.listeners import Publication
@@ -140,7 +140,7 @@ class Logins:
             self._same_passwords = range(generation, generation + 1)
         if not self._known:
             return
-        if has_gap and is_large_cluster(publication.snapshot.tables.liveness):
+        if has_gap and ClusterSize.of(publication.snapshot).has_long_ledger:
             self._known.clear()  # After a long outage, all nodes would otherwise read the whole ledger at once.
         elif has_gap:  # The events name only the operations of the last commit.
             self._read_later([_Unread(None, revision, generation)])

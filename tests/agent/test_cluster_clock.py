@@ -8,11 +8,11 @@ import pytest
 
 from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.agent.heartbeat import Heartbeat
-from etcdmeta.agent.report_schedule import MAX_UPDATE_INTERVAL_SECONDS
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.model.clocks import find_clock_offsets
+from etcdmeta.model.cluster_size import MAX_NODES_OF_SMALL_CLUSTER, WITNESSES
 from etcdmeta.model.durations import DAY, MINUTE, SECOND
-from etcdmeta.model.liveness_reports import MAX_NODES_OF_SMALL_CLUSTER, WITNESSES
+from etcdmeta.model.liveness_reports import MAX_UPDATE_INTERVAL_SECONDS
 from etcdmeta.node.asking.versions import Versions
 from etcdmeta.services.clock import agreed_time
 from etcdmeta.testing.stores import local_store

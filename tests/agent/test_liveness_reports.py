@@ -10,13 +10,13 @@ from unittest.mock import Mock
 import pytest
 
 from etcdmeta.agent.heartbeat import Heartbeat
-from etcdmeta.agent.report_schedule import MAX_UPDATE_INTERVAL_SECONDS
 from etcdmeta.cli.commands.node import format_node_details
 from etcdmeta.errors import Unavailable
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, DiskUsage, Liveness, NodeLoad, StorageProblem
 from etcdmeta.model.epochs import generations_behind
-from etcdmeta.model.liveness_reports import Urgency, time_until_turn, urgency_of_change
+from etcdmeta.model.liveness_reports import MAX_UPDATE_INTERVAL_SECONDS, Urgency, urgency_of_change
 from etcdmeta.report.nodes import make_node_listing
 from etcdmeta.store import MetaStore
 from tests.agent.test_liveness import NOW, FakeClock
@@ -70,7 +70,9 @@ def test_the_urgency_of_a_change(stored, new, urgency):
 @pytest.mark.parametrize("agents", [21, 100, 1000])
 def test_four_agents_have_their_turn_in_each_second(agents):
     node_ids = [number * number for number in range(1, agents + 1)]  # removed nodes leave gaps
-    waits = sorted(time_until_turn(node_ids, node_id, NOW + 1) for node_id in node_ids)
+    waits = sorted(
+        ClusterSize(node_ids).time_until_liveness_turn(node_id, NOW + 1, is_soon=False) for node_id in node_ids
+    )
     assert waits == [number * SECOND // 4 - 1 for number in range(1, agents + 1)]
 
 
@@ -190,7 +192,7 @@ def test_a_large_cluster_writes_four_routine_reports_a_second(store):
 @pytest.mark.parametrize("agents", [21, 1000])
 def test_news_that_all_agents_have_at_once_is_spread(agents):
     node_ids = range(1, agents + 1)
-    waits = sorted(time_until_turn(node_ids, node_id, NOW, Urgency.SOON) for node_id in node_ids)
+    waits = sorted(ClusterSize(node_ids).time_until_liveness_turn(node_id, NOW, is_soon=True) for node_id in node_ids)
     assert waits == [number * SECOND // 40 for number in range(agents)]
 
 

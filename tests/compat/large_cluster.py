@@ -3,8 +3,8 @@
 import pytest
 
 from etcdmeta import MetaStore
-from etcdmeta.agent.report_schedule import MAX_UPDATE_INTERVAL_SECONDS
 from etcdmeta.model.durations import DAY, SECOND
+from etcdmeta.model.liveness_reports import MAX_UPDATE_INTERVAL_SECONDS
 from tests.agent.test_liveness import NOW
 from tests.agent.test_liveness_reports import Heartbeats
 from tests.compat.versions import FIRST, NEWEST, RELEASES, SECONDS

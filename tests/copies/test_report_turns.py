@@ -1,6 +1,7 @@
 """In a large cluster, what all nodes have to report at once is spread over a period."""
 
 import asyncio
+import math
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
@@ -10,13 +11,14 @@ import pytest
 from etcdmeta.admin import leftovers, verification
 from etcdmeta.commands.cluster import RaiseLedgerFloor
 from etcdmeta.commands.sizes import ReportSizes
-from etcdmeta.copies import verification_reports, verifying
+from etcdmeta.copies import verifying
 from etcdmeta.copies.context import JobContext
-from etcdmeta.copies.report_turns import ReportTurn, stretch_period
 from etcdmeta.copies.start_count import StartCount
 from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.copies.verification_progress import find_progress_period
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.entities import Liveness
+from etcdmeta.model.report_schedule import Pace, ReportSchedule
 from etcdmeta.model.verification_record import Verification, VerificationAnswer
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -30,17 +32,18 @@ from tests.store.worlds import etcd_world
 
 
 def list_reports(node_id, nodes, seconds, has_news):
-    turn, period, reports = ReportTurn(node_id), stretch_period(DEFAULT_TIMES.size_period, nodes), []
+    size, schedule, reports = ClusterSize(range(1, nodes + 1)), ReportSchedule(), []
+    pace = size.pace_in_turns(node_id, size.report_period(DEFAULT_TIMES.size_period))
     for now in range(0, seconds, 10):
-        if has_news(reports) and turn.is_due(now, period):
-            turn.note_report(now)
+        if has_news(reports) and schedule.is_due(now, pace):
+            schedule.note_report(now)
             reports.append(now)
     return reports
 
 
 @pytest.mark.parametrize("nodes", [21, 100, 300])
 def test_a_common_event_causes_few_reports_in_each_minute_and_all_within_a_period(nodes):
-    period = max(300, 10 * nodes)
+    period = 10 * nodes
     reports = [now for i in range(1, nodes + 1) for now in list_reports(i, nodes, period + 10, lambda done: not done)]
     assert len(reports) == nodes
     assert max(Counter(now // 60 for now in reports).values()) <= 8
@@ -51,9 +54,22 @@ def test_a_busy_node_reports_once_in_a_period():
 
 
 def test_a_failure_of_other_nodes_brings_no_turn_forward():
-    turn = ReportTurn(1)
-    assert not turn.is_due(0, 10_000)
-    assert not turn.is_due(6000, 5000)
+    schedule = ReportSchedule()
+    assert not schedule.is_due(0, Pace(pause=10_000, turn=6180))
+    assert not schedule.is_due(6000, Pace(pause=5000, turn=0))
+
+
+def test_a_turn_of_a_shorter_round_overtakes_a_routine_one():
+    schedule = ReportSchedule()
+    assert schedule.find_due_time(0, Pace(turn=100)) == 100
+    assert schedule.find_due_time(10, Pace(turn=5, is_soon=True)) == 15
+
+
+def test_the_turn_of_a_change_that_was_undone_does_not_serve_the_next_change():
+    schedule = ReportSchedule()
+    schedule.find_due_time(0, Pace(turn=100))
+    schedule.cancel_turns()
+    assert schedule.find_due_time(500, Pace(turn=100)) == 600
 
 
 @pytest.fixture
@@ -71,11 +87,15 @@ class Turns:
 
     def __init__(self, monkeypatch):
         self.are_due, self.refused = False, 0
-        monkeypatch.setattr(ReportTurn, "is_due", self._is_due)
+        find_due_time = ReportSchedule.find_due_time
 
-    def _is_due(self, _now, _period):
-        self.refused += not self.are_due
-        return self.are_due
+        def hold_back(schedule, now, pace):
+            if pace.turn is None:
+                return find_due_time(schedule, now, pace)
+            self.refused += not self.are_due
+            return now if self.are_due else math.inf
+
+        monkeypatch.setattr(ReportSchedule, "find_due_time", hold_back)
 
     def wait_for_refusals(self):
         enough = self.refused + 3
@@ -102,7 +122,7 @@ def test_sizes_wait_for_the_turn_which_also_corrects_a_repeated_report(cluster, 
 
 @pytest.mark.long
 def test_the_verification_after_a_start_is_reported_at_the_turn(cluster, turns, monkeypatch):
-    monkeypatch.setattr(verification_reports, "_SPANS_IN_LARGE_CLUSTER", 1)
+    monkeypatch.setattr(ClusterSize, "max_verified_spans", 1)
     shard, other = cluster.create_shard(), cluster.create_shard(1)
     one, _ = cluster.start()
     wait_until(lambda: {shard, other} <= set(one.shared))
@@ -156,18 +176,19 @@ def test_dropped_shards_are_listed_at_a_turn_for_which_the_node_wakes(cluster, m
     store, node, shard = cluster.store, cluster.nodes[1], cluster.create_shard()
     node.points = {shard: {1}}
     store.drop_database("d")
-    answers, is_due = [], ReportTurn.is_due
+    answers, find_due_time = [], ReportSchedule.find_due_time
 
-    def note_answer(turn, now, period):
-        answers.append(is_due(turn, now, period))
-        return answers[-1]
+    def note_answer(schedule, now, pace):
+        due_at = find_due_time(schedule, now, pace)
+        answers.append(now >= due_at)
+        return due_at
 
-    monkeypatch.setattr(ReportTurn, "is_due", note_answer)
+    monkeypatch.setattr(ReportSchedule, "find_due_time", note_answer)
     node.start(can_share=False, look_every=3600)
     store.wait_for(lambda now: now.leftovers(1))
     assert (answers[0], answers[-1]) == (False, True)
     monkeypatch.setattr(leftovers, "PATIENCE_SECONDS", 0)
-    assert "take turns for up to 5 s" in leftovers.prepare_file_deletion(store).warnings[-1]
+    assert "take turns for up to 4 s" in leftovers.prepare_file_deletion(store).warnings[-1]
 
 
 @pytest.mark.long

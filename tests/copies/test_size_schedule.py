@@ -2,10 +2,18 @@
 
 import pytest
 
-from etcdmeta.copies.size_schedule import MAX_ALLOWANCE, SizeSchedule, compare_sizes
+from etcdmeta.copies.size_reporting import MAX_ALLOWANCE, choose_early_pace, compare_sizes
 from etcdmeta.copies.times import DEFAULT_TIMES
+from etcdmeta.model.report_schedule import ReportSchedule
 
 HOUR = 3600
+
+
+def report_if_due(schedule, now, **change):
+    is_due = schedule.is_due(now, choose_early_pace(DEFAULT_TIMES, **change))
+    if is_due:
+        schedule.note_report(now)
+    return is_due
 
 
 @pytest.mark.parametrize(
@@ -37,21 +45,21 @@ def test_which_change_is_large(actual, differing, is_large):
     ],
 )
 def test_how_long_a_change_waits(earlier_reports, is_large, is_at_rest, wait):
-    schedule = SizeSchedule(DEFAULT_TIMES)
+    schedule = ReportSchedule(DEFAULT_TIMES.size_period, MAX_ALLOWANCE)
     for number in reversed(range(earlier_reports)):
-        assert schedule.take_turn(-5 * number, is_large=True, is_at_rest=True)
-    turns = (now for now in range(HOUR) if schedule.take_turn(now, is_large=is_large, is_at_rest=is_at_rest))
+        assert report_if_due(schedule, -5 * number, is_large=True, is_at_rest=True)
+    turns = (now for now in range(HOUR) if report_if_due(schedule, now, is_large=is_large, is_at_rest=is_at_rest))
     assert next(turns) == wait
 
 
 def simulate(size_at, seconds):
     """The reported size of one shard, by the second of each report."""
-    schedule, reported, reports = SizeSchedule(DEFAULT_TIMES), {}, {}
+    schedule, reported, reports = ReportSchedule(DEFAULT_TIMES.size_period, MAX_ALLOWANCE), {}, {}
     for now in range(seconds):
         size = size_at(now)
         change = compare_sizes(reported, {1: size})
         is_at_rest = size == size_at(now - 2)
-        if change.shard_ids and schedule.take_turn(now, is_large=change.is_large, is_at_rest=is_at_rest):
+        if change.shard_ids and report_if_due(schedule, now, is_large=change.is_large, is_at_rest=is_at_rest):
             reported[1] = reports[now] = size
     return reports
 

@@ -6,8 +6,8 @@ import pytest
 
 from etcdmeta.errors import TooStale
 from etcdmeta.model.clocks import MAX_AHEAD_OF_PEERS, limit_by_peer_clocks
+from etcdmeta.model.cluster_size import MAX_NODES_OF_SMALL_CLUSTER
 from etcdmeta.model.durations import DAY
-from etcdmeta.model.liveness_reports import MAX_NODES_OF_SMALL_CLUSTER
 from etcdmeta.services.clock import agreed_time, check_clock_by_ledger
 from etcdmeta.services.ledger import LedgerService
 from etcdmeta.services.precreation import PrecreationService

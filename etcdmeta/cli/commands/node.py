@@ -24,6 +24,7 @@ from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.cli.runtime.watching import Watch
 from etcdmeta.commands.node import AddNode, LabelNode, SetNodeWeight, format_weight
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.health import shown_reason
 from etcdmeta.model.labels import find_label_warnings, parse_label_changes, parse_labels, show_label
 from etcdmeta.model.names import format_policy, pluralize
@@ -43,7 +44,6 @@ from etcdmeta.report.nodes import (
     format_node_state,
     format_since,
     has_outdated_generation,
-    has_slow_reports,
     list_nodes,
     make_node_listing,
     or_unknown,
@@ -222,7 +222,7 @@ def format_node_details(
     ``silent``: the result of `find_all_silent_nodes`, if the caller has it. ``complete``: see `Output.complete`.
     """
     remark = "" if is_current else " (last known)"
-    age_remark = remark or (" (can be minutes old)" if has_slow_reports(snapshot) else "")
+    age_remark = remark or (" (can be minutes old)" if ClusterSize.of(snapshot).delays_reports else "")
     is_silent = item.id in (find_all_silent_nodes(snapshot, time.time_ns()) if silent is None else silent)
     usage, *meaning = describe_disk(item)
     fields: list[tuple[str, str | int]] = [

@@ -16,6 +16,7 @@ from etcdmeta.cli.runtime.exit_codes import DEGRADED, UNAVAILABLE, UNKNOWN
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import format_warning, print_via_pager
 from etcdmeta.cli.runtime.watching import WatchedScreen
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.health import NodeCondition
 from etcdmeta.model.outages import RESTORED_DATA, describe_old_data
 from etcdmeta.model.snapshot import Snapshot
@@ -24,7 +25,7 @@ from etcdmeta.report.advice import CHECK_ETCD
 from etcdmeta.report.idle_nodes import warn_of_idle_nodes
 from etcdmeta.report.items import Item
 from etcdmeta.report.listing import Listing, SnapshotInfo
-from etcdmeta.report.nodes import NodeItem, has_slow_reports, make_node_listing, rank_by_trouble
+from etcdmeta.report.nodes import NodeItem, make_node_listing, rank_by_trouble
 from etcdmeta.report.silent_nodes import find_all_silent_nodes
 from etcdmeta.report.size_text import rank_by_size
 
@@ -166,7 +167,7 @@ def shortened_node_table(view: NodesView, options: RenderOptions, other_lines: i
     if troubled:
         facts += f" · {len(troubled):,} with something unusual, listed first"
     lines = wrap_text(facts, options.width)
-    if has_slow_reports(view.snapshot):
+    if ClusterSize.of(view.snapshot).delays_reports:
         lines.append("Rates, sizes and the figures of disks can be minutes old, or older.")
     lines += ["", *_table(view, ordered[:rows], options)]
     lines += hidden_lines([item.condition for item in ordered[rows:]], "node", options)

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 
 from etcdmeta.cli.display.table import RenderOptions
 from etcdmeta.cli.display.text import wrap_text
-from etcdmeta.model.liveness_reports import is_large_cluster
+from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.names import pluralize
 
 
@@ -19,7 +19,7 @@ def must_shorten(node_ids: Collection[int], options: RenderOptions) -> bool:
     """Whether a table with a row for each of these nodes is shortened. The nodes that are down count, too."""
     if options.height is None or options.wide or options.quiet:
         return False
-    return is_large_cluster(node_ids) and len(node_ids) >= options.height
+    return ClusterSize(sorted(node_ids)).shortens_node_table(options.height)
 
 
 def count_states(states: Iterable[str], noun: str) -> str:
