@@ -9,12 +9,11 @@ from etcdmeta.commands.hold import ReleaseCluster, file_releases
 from etcdmeta.copies.merging import PATIENCE_SECONDS, merge_copies
 from etcdmeta.errors import NodeUnavailable
 from etcdmeta.model.files_after_restore_rules import MergeStatus, unmerged_files, was_restored
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.hold_notices import describe_kept_files, describe_release
 from etcdmeta.report.kept_files import KeptFilesItem, make_files_listing
 from etcdmeta.report.parse import check_shard_id
-from etcdmeta.report.text import list_some
 from etcdmeta.store import MetaStore
 from etcdmeta.store.reading import require_cluster
 

@@ -29,11 +29,11 @@ from etcdmeta.model.leftover_files_rules import (
     find_listed_leftovers,
     find_released,
 )
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.hold_notices import describe_kept_files
 from etcdmeta.report.leftover_files import LeftoverItem, make_leftover_items
-from etcdmeta.report.leftover_notices import find_stuck_files, name_nodes, name_shards
+from etcdmeta.report.leftover_notices import find_stuck_files, name_shards
 from etcdmeta.report.parse import check_shard_id
 from etcdmeta.store import MetaStore
 from etcdmeta.store.ledger import HistoryEntry

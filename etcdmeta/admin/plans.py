@@ -13,7 +13,7 @@ from etcdmeta.admin.operator import ASK_SECONDS, OnProgress, Operator, uses_agen
 from etcdmeta.admin.plan_reporter import RUNNING_STATES, PlanReporter
 from etcdmeta.errors import EtcdMetaError, NodeOwnsShards, PlanConflict, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import ZONE_LABEL, Node
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState, name_kind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
@@ -24,7 +24,6 @@ from etcdmeta.report.advice import MAKE_ROOM
 from etcdmeta.report.leftover_notices import describe_plan_files
 from etcdmeta.report.plan_review import find_plan_obstacles, review_plan
 from etcdmeta.report.plan_view import resume_command
-from etcdmeta.report.text import list_some
 from etcdmeta.services.follow_up import find_follow_ups, start_follow_up
 from etcdmeta.store import MetaStore
 from etcdmeta.store.preparation import before_commit

@@ -21,7 +21,7 @@ from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.health import is_copy_advancing
 from etcdmeta.model.leftover_files_rules import find_discarded, find_places
 from etcdmeta.model.moves import describe_down
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import list_some, name_nodes, pluralize
 from etcdmeta.model.plans import Move
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
@@ -32,7 +32,7 @@ from etcdmeta.report.node_advice import part_to_start
 from etcdmeta.report.plan_disks import find_space_warnings
 from etcdmeta.report.plan_review import describe_missing_agents, describe_shard_data
 from etcdmeta.report.shard_status import check_no_plan_adds_owner
-from etcdmeta.report.text import describe_copy, format_time_to_second, list_some
+from etcdmeta.report.text import describe_copy, format_time_to_second
 from etcdmeta.report.verification import VerificationProgress, VerificationResult
 from etcdmeta.store import MetaStore
 from etcdmeta.store.arguments import parse_enum
@@ -130,7 +130,7 @@ def _review_chosen_owners(snapshot: Snapshot, owners: Mapping[int, int]) -> tupl
     empty = sorted(owners.keys() - set(with_files))
 
     def name_owners(shard_ids: Collection[int]) -> str:
-        return list_some([f"n{node_id}" for node_id in sorted({owners[shard_id] for shard_id in shard_ids})])
+        return name_nodes(owners[shard_id] for shard_id in shard_ids)
 
     parts, warnings = [], []
     if empty:

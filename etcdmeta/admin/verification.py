@@ -17,11 +17,10 @@ from etcdmeta.errors import InvalidInput, Refused, WaitTimedOut
 from etcdmeta.model.damaged_copies import find_damaged_copies
 from etcdmeta.model.files_after_restore_rules import never_merged_files
 from etcdmeta.model.moves import describe_down
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.verification_record import MAX_REQUESTED_SHARDS, Finding, Verification, VerificationAnswer
 from etcdmeta.model.verification_results import find_current_record
-from etcdmeta.report.text import list_some
 from etcdmeta.report.verification import Difference, MissedDeletions, VerificationProgress, VerificationResult
 from etcdmeta.store import MetaStore
 from etcdmeta.store.preparation import before_commit

@@ -418,17 +418,6 @@ class _RestoreWriter:
             )
 
 
-def find_unfinished_restore(
-    strategy: Strategy, keyspace: Keyspace, deadline: float
-) -> tuple[backup_pb2.Restore, int] | None:
-    """Returns the marker of an unfinished restore and its mod revision, or None if the prefix has no records.
-
-    Raises `PrefixNotEmpty` if there is a cluster, or the remains of one.
-    """
-    target = _read_unused_target(strategy, keyspace, deadline)
-    return None if target.marker is None else (target.marker, target.mod_revision(keys.RESTORE_MARKER))
-
-
 def _read_unused_target(strategy: Strategy, keyspace: Keyspace, deadline: float) -> RestoreTarget:
     if not strategy.read(keyspace.absolute(keys.CLUSTER), deadline=deadline).kvs:  # saves listing a whole cluster
         target = RestoreTarget.read(strategy, keyspace, deadline)

@@ -9,7 +9,7 @@ what only influenced a preference, such as the load of the nodes (invariant I3, 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
@@ -304,6 +304,13 @@ def check_size(compares: Sequence[Compare], writes: Sequence[Write], what: str) 
             f"{MAX_BYTES} bytes",
             remedy="split it into several commands",
         )
+
+
+def check_unsigned(numbers: Iterable[int], what: str, *, bits: int = 64) -> None:
+    """Raises `InvalidInput` for a number that its field of a record cannot hold."""
+    for number in numbers:
+        if not 0 <= number < 2**bits:
+            raise InvalidInput(f"invalid {what}: {number}", value=number, rule=f"it is at least 0, and below 2^{bits}")
 
 
 def check_reason(reason: str, *, required_for: str | None = None) -> str:

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder
+from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, check_unsigned
 from etcdmeta.commands.hold import require_not_held
-from etcdmeta.errors import InvalidInput
 from etcdmeta.model.names import check_name, format_policy, pluralize, quote_name
 
 
@@ -61,9 +60,7 @@ class FinishDeletion(Command):
 
 def _make_entry(verb: str, deletion: BeginDeletion | FinishDeletion) -> PreparedTransaction:
     # No record is looked up, so only these checks keep the entry within the ledger's limit of size.
-    for count in (deletion.series, deletion.values, deletion.shards):
-        if not 0 <= count < 2**64:
-            raise InvalidInput(f"invalid count: {count}", value=count, rule="it is an unsigned 64-bit integer")
+    check_unsigned((deletion.series, deletion.values, deletion.shards), "count")
     database = check_name(deletion.database)
     place = format_policy(database, check_name(deletion.policy, "policy")) if deletion.policy else quote_name(database)
     values = pluralize(deletion.values, "value")

@@ -5,7 +5,7 @@ schemas/README.md has the rules, under "Files after a restore".
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from typing import Any, ClassVar
 
 from etcdmeta.commands.base import (
@@ -14,9 +14,10 @@ from etcdmeta.commands.base import (
     PreparedTransaction,
     TransactionBuilder,
     check_reason,
+    check_unsigned,
     unchanged,
 )
-from etcdmeta.errors import ClusterHeld, InvalidInput, NotFound, Refused
+from etcdmeta.errors import ClusterHeld, NotFound, Refused
 from etcdmeta.model.entities import ClusterRecord
 from etcdmeta.model.files_after_restore_record import FileReport, MergeState
 from etcdmeta.model.files_after_restore_rules import kept_files, still_kept, still_released
@@ -51,7 +52,7 @@ class ReleaseCluster(Command):
     epoch: int
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
-        cluster = _require_epoch(context.snapshot, self.epoch)
+        cluster = require_epoch(context.snapshot, self.epoch)
         if not cluster.held:
             return unchanged("the cluster is not held")
         return _set_held(cluster, held=False).build("released the cluster: plans, repair and retention continue")
@@ -70,7 +71,7 @@ class HoldCluster(Command):
     epoch: int
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
-        cluster = _require_epoch(context.snapshot, self.epoch)
+        cluster = require_epoch(context.snapshot, self.epoch)
         if cluster.held:
             return unchanged("the cluster is already held")
         return _set_held(cluster, held=True).build("held the cluster: plans, repair and retention wait")
@@ -94,8 +95,8 @@ class ReportFiles(Command):
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
-        _require_epoch(snapshot, self.epoch)
-        _check_ids((*self.shards, *self.kept))
+        require_epoch(snapshot, self.epoch)
+        check_unsigned((*self.shards, *self.kept), "id")
         node = snapshot.node(self.node_id)
         report = snapshot.file_report(node.id) or FileReport(node_id=node.id, epoch=self.epoch)
         kept, released = still_kept(snapshot, report, self.kept), still_released(snapshot, report)
@@ -197,7 +198,7 @@ class ReportMerge(Command):
     failure: str = ""
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
-        _check_ids(i for step in (*self.merged, *self.failed) for i in step)
+        check_unsigned((i for step in (*self.merged, *self.failed) for i in step), "id")
         report = _require_report(context.snapshot, self.node_id, self.epoch)
         merged = sorted(report.merged.union(self.merged))
         failed = sorted(report.failed.union(self.failed).difference(merged))
@@ -215,19 +216,20 @@ class ReportMerge(Command):
         return builder.build(summary + (f"; {len(failed)} failed" if failed else ""))
 
 
-def _require_epoch(snapshot: Snapshot, epoch: int) -> ClusterRecord:
+def require_epoch(snapshot: Snapshot, epoch: int) -> ClusterRecord:
+    """Raises `Refused` if the cluster was restored since the command's author looked at it."""
     if snapshot.cluster is None or snapshot.cluster.epoch != epoch:
         raise Refused(
             "the cluster was restored in the meantime",
             value=epoch,
-            rule="reports and releases apply to one restore",
+            rule="after a restore, the same id can mean another shard",
             remedy="`etcdmeta cluster files` shows the current state",
         )
     return snapshot.cluster
 
 
 def _require_report(snapshot: Snapshot, node_id: int, epoch: int) -> FileReport:
-    _require_epoch(snapshot, epoch)
+    require_epoch(snapshot, epoch)
     report = snapshot.file_report(snapshot.node(node_id).id)
     if report is None:
         raise NotFound(
@@ -237,12 +239,6 @@ def _require_report(snapshot: Snapshot, node_id: int, epoch: int) -> FileReport:
             remedy="`etcdmeta cluster files` shows which nodes have",
         )
     return report
-
-
-def _check_ids(ids: Iterable[int]) -> None:
-    for value in ids:
-        if not 0 <= value < 2**64:
-            raise InvalidInput(f"invalid id: {value}", value=value, rule="an id is an unsigned 64-bit number")
 
 
 def _set_held(cluster: ClusterRecord, *, held: bool) -> TransactionBuilder:

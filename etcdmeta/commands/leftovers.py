@@ -11,8 +11,10 @@ from etcdmeta.commands.base import (
     PreparedTransaction,
     TransactionBuilder,
     check_reason,
+    check_unsigned,
     unchanged,
 )
+from etcdmeta.commands.hold import require_epoch
 from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.shard import ShardEdit
 from etcdmeta.errors import InvalidInput, Refused
@@ -64,7 +66,7 @@ class ReportLeftovers(Command):
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
-        _check_numbers([self.grace or 0], "grace period", 2**63)
+        check_unsigned([self.grace or 0], "grace period", bits=63)
         batches = self._make_batches()
         record = _get_record(snapshot, self.node_id, self.epoch)
         listed = {shard_id for batch in batches for shard_id in batch.shards}
@@ -86,8 +88,8 @@ class ReportLeftovers(Command):
     def _make_batches(self) -> tuple[LeftoverBatch, ...]:
         if not len(self.shards) == len(self.delete_at) == len(self.problems):
             raise InvalidInput("invalid batches", value=len(self.shards), rule="each has shards, a time and a problem")
-        _check_numbers((shard_id for shard_ids in self.shards for shard_id in shard_ids), "id", 2**64)
-        _check_numbers(filter(None, self.delete_at), "time", 2**63)
+        check_unsigned((shard_id for shard_ids in self.shards for shard_id in shard_ids), "id")
+        check_unsigned(filter(None, self.delete_at), "time", bits=63)
         return tuple(
             LeftoverBatch(
                 delete_at=self.delete_at[index],
@@ -189,7 +191,7 @@ class DiscardShardFiles(Command):
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
-        _check_numbers([self.shard_id], "id", 2**64)
+        check_unsigned([self.shard_id], "id")
         record = _get_record(snapshot, self.node_id, self.epoch)
         if not find_leftovers(snapshot, self.node_id, [self.shard_id]):
             raise Refused(
@@ -232,7 +234,7 @@ class ReportHandOver(Command):
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         node = get_unremoved_node(context.snapshot, self.node_id)
         pairs = (*self.sent, *self.sent_tombstones)
-        _check_numbers([self.shard_id, *(number for pair in pairs for number in pair)], "number", 2**64)
+        check_unsigned([self.shard_id, *(number for pair in pairs for number in pair)], "number")
         gifts = ", ".join(
             f"{pluralize(count, noun)} to node {node_id}"
             for noun, counts in (("row", self.sent), ("tombstone", self.sent_tombstones))
@@ -240,7 +242,7 @@ class ReportHandOver(Command):
         )
         total, builder = sum(rows for _, rows in self.sent), TransactionBuilder()
         if (record := context.snapshot.verification(node.id)) is not None:
-            _check_numbers([record.repaired_rows + total], "number", 2**64)
+            check_unsigned([record.repaired_rows + total], "number")
             builder.update(keys.verification(node.id), record, repaired_rows=record.repaired_rows + total)
         result = {"shard_id": self.shard_id, "node_id": node.id, "rows": total}
         return builder.build(f"node {node.id} handed over shard {self.shard_id}: {gifts}", result)
@@ -249,13 +251,7 @@ class ReportHandOver(Command):
 def _get_record(snapshot: Snapshot, node_id: int, epoch: int) -> Leftovers:
     """The node's record in this epoch, or an empty one."""
     node = get_unremoved_node(snapshot, node_id)
-    if snapshot.cluster is None or snapshot.cluster.epoch != epoch:
-        raise Refused(
-            "the cluster was restored in the meantime",
-            value=epoch,
-            rule="after a restore, the same id can mean another shard",
-            remedy="`etcdmeta cluster files` shows the current state",
-        )
+    require_epoch(snapshot, epoch)
     snapshot.require_readable(f"the leftover files of node {node.id}", "leftovers", node.id)
     return snapshot.leftovers(node.id) or Leftovers(node_id=node.id, epoch=epoch)
 
@@ -272,9 +268,3 @@ def _update(snapshot: Snapshot, record: Leftovers, **changes: Any) -> Transactio
 
 def _sort(shard_ids: Iterable[int]) -> tuple[int, ...]:
     return tuple(sorted(shard_ids))
-
-
-def _check_numbers(numbers: Iterable[int], what: str, limit: int) -> None:
-    for number in numbers:
-        if not 0 <= number < limit:
-            raise InvalidInput(f"invalid {what}: {number}", value=number, rule=f"it is between 0 and {limit - 1}")

@@ -28,7 +28,7 @@ from etcdmeta.model.durations import HOUR
 from etcdmeta.model.entities import Node
 from etcdmeta.model.health import NodeCondition, condition_of
 from etcdmeta.model.labels import format_label_change, show_label
-from etcdmeta.model.names import canonical_address, check_node_address, is_same_address
+from etcdmeta.model.names import canonical_address, check_node_address, is_same_address, list_some
 from etcdmeta.model.plans import PlanState, name_kind
 from etcdmeta.model.shares import MAX_WEIGHT, MIN_WEIGHT
 from etcdmeta.model.snapshot import Snapshot
@@ -547,10 +547,8 @@ def _check_owns_no_shards(snapshot: Snapshot, node: Node) -> None:
     owned = owned_shards(snapshot, node.id)
     if not owned:
         return
-    listed = ", ".join(map(str, owned[:MAX_SHARDS_LISTED]))
-    more = f" and {len(owned) - MAX_SHARDS_LISTED} more" if len(owned) > MAX_SHARDS_LISTED else ""
     raise NodeOwnsShards(
-        f"node {node.id} still owns {len(owned)} shard{'s' * (len(owned) != 1)}: {listed}{more}",
+        f"node {node.id} still owns {len(owned)} shard{'s' * (len(owned) != 1)}: {list_some(owned, MAX_SHARDS_LISTED)}",
         value=tuple(owned[:MAX_SHARDS_LISTED]),
         rule="a node can be removed when it owns no shards in live groups",
         remedy=f"`etcdmeta node drain {node.id}` moves them; or remove its owners by force, with a reason",

@@ -16,6 +16,7 @@ from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.shard import ShardEdit, begin_copy
 from etcdmeta.errors import ShardNotFound, TransitionRefused
 from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.names import list_some
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.records import keys
 
@@ -84,9 +85,7 @@ class MarkMissedWrites(Command):
             edit.require_group_unchanged()
             if group_id in changed_groups:
                 edit.write_group()
-        shards = ", ".join(map(str, marked[:_MAX_SHARDS_NAMED]))
-        more = f" and {len(marked) - _MAX_SHARDS_NAMED} more" if len(marked) > _MAX_SHARDS_NAMED else ""
-        what = f"shard{'s' * (len(marked) > 1)} {shards}{more}"
+        what = f"shard{'s' * (len(marked) > 1)} {list_some(marked, _MAX_SHARDS_NAMED)}"
         return builder.build(f"node {self.node_id} must catch up at {what}: {self.reason}", result)
 
 

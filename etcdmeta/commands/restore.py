@@ -10,9 +10,15 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import ClassVar
 
-from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
+from etcdmeta.commands.base import (
+    Command,
+    CommandContext,
+    PreparedTransaction,
+    TransactionBuilder,
+    check_unsigned,
+    unchanged,
+)
 from etcdmeta.commands.cluster import put_id_counters
-from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import ClusterRecord, RestoreNotice
 from etcdmeta.model.epochs import ID_KINDS, ID_MARGIN, KnownHistory, begin_epoch
 from etcdmeta.records import keys
@@ -92,7 +98,7 @@ class CompleteRestore(Command):
         cluster = snapshot.cluster
         if cluster is None or cluster.epoch != self.epoch or not is_restore_incomplete(cluster, lost):
             return unchanged("nothing is missing from the last restore")
-        _check_range(*self.reserved.values(), *self.counters.values())
+        check_unsigned((*self.reserved.values(), *self.counters.values()), "number", bits=63)
         known = lost | KnownHistory.of(snapshot) | KnownHistory(highest_ids=self.reserved)
         if cluster.epoch_start is None:
             before = cluster.restore_notice or (cluster.epochs[-1] if cluster.epochs else None)
@@ -127,12 +133,6 @@ def is_restore_incomplete(cluster: ClusterRecord, lost: KnownHistory) -> bool:
 
 
 def _lost_history(command: AnnounceRestore | CompleteRestore) -> KnownHistory:
-    _check_range(*command.lost_epochs, bits=64)
-    _check_range(command.generation, *command.highest.values())
+    check_unsigned(command.lost_epochs, "number")
+    check_unsigned((command.generation, *command.highest.values()), "number", bits=63)
     return KnownHistory(frozenset(command.lost_epochs) - {0}, command.generation, command.highest)
-
-
-def _check_range(*numbers: int, bits: int = 63) -> None:
-    for number in numbers:
-        if not 0 <= number < 2**bits:
-            raise InvalidInput(f"invalid number: {number}", value=number, rule=f"it is at least 0, and below 2^{bits}")

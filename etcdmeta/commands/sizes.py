@@ -6,10 +6,17 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import ClassVar
 
-from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
+from etcdmeta.commands.base import (
+    Command,
+    CommandContext,
+    PreparedTransaction,
+    TransactionBuilder,
+    check_unsigned,
+    unchanged,
+)
 from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.errors import InvalidInput, Refused
-from etcdmeta.model.size_record import MAX_NUMBER, REPORT_COMMAND, SHARDS_PER_PAGE, SizeReport, page_of
+from etcdmeta.model.size_record import REPORT_COMMAND, SHARDS_PER_PAGE, SizeReport, page_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.records import keys
@@ -83,10 +90,7 @@ class ReportSizes(Command):
         if len(self.shards) != len(self.sizes):
             message = f"{len(self.sizes)} sizes for {len(self.shards)} shards"
             raise InvalidInput(message, value=len(self.sizes), rule="each shard has one size")
-        for number in (*self.pages, *self.shards, *self.sizes):
-            if not 0 <= number <= MAX_NUMBER:
-                rule = "it is an unsigned 64-bit integer"
-                raise InvalidInput(f"invalid page, shard id or size: {number}", value=number, rule=rule)
+        check_unsigned((*self.pages, *self.shards, *self.sizes), "page, shard id or size")
         if missing := set(map(page_of, self.shards)).difference(self.pages):
             rule = f"a report replaces whole pages of {SHARDS_PER_PAGE} shard ids"
             raise InvalidInput(f"page {min(missing)} has shards, but is not named", value=min(missing), rule=rule)

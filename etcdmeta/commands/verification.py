@@ -11,6 +11,7 @@ from etcdmeta.commands.base import (
     PreparedTransaction,
     TransactionBuilder,
     check_reason,
+    check_unsigned,
     unchanged,
 )
 from etcdmeta.commands.node import get_unremoved_node
@@ -59,7 +60,7 @@ class RequestVerification(Command):
                 rule=f"it names 1 to {MAX_REQUESTED_SHARDS:,}",
                 remedy="`etcdmeta shard verify` sends as many requests as it needs",
             )
-        _check_numbers(self.shard_ids)
+        check_unsigned(self.shard_ids, "id or count")
         record = _read_record(context.snapshot, self.node_id)
         if not record.mod_revision:
             raise Refused(
@@ -99,7 +100,9 @@ class AnswerVerification(Command):
     sent_tombstones: tuple[int, ...] = ()
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
-        _check_numbers((self.request, self.done, self.compared_rows, self.sent_rows, *self.failed_shards))
+        check_unsigned(
+            (self.request, self.done, self.compared_rows, self.sent_rows, *self.failed_shards), "id or count"
+        )
         _check_count("failed shards", len(self.failed_shards), MAX_REQUESTED_SHARDS)
         _check_count("findings", len(self.findings), MAX_ANSWERED_DIFFERENCES + MAX_ANSWERED_PROBLEMS)
         tombstones = self.sent_tombstones or (0,) * len(self.findings)
@@ -166,7 +169,7 @@ class ReportFinding(Command):
         if finding in record.findings:
             return unchanged(self._describe(), result)
         findings, repaired_rows = _add_finding(record.findings, finding), record.repaired_rows + self.sent_rows
-        _check_numbers([repaired_rows])
+        check_unsigned([repaired_rows], "id or count")
         return _update(record, findings=findings, repaired_rows=repaired_rows).build(self._describe(), result)
 
     def _describe(self) -> str:
@@ -221,7 +224,7 @@ def pack_finding(each: Finding) -> PackedFinding:
 
 def _unpack_finding(packed: PackedFinding, sent_tombstones: int) -> Finding:
     shard_id, time, node_id, sent, withheld, problem = packed
-    _check_numbers((shard_id, node_id, sent, withheld, sent_tombstones))
+    check_unsigned((shard_id, node_id, sent, withheld, sent_tombstones), "id or count")
     _check_times([time])
     check_reason(problem)
     return Finding(
@@ -236,7 +239,7 @@ def _unpack_finding(packed: PackedFinding, sent_tombstones: int) -> Finding:
 
 
 def _make_span(first_shard: int, last_shard: int, time: int) -> VerifiedSpan:
-    _check_numbers((first_shard, last_shard))
+    check_unsigned((first_shard, last_shard), "id or count")
     _check_times([time])
     return VerifiedSpan(first_shard=first_shard, last_shard=last_shard, time=time)
 
@@ -275,12 +278,6 @@ def _update(record: Verification, **changes: Any) -> TransactionBuilder:
     if record.mod_revision:
         return TransactionBuilder().update(key, record, **changes)
     return TransactionBuilder().require_absent(key).put(key, encode_record(record.model_copy(update=changes)))
-
-
-def _check_numbers(numbers: Iterable[int]) -> None:
-    for number in numbers:
-        if not 0 <= number < 2**64:
-            raise InvalidInput(f"invalid id or count: {number}", value=number, rule="it is an unsigned 64-bit integer")
 
 
 def _check_times(times: Iterable[int]) -> None:

@@ -16,11 +16,14 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
-from etcdmeta.errors import EtcdMetaError
+from etcdmeta.errors import EtcdMetaError, RecordTooLarge
 from etcdmeta.records.transaction import RawWatchResponse, ReadResult, Transaction, TxnResult
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
+
+MAX_REQUEST_BYTES = 1_572_864
+"""etcd's default for --max-request-bytes: 1.5 MiB. The store itself limits transactions to 1 MiB."""
 
 WAITS_FOR_CONNECTION = ContextVar("waits_for_connection", default=True)
 """A thread that works for several callers sets this to False. Its reads then fail at once if there is no connection to
@@ -197,3 +200,14 @@ class DelegatingStrategy(Strategy, Protocol):
         Execute. Then the request is sent exactly once, and `Ambiguous` is raised if there was no answer. The same
         request may then be sent again, because it contains the operation ids.
         """
+
+
+def check_request_size(size: int) -> None:
+    """Raises `RecordTooLarge` if etcd would refuse a request of ``size`` bytes."""
+    if size > MAX_REQUEST_BYTES:
+        raise RecordTooLarge(
+            f"the transaction has {size:,} bytes",
+            value=size,
+            rule=f"etcd accepts at most {MAX_REQUEST_BYTES:,} bytes per request",
+            remedy="make the record smaller, or split the command or batch",
+        )

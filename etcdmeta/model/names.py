@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from ipaddress import AddressValueError, IPv6Address
 from typing import Final
@@ -19,7 +20,9 @@ from etcdmeta.errors import InvalidAddress, InvalidName
 MAX_NAME_BYTES: Final = 255
 """Bytes of UTF-8 (InfluxDB 1.x's MaxNameLen)."""
 
-_MAX_SHOWN_LENGTH: Final = 60
+MAX_NAMED = 5
+"""How many things a sentence names, and for how many nodes a warning is repeated. The others are counted."""
+MAX_SHOWN_LENGTH: Final = 60
 _MAX_HOST_LENGTH: Final = 253  # the limit of DNS
 _MAX_URL_LENGTH: Final = 2048
 _SCHEMES: Final = ("http", "https", "udp")
@@ -170,7 +173,7 @@ def check_destination(url: str) -> str:
     With http and https, it may have ``USER:TOKEN@``. Raises `InvalidAddress`, whose message does not contain them.
     """
     if len(url) > _MAX_URL_LENGTH:
-        shown = mask_destination(url)[:_MAX_SHOWN_LENGTH] + "…"
+        shown = mask_destination(url)[:MAX_SHOWN_LENGTH] + "…"
         raise _invalid_destination(shown, f"a URL has at most {_MAX_URL_LENGTH} characters")
     if not url.isascii() or not url.isprintable() or " " in url:
         raise _invalid_destination(url, "a URL contains only printable ASCII characters without spaces")
@@ -209,21 +212,24 @@ def _without_user(parts: SplitResult) -> str:
 # --- Error messages
 
 
-def _quote(text: str) -> str:
+def quote_short(text: str) -> str:
     """The text quoted, shortened, and with control characters escaped, so that it is safe on a terminal."""
-    return repr(text if len(text) <= _MAX_SHOWN_LENGTH else text[:_MAX_SHOWN_LENGTH] + "…")
+    return repr(text if len(text) <= MAX_SHOWN_LENGTH else text[:MAX_SHOWN_LENGTH] + "…")
 
 
 def _invalid_name(name: str, what: str, rule: str) -> InvalidName:
     return InvalidName(
-        f"{_quote(name)} is not a valid {what} name", value=name, rule=rule, remedy="choose another name"
+        f"{quote_short(name)} is not a valid {what} name", value=name, rule=rule, remedy="choose another name"
     )
 
 
 def _invalid_address(address: str, rule: str) -> InvalidAddress:
     masked = mask_passwords(address)
     return InvalidAddress(
-        f"{_quote(masked)} is not a valid node address", value=masked, rule=rule, remedy="write it as host:8088"
+        f"{quote_short(masked)} is not a valid node address",
+        value=masked,
+        rule=rule,
+        remedy="write it as host:8088",
     )
 
 
@@ -245,6 +251,17 @@ def split_list(text: str) -> list[str]:
 def pluralize(count: int, noun: str, plural: str = "") -> str:
     """``1 shard``, ``2 shards``, ``3 policies``, ``10,000 shards``."""
     return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
+
+
+def list_some(names: Sequence[object], most: int = MAX_NAMED) -> str:
+    """``1, 2, 3``; if there are more than ``most`` names, ``1, 2, 3, 4, 5 and 7 more``."""
+    more = f" and {len(names) - most:,} more" if len(names) > most else ""
+    return ", ".join(map(str, names[:most])) + more
+
+
+def name_nodes(node_ids: Iterable[int]) -> str:
+    """``n1, n2``: each node once, in the order of the ids, and shortened like `list_some`."""
+    return list_some([f"n{node_id}" for node_id in sorted(set(node_ids))])
 
 
 def is_loopback(host: str) -> bool:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 
 MOVE_STEPS: Final = '"Move to a new etcd" in `etcdmeta help production`'
-_MAX_NODES_NAMED: Final = 5
 
 
 class EtcdSplit(NamedTuple):
@@ -25,7 +25,7 @@ class EtcdSplit(NamedTuple):
     def problem(self) -> str:
         verb = "runs" if len(self.elsewhere) == 1 else "run"
         other = "a newer one" if self.has_successor else "another one"
-        return f"the cluster is on two etcds: {_name_nodes(self.elsewhere) or 'other nodes'} {verb} on {other}"
+        return f"the cluster is on two etcds: {name_nodes(self.elsewhere) or 'other nodes'} {verb} on {other}"
 
     @property
     def warning(self) -> str:
@@ -34,7 +34,7 @@ class EtcdSplit(NamedTuple):
     @property
     def how_to_follow(self) -> str:
         """The way out for the nodes of a read-only etcd that has a successor."""
-        return f"restart {_name_nodes(self.here)} with the new endpoints: see {MOVE_STEPS}"
+        return f"restart {name_nodes(self.here)} with the new endpoints: see {MOVE_STEPS}"
 
 
 def find_etcd_split(snapshot: Snapshot) -> EtcdSplit | None:
@@ -57,9 +57,3 @@ def find_move_away(snapshot: Snapshot) -> EtcdSplit | None:
         return None
     split = find_etcd_split(snapshot)
     return split if split is not None and split.has_successor else None
-
-
-def _name_nodes(node_ids: tuple[int, ...]) -> str:
-    names = ", ".join(f"n{node_id}" for node_id in node_ids[:_MAX_NODES_NAMED])
-    more = len(node_ids) - _MAX_NODES_NAMED
-    return f"{names} and {more:,} more" if more > 0 else names

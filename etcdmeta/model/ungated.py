@@ -9,12 +9,10 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.plans import Move
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES
-
-_MAX_NODES_NAMED = 5
 
 
 class UngatedCopies(NamedTuple):
@@ -29,9 +27,7 @@ class UngatedCopies(NamedTuple):
         """One sentence for the operator; none if no shard is at risk."""
         if not self.shards:
             return ()
-        nodes = ", ".join(f"n{node_id}" for node_id in self.nodes[:_MAX_NODES_NAMED])
-        if len(self.nodes) > _MAX_NODES_NAMED:
-            nodes += f" and {len(self.nodes) - _MAX_NODES_NAMED} more"
+        nodes = name_nodes(self.nodes)
         text = (
             f"points written during the copy of {pluralize(len(self.shards), 'shard')} ({len(self.hot_shards):,} hot) "
             f"can be lost, backfill included: the database on {nodes} does not use the gate; stop these writes first"

@@ -18,7 +18,7 @@ from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.health import DAMAGED, Health, HealthSummary
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import list_some, name_nodes, pluralize
 from etcdmeta.model.outages import NO_MAJORITY
 from etcdmeta.model.shard_index import nodes_of
 from etcdmeta.model.states import OwnerStatus
@@ -54,7 +54,6 @@ from etcdmeta.report.shard_status import (
     find_status_troubles,
 )
 from etcdmeta.report.shard_troubles import count_shard_troubles
-from etcdmeta.report.text import list_some
 from etcdmeta.report.troubles import find_health_troubles
 from etcdmeta.report.verdicts import Trouble, TroubleKind, judge, list_reasons, list_steps, list_warnings
 from etcdmeta.store import MetaStore
@@ -254,7 +253,7 @@ def _name_damaged_nodes(problems: Iterable[ShardProblem]) -> Iterator[Advice]:
     """The advice on shards names only a few nodes that heal, because `shard status` has the others in its table."""
     for problem in problems:
         if problem.kind == DAMAGED:
-            nodes = list_some([f"n{node_id}" for node_id in sorted(problem.nodes)])
+            nodes = name_nodes(problem.nodes)
             copies = pluralize(problem.nodes.total(), "damaged copy", "damaged copies")
             yield Advice("etcdmeta shard status --state damaged", f"shows the {copies} on {nodes}")
 

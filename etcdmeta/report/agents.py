@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
 
 from pydantic import BeforeValidator, Field, PlainSerializer
 
+from etcdmeta.model.names import MAX_NAMED, list_some
 from etcdmeta.model.times import format_time
 from etcdmeta.quoting import quote_text
 from etcdmeta.report.items import NULL_IF_EMPTY, Item, OptionalId, OptionalText, OptionalTime
 from etcdmeta.report.listing import RED, Column, Listing, problem_column
-from etcdmeta.report.text import MAX_NAMED, format_age, format_time_to_second, list_some
+from etcdmeta.report.text import format_age, format_time_to_second
 
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Snapshot

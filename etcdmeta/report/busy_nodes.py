@@ -10,11 +10,11 @@ from collections.abc import Sequence
 
 from etcdmeta.model.entities import NodeLoad
 from etcdmeta.model.load import find_busy_nodes
-from etcdmeta.model.names import quote_name
+from etcdmeta.model.names import list_some, quote_name
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.items import Id, Item
-from etcdmeta.report.text import list_some, to_percent
+from etcdmeta.report.text import to_percent
 
 RELIEVE_BUSY_NODES = Advice("etcdmeta help stress", "says how to relieve busy nodes")
 _MAX_NAMED_DATABASES = 3

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from etcdmeta.model.clocks import ClockOffset
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.health import format_seconds
+from etcdmeta.model.names import MAX_NAMED, list_some
 from etcdmeta.report.items import Id, Item
-from etcdmeta.report.text import MAX_NAMED, list_some
 
 
 class ClockOffsetItem(Item):

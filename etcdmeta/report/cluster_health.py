@@ -14,10 +14,10 @@ from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.clocks import ClockOffset, find_clock_offsets
 from etcdmeta.model.health import NodeCondition, condition_of
 from etcdmeta.model.load import find_busy_nodes
+from etcdmeta.model.names import name_nodes
 from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.busy_nodes import BusyNodeItem, list_busy_nodes
 from etcdmeta.report.disks import find_filling_disks
-from etcdmeta.report.text import list_some
 from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_of_unchecked_databases
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class NodeCounts:
     def describe(self) -> list[str]:
         """``2 of 3 nodes live``, ``n2 in maintenance``."""
         facts = [f"{self.live:,} of {self.reporting:,} nodes live"] if self.reporting else []
-        return [*facts, f"{name_node_ids(self.in_maintenance)} in maintenance"] if self.in_maintenance else facts
+        return [*facts, f"{name_nodes(self.in_maintenance)} in maintenance"] if self.in_maintenance else facts
 
     @property
     def reporting(self) -> int:
@@ -181,8 +181,3 @@ def count_nodes(snapshot: Snapshot, now: int) -> NodeCounts:
         busy=find_busy_nodes(snapshot),
         busy_items=tuple(list_busy_nodes(snapshot)),
     )
-
-
-def name_node_ids(ids: Sequence[int]) -> str:
-    """``n1, n2``, in the given order."""
-    return list_some([f"n{node_id}" for node_id in ids])

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.moves import MoveState, move_state
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.plans import PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
@@ -18,7 +18,7 @@ from etcdmeta.placement import Relief, find_reliefs
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.disks import find_disks_above, name_filling_disks
 from etcdmeta.report.leftover_files import make_leftover_items
-from etcdmeta.report.leftover_notices import format_delete_on_nodes, name_nodes
+from etcdmeta.report.leftover_notices import format_delete_on_nodes
 from etcdmeta.report.storage_advice import advise_on_storage, advise_on_storage_problems, mend_storage
 
 _MAX_NODES = 3

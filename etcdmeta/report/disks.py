@@ -7,8 +7,8 @@ from typing import Final
 
 from etcdmeta.model.disks import HIGH_WATERMARK, LOW_WATERMARK, DiskLevel
 from etcdmeta.model.entities import DiskUsage
+from etcdmeta.model.names import list_some
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.report.text import list_some
 
 LOW: Final = f"the low watermark ({LOW_WATERMARK * 100:.0f} %)"
 HIGH: Final = f"the high watermark ({HIGH_WATERMARK * 100:.0f} %)"

@@ -8,12 +8,11 @@ from typing import Any
 
 from etcdmeta.model.files_after_restore_rules import kept_files, merge_status, nodes_ignoring_hold, unmerged_files
 from etcdmeta.model.leftover_files_rules import find_last_copies
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.leftover_notices import find_hand_over_warnings, find_stuck_files, name_shards
-from etcdmeta.report.text import list_some
 
 _REPEAT_DELETIONS = (
     "repeat the deletions of points that are newer than the restored metadata, because their points can be back; "

@@ -7,11 +7,10 @@ from functools import cache
 from typing import NamedTuple
 
 from etcdmeta.commands.group import choose_new_owners
-from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.names import format_policy, name_nodes, pluralize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import Advice
-from etcdmeta.report.leftover_notices import name_nodes
 from etcdmeta.report.text import format_time_to_second
 
 _MAX_POLICIES_NAMED = 3

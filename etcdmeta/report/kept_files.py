@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from etcdmeta.model.files_after_restore_rules import kept_files, unmerged_files, was_restored
+from etcdmeta.model.names import list_some
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.leftover_files import LeftoverItem, make_leftover_items
 from etcdmeta.report.listing import Column, Listing
-from etcdmeta.report.text import list_some
 
 
 class KeptFilesItem(Item, kind="KeptFilesList", plural="nodes with files from before a restore"):

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from etcdmeta.model.leftover_files_rules import Origin, ShardPlace, find_origin, find_places, has_given_intact_rows
-from etcdmeta.model.names import format_policy
+from etcdmeta.model.names import format_policy, list_some
 from etcdmeta.model.size_totals import SizeTotal
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.advice import Advice
@@ -16,7 +16,7 @@ from etcdmeta.report.leftover_notices import DELETE_FILES, format_delete_command
 from etcdmeta.report.listing import Column, problem_column
 from etcdmeta.report.node_advice import advise_on_down_nodes
 from etcdmeta.report.size_text import format_size_cell
-from etcdmeta.report.text import format_time_to_second, list_some
+from etcdmeta.report.text import format_time_to_second
 
 
 class LeftoverItem(Item):

@@ -15,7 +15,7 @@ from etcdmeta.model.entities import Node, ShardGroup
 from etcdmeta.model.health import format_seconds
 from etcdmeta.model.leftover_files_rules import Origin, can_hand_over, find_last_copies, find_leftovers
 from etcdmeta.model.moves import MoveState, find_live_shard, move_state
-from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.names import format_policy, list_some, name_nodes, pluralize
 from etcdmeta.model.plans import MovePlan, PlanState
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.shard_index import nodes_of
@@ -23,7 +23,7 @@ from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.disks import find_disks_above, name_disks
-from etcdmeta.report.text import format_time_to_second, list_some
+from etcdmeta.report.text import format_time_to_second
 
 ShardsByNode = Mapping[int, Collection[int]]
 
@@ -253,11 +253,6 @@ def _all_shards(files: ShardsByNode) -> set[int]:
 def name_shards(shard_ids: Collection[int]) -> str:
     """``shard 7``, ``shards 7, 8, 9 and 2 more``."""
     return f"{'shard' if len(shard_ids) == 1 else 'shards'} {list_some(sorted(shard_ids), 3)}"
-
-
-def name_nodes(node_ids: Iterable[int]) -> str:
-    """``n1, n2``."""
-    return list_some([f"n{node_id}" for node_id in sorted(node_ids)])
 
 
 # --- Files that cannot be handed over

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from etcdmeta.model.disks import HIGH_WATERMARK
+from etcdmeta.model.names import list_some
 from etcdmeta.model.plans import Move, MovePlan, PlanKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.layout import PlanDraft
 from etcdmeta.placement.plan_space import PlannedDisk, describe_missing_bytes, describe_ways_to_space, forecast_disks
 from etcdmeta.report.disks import HIGH
 from etcdmeta.report.items import Id, Item
-from etcdmeta.report.text import list_some
 
 
 class PlanDiskItem(Item):

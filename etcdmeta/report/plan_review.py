@@ -11,7 +11,7 @@ from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
 from etcdmeta.model.moves import MoveState, find_silent_targets, may_copy, move_state
-from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.names import MAX_NAMED, format_policy, list_some, name_nodes, pluralize
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState, name_kind
 from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import Snapshot
@@ -26,7 +26,7 @@ from etcdmeta.report.node_advice import part_to_start
 from etcdmeta.report.plan_balance import count_hot_changes
 from etcdmeta.report.plan_disks import find_space_warnings
 from etcdmeta.report.plan_troubles import describe_giving_up
-from etcdmeta.report.text import MAX_NAMED, format_period, format_size, list_some
+from etcdmeta.report.text import format_period, format_size
 
 SHORT_DOWNTIME = HOUR
 """Nanoseconds. A node that has been down for less time is probably restarting, and will be back with its data."""
@@ -65,9 +65,9 @@ def describe_extent(moves: Sequence[Move]) -> str:
         sizes = [move.size for move in added if move.size is not None]
         size = f" ({format_size(sum(sizes))})" if len(sizes) == len(added) else ""
         copies = pluralize(len(added), "copy of a shard", "copies of shards")
-        parts.append(f"makes {copies}{size} on {_list_nodes(move.to_node for move in added)}")
+        parts.append(f"makes {copies}{size} on {name_nodes(move.to_node for move in added)}")
     if removed := [move.from_node for move in moves if move.from_node]:
-        parts.append(f"deletes {pluralize(len(removed), 'copy', 'copies')} on {_list_nodes(removed)}")
+        parts.append(f"deletes {pluralize(len(removed), 'copy', 'copies')} on {name_nodes(removed)}")
     return " and ".join(parts)
 
 
@@ -82,7 +82,7 @@ def describe_cause(snapshot: Snapshot, plan: PlanDraft | MovePlan, moves: Sequen
             return "shards have more or fewer copies than their policy wants"
         case PlanKind.UNDO:
             return f"it undoes plan {plan.undoes}"
-    return f"all shards must leave {_list_nodes(plan.subjects)}" if plan.subjects else name_kind(plan.kind)
+    return f"all shards must leave {name_nodes(plan.subjects)}" if plan.subjects else name_kind(plan.kind)
 
 
 def _describe_imbalance(snapshot: Snapshot, moves: Sequence[Move]) -> str:
@@ -127,7 +127,7 @@ def describe_short_downtimes(snapshot: Snapshot, node_ids: Collection[int], now:
     if len(warnings) <= MAX_NAMED:
         return list(warnings.values())
     return [
-        f"{_list_nodes(warnings)} may have been down for less than {format_seconds(SHORT_DOWNTIME / SECOND)}; if they "
+        f"{name_nodes(warnings)} may have been down for less than {format_seconds(SHORT_DOWNTIME / SECOND)}; if they "
         "still have their disks, start them, and their shards are back without any copy; see `etcdmeta node list`"
     ]
 
@@ -145,10 +145,6 @@ def describe_shard_data(snapshot: Snapshot, shard_ids: Collection[int]) -> str:
         ids, starts, ends = zip(*shards, strict=True)
         parts.append(f"shard{'s' * (len(ids) > 1)} {list_some(ids)} ({name}, {format_period(min(starts), max(ends))})")
     return list_some(parts)
-
-
-def _list_nodes(node_ids: Iterable[int]) -> str:
-    return list_some([f"n{node_id}" for node_id in sorted(set(node_ids))])
 
 
 # --- What will not happen by itself

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.leftover_files_rules import has_given_intact_rows
 from etcdmeta.model.moves import find_live_shard
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.verification_record import format_rows_and_tombstones
 from etcdmeta.model.verification_results import find_current_record, findings_of, last_verified
@@ -15,7 +15,7 @@ from etcdmeta.report.advice import Advice
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.leftover_files import advise_discarding
 from etcdmeta.report.leftover_notices import find_stuck_files
-from etcdmeta.report.text import format_time_to_second, list_some
+from etcdmeta.report.text import format_time_to_second
 
 
 class ShardFindingItem(Item):

@@ -11,11 +11,10 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from etcdmeta.model.health import NodeAvailability, OwnerDetails, ShardStatus, ShardStatusBuilder, count_kinds
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.retargeting import find_nodes_in_maintenance
 from etcdmeta.model.shard_statuses import evaluate_statuses
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.report.leftover_notices import name_nodes
 from etcdmeta.report.silent_nodes import find_silent_nodes
 
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
 from etcdmeta.model.health import OwnerDetails, ShardStatus, ShardStatusBuilder
 from etcdmeta.model.moves import describe_down
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_node_shards, evaluate_statuses
 from etcdmeta.model.snapshot import Snapshot
@@ -19,7 +19,6 @@ from etcdmeta.quoting import quote_text
 from etcdmeta.report.etcd_alarms import describe_alarm
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.printed_commands import add_connection_flags
-from etcdmeta.report.text import list_some
 from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_of_unchecked_databases
 
 _MAX_SHARDS_NAMED = 100
@@ -76,7 +75,7 @@ class StopCheck(Item, kind="StopCheckList", plural="checks"):
     @property
     def headline(self) -> str:
         """The answer, without its reasons."""
-        answer = f"{'ok' if self.ok else 'NOT ok'} to stop {_names(self.nodes)}"
+        answer = f"{'ok' if self.ok else 'NOT ok'} to stop {name_nodes(self.nodes)}"
         copies = "a complete serving copy" if self.min_copies == 1 else f"{self.min_copies} complete serving copies"
         if self.shards_at_risk:
             return f"{answer}: {pluralize(self.shards_at_risk, 'shard')} would not keep {copies}"
@@ -85,7 +84,7 @@ class StopCheck(Item, kind="StopCheckList", plural="checks"):
         if not self.shards:
             return f"{answer}: no shards are stored there"
         if self.unchecked_nodes:
-            return f"{answer} by the metadata alone: the files on {_names(self.unchecked_nodes)} were not checked"
+            return f"{answer} by the metadata alone: the files on {name_nodes(self.unchecked_nodes)} were not checked"
         return f"{answer}: {pluralize(self.shards, 'shard')} will keep {copies} elsewhere"
 
 
@@ -215,7 +214,7 @@ def _describe_partner(owner: OwnerDetails) -> str:
 
 def _describe_doubtful_files(files: FileFindings, needed_ids: set[int]) -> Iterator[str]:
     if silent := needed_ids & files.silent:
-        yield f"no answer from {_names(silent)} to the check of its files; see `etcdmeta node show {min(silent)}`"
+        yield f"no answer from {name_nodes(silent)} to the check of its files; see `etcdmeta node show {min(silent)}`"
     for node_id in sorted(needed_ids.intersection(files.problems))[:_MAX_CAUSES]:
         problem = quote_text(files.problems[node_id])
         yield f"n{node_id} cannot check its files: {problem}; see `etcdmeta node show {node_id}`"
@@ -223,24 +222,21 @@ def _describe_doubtful_files(files: FileFindings, needed_ids: set[int]) -> Itera
 
 def _describe_unchecked_files(files: FileFindings, unchecked_ids: set[int]) -> Iterator[str]:
     for reason in sorted({files.unasked[node_id] for node_id in unchecked_ids}):
-        names = _names(node_id for node_id in unchecked_ids if files.unasked[node_id] == reason)
+        names = name_nodes(node_id for node_id in unchecked_ids if files.unasked[node_id] == reason)
         yield f"the files on {names} were not checked, and may be lost: {reason}"
 
 
 def _find_warnings(snapshot: Snapshot, owned: ShardStatuses, node_ids: Collection[int], now: int) -> Iterator[str]:
     partners = {owner.node_id for status, _ in owned.counted() for owner in _others(status, node_ids) if owner.serves}
     if unreported := [node_id for node_id in partners if snapshot.is_live(node_id) is None]:
-        yield f"liveness is not reported by {_names(unreported)}: check yourself that the database runs there"
+        yield f"liveness is not reported by {name_nodes(unreported)}: check yourself that the database runs there"
     yield from warn_of_unchecked_databases(partners.intersection(find_unchecked_databases(snapshot)))
     if planned := [node_id for node_id in partners if snapshot.node(node_id).is_in_maintenance(now)]:
-        yield f"in maintenance, and counted as running: {_names(planned)}"
+        yield f"in maintenance, and counted as running: {name_nodes(planned)}"
     if ungated := [node_id for node_id in node_ids if not snapshot.node(node_id).uses_gate]:
-        yield f"the database on {_names(ungated)} does not use the gate: it must fetch the writes that it misses itself"
+        names = name_nodes(ungated)
+        yield f"the database on {names} does not use the gate: it must fetch the writes that it misses itself"
     if snapshot.cluster is not None and snapshot.cluster.is_read_only_by_operator:
         yield "the cluster is read-only: missed writes cannot be recorded, so writes to these shards will fail"
     if plans := [plan.id for plan in snapshot.plans() if plan.state == PlanState.RUNNING]:
         yield f"plan {plans[0]} is running, and can change this answer; stop it with `etcdmeta plan pause {plans[0]}`"
-
-
-def _names(node_ids: Iterable[int]) -> str:
-    return list_some([f"n{node_id}" for node_id in sorted(node_ids)])

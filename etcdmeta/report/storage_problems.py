@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 from etcdmeta.model.entities import StorageProblem
+from etcdmeta.model.names import list_some
 from etcdmeta.report.items import Id, Item, OptionalTime
-from etcdmeta.report.text import list_some
 
 
 class StorageProblemItem(Item):

@@ -1,8 +1,7 @@
-"""Formats single values as text: lists of names, sizes, times and owners."""
+"""Formats single values as text: sizes, times and owners."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
@@ -11,15 +10,6 @@ from etcdmeta.model.entities import CopyProgress
 from etcdmeta.model.health import NodeAvailability, OwnerDetails, TotalCopyProgress, format_seconds
 from etcdmeta.model.names import format_size as format_size  # noqa: PLC0414 - screens get all formats here
 from etcdmeta.model.times import format_time
-
-MAX_NAMED = 5
-"""How many things a sentence names, and for how many nodes a warning is repeated. The others are counted."""
-
-
-def list_some(names: Sequence[object], most: int = MAX_NAMED) -> str:
-    """``1, 2, 3``; if there are more than ``most`` names, ``1, 2, 3, 4, 5 and 7 more``."""
-    more = f" and {len(names) - most:,} more" if len(names) > most else ""
-    return ", ".join(map(str, names[:most])) + more
 
 
 def format_rate(bytes_per_second: int | None) -> str:

@@ -14,21 +14,20 @@ from typing import NamedTuple
 from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored
 from etcdmeta.model.health import Health, NodeCondition, ShardStatus, condition_of
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import find_underused_nodes
 from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice, show_nodes
 from etcdmeta.report.busy_nodes import RELIEVE_BUSY_NODES, list_busy_nodes, name_busy_nodes, warn_of_busy_nodes
 from etcdmeta.report.clocks import describe_clocks
-from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth, name_node_ids
+from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
 from etcdmeta.report.disks import find_filling_disks, name_filling_disks
 from etcdmeta.report.etcd_alarms import advise_on_alarms, describe_alarm
 from etcdmeta.report.etcd_troubles import find_cache_troubles, find_endpoint_troubles
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.idle_nodes import advise_on_idle_nodes, find_idle_nodes, warn_of_idle_nodes
-from etcdmeta.report.leftover_notices import name_nodes
 from etcdmeta.report.node_advice import advise_on_down_nodes, advise_on_flapping
 from etcdmeta.report.plan_troubles import LackOfSpace, PlanTrouble, find_plan_troubles
 from etcdmeta.report.shard_troubles import describe_causes, describe_shard_troubles
@@ -148,12 +147,12 @@ def _down_nodes(facts: Facts) -> Iterator[Trouble]:
     down, databases_down = nodes.unplanned(nodes.down), nodes.unplanned(nodes.databases_down)
     steps = partial(advise_on_down_nodes, facts.snapshot, down, facts.now)
     if down and not nodes.live:
-        words = f"all nodes that report their liveness are down: {name_node_ids(nodes.down)}"
+        words = f"all nodes that report their liveness are down: {name_nodes(nodes.down)}"
         yield Trouble(TroubleKind.NODE_DOWN, Health.UNAVAILABLE, words, steps)
     elif silent := [node_id for node_id in down if node_id not in databases_down]:
-        yield Trouble(TroubleKind.NODE_DOWN, Health.DEGRADED, f"down: {name_node_ids(silent)}", steps)
+        yield Trouble(TroubleKind.NODE_DOWN, Health.DEGRADED, f"down: {name_nodes(silent)}", steps)
     if databases_down:
-        yield Trouble(TroubleKind.NODE_DOWN, Health.DEGRADED, f"database down: {name_node_ids(databases_down)}", steps)
+        yield Trouble(TroubleKind.NODE_DOWN, Health.DEGRADED, f"database down: {name_nodes(databases_down)}", steps)
 
 
 def _all_nodes_down(facts: Facts) -> Iterator[Trouble]:
@@ -196,7 +195,7 @@ def _disks(facts: Facts) -> Iterator[Trouble]:
 def _flapping_nodes(facts: Facts) -> Iterator[Trouble]:
     if facts.health and (flapping := facts.health.nodes.unplanned(facts.health.nodes.flapping)):
         steps = partial(advise_on_flapping, facts.snapshot, flapping)
-        yield Trouble(TroubleKind.FLAPPING, Health.DEGRADED, f"flapping: {name_node_ids(flapping)}", steps)
+        yield Trouble(TroubleKind.FLAPPING, Health.DEGRADED, f"flapping: {name_nodes(flapping)}", steps)
 
 
 def _busy_nodes(facts: Facts) -> Iterator[Trouble]:

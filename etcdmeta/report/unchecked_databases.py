@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from etcdmeta.report.text import list_some
+from etcdmeta.model.names import list_some
 
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Snapshot

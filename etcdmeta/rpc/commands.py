@@ -34,7 +34,7 @@ from etcdmeta import commands
 from etcdmeta.commands import imports
 from etcdmeta.commands.base import Command
 from etcdmeta.errors import InvalidInput, InvalidTime, UnknownCommand
-from etcdmeta.model.names import text_from_bytes, text_to_bytes
+from etcdmeta.model.names import MAX_SHOWN_LENGTH, quote_short, text_from_bytes, text_to_bytes
 from etcdmeta.model.times import parse_time
 from etcdmeta.rpc.pb import agent_pb2 as pb
 
@@ -58,7 +58,6 @@ _GAPS_KEY: Final = "gaps"
 _GAP: Final = re.compile(r"[0-9]{1,20}")
 _MAX_PLAIN_BYTES: Final = 4 * 2**20 - 4096
 """A larger command does not fit into a request that agents accept by default."""
-_MAX_SHOWN_LENGTH: Final = 60
 
 
 def command_to_wire(command: Command) -> pb.Command:
@@ -89,8 +88,8 @@ def command_from_wire(message: pb.Command) -> Command:
         reader = readers.get(name)
         if reader is None:
             raise InvalidInput(
-                f"{kind.NAME}: unknown field {_shorten(name)}",
-                value=name[:_MAX_SHOWN_LENGTH],
+                f"{kind.NAME}: unknown field {quote_short(name)}",
+                value=name[:MAX_SHOWN_LENGTH],
                 rule=f"its fields are {', '.join(readers)}",
                 remedy=_UPGRADE,
             )
@@ -106,8 +105,8 @@ _UPGRADE: Final = "check the spelling; if the caller is newer than the agent, up
 
 def _unknown_command(name: str) -> UnknownCommand:
     return UnknownCommand(
-        f"unknown command {_shorten(name)}",
-        value=name[:_MAX_SHOWN_LENGTH],
+        f"unknown command {quote_short(name)}",
+        value=name[:MAX_SHOWN_LENGTH],
         rule=f"the commands are {', '.join(COMMANDS)}",
         remedy=_UPGRADE,
     )
@@ -160,7 +159,7 @@ def _write_text(into: struct_pb2.Value, text: str) -> None:
 
 def _check_key(key: str) -> str:
     if not key.isascii() and text_to_bytes(key).decode("utf-8", "replace") != key:
-        raise InvalidInput(f"invalid key {_shorten(key)}", value=key, rule="a key is valid UTF-8")
+        raise InvalidInput(f"invalid key {quote_short(key)}", value=key, rule="a key is valid UTF-8")
     return key
 
 
@@ -223,8 +222,8 @@ def _read_time(what: str, value: struct_pb2.Value) -> Any:
         return scalar
     if scalar[:3].lower() == "now":
         raise InvalidTime(
-            f"{what}: relative time {_shorten(scalar)}",
-            value=scalar[:_MAX_SHOWN_LENGTH],
+            f"{what}: relative time {quote_short(scalar)}",
+            value=scalar[:MAX_SHOWN_LENGTH],
             rule="a time is absolute, so that a repeated command means the same",
             remedy="use the form 2026-11-23T00:00:00Z, or integer nanoseconds",
         )
@@ -290,7 +289,3 @@ def _check_64_bits(what: str, value: Any) -> None:
 def _invalid_value(what: str, rule: str) -> InvalidInput:
     """The error does not contain the value, which may be secret."""
     return InvalidInput(f"invalid value for {what}", value=what, rule=rule)
-
-
-def _shorten(text: str) -> str:
-    return repr(text if len(text) <= _MAX_SHOWN_LENGTH else text[:_MAX_SHOWN_LENGTH] + "…")

@@ -22,7 +22,7 @@ from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, LimitReached
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.health import format_seconds
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.report.agents import (
     AgentItem,
     JobItem,
@@ -35,7 +35,6 @@ from etcdmeta.report.agents import (
     make_service_rows,
     warn_of_down_databases,
 )
-from etcdmeta.report.cluster_health import name_node_ids
 from etcdmeta.report.listing import MIN_REASON_WIDTH, RED, Column, Listing, problem_column
 from etcdmeta.report.nodes import find_agent_nodes
 from etcdmeta.report.storage_problems import name_storage_problems
@@ -138,9 +137,9 @@ def print_shortened_agent_table(output: Output, listing: Listing[AgentItem]) -> 
     lines = [count_states(map(format_agent_state, listing.items), "agent")]
     if down:
         remedy = "start its agent" if len(down) == 1 else "start their agents; `etcdmeta node list` shows them all"
-        lines.append(f"down: {name_node_ids(down)}: {output.complete(remedy)}")
+        lines.append(f"down: {name_nodes(down)}: {output.complete(remedy)}")
     if unreachable := [item.node_id for item in by_state.get("unreachable", ()) if item.node_id]:
-        lines.append(f"unreachable: {name_node_ids(unreachable)}")
+        lines.append(f"unreachable: {name_nodes(unreachable)}")
     if with_problem := sum(bool(item.answers and item.problem) for item in listing.items):
         lines.append(f"{pluralize(with_problem, 'agent reports', 'agents report')} a problem")
     output.print_lines([*output.fit(lines), ""])

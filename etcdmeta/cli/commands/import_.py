@@ -31,10 +31,9 @@ from etcdmeta.commands.imports import PRESERVED_ID_KINDS, count_loaded, count_pu
 from etcdmeta.errors import ImportConflict, InvalidInput
 from etcdmeta.influxdb.rules import ProblemList, Rule
 from etcdmeta.model.entities import Import
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.parse import parse_id
-from etcdmeta.report.text import list_some
 from etcdmeta.store.importer import (
     NO_OWNER,
     ImportPreview,

@@ -43,7 +43,7 @@ from etcdmeta.errors import PlanConflict
 from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.health import Health, format_seconds
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.plans import MovePlan, PlanState, name_kind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_replication, plan_undo
@@ -65,7 +65,6 @@ from etcdmeta.report.plan_view import (
     make_plan_listing,
     plan_verdict,
 )
-from etcdmeta.report.text import list_some
 
 app = command_group("plan")
 

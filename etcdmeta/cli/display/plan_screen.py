@@ -12,7 +12,7 @@ from typing import Any
 from etcdmeta.cli.display.table import RenderOptions, render_table
 from etcdmeta.cli.display.text import escape_unprintable, to_ascii, wrap_text
 from etcdmeta.model.disks import AMPLE_ROOM_UP_TO
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.plans import ENDED_PLAN_STATES, PlanKind, PlanState, name_kind
 from etcdmeta.report.disks import ABOVE_HIGH, HIGH, format_disk_cell
 from etcdmeta.report.listing import MIN_REASON_WIDTH, Column
@@ -29,7 +29,7 @@ from etcdmeta.report.plan_view import (
     quote_plan_note,
     resume_command,
 )
-from etcdmeta.report.text import format_rate, format_size, format_time_to_second, list_some, to_percent
+from etcdmeta.report.text import format_rate, format_size, format_time_to_second, to_percent
 
 MAX_ROWS = 20
 """Maximum number of nodes and of moves that are shown, unless the user asks for all."""

@@ -29,11 +29,10 @@ from etcdmeta.cli.display.table import (
 )
 from etcdmeta.cli.display.text import escape_unprintable, to_ascii
 from etcdmeta.model.health import Health, HealthSummary, OwnerDetails, ShardStatus, format_seconds
-from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.names import format_policy, name_nodes, pluralize
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import format_time
 from etcdmeta.report.advice import Advice
-from etcdmeta.report.cluster_health import name_node_ids
 from etcdmeta.report.listing import MIN_REASON_WIDTH, Column
 from etcdmeta.report.printed_commands import has_command
 from etcdmeta.report.shard_overview import (
@@ -139,7 +138,7 @@ def _describe_nodes(summary: HealthSummary) -> list[str]:
         return [text]
     if len(summary.unreported) == summary.nodes:
         return [text, "liveness not reported"]
-    return [text, f"liveness not reported by {name_node_ids(summary.unreported)}"]
+    return [text, f"liveness not reported by {name_nodes(summary.unreported)}"]
 
 
 def _describe_counts(view: StatusView) -> list[str]:

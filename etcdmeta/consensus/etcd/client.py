@@ -9,13 +9,13 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from etcdmeta.consensus.base import MemberStatus, Strategy
+from etcdmeta.consensus.base import MemberStatus, Strategy, check_request_size
 from etcdmeta.consensus.channels import ClientTls, parse_endpoints
 from etcdmeta.consensus.etcd.members import MemberSync, MemberTracker, decode_member_list
 from etcdmeta.consensus.etcd.messages import rpc
 from etcdmeta.consensus.etcd.transport import EtcdTransport
 from etcdmeta.consensus.etcd.watch import EtcdWatchStream
-from etcdmeta.errors import ConfigurationInvalid, Fenced, PermissionDenied, RecordTooLarge, Unavailable
+from etcdmeta.errors import ConfigurationInvalid, Fenced, PermissionDenied, Unavailable
 from etcdmeta.records.transaction import CompareTarget, Delete, Put, ReadResult, Transaction, TxnResult
 
 if TYPE_CHECKING:
@@ -23,9 +23,6 @@ if TYPE_CHECKING:
 
 
 # --- Converting transactions and results to and from etcd's messages
-
-MAX_REQUEST_BYTES = 1_572_864
-"""etcd's default for --max-request-bytes: 1.5 MiB. The store itself limits transactions to 1 MiB."""
 
 _EQUAL, _LESS = rpc.Compare.EQUAL, rpc.Compare.LESS
 _COMPARE_TARGETS = {
@@ -71,19 +68,8 @@ def encode_transaction(txn: Transaction) -> bytes:
         if read.keys_only:
             wanted.keys_only = True
     encoded: bytes = request.SerializeToString()
-    if len(encoded) > MAX_REQUEST_BYTES:
-        raise request_too_large(len(encoded))
+    check_request_size(len(encoded))
     return encoded
-
-
-def request_too_large(size: int) -> RecordTooLarge:
-    """The error for a request of ``size`` bytes, which is not sent."""
-    return RecordTooLarge(
-        f"the transaction has {size:,} bytes",
-        value=size,
-        rule=f"etcd accepts at most {MAX_REQUEST_BYTES:,} bytes per request",
-        remedy="make the record smaller, or split the command or batch",
-    )
 
 
 def decode_transaction(txn: Transaction, response: Any) -> TxnResult:

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from etcdmeta.consensus.base import Compacted, FutureRevision
-from etcdmeta.errors import CommandTooLarge, Fenced, InvalidInput, RecordTooLarge
+from etcdmeta.consensus.base import Compacted, FutureRevision, check_request_size
+from etcdmeta.errors import CommandTooLarge, Fenced, InvalidInput
 from etcdmeta.records.transaction import (
     DELETE_EVENT,
     PUT_EVENT,
@@ -242,7 +242,6 @@ class Leases:
 
 # --- Checks before a transaction is applied. They raise the same errors as `etcdmeta.consensus.etcd`.
 
-MAX_REQUEST_BYTES = 1_572_864
 MAX_OPERATIONS = 128
 _MESSAGE_BYTES = 8
 """Approximate size of a serialized operation without its keys and values."""
@@ -250,14 +249,7 @@ _MESSAGE_BYTES = 8
 
 def check_transaction(txn: Transaction) -> None:
     """Raises `RecordTooLarge`, `CommandTooLarge`, `InvalidInput`."""
-    size = _size(txn)
-    if size > MAX_REQUEST_BYTES:
-        raise RecordTooLarge(
-            f"the transaction has {size:,} bytes",
-            value=size,
-            rule=f"etcd accepts at most {MAX_REQUEST_BYTES:,} bytes per request",
-            remedy="make the record smaller, or split the command or batch",
-        )
+    check_request_size(_size(txn))
     operations = max(len(txn.compares), len(txn.writes), len(txn.reads))
     if operations > MAX_OPERATIONS:
         raise CommandTooLarge(
