@@ -10,7 +10,7 @@ from etcdmeta.placement.rebalance import plan_rebalance
 
 def move_shards(stage, dice):
     """Drain a node, take it back and rebalance, and so on. Some plans are aborted on their way."""
-    with _as_operator(stage):
+    with as_operator(stage):
         snapshot = stage.store.read_consistent()
         if any(plan.is_active for plan in snapshot.plans()):
             return
@@ -28,7 +28,7 @@ def move_shards(stage, dice):
 
 
 @contextmanager
-def _as_operator(stage):
+def as_operator(stage):
     try:
         yield
     except errors.Defect:

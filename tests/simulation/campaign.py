@@ -10,6 +10,7 @@ from unittest.mock import patch
 from etcdmeta import MetaStore
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
+from etcdmeta.model.cluster_size import MAX_NODES_OF_SMALL_CLUSTER, ClusterSize
 from etcdmeta.node.data import pages
 from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.times import NodeTimes
@@ -24,15 +25,25 @@ from tests.points_campaign.questions import Count, Selection
 from tests.points_campaign.stage import Finding, Stage
 from tests.points_campaign.truncation import Truncation
 from tests.simulation.checker import Checker
+from tests.simulation.checks.deletions import DeletionChecks
+from tests.simulation.checks.gate import GateChecks
+from tests.simulation.checks.owners import OwnerChecks
+from tests.simulation.checks.pushes import PushChecks
+from tests.simulation.checks.removals import RemovalChecks
+from tests.simulation.checks.tombstones import observe_tombstones
 from tests.simulation.clients import Client
+from tests.simulation.cluster import Cluster
 from tests.simulation.damage import Damage
 from tests.simulation.digests import QUIET_SECONDS, Scans, use_small_windows
 from tests.simulation.faults import Faults
 from tests.simulation.invariants import find_unfinished
 from tests.simulation.listings import GROUP_DURATION, Listing
 from tests.simulation.load import Load
-from tests.simulation.moments import OwnerChanges
+from tests.simulation.moments import Moments
 from tests.simulation.nodes import Node, connect
+from tests.simulation.operator import Operator
+from tests.simulation.races import Races
+from tests.simulation.themes import LANES, THEMES, choose_lanes, choose_theme
 from tests.simulation.trace import EVENT, Trace
 from tests.simulation.world.etcd import Etcd, EtcdClient
 from tests.simulation.world.network import Network
@@ -41,63 +52,65 @@ from tests.simulation.world.storage import ColumnsOnDisk, RowsOnDisk
 from tests.simulation.world.threads import spawn
 from tests.simulation.wrong_clock import WrongClock
 
-LANES = {
-    "delay": 40,
-    "loss": 40,
-    "cut": 40,
-    "lag": 30,
-    "etcd": 100,
-    "pause": 50,
-    "crash": 30,
-    "slow-disk": 20,
-    "full-disk": 60,
-    "no-erasure": 10,
-    "damage": 10,
-    "clock": 50,
-    "move": 25,
-    "truncate": 250,
-    "delete": 40,
-    "small-writers": 90,
-    "racing-writes": 3,
-    "late-writes": 8,
-    "read": 9,
+_SHORT_TIMES = {
+    "first_retry": 0.1,
+    "longest_retry": 1.0,
+    "longest_commit_pause": 1.0,
+    "settle": 0.5,
+    "progress": 0.5,
+    "file_search": 3.0,
+    "raise_start_count": 3.0,
+    "size_period": 3.0,
 }
-"""The longest rest between two events, in seconds."""
-_PARALLEL_LANES = {"damage": 3, "slow-disk": 2}
-"""One healing takes long, and the disks of two owners must also be slow together."""
-_SHARE_OF_LANES = 0.75
-"""Each seed has only some lanes, because one fault can keep the cluster from the state in which another does harm."""
+"""Most seeds have these, so that an owner can be marked and return many times in one run."""
+_LARGE_SIZES = (21, 50, 1000)
 _PATIENCE_SECONDS = 300.0
-_CENSUS_SECONDS = 30.0
+_CENSUS_SECONDS = 10.0
 _ETCD_QUOTA_BYTES = 2 << 30
 
 
 class Campaign:
-    """``lanes`` and ``node_count``: None lets the seed choose."""
+    """``options``: those of the command line. The seed chooses what they leave open."""
 
-    def __init__(self, seed, seconds, lanes=None, node_count=None):
-        self._seed, self._seconds = seed, seconds
+    def __init__(self, seed, options):
+        self._seed, self._seconds = seed, options.seconds
         self._dice = dice = random.Random(f"{seed} cluster")
         random.seed(f"{seed} nodes")
         scheduler.dice.seed(f"{seed} scheduler")
         scheduler.late_share = dice.choice((0, 0.01, 0.1))
-        chosen = [name for name in LANES if name == "read" or dice.random() < _SHARE_OF_LANES]
-        self._lanes = chosen if lanes is None else [name for name in LANES if name in lanes]
+        theme = choose_theme(seed)
+        chosen = choose_lanes(theme, dice)
+        self._lanes = [name for name in LANES if name in (chosen if options.only is None else options.only)]
+        self._has_short_times = dice.random() < 0.85
+        times = _SHORT_TIMES if self._has_short_times else {}
         self._options = {
-            "grace": dice.choice((1, 20, DEFAULT_GRACE_SECONDS)),
-            "verify_every": dice.choice((120, DEFAULT_VERIFY_EVERY_SECONDS, DEFAULT_VERIFY_EVERY_SECONDS)),
-            "times": NodeTimes(quiet_window=dice.choice(QUIET_SECONDS)),
+            "ttl": 4.0 if self._has_short_times else 10.0,
+            "grace": dice.choice((1, 1, 3, DEFAULT_GRACE_SECONDS)),
+            "verify_every": dice.choice((20, DEFAULT_VERIFY_EVERY_SECONDS, DEFAULT_VERIFY_EVERY_SECONDS)),
+            "times": NodeTimes(quiet_window=dice.choice(QUIET_SECONDS), **times),
         }
-        node_ids = range(1, 1 + (node_count or dice.choice((3, 3, 4, 4, 5))))
+        self._replicas = dice.choice((2, 2, 3))
+        # Only with more than five nodes does a large cluster have some that leave the reports to others.
+        count = dice.choice((5, 6, 7)) if dice.random() < 0.12 else self._replicas + 1
+        size = dice.choice(_LARGE_SIZES) if count > 5 or dice.random() < 0.4 else None
+        self._size = options.size or size
+        node_ids = range(1, 1 + (options.nodes or count))
         self._nodes = [Node(each, dice.choice((RowsOnDisk, ColumnsOnDisk)), **self._options) for each in node_ids]
         self._clients = [Client(node) for node in self._nodes]
         self._etcd = Etcd(Network())
         self.trace = Trace()
         self._etcd.observers.append(self.trace.note_changes)
-        self.checker = Checker(self._etcd, self._nodes, self.trace)
+        self._cluster = Cluster(self._etcd, self._nodes)
+        self.checker = Checker(self._cluster, self.trace)
         self.stage = Stage(None, self._nodes, self.checker, partial(self.trace.note, EVENT), _PATIENCE_SECONDS)
-        self._owner_changes = OwnerChanges(self._etcd)
-        self._load = Load(self.stage, self._clients, self._owner_changes)
+        self._moments = Moments(self._cluster, THEMES[theme].moments.split())
+        self._load = Load(self.stage, self._clients, self._replicas)
+        self._operator = Operator(self.stage, self._cluster)
+        self._removals, self._pushes = RemovalChecks(self._cluster), PushChecks(self._cluster)
+        GateChecks(self._cluster, self._moments)
+        OwnerChecks(self._cluster)
+        DeletionChecks(self._cluster, self.stage)
+        observe_tombstones()
 
     def run(self):
         """Returns at the end, or at the first finding."""
@@ -109,16 +122,13 @@ class Campaign:
         stage = self.stage
         self._start_cluster()
         spawn("writers", self._load.write_each_second, self._make_dice("writers"))
+        spawn("operator", self._operator.keep_repairing, self._make_dice("operator"))
         spawn("census", self._keep_checking_disks)
         spawn("garbage", _keep_collecting_garbage)
         # Faults can follow each other without a gap, so nothing is due while they last.
         stage.impatient_from = math.inf
         events = self._make_events()
-        lanes = [
-            spawn(name, self._report_findings, self._run_lane, name, number, events[name])
-            for name in self._lanes
-            for number in range(_PARALLEL_LANES.get(name, 1))
-        ]
+        lanes = [spawn(name, self._report_findings, self._run_lane, name, events[name]) for name in self._lanes]
         time.sleep(self._seconds)
         stage.note("the faults end, and those that were about to begin last no time")
         stage.impatient_from = time.monotonic()
@@ -128,17 +138,21 @@ class Campaign:
 
     def _start_cluster(self):
         dice, stage = self._dice, self.stage
-        replicas = dice.choice((2, 2, 3))
+        replicas = self._replicas
         # With small pages, the few rows of a run take several steps to read or copy, as a real shard's do.
         page_rows = dice.choice((16, pages.PAGE_ROWS))
         patch.object(pages, "PAGE_ROWS", page_rows).start()
         use_small_windows(self.checker.figures)
-        if dice.random() < 0.5:
+        if dice.random() < 0.2:
             stage.note("damaged copies are salvaged, even if they could be discarded")
             wrap(RowHealing, "_is_replaceable", _compare_and_keep)
         stage.note(f"{len(self._nodes)} nodes, {replicas} replicas, pages of {page_rows} rows")
         stage.note("a grace period of {grace:g} s, verification within {verify_every:g} s".format(**self._options))
-        stage.note(f"events: {' '.join(self._lanes)}")
+        stage.note(f"{'short' if self._has_short_times else 'default'} times; events: {' '.join(self._lanes)}")
+        if self._size:
+            stage.note(f"the nodes follow the rules of a cluster of {self._size}")
+            patch.object(ClusterSize, "nodes", self._size).start()
+            self.checker.figures["large clusters"] += self._size > MAX_NODES_OF_SMALL_CLUSTER
         stage.store = MetaStore(EtcdClient(self._etcd), actor="operator")
         stage.store.init_cluster()
         for node in self._nodes:
@@ -153,7 +167,8 @@ class Campaign:
 
     def _make_events(self):
         stage, log = self.stage, self.checker
-        faults = Faults(stage, self._etcd, self._owner_changes)
+        aim, operator = self._moments.aim, self._operator
+        faults, damage = Faults(stage, self._etcd, aim), Damage(stage, self._cluster, aim, operator)
         clients = [*self._clients, self._clients[0].with_clock_error(0)]
         return {
             "delay": faults.delay,
@@ -166,21 +181,24 @@ class Campaign:
             "slow-disk": faults.slow_disk,
             "full-disk": faults.fill_disk,
             "no-erasure": faults.prevent_erasure,
-            "damage": Damage(stage, self._etcd).cause,
+            "errors": faults.fail_calls,
+            "damage": damage.cause,
+            "old-image": damage.put_back_image,
             "clock": WrongClock(stage, self._clients, log).cause,
-            "move": partial(move_shards, stage),
+            "race": Races(stage, self._cluster, aim, self._load, operator).cause,
+            "move": lambda dice: operator.move(aim(dice), dice),
+            "drain": partial(move_shards, stage),
+            "verify": lambda dice: operator.verify([aim(dice).shard_id]),
             "truncate": Truncation(stage, clients, log).cause,
             "delete": Deletions(stage, clients, log).cause,
             "small-writers": self._load.write_in_crowd,
-            "racing-writes": self._load.write_into_change,
             "late-writes": partial(self._load.write_late, Scans()),
             "read": self._load.read,
         }
 
-    def _run_lane(self, name, number, event):
-        dice = self._make_dice(f"{name} {number}")
-        longest_rest = LANES[name] * dice.choice((0.3, 1, 1))
-        while not self.stage.stopping.wait(dice.uniform(0, longest_rest)):
+    def _run_lane(self, name, event):
+        dice = self._make_dice(name)
+        while not self.stage.stopping.wait(dice.uniform(0, LANES[name])):
             event(dice)
 
     def _make_dice(self, name):
@@ -210,6 +228,8 @@ class Campaign:
     def _find_unhealthy(self, lanes):
         reasons = find_unsettled(self._etcd.snapshot)
         reasons += [f"the lane {lane.name} still waits" for lane in lanes if lane.is_alive()]
+        reasons += [f"shard {injury.shard_id} has not healed" for injury in self.checker.list_open_injuries()]
+        reasons += self._pushes.find_overdue() + self._removals.find_unlisted()
         reasons += [reason for node in self._nodes for reason in find_unfinished(node)]
         return reasons or self.checker.find_remains() or self._ask_health() or self._find_refusing_clients()
 
@@ -224,12 +244,12 @@ class Campaign:
         for client in self._clients:
             if not self._load.write_through(client, self._dice):
                 reasons.append(f"{client.name} refuses a write")
-            answers = (
-                self.checker.check_read(client),
-                self.checker.check_count(client, Count()),
-                self.checker.check_listing(client, Listing()),
-                self.checker.check_edge(client, Selection(), "last"),
+            questions = (
+                partial(self.checker.check_count, client, Count()),
+                partial(self.checker.check_listing, client, Listing()),
+                partial(self.checker.check_edge, client, Selection(), "last"),
             )
+            answers = self.checker.check_read(client), questions[client.node.id % len(questions)]()
             reasons += [f"{client.name} cannot read: {each.text}" for each in answers if each.outcome is not Outcome.OK]
         return reasons
 

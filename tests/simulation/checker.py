@@ -1,18 +1,20 @@
 """The campaign's checker for a simulated cluster. It sees etcd and all disks at the same moment."""
 
+import math
 import time
 from collections import defaultdict
+from functools import partial
 
 from etcdmeta.demo.census import assign_points
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node.data.batches import from_rows, to_rows
-from etcdmeta.node.storage.tombstone_file import TombstoneFile
 from tests.points_campaign.answers import READ_TIMEOUT_SECONDS, AnswerChecker
 from tests.points_campaign.clients import DATABASE, Outcome
 from tests.points_campaign.questions import parse_point
 from tests.simulation.clients import to_line
+from tests.simulation.copies import find_covered
+from tests.simulation.injuries import Injury
 from tests.simulation.listings import draw_listing, split_by_group
-from tests.simulation.trace import find_changed_shards
+from tests.simulation.probes import require
 from tests.simulation.world.scheduler import scheduler
 from tests.simulation.world.threads import spawn
 
@@ -23,14 +25,15 @@ class Checker(AnswerChecker):
     It looks for a point on the disks when that is acknowledged, and again whenever its shard's owners change.
     """
 
-    def __init__(self, etcd, nodes, trace):
+    def __init__(self, cluster, trace):
         super().__init__()
         self.findings = scheduler.findings
-        self._etcd, self._trace = etcd, trace
-        self._nodes = {node.id: node for node in nodes}
+        self._cluster, self._etcd, self._nodes, self._trace = cluster, cluster.etcd, cluster.nodes, trace
+        self._given_up = set()
+        """The points that damage has destroyed on all nodes, or whose tombstones it has."""
         self._acknowledged, self._sent = set(), set()
         self._points_of_shard = defaultdict(set)
-        etcd.observers.append(self._check_changed_shards)
+        cluster.shard_observers.append(self._check_changed_shard)
 
     def list_acknowledged(self):
         return set(self._acknowledged)
@@ -45,12 +48,23 @@ class Checker(AnswerChecker):
 
     def offer(self, client, points, **options):
         self._sent.update(points)
-        began = scheduler.now
+        began, known = scheduler.now, client.node.is_ready and client.node.snapshot
         answer = client.write("\n".join(points), **options)
         self.figures["writes" if answer.outcome is Outcome.OK else "failed writes"] += 1
         values = " ".join(f"n={parse_point(point).number}i" for point in points)
         self.note(f"write through {client.name} since {began:.3f}: {answer.text or answer.outcome}; {values}")
+        if answer.outcome is Outcome.OK:
+            self._check_round(points, known, options.get("min_copies", 1))
         return answer
+
+    def _check_round(self, points, known, min_copies):
+        """``known``: the coordinator's snapshot before the write."""
+        for shard_ids, assigned in assign_points(points, list(self._etcd.snapshot.groups())).items():
+            for point in assigned:
+                has_stored = partial(_has_received, parse_point(point).key)
+                is_stored = any(self._cluster.has_full_round(i, known, min_copies, has_stored) for i in shard_ids)
+                owners = f"a whole write set of shard {shard_ids[-1]} with min_copies={min_copies}"
+                require(is_stored, f"an acknowledged point has not reached {owners}: {point}")
 
     def expect(self, points):
         self._acknowledged.update(points)
@@ -97,16 +111,43 @@ class Checker(AnswerChecker):
             self._judge_selected(name, selection, lines, decisive, began)
         return answer
 
+    # --- Damage
+
+    def list_open_injuries(self):
+        return self.list_injuries_since(math.inf)
+
+    def open_injury(self, shard_id):
+        """Returns the shard's present `Injury`, or a new one."""
+        for injury in self.list_open_injuries():
+            if injury.shard_id == shard_id:
+                return injury
+        snapshot = self._etcd.snapshot
+        self.injuries.append(Injury(snapshot.group(snapshot.tables.shards[shard_id]), shard_id))
+        return self.injuries[-1]
+
+    def end_injury(self, injury, given_up):
+        injury.ended_at = time.monotonic()
+        self._given_up |= given_up
+        self._check_shard(injury.shard_id)
+
+    def _find_excused(self, points, began):
+        return super()._find_excused(points, began) | self._given_up.intersection(points)
+
+    def _leave_out_excused(self, points, copy):
+        points = set(points) - self._given_up
+        for injury in self.list_open_injuries():
+            if points and injury.shard_id == copy.shard_id:
+                points -= injury.find_excused(points, copy.node.id)
+        return points
+
     # --- The disks
 
     def check_disks(self):
         for shard_id in list(self._points_of_shard):
             self._check_shard(shard_id)
-        damaged = {injury.copy for injury in self._list_open_injuries()}
-        for node in self._nodes.values():
-            for shard_id, rows in node.stored.rows.items():
-                if (shard_id, node.id) not in damaged:
-                    self._check_sent(set(map(to_line, rows.values())) - self._sent, f"shard {shard_id} on {node.name}")
+        for shard in self._cluster.list_shards():
+            for copy in self._cluster.list_copies(shard.id):
+                self._check_sent(set(map(to_line, copy.list_valid_rows())) - self._sent, copy)
 
     def list_required(self, shard_id):
         """Returns the points that each serving owner must have."""
@@ -114,12 +155,14 @@ class Checker(AnswerChecker):
         return self._points_of_shard[shard_id]
 
     def find_lacking(self, shard_id, node_id, points):
-        rows = self._nodes[node_id].stored.rows.get(shard_id, {})
-        return {point for point in points if (row := rows.get(parse_point(point).key)) is None or to_line(row) != point}
+        copy = self._nodes[node_id].copy(shard_id)
+        rows = copy.rows
+        lacking = {point for point in points if not (row := rows.get(parse_point(point).key)) or to_line(row) != point}
+        return lacking and lacking.difference(map(to_line, copy.list_rescued_rows()))
 
     def find_remains(self):
         """Names each owner that still has a deleted value. Owners erase in the background."""
-        deleted = self.fates.list_deleted(before=time.monotonic())
+        deleted = self.fates.list_deleted(before=time.monotonic()) - self._given_up
         return [
             f"shard {shard.id} on node {node.id} has {len(remains)} deleted points, such as: {min(remains)}"
             for node in self._nodes.values()
@@ -127,27 +170,25 @@ class Checker(AnswerChecker):
             if (remains := deleted.intersection(map(to_line, node.stored.rows.get(shard.id, {}).values())))
         ]
 
-    def _check_changed_shards(self, changes):
-        for change in changes:
-            for shard in find_changed_shards(change):
-                self._check_shard(shard.id)
+    def _check_changed_shard(self, _before, shard):
+        if any(owner.damage_accepted for owner in shard.owners):
+            self.open_injury(shard.id).may_lack_rows = True
+        self._check_shard(shard.id)
 
     def _check_shard(self, shard_id):
         if holes := self._find_holes(shard_id, self.list_required(shard_id)):
             self._points_of_shard[shard_id] -= holes.keys()
             self._locate(holes)
         if deleted := self.fates.list_deleted(before=time.monotonic()):
-            for owner in self._etcd.snapshot.shard(shard_id).serving_owners():
-                if not self._is_excused(shard_id, owner.node_id):
-                    self._check_hidden(shard_id, self._nodes[owner.node_id], deleted)
+            for copy in self._cluster.list_copies(shard_id, self._etcd.snapshot.shard(shard_id).serving_owners()):
+                self._check_hidden(copy, deleted)
 
-    def _check_hidden(self, shard_id, node, deleted):
+    def _check_hidden(self, copy, deleted):
         """Until a deleted point is erased, a tombstone on the same disk must cover it."""
-        unerased = [row for row in node.stored.rows.get(shard_id, {}).values() if to_line(row) in deleted]
-        if not unerased:
-            return
-        for row in to_rows(TombstoneFile(node.shards, shard_id).all.remove_covered(from_rows(unerased))):
-            self.findings.append(f"shard {shard_id} on node {node.id} lacks the deletion of {to_line(row)}")
+        unerased = {row for row in copy.rows.values() if to_line(row) in deleted}
+        visible = unerased.difference(find_covered(unerased, copy.tombstones))
+        for point in self._leave_out_excused(map(to_line, visible), copy):
+            self.findings.append(f"{copy} lacks the deletion of {point}")
 
     def _locate(self, points):
         """After a truncation, a point may be in either group. All serving owners of one shard must have it."""
@@ -177,17 +218,14 @@ class Checker(AnswerChecker):
         if not owners:
             return dict.fromkeys(points, f"in shard {shard_id}, which nobody serves")
         return {
-            point: f"in shard {shard_id} on node {owner.node_id}"
-            for owner in owners
-            if not self._is_excused(shard_id, owner.node_id)
-            for point in self.find_lacking(shard_id, owner.node_id, points)
+            point: f"in {copy}"
+            for copy in self._cluster.list_copies(shard_id, owners)
+            for point in self._leave_out_excused(self.find_lacking(shard_id, copy.node.id, points), copy)
         }
 
-    def _is_excused(self, *copy):
-        return any(injury.copy == copy or injury.excuses_copy(*copy) for injury in self._list_open_injuries())
 
-    def _list_open_injuries(self):
-        return self.list_injuries_since(time.monotonic())
+def _has_received(key, copy):
+    return key in copy.received_keys
 
 
 def _narrow_to_edge(selection, edge, found):

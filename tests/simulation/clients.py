@@ -14,11 +14,14 @@ from etcdmeta.node import KeyedPoint, Selection
 from etcdmeta.node.data.batches import to_rows
 from etcdmeta.node.wire.encoding import encode_error, is_busy
 from tests.points_campaign import questions
-from tests.points_campaign.clients import ANSWER_SECONDS, DATABASE, Answer, NodeClient, Outcome
+from tests.points_campaign.clients import DATABASE, Answer, NodeClient, Outcome
+from tests.simulation.probes import require
 from tests.simulation.world.scheduler import scheduler
 from tests.simulation.world.threads import SimpleQueue
 
 _DELETION_SECONDS = 60.0
+_WRITE_SECONDS = 45.0
+"""A write has a timeout of 10 s, and gets another one for the rows that it sends again."""
 
 
 class Client:
@@ -28,23 +31,36 @@ class Client:
 
     def __init__(self, node, clock_error=None):
         self.name = f"node {node.id}"
-        self._node, self._clock_error = node, clock_error
+        self.node, self._clock_error = node, clock_error
         if clock_error is not None:
             self.name += f" at {clock_error // SECOND:+} s"
 
     def with_clock_error(self, nanoseconds):
-        return Client(self._node, nanoseconds)
+        return Client(self.node, nanoseconds)
 
-    def write(self, lines, timeout=ANSWER_SECONDS, **options):
+    def write(self, lines, timeout=_WRITE_SECONDS, on_part=None, **options):
+        """``on_part`` gets the lines that are acknowledged although others are not."""
         version = None if self._clock_error is None else time.time_ns() + self._clock_error
         points = [_to_point(line, version) for line in lines.splitlines()]
 
         async def write(program):
             with program.admit_write(len(lines), database=DATABASE) as admitted:
                 await admitted.wait_for_turn(has_left=lambda: False)
-                await program.write_async(DATABASE, points, **options)
+                try:
+                    await program.write_async(DATABASE, points, **options)
+                except errors.NotAcknowledged as error:
+                    acknowledged.extend(
+                        line for line in lines.splitlines() if _to_point(line, version) not in error.points
+                    )
+                    raise
 
+        acknowledged, began, pauses = [], scheduler.now, self.node.pauses
+        was_paused = self.node.process.is_paused
         answer = self._ask(write, timeout)
+        if not was_paused and pauses == self.node.pauses and not self.node.is_stopping:
+            require(scheduler.now < began + _WRITE_SECONDS, f"{self.name} never answers a write: {lines}")
+        if acknowledged and on_part:
+            on_part(acknowledged)
         # A deletion may refuse a point with a version of its own for good, so the checker must not judge the status.
         return answer if version is None else answer._replace(status=None)
 
@@ -86,14 +102,20 @@ class Client:
         return self._ask(list_series, timeout)
 
     def delete(self, deletion):
+        """Some deletions demand two copies, and some have a dry run first."""
+        options = _to_options(deletion.selection) | {"min_copies": scheduler.dice.choice((1, 1, 2))}
+        has_dry_run = scheduler.dice.random() < 0.3
+
         async def delete(program):
-            await program.delete_async(DATABASE, **_to_options(deletion.selection))
+            if has_dry_run:
+                await program.delete_async(DATABASE, dry_run=True, **options)
+            await program.delete_async(DATABASE, **options)
 
         return self._ask(delete, _DELETION_SECONDS)
 
     def _ask(self, work, timeout):
         """After the timeout, the client hangs up, which cancels its request."""
-        node, answers = self._node, SimpleQueue()
+        node, answers = self.node, SimpleQueue()
         if not node.is_ready:
             return Answer(Outcome.NODE_DOWN)
         process, loop = node.process, node.loop
@@ -121,6 +143,12 @@ async def _answer(work, program, answers):
 
 def to_line(row):
     return f"{row.series} {row.field}={row.value} {row.time}"
+
+
+def describe_rows(rows):
+    """Names the first one, for a finding."""
+    more = f" and {len(rows) - 1} more" if len(rows) > 1 else ""
+    return f"the row {to_line(rows[0])}{more}" if rows else "no row"
 
 
 def _list_rows(table):

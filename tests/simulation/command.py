@@ -1,6 +1,7 @@
 """Runs the campaign with points in simulated time, one seed after the other, until the first finding."""
 
 import argparse
+import difflib
 import itertools
 import math
 import secrets
@@ -11,21 +12,22 @@ import textwrap
 from collections import Counter
 from pathlib import Path
 
-from tests.simulation.campaign import LANES
-from tests.simulation.mistakes import MISTAKES
+from tests.simulation.planting import RULES, plant
 from tests.simulation.seeds import run_seed
+from tests.simulation.themes import LANES
 from tests.simulation.trace import select_story
 from tests.simulation.world.stdlib import real_monotonic
 
 _COMMAND = "scripts/simulate"
-_DEFAULT_SECONDS = 90
+_DEFAULT_SECONDS = 15
 _COLUMNS = 80
+_RULES_FOLDER = "tests/simulation/rules/"
 
 
 def main():
     options = _parse_options()
     if options.plant:
-        MISTAKES[options.plant]()
+        plant(RULES[options.plant])
     end = real_monotonic() + 60 * options.minutes
     totals = Counter()
     for seed in itertools.count(options.seed):
@@ -61,9 +63,10 @@ def _parse_options():
         default=_DEFAULT_SECONDS,
         help="simulated time with faults, for each seed (default: %(default)s)",
     )
-    add("--nodes", type=_at_least(3), help="the size of the cluster (default: 3 to 5, by the seed)")
+    add("--nodes", type=_at_least(3), help="how many nodes run (default: 3 to 7, by the seed)")
+    add("--size", type=_at_least(3), help="they follow the rules for so many nodes (default: by the seed)")
     add("--only", nargs="*", choices=LANES, metavar="EVENT", help="only these beside the writes, or none: %(choices)s")
-    add("--plant", choices=MISTAKES, metavar="MISTAKE", help="break the nodes on purpose: %(choices)s")
+    add("--plant", type=_mistake, metavar="MISTAKE", help=f"break a rule on purpose; {_RULES_FOLDER} has the names")
     add("--trace", type=_writable_file, metavar="FILE", help="save the trace of the last seed there")
     return parser.parse_args()
 
@@ -78,6 +81,15 @@ def _at_least(least):
     if isinstance(least, int):
         number.__name__ = "integer"  # argparse names the function in its error.
     return number
+
+
+def _mistake(name):
+    if name not in RULES:
+        similar = ", ".join(difflib.get_close_matches(name, RULES, cutoff=0))
+        raise argparse.ArgumentTypeError(f"{_RULES_FOLDER} has no entry {name!r}; the most similar are {similar}")
+    if not RULES[name].edits:
+        raise argparse.ArgumentTypeError(f"{name} has no mistake to plant. {RULES[name].unchecked}")
+    return name
 
 
 def _writable_file(text):
@@ -111,6 +123,8 @@ def _format_command(seed, options):
         words += ["--seconds", options.seconds]
     if options.nodes:
         words += ["--nodes", options.nodes]
+    if options.size:
+        words += ["--size", options.size]
     if options.plant:
         words += ["--plant", options.plant]
     if options.only is not None:
@@ -122,6 +136,7 @@ def _print_totals(totals):
     reads = ("reads", "selections", "counts")
     rows = {
         "seeds": totals["seeds"],
+        "those as a large cluster": totals["large clusters"],
         "simulated seconds": totals["simulated"],
         "faults and other events": totals["events"],
         "writes acknowledged": totals["writes"],

@@ -1,139 +1,152 @@
-"""The lane ``damage``: one copy of a shard is damaged while another one is intact, and must heal."""
+"""The lanes ``damage`` and ``old-image``. They spare no copy: not the last one, and none with rows of its own."""
 
 import time
-from contextlib import suppress
+from copy import deepcopy
 
-from etcdmeta import errors
-from etcdmeta.admin import verify_shards
-from etcdmeta.model.damage import has_other_intact_copy
-from etcdmeta.node.data.rows import is_intact
-from tests.points_campaign.clients import ANSWER_SECONDS, DATABASE
-from tests.points_campaign.injuries import Injury
-from tests.points_campaign.tombstone_files import find_tombstone_file, read_tombstones
 from tests.simulation.clients import Client
 from tests.simulation.listings import Listing
+from tests.simulation.world.scheduler import scheduler
 from tests.simulation.world.storage import RowsOnDisk
-
-_LOOK_SECONDS = 2.0
-_VERIFY_PATIENCE_SECONDS = 20.0
+from tests.simulation.world.threads import spawn
 
 
 class Damage:
-    """Only a verification finds damage that no request touches. So an operator asks for one after some time."""
-
-    def __init__(self, stage, etcd):
-        self._stage, self._etcd, self._checker = stage, etcd, stage.checker
-        self._nodes = {node.id: node for node in stage.nodes}
+    def __init__(self, stage, cluster, aim, operator):
+        self._stage, self._cluster, self._checker = stage, cluster, stage.checker
+        self._aim, self._operator = aim, operator
 
     def cause(self, dice):
-        shards = list(self._find_healthy_shards())
-        if not shards:
+        first = self._aim(dice)
+        others = [copy for copy in self._cluster.list_copies(first.shard_id) if copy is not first]
+        if not _has_files(first):
             return
-        group, shard = dice.choice(shards)
-        victim, keeper = (self._nodes[owner.node_id] for owner in dice.sample(shard.intact_owners(), 2))
-        if not victim.stored.rows[shard.id].items() <= keeper.stored.rows[shard.id].items():
-            return  # A write may be on its way, and the victim may stay its only copy.
-        tombstones = read_tombstones(victim, shard.id) & read_tombstones(keeper, shard.id)
-        kinds = [_lose_shard, _make_unreadable, _lose_rows]
-        if isinstance(victim.storage, RowsOnDisk):
-            kinds.append(_change_value)
-        if tombstones and (victim.shards / "gate.erased" / str(shard.id)).exists():
-            kinds.append(_cut_tombstones)
-        inflict = dice.choice(kinds)
-        injury = Injury(group, shard.id, victim.id, keeper.id, inflict is _lose_rows, tombstones)
-        self._checker.injuries.append(injury)
-        victim.injured_shards.add(shard.id)
-        self._stage.count("damage", f"shard {shard.id} on {victim.name} {inflict(victim, shard.id, dice)}")
-        if dice.random() < 0.6:  # A node prefers its own copy.
-            if dice.random() < 0.3:
-                self._checker.check_listing(Client(victim), Listing())
-            self._checker.check_read(Client(victim))
-        self._follow(injury)
+        # The harm to the other copies gives the first one rows of its own, or leaves it no intact source.
+        harm = dice.choice((None, None, None, _lose_rows, _lose_rows, _make_unreadable))
+        for copy in filter(_has_files, others if harm else ()):
+            if harm in _list_harms(copy):
+                self._inflict(harm, copy, dice)
+        self._inflict(dice.choice(_list_harms(first)), first, dice)
+        if dice.random() < 0.7:
+            spawn("reader", self._touch, first, dice)
 
-    def _find_healthy_shards(self):
-        injured = {injury.shard_id for injury in self._checker.list_injuries_since(time.monotonic())}
-        for group in self._etcd.snapshot.policy(DATABASE).groups():
-            for shard in group.shards:
-                if shard.id not in injured and len(shard.intact_owners()) > 1 and self._checker.list_required(shard.id):
-                    yield group, shard
+    def _inflict(self, harm, copy, dice):
+        injury, before = self._injure(copy), copy.list_valid_rows()
+        self._stage.count("damage", f"{copy} {harm(copy, dice)}")
+        injury.times[copy.node.id] |= {row.time for row in set(before).difference(copy.list_valid_rows())}
+        if harm in (_lose_rows, _return_erased_rows):
+            injury.may_lack_rows = True
+        if harm in (_cut_tombstones, _lose_tombstones, _return_erased_rows):
+            injury.undeleted.add(copy.node.id)
 
-    def _follow(self, injury):
-        stage, name = self._stage, f"shard {injury.shard_id} on node {injury.victim}"
-        time.sleep(ANSWER_SECONDS)  # The damage may have hit points that are about to be acknowledged.
+    def _injure(self, copy):
+        copy.damaged_at = scheduler.now
+        copy.node.injured_shards.add(copy.shard_id)
+        return self._checker.open_injury(copy.shard_id)
 
-        def is_over():
-            shard = self._etcd.snapshot.shard(injury.shard_id)
-            owner = shard.owner(injury.victim)
-            if owner is not None and owner.damage:
-                if owner.serves and not has_other_intact_copy(shard, injury.victim):
-                    stage.accept_damage_of_last_copies(before=self._excuse_last_copies)
-                return False
-            if self._are_owners_sound(injury, shard):
-                return True
-            stage.note(f"the operator verifies shard {shard.id}")
-            with suppress(errors.Refused):
-                verify_shards(stage.store, [shard.id], patience=_VERIFY_PATIENCE_SECONDS)
-            return False
+    def _touch(self, copy, dice):
+        """A node prefers its own copy."""
+        if copy.is_lost and dice.random() < 0.5:
+            self._operator.ask_to_stop_partner(copy, dice)
+        if dice.random() < 0.4:
+            self._checker.check_listing(Client(copy.node), Listing())
+        self._checker.check_read(Client(copy.node))
 
-        stage.wait_until(is_over, f"{name} has not healed", _LOOK_SECONDS)
-        if self._etcd.snapshot.shard(injury.shard_id).owner(injury.victim) is None:
-            stage.note(f"{name} has moved away, and its leftover files may stay damaged")
-        else:
-            injury.end()
-            stage.count("healed", name)
+    # --- Older images
 
-    def _excuse_last_copies(self):
-        """Other faults can take the intact copy out of service. Its rows must then return by a push."""
-        for injury in self._checker.list_injuries_since(time.monotonic()):
-            if not self._etcd.snapshot.shard(injury.shard_id).intact_owners():
-                injury.may_lack_rows = True
+    def put_back_image(self, dice):
+        """An image leaves a trace only if the node has raised its count of starts since."""
+        stage, node = self._stage, dice.choice(self._stage.nodes)
+        files, stored = node.disk.take_image(), deepcopy(node.stored)
+        starts = node.read_gate().get("starts")
+        if not starts or stage.stopping.wait(dice.uniform(1, 4)):
+            return
+        with stage.holding(node):
+            has_new_rows = any(rows != stored.rows.get(shard_id) for shard_id, rows in node.stored.rows.items())
+            if not has_new_rows or node.times.raise_start_count > 60:
+                node.stop()
+                node.start()
+            stage.wait_until(
+                lambda: self._cluster.count_starts(node) > starts, f"{node.name} has not raised its count", 0.5
+            )
+            node.stop()
+            if dice.random() < 0.5:
+                files[node.data_dir.name] = node.disk.take_image()[node.data_dir.name]
+            self._replace_disk(node, files, stored)
+            time.sleep(dice.uniform(0, 1))
+            node.start()
+            node.wait_until_ready()
+        self._checker.check_read(Client(node))
 
-    def _are_owners_sound(self, injury, shard):
-        return all(
-            owner.has_intact_copy and self._is_sound(injury, self._nodes[owner.node_id]) for owner in shard.owners
-        )
-
-    def _is_sound(self, injury, node):
-        shard_id, checker = injury.shard_id, self._checker
-        rows = node.stored.rows.get(shard_id, {})
-        return (
-            node.is_ready
-            and shard_id not in node.program._gate.damaged_shards()
-            and (bool(rows) or not (node.shards / "gate.stored" / str(shard_id)).exists())
-            and node.stored.unreadable_keys[shard_id].isdisjoint(rows)
-            and all(map(is_intact, rows.values()))
-            and injury.tombstones <= read_tombstones(node, shard_id)
-            and not checker.find_lacking(shard_id, node.id, checker.list_required(shard_id))
-        )
+    def _replace_disk(self, node, files, stored):
+        copies = [node.copy(shard.id) for shard in self._cluster.list_shards()]
+        before = {copy: copy.list_valid_rows() for copy in copies}
+        self._stage.count("older image", node.name)
+        node.put_back(files, stored)
+        for copy, rows in before.items():
+            injury = self._injure(copy)
+            injury.times[node.id] |= {row.time for row in set(rows).difference(copy.list_valid_rows())}
+            injury.undeleted.add(node.id)
 
 
-def _lose_shard(node, shard_id, _dice):
-    node.stored.remove(shard_id)
+def _has_files(copy):
+    return bool(copy.rows) and copy.record_file.exists() and not copy.rescue_file.exists()
+
+
+def _list_harms(copy):
+    harms = [_lose_shard, _lose_rows]
+    if not copy.find_damaged_times():  # Without `recover`, no search can promise the rows between two damaged places.
+        harms += [_make_unreadable, _make_unreadable]
+        if isinstance(copy.node.storage, RowsOnDisk):
+            harms += [_change_value, _change_value]
+    if copy.tombstones and copy.node.disk.read_synced(copy.counts_file):
+        harms += [_cut_tombstones, _cut_tombstones, _lose_tombstones]
+    if copy.node.stored.erased[copy.shard_id]:
+        harms.append(_return_erased_rows)
+    return harms
+
+
+def _choose_row(copy, dice):
+    """Searches and comparisons have their edge cases at the ends of a shard."""
+    rows = sorted(copy.rows.values())
+    return dice.choice([rows[0], rows[-1], rows[-1], *dice.choices(rows, k=3)])
+
+
+def _lose_shard(copy, _dice):
+    copy.node.stored.remove(copy.shard_id)
     return "is lost"
 
 
-def _make_unreadable(node, shard_id, dice):
-    key = dice.choice(list(node.stored.rows[shard_id]))
-    node.stored.unreadable_keys[shard_id].add(key)
-    return f"cannot be read at {key.time}"
+def _make_unreadable(copy, dice):
+    row = _choose_row(copy, dice)
+    copy.node.stored.unreadable_keys[copy.shard_id].add(row.key)
+    return f"cannot be read at n={row.value}"
 
 
-def _change_value(node, shard_id, dice):
-    rows = node.stored.rows[shard_id]
-    row = dice.choice(list(rows.values()))
-    rows[row.key] = row._replace(value=f"9{row.value}")
+def _change_value(copy, dice):
+    row = _choose_row(copy, dice)
+    copy.rows[row.key] = row._replace(value=f"9{row.value}")
     return f"has a changed value in place of n={row.value}"
 
 
-def _lose_rows(node, shard_id, dice):
-    rows = node.stored.rows[shard_id]
-    count = dice.randint(1, len(rows))
-    for _ in range(count):
-        rows.popitem()
+def _lose_rows(copy, dice):
+    count = dice.choice((1, dice.randint(1, len(copy.rows)), dice.randint(1, len(copy.rows))))
+    for key in dice.sample(sorted(copy.rows), count):
+        del copy.rows[key]
     return f"loses {count} of its rows without a trace"
 
 
-def _cut_tombstones(node, shard_id, _dice):
-    path = find_tombstone_file(node, shard_id)
-    node.disk.write_durably(path, path.read_bytes()[:20])
-    return "loses its tombstones"
+def _return_erased_rows(copy, _dice):
+    copy.rows.update(copy.node.stored.erased[copy.shard_id] | copy.rows)
+    return "gets its erased rows back"
+
+
+def _cut_tombstones(copy, dice):
+    lines = copy.tombstone_file.read_bytes().splitlines(keepends=True)
+    kept = dice.randrange(len(lines))
+    copy.node.disk.write_durably(copy.tombstone_file, b"".join(lines[:kept]) + lines[kept][: dice.choice((0, 12))])
+    return f"keeps only {kept} lines of its tombstones"
+
+
+def _lose_tombstones(copy, _dice):
+    copy.tombstone_file.unlink()
+    return "loses the file of its tombstones"

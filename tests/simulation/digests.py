@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from etcdmeta.model.durations import DAY, SECOND
 from etcdmeta.node.data.batches import from_rows
-from etcdmeta.node.data.windows import DIGEST_BYTES, WindowHasher, Windows
+from etcdmeta.node.data.windows import ALL_TIMES, DIGEST_BYTES, WindowHasher, Windows
 from etcdmeta.node.repair import digest_saving
 from etcdmeta.node.repair.fetching import RowFetch
 from etcdmeta.node.repair.transfer import RowTransfer
@@ -18,6 +18,7 @@ from etcdmeta.node.storage.digest_scan import DigestScan
 from etcdmeta.node.storage.saved_digests import ShardDigests
 from tests.points_campaign.node import wrap
 from tests.points_campaign.questions import parse_point
+from tests.simulation.world.disk import read_if_there
 from tests.simulation.world.threads import Waiters
 
 QUIET_SECONDS = (1.0, 3.0)
@@ -43,7 +44,7 @@ def use_small_windows(figures):
         owner, times = job.shard.owner(transfer._node_id), storage.read_times(shard_id)
         await original(transfer, job)
         if times and owner.is_catching_up and owner.has_served and not owner.damage:
-            ranges = compared[transfer._shards, shard_id]
+            ranges = compared.pop((transfer._shards, shard_id), [ALL_TIMES])
             figures["catch-ups"] += 1
             figures["skipping catch-ups"] += any(not any(start <= at < end for start, end in ranges) for at in times)
 
@@ -64,6 +65,7 @@ class DigestInvariant:
     def __init__(self, node):
         self._node = node
         self._checked = {}
+        self._changes = []
 
     def check(self, saved):
         node = self._node
@@ -72,10 +74,13 @@ class DigestInvariant:
             if self._checked.get(shard_id) != state and shard_id not in node.injured_shards:
                 self._check_contents(shard_id, known)
             self._checked[shard_id] = state
-        for shard_id, times in node.storage.changes:
+        # A change keeps its shard's turn, so no digest of the shard can appear before it ends.
+        begun = [change for change in node.storage.changes if change not in self._changes]
+        self._changes = list(node.storage.changes)
+        for shard_id, times in begun:
             places = {
                 "in memory": saved._shards,
-                "after a crash": self._load(_read_if_there),
+                "after a crash": self._load(read_if_there),
                 "after a power failure": self._load(node.disk.read_synced),
             }
             for place, shards in places.items():
@@ -85,7 +90,9 @@ class DigestInvariant:
     def _check_contents(self, shard_id, known):
         _, earlier, _ = self._checked[shard_id] if self._checked.get(shard_id, [None])[0] is known else (0, b"", 0)
         rows_by_window = {}
-        for row in sorted(self._node.stored.rows.get(shard_id, {}).values()):
+        stored = self._node.stored
+        after_power_failure = stored.unsynced_erasures.get(shard_id, {}) | stored.rows.get(shard_id, {})
+        for row in sorted(after_power_failure.values()):
             rows_by_window.setdefault(known.windows.index_at(row.time), []).append(row)
         for index, digest in enumerate(known.list_all().digests):
             if digest not in (None, earlier[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]):
@@ -96,10 +103,6 @@ class DigestInvariant:
     def _load(self, read):
         node = self._node
         return _load_trusted(*map(read, (node.shards / "gate", node.data_dir / "lock", node.shards / DIGEST_FILE_NAME)))
-
-
-def _read_if_there(path):
-    return path.read_bytes() if path.exists() else None
 
 
 @lru_cache(32)
@@ -151,8 +154,8 @@ class Scans:
 def meddle_with_files(stage, node, dice):
     """Sometimes changes the files of a node that is down."""
     path = node.shards / DIGEST_FILE_NAME
-    match dice.choice(("older file", "older release", None, None, None, None)):
-        case "older file" if lines := (_read_if_there(path) or b"").splitlines(keepends=True):
+    match dice.choice(("older file", "older release", None)):
+        case "older file" if lines := (read_if_there(path) or b"").splitlines(keepends=True):
             stage.note(f"{node.name} gets an older file of digests")
             node.disk.write_durably(path, b"".join(lines[: dice.randint(1, len(lines))]))
         case "older release":

@@ -8,28 +8,24 @@ from etcdmeta.agent.datadir import CACHE_FILE
 from tests.simulation.digests import meddle_with_files
 from tests.simulation.world.network import CUT, LinkFault
 
-_DURATIONS = (0.5, 3, 8, 15, 30)
+_DURATIONS = (0.5, 0.5, 3, 3, 8, 15, 30)
 """The longest seconds of a fault. They lie around the timeouts of a send, a request to etcd, a lease and a page."""
+_SHORT_DURATIONS = (0.2, 1, 2)
 
 
 class Faults:
-    def __init__(self, stage, etcd, owner_changes):
-        self._owner_changes = owner_changes
+    def __init__(self, stage, etcd, aim):
+        self._aim_at_copy = aim
         self._stage, self._etcd, self._nodes = stage, etcd, stage.nodes
         self._older_caches = {}
 
-    def _last(self, kind, detail, dice):
-        seconds = dice.choice(_DURATIONS) * dice.uniform(0.3, 1)
+    def _last(self, kind, detail, dice, durations=_DURATIONS):
+        seconds = dice.choice(durations) * dice.uniform(0.3, 1)
         self._stage.count(kind, f"{detail}, for {seconds:.1f} s")
         self._stage.stopping.wait(seconds)
 
     def _aim(self, dice):
-        """Returns a node. Half of the time, it waits for a change of a shard, and takes one of its owners."""
-        shard = self._owner_changes.wait_for_next() if dice.random() < 0.5 else None
-        if shard is None:
-            return dice.choice(self._nodes)
-        time.sleep(dice.choice((0, 0.03, 0.3)) * dice.random())
-        return dice.choice([node for node in self._nodes if shard.owner(node.id)])
+        return self._aim_at_copy(dice).node
 
     def _choose_nodes(self, dice):
         others = dice.choice((0, 0, 0, 0, 1, len(self._nodes)))
@@ -74,6 +70,7 @@ class Faults:
     def pause(self, dice):
         node = self._aim(dice)
         with self._stage.busy[node]:
+            node.pauses += 1
             node.process.pause()
             self._last("pause", node.name, dice)
             node.process.resume()
@@ -91,7 +88,7 @@ class Faults:
                 self._wait_for_sync(node, dice)
             how = self._end_process(node, dice)
             self._age_cache(node, dice)
-            self._last("crash", f"{node.name} {how}", dice)
+            self._last("crash", f"{node.name} {how}", dice, _DURATIONS if dice.random() < 0.3 else _SHORT_DURATIONS)
             meddle_with_files(self._stage, node, dice)
             node.start()
 
@@ -121,11 +118,17 @@ class Faults:
         if not path.exists():
             return
         older, self._older_caches[node] = self._older_caches.get(node), path.read_bytes()
-        if older is not None and dice.random() < 0.3:
+        if older is not None and dice.random() < 0.5:
             self._stage.note(f"{node.name} gets the cache file of its previous crash")
             node.disk.write_durably(path, older)
 
     # --- Disks
+
+    def fail_calls(self, dice):
+        copy = self._aim_at_copy(dice)
+        copy.node.disk.failing_shards.add(copy.shard_id)
+        self._last("errors", f"all calls for {copy} fail", dice, _SHORT_DURATIONS)
+        copy.node.disk.failing_shards.discard(copy.shard_id)
 
     def slow_disk(self, dice):
         node = self._aim(dice)

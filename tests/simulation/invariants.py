@@ -1,13 +1,12 @@
 """What must hold inside a node whenever one of its threads has run: for its gate, turns, shards and digests."""
 
-import json
 from collections import Counter
 from operator import attrgetter
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.node.storage.shard_state import Presence, ShardState
 from etcdmeta.node.storage.turns import Purpose
-from etcdmeta.replication.gate import _EXCLUSIVE, _Use
+from etcdmeta.replication.gate import _EXCLUSIVE, OLD_DISK, _Use
 from tests.simulation.digests import DigestInvariant
 from tests.simulation.world.scheduler import scheduler
 
@@ -47,7 +46,8 @@ class Invariants:
         floor = gate._floor.generation
         assert floor >= self._floor, f"the gate's floor has fallen from {self._floor} to {floor}"
         if floor > self._floor:
-            assert self._read_synced_floor(gate) >= floor, f"a power failure could lose the gate's floor {floor}"
+            synced = self._node.read_synced_gate().get("generation", 0)
+            assert synced >= floor, f"a power failure could lose the gate's floor {floor}"
         self._floor = floor
         for shard_id, inside in gate._inside.items():
             for use, ticket in inside:
@@ -58,14 +58,9 @@ class Invariants:
                 is_outdated = use is _Use.WRITE and ticket.token < self._export_tokens[shard_id]
                 assert not is_outdated, f"shard {shard_id} was exported, and takes a write that misses the new copy"
         for shard_id, reason in gate.damaged_shards().items():
+            if reason == OLD_DISK and self._node.has_had_older_image:
+                continue
             assert shard_id in self._node.injured_shards, f"shard {shard_id} is intact, but counts as damaged: {reason}"
-
-    def _read_synced_floor(self, gate):
-        content = self._node.disk.read_synced(gate.path)
-        if not content:
-            return 0
-        line, _checksum = content.split(b"\n", 1)
-        return json.loads(line)["generation"]
 
     def _check_states(self, gate, catalog, turns):
         """A state may be half changed during its shard's turn, and must not change at all outside of one."""

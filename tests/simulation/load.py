@@ -5,21 +5,26 @@ import time
 
 from etcdmeta.model.durations import DAY
 from tests.points_campaign.clients import Outcome
-from tests.points_campaign.questions import draw_count, draw_selection, parse_point
+from tests.points_campaign.deletions import Deletion
+from tests.points_campaign.questions import Selection, draw_count, draw_selection, parse_point
 from tests.simulation.digests import HISTORY
 from tests.simulation.listings import draw_listing
+from tests.simulation.probes import require
+from tests.simulation.world.storage import REFUSED_MEASUREMENT
 from tests.simulation.world.threads import spawn
 
 _AGES = (0, 0, DAY)
 _COLD_AGE = 2 * DAY
 """Few later writes mark the owners of these shards, so an ordinary catch-up seldom hides a faulty healing."""
 _HOSTS = 12
+_DELETED_MEASUREMENT = "dropped"
 
 
 class Load:
-    def __init__(self, stage, clients, owner_changes):
-        self._owner_changes = owner_changes
+    def __init__(self, stage, clients, replicas):
+        self._replicas = replicas
         self._used_times = set()
+        self._has_deletion = False
         self._stage, self._checker, self._clients = stage, stage.checker, clients
         self._values = itertools.count(100)
 
@@ -35,30 +40,40 @@ class Load:
 
     def write_through(self, client, dice):
         """Returns whether the write was acknowledged."""
-        points = self._make_points(dice.randint(1, 3), dice.choice(_AGES), dice)
-        return self._write(client, points, min_copies=dice.choice((1, 1, 1, 2)))
+        ages = dice.choices(_AGES, k=dice.randint(1, 2))
+        points = [point for age in ages for point in self._make_points(1, age, dice)]
+        return self._write(client, points, min_copies=self._choose_min_copies(dice))
+
+    def _choose_min_copies(self, dice):
+        return dice.choice((1, 1, 1, 1, 2, self._replicas))
 
     def write_in_crowd(self, dice):
-        """Many small writes reach a node together, so that it joins them. Some hang up, and some are invalid."""
-        client, writers = dice.choice(self._clients), dice.randint(10, 40)
-        self._stage.count("small writers", f"{writers} through {client.name}")
-        kinds = (self.write_through, self._write_and_hang_up, self._write_invalid)
-        for write in dice.choices(kinds, weights=(10, 1, 1), k=writers):
-            spawn("writer", write, client, dice)
+        """Many small writes reach one or two nodes together, so that coordinators and owners batch them."""
+        clients, writers = dice.sample(self._clients, dice.randint(1, 2)), dice.randint(6, 16)
+        if not self._has_deletion:
+            answer = clients[0].delete(Deletion("", Selection(_DELETED_MEASUREMENT)))
+            self._has_deletion = answer.outcome is Outcome.OK
+        self._stage.count("small writers", f"{writers} through {' and '.join(client.name for client in clients)}")
+        trouble = dice.choice((self._write_and_hang_up, self._write_invalid, self._write_refused, self._write_deleted))
+        for write in dice.choices((self.write_through, trouble), weights=(3, 1), k=writers):
+            spawn("writer", write, dice.choice(clients), dice)
             time.sleep(dice.uniform(0, 0.001))
 
-    def write_into_change(self, dice):
-        """Writes to a shard whose owners are just changing, beside one of its points."""
-        shard = self._owner_changes.wait_for_next()
-        if shard is None:
-            return
-        neighbours = [point for point in self._checker.list_required(shard.id) if point.startswith("cpu,")]
+    def write_to(self, copy, dice):
+        """Writes to that shard, beside one of its points. Some writers hang up."""
+        neighbours = sorted(point for point in self._checker.list_required(copy.shard_id) if point.startswith("cpu,"))
         if not neighbours:
             return
-        neighbour = parse_point(min(neighbours))
-        for client in dice.sample(self._clients, 3):
-            spawn("writer", self._write, client, [self._make_point(neighbour.host, neighbour.time)])
-            time.sleep(dice.uniform(0, 0.02))
+        neighbour = parse_point(dice.choice(neighbours))
+        options = {"min_copies": self._choose_min_copies(dice)}
+        if dice.random() < 0.2:
+            options["timeout"] = dice.choice((0.02, 0.2)) * dice.random()
+        self._write(dice.choice(self._clients), [self._make_point(neighbour.host, neighbour.time)], **options)
+
+    def read_from(self, copy, dice):
+        """Reads the times of that shard."""
+        if times := [key.time for key in copy.rows]:
+            self._checker.check_selection(dice.choice(self._clients), Selection(start=min(times), end=max(times) + 1))
 
     def write_late(self, scans, dice):
         """Writes beside an earlier point: mostly into a window that a node is just reading for its digest."""
@@ -95,14 +110,14 @@ class Load:
         return selection._replace(start=at - dice.randrange(DAY), end=at + dice.randrange(DAY))
 
     def _write(self, client, points, **options):
-        answer = self._checker.offer(client, points, **options)
+        answer = self._checker.offer(client, points, on_part=self._checker.expect, **options)
         self._checker.record_answer("new points", f"a write through {client.name}", answer)
         if answer.outcome is Outcome.OK:
             self._checker.expect(points)
         return answer.outcome is Outcome.OK
 
     def _write_and_hang_up(self, client, dice):
-        self._write(client, self._make_points(1, 0, dice), timeout=dice.uniform(0, 0.02))
+        self._write(client, self._make_points(1, 0, dice), timeout=dice.uniform(0, 0.03))
 
     def _write_invalid(self, client, dice):
         """The checker does not learn of the valid point, so it reports any disk or answer that has it."""
@@ -110,6 +125,19 @@ class Load:
         with_unsorted_tags = valid.replace("cpu,", "cpu,zone=a,")
         if client.write(f"{valid}\n{with_unsorted_tags}").outcome is Outcome.OK:
             self._checker.findings.append(f"{client.name} has acknowledged an invalid point: {with_unsorted_tags}")
+
+    def _write_refused(self, client, dice):
+        (point,) = self._make_points(1, 0, dice)
+        answer = client.write(point.replace("cpu", REFUSED_MEASUREMENT))
+        require(answer.outcome is not Outcome.OK, f"{client.name} has acknowledged a refused point: {point}")
+
+    def _write_deleted(self, client, dice):
+        """A tombstone covers the version of one point. The other one must not suffer from that."""
+        (point,) = self._make_points(1, dice.choice(_AGES), dice)
+        points = [point, point.replace("cpu", _DELETED_MEASUREMENT)]
+        self._checker.offer(
+            client.with_clock_error(-DAY), points, on_part=lambda part: self._checker.expect({point}.intersection(part))
+        )
 
     def _make_points(self, count, age, dice):
         at = time.time_ns() - age

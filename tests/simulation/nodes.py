@@ -1,6 +1,7 @@
 """`Node`: a machine that runs a whole `DatabaseNode`, in one process after the other."""
 
 import asyncio
+import json
 from functools import cache, partial
 from pathlib import Path
 from unittest.mock import patch
@@ -8,9 +9,10 @@ from unittest.mock import patch
 from etcdmeta.agent import AgentConfig
 from etcdmeta.node import DatabaseNode
 from etcdmeta.threads import Threads
+from tests.simulation.copies import Copy
 from tests.simulation.invariants import Invariants
 from tests.simulation.world import ports
-from tests.simulation.world.disk import Disk
+from tests.simulation.world.disk import Disk, read_if_there
 from tests.simulation.world.etcd import EtcdClient
 from tests.simulation.world.loop import SimulatedLoop
 from tests.simulation.world.scheduler import Machine, Process, scheduler
@@ -25,27 +27,47 @@ _STOP_SECONDS = 30.0
 class Node(Machine):
     """``options`` are for `DatabaseNode`. ``program`` is that object, in the present ``process``."""
 
-    def __init__(self, node_id, storage_class, **options):
+    def __init__(self, node_id, storage_class, ttl, **options):
         name = f"n{node_id}"
         super().__init__(name, Disk(Path(name)))
         self.id = node_id
         self.shards = self.disk.folder / "shards"
         self.data_dir = self.disk.folder / "agent"
         self.stored = StoredShards()
+        self.copy = cache(partial(Copy, self))
+        self.times, self.grace, self._ttl = options["times"], options["grace"], ttl
+        self.has_had_older_image = False
+        self.pauses = 0
         self.injured_shards = set()
         """Those whose copies a fault has ever damaged here."""
         self.process = self.program = self.loop = self.storage = self._thread = None
         self._storage_class, self._options = storage_class, options
         self._invariants = Invariants(self)
         self._waiters = Waiters()
-        self._is_stopping = False
+        self.is_stopping = False
 
     @property
     def is_ready(self):
         return self.program is not None and self.program.health.is_ready
 
+    @property
+    def snapshot(self):
+        return self.program.store.latest()
+
+    def read_gate(self):
+        return _parse_gate(read_if_there(self.shards / "gate"))
+
+    def read_synced_gate(self):
+        return _parse_gate(self.disk.read_synced(self.shards / "gate"))
+
+    def put_back(self, files, stored):
+        """Gives the stopped node an older image of its disk."""
+        self.disk.put_back(files)
+        self.stored, self.has_had_older_image = stored, True
+        self._invariants = Invariants(self)
+
     def start(self):
-        self.has_power, self._is_stopping = True, False
+        self.has_power, self.is_stopping = True, False
         self.process = Process(self, self._invariants.check)
         self._thread = spawn("main", self._run, process=self.process)
 
@@ -53,7 +75,7 @@ class Node(Machine):
         self._waiters.wait_for(lambda: self.is_ready)
 
     def stop(self):
-        self._is_stopping = True
+        self.is_stopping = True
         if self.program is not None:
             self.program.end()
             self._thread.join(_STOP_SECONDS)
@@ -78,14 +100,19 @@ class Node(Machine):
             host=f"{self.name}:8088",
             advertise=f"{self.name}:{_AGENT_PORT}",
             endpoints=("etcd:2379",),
+            ttl=self._ttl,
         )
         self.storage = self._storage_class(self.shards, self.disk, self.stored)
         with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
             self.loop = runner.get_loop()
             self.program = DatabaseNode(config, self.storage, **self._options)
             runner.run(self.program.run(on_ready=self._waiters.wake_all))
-        if not self._is_stopping:
+        if not self.is_stopping:
             scheduler.findings.append(f"node {self.id} has ended by itself")
+
+
+def _parse_gate(content):
+    return json.loads(content.splitlines()[0]) if content else {}
 
 
 def connect(nodes, etcd):

@@ -56,7 +56,7 @@ def _run_in_child(seed, options, path):
         os.chdir(path.parent)
         gc.disable()
         gc.freeze()
-        campaign = Campaign(seed, options.seconds, options.only, options.nodes)
+        campaign = Campaign(seed, options)
         _watch_for_standstill(campaign, path)
         campaign.run()
         _finish(campaign, path)

@@ -1,12 +1,16 @@
 """The lane ``clock``: that of the campaign, with restarts, and with a look at the time that each node uses."""
 
+import math
+import time
+
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, SECOND
-from tests.points_campaign.jumping_clock import JumpingClock
+from tests.points_campaign.jumping_clock import JumpingClock, Key
 from tests.simulation.world.scheduler import scheduler
 from tests.simulation.world.stdlib import START_TIME
 
 _CLOCK_ERRORS = (2 * MINUTE, 3 * HOUR, DAY)
 _GUARANTEED_SECONDS = 4.0
+_SMALL_STEP = SECOND // 4
 
 
 class WrongClock(JumpingClock):
@@ -14,8 +18,21 @@ class WrongClock(JumpingClock):
 
     def cause(self, dice):
         self._dice = dice
+        self._overwrite_after_small_step(dice.choice(self._clients))
         self._errors = iter([dice.choice(_CLOCK_ERRORS) * dice.choice((-1, 1))])
         super().cause(dice)
+
+    def _overwrite_after_small_step(self, client):
+        """No other node contradicts so small a step back, so only the node itself can keep its versions in order."""
+        node, key = client.node, Key("overwritten,host=h0", time.time_ns())
+        with self._stage.holding(node):
+            if not self._log.send(client, [key.earlier]):
+                return
+            self._stage.clocks_right_since = math.inf
+            node.clock_error = -_SMALL_STEP
+            if self._log.send(client, [key.later]):
+                self._log.expect([key.later])
+            node.clock_error = 0
 
     def _set_error(self, node, nanoseconds):
         if not nanoseconds:

@@ -4,6 +4,7 @@ import errno
 import math
 import os
 import shutil
+from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -37,7 +38,12 @@ class Disk:
         self.folder = folder
         self.seconds = self.usual_seconds = 0.0
         self.is_full = False
+        self.refused_at = -math.inf
         self.can_erase = True
+        self.failing_shards = set()
+        self.failing_merges = set()
+        """The ids of the shards whose next merge fails."""
+        self._delays = []
         self.on_sync = lambda: None
         self._hanging = set()
         self._waiters = Waiters()
@@ -46,9 +52,16 @@ class Disk:
 
     def access(self, shard_id=None):
         """Takes the time of one read or write."""
-        scheduler.wait(self.seconds * scheduler.dice.uniform(0.1, 1))
+        delay = sum(seconds for delayed_id, seconds in self._delays if delayed_id == shard_id)
+        scheduler.wait((self.seconds + delay) * scheduler.dice.uniform(0.1, 1))
         if self._hanging:
             self._waiters.wait_for(lambda: self._hanging.isdisjoint((None, shard_id)))
+
+    @contextmanager
+    def delaying(self, shard_id, seconds):
+        self._delays.append((shard_id, seconds))
+        yield
+        self._delays.remove((shard_id, seconds))
 
     def hang(self, shard_id=None):
         """None stands for the whole disk."""
@@ -61,6 +74,7 @@ class Disk:
 
     def require_space(self):
         if self.is_full:
+            self.refused_at = scheduler.now
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     # --- In place of the functions of `os`
@@ -91,11 +105,16 @@ class Disk:
     def lose_unsynced(self, loss):
         """Each file and folder loses its unsynced changes with the probability ``loss``. Returns their paths."""
         lost = []
-        tree = self._find_survivor(self._find_inode(self.folder), self.folder, loss, lost)
+        self.put_back(self._find_survivor(self._find_inode(self.folder), self.folder, loss, lost))
+        return lost
+
+    def take_image(self):
+        return self._find_survivor(self._find_inode(self.folder), self.folder, loss=0, lost=[])
+
+    def put_back(self, image):
         shutil.rmtree(self.folder)
         self._inodes = {}
-        self._rebuild(self.folder, tree)
-        return lost
+        self._rebuild(self.folder, image)
 
     def read_synced(self, path):
         """Returns what any power failure would leave of a file. None if it could vanish."""
@@ -144,6 +163,14 @@ class Disk:
 
     def _forget_deleted(self):
         self._inodes = {number: each for number, each in self._inodes.items() if os.fstat(each.descriptor).st_nlink}
+
+
+def read_if_there(path):
+    try:
+        with open(path, "rb", buffering=0) as file:
+            return file.read()
+    except FileNotFoundError:
+        return None
 
 
 def _count_blocks(content):

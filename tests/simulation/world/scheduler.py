@@ -88,6 +88,7 @@ class Scheduler:
         self.findings = []
         self.steps = self.fingerprint = 0
         self.late_share = 0.0
+        self.may_preempt = True
         self._chances_until_preemption = 1
         self._events = []
         self._numbers = itertools.count()
@@ -128,6 +129,8 @@ class Scheduler:
 
     def allow_preemption(self):
         """Sometimes interrupts the thread of a node. The campaign's go on, so that each check sees a single moment."""
+        if not self.may_preempt:
+            return
         self._chances_until_preemption -= 1
         if self._chances_until_preemption:
             return

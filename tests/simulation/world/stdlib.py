@@ -17,8 +17,8 @@ from pathlib import Path
 from tests.simulation.world import threads
 from tests.simulation.world.scheduler import scheduler
 
-START_TIME = 1_798_761_540 * 10**9
-"""A minute before midnight, so that each run begins new shard groups during its faults."""
+START_TIME = 1_798_761_585 * 10**9
+"""Shortly before midnight, so that each run begins new shard groups during its faults."""
 real_monotonic = time.monotonic
 
 

@@ -6,24 +6,27 @@ from contextlib import contextmanager
 
 import pyarrow as pa
 
+from etcdmeta.errors import PointsRefused
 from etcdmeta.node import ColumnStorage
 from etcdmeta.node.data.batches import from_rows, to_checked_rows
 from etcdmeta.node.data.rows import RowKey
 from tests.rigs.memory_storage import MemoryStorage
 
+REFUSED_MEASUREMENT = "refused"
 _ROW_BYTES = 40
 
 
 class StoredShards:
-    """What outlasts a process, by the id of the shard. ``rows`` and ``unsynced_erasures`` have rows by their keys."""
+    """What outlasts a process, by the id of the shard. The dicts of a shard have its rows by their keys."""
 
     def __init__(self):
         self.rows = {}
         self.unreadable_keys = defaultdict(set)
         self.unsynced_erasures = defaultdict(dict)
+        self.erased = defaultdict(dict)
 
     def remove(self, shard_id):
-        for by_shard in (self.rows, self.unreadable_keys, self.unsynced_erasures):
+        for by_shard in (self.rows, self.unreadable_keys, self.unsynced_erasures, self.erased):
             by_shard.pop(shard_id, None)
 
     def lose_unsynced(self):
@@ -50,6 +53,11 @@ class RowsOnDisk(MemoryStorage):
 
     def merge(self, shard_id, rows):
         """It takes two steps, so that a crash or a full disk can leave a part of the rows."""
+        if any(row.series.startswith(REFUSED_MEASUREMENT) for row in rows):
+            raise PointsRefused("the storage does not take this measurement")
+        if shard_id in self._disk.failing_merges:
+            self._disk.failing_merges.remove(shard_id)
+            raise _make_passing_error()
         middle = len(rows) // 2
         with self._changing(shard_id, [row.time for row in rows]):
             for part in filter(None, (rows[:middle], rows[middle:])):
@@ -72,9 +80,10 @@ class RowsOnDisk(MemoryStorage):
         with self._changing(shard_id, [key.time for key in keys]):
             super().erase_rows(shard_id, keys)
         if keys:
-            self._stored.unsynced_erasures[shard_id] |= before
+            erased = {key: row for key, row in before.items() if row.version <= keys[key]}
+            self._stored.unsynced_erasures[shard_id] |= erased
         else:
-            self._stored.unsynced_erasures.pop(shard_id, None)
+            self._stored.erased[shard_id] |= self._stored.unsynced_erasures.pop(shard_id, {})
 
     def drop(self, shard_id):
         with self._changing(shard_id, None), self._call("drop", shard_id):
@@ -92,9 +101,9 @@ class RowsOnDisk(MemoryStorage):
         return [key.time for key in self.rows.get(shard_id, ())]
 
     def read_keys(self, shard_id):
-        """It needs no turn. Like an index, it does not notice unreadable rows."""
+        """It needs no turn. Like an index, it notices no damage."""
         self._disk.access(shard_id)
-        return list(self._find(shard_id))
+        return list(self.rows.get(shard_id, ()))
 
     @contextmanager
     def _changing(self, *change):
@@ -109,9 +118,15 @@ class RowsOnDisk(MemoryStorage):
         self.calls.append(shard_id)
         try:
             self._disk.access(shard_id)
+            if shard_id in self._disk.failing_shards:
+                raise _make_passing_error()
             yield
         finally:
             self.calls.remove(shard_id)
+
+
+def _make_passing_error():
+    return OSError(errno.EMFILE, "too many open files")
 
 
 class ColumnsOnDisk(ColumnStorage):

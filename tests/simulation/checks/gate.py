@@ -1,0 +1,165 @@
+"""Rule 3 of "Live writes" and step 2 of "Checked copies": what a gate admits, and that nothing goes around it."""
+
+from contextlib import aclosing
+from typing import NamedTuple
+
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.node.owner.shards import GuardedShards
+from etcdmeta.node.storage.calls import StorageCalls
+from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.storage.turns import Purpose
+from etcdmeta.replication.gate import Gate, _Use
+from tests.points_campaign.node import wrap
+from tests.simulation.cluster import list_write_set
+from tests.simulation.probes import observe, require
+from tests.simulation.world.scheduler import scheduler
+
+_REMOVALS = (_Use.DROP, _Use.SALVAGE)
+
+
+class _Knowledge(NamedTuple):
+    """What a gate knows at one moment."""
+
+    snapshot: Snapshot
+    floor: int
+    starts: int | None
+    is_damaged: bool
+
+    @classmethod
+    def of(cls, gate, shard_id):
+        return cls(gate._store.latest(), gate._floor.generation, gate._file.starts, shard_id in gate.damaged_shards())
+
+
+class GateChecks:
+    def __init__(self, cluster, moments):
+        self._cluster, self._moments = cluster, moments
+        wrap(Gate, "_steps_to_enter", self._check_entry)
+        observe(Gate, "_leave", self._check_exit)
+        observe(Gate, "report_damage", _check_damage_is_durable)
+        observe(Gate, "count_start", _check_count_is_durable)
+        observe(GuardedShards, "export_digests", _check_digests_are_exported)
+        observe(StorageCalls, "start", _check_write_is_inside)
+        wrap(LocalShards, "_scan", _check_pages)
+
+    def _check_entry(self, original, gate, use, ticket):
+        """The gate decides after its last wait, by one of the snapshots that it has from then on."""
+        copy = scheduler.fiber.process.machine.copy(ticket.shard_id)
+        first = before = _Knowledge.of(gate, ticket.shard_id)
+        for step in original(gate, use, ticket):
+            yield step
+            before = _Knowledge.of(gate, ticket.shard_id)
+        after = _Knowledge.of(gate, ticket.shard_id)
+        certain = before._replace(starts=after.starts, is_damaged=before.is_damaged and after.is_damaged)
+        snapshots = self._cluster.list_snapshots(before.snapshot, after.snapshot)
+        objections = [_find_objection(certain._replace(snapshot=each), use, ticket) for each in snapshots]
+        admits = f"the gate admits a request to {use.name.lower()} {copy}"
+        require("" in objections, f"{admits}, although {objections[-1]}")
+        if use in (_Use.EXPORT, *_REMOVALS):
+            require(after.floor >= first.snapshot.generation, f"{admits} without raising its floor")
+            self._moments.note(use.name.lower(), copy)
+        if use is _Use.EXPORT:
+            copy.export_token = max(copy.export_token, ticket.token)
+        if use in _REMOVALS:
+            copy.removal_began_at = scheduler.now
+
+    def _check_exit(self, node, gate, use, ticket, has_succeeded):
+        copy = node.copy(ticket.shard_id)
+        if not copy.is_known_damaged or node.is_stopping:
+            return
+        before = node.snapshot
+        yield
+        if use in _REMOVALS and not has_succeeded:
+            require(copy.is_known_damaged, f"the gate forgets the damage of {copy}, although its removal has failed")
+        if use is _Use.WRITE and has_succeeded:
+            shards = [each.shard(copy.shard_id) for each in self._cluster.list_snapshots(before, node.snapshot)]
+            is_last = any(_is_last_copy(shard, node.id) for shard in shards)
+            require(is_last, f"the damaged {copy} confirms a write beside an intact owner")
+
+
+def _find_objection(known, use, ticket):
+    """Returns why the protocol forbids the request, or an empty text."""
+    snapshot = known.snapshot
+    if snapshot.revision < ticket.revision:
+        return "its snapshot is older than the ticket"
+    if snapshot.generation < known.floor:
+        return "its snapshot is older than its floor"
+    shard = snapshot.shard(ticket.shard_id)
+    owner = shard.owner(ticket.node_id)
+    if use is _Use.DROP:
+        return "the node owns the shard" if owner else ""
+    if use is _Use.SALVAGE:
+        return "the owner is not marked" if owner in list_write_set(shard) and not owner.damage_accepted else ""
+    if owner not in (list_write_set(shard) if use is _Use.WRITE else shard.serving_owners()):
+        return "the owner's status forbids that"
+    if use is _Use.WRITE and ticket.token < shard.last_attempt:
+        return "the write misses the new copy"
+    return _find_damage_objection(known, use, shard, ticket.node_id)
+
+
+def _find_damage_objection(known, use, shard, node_id):
+    record = known.snapshot.verification(node_id)
+    if record and known.starts is not None and known.starts < max(record.starts, record.running_count):
+        return "the disk is an older image"
+    if not known.is_damaged:
+        return ""
+    if use is _Use.WRITE and _is_last_copy(shard, node_id):
+        return ""
+    if use is _Use.READ and all(other.node_id == node_id for other in shard.intact_owners(known.snapshot)):
+        return ""
+    return "the copy is damaged"
+
+
+def _is_last_copy(shard, node_id):
+    serves = shard.owner(node_id) in shard.serving_owners()
+    return serves and all(other.node_id == node_id for other in shard.intact_owners())
+
+
+def _check_damage_is_durable(node, gate, shard_id, *_, **__):
+    copy, began = node.copy(shard_id), scheduler.now
+    was_known = copy.is_known_damaged
+    yield
+    if not was_known and node.disk.refused_at < began:
+        marker = node.disk.read_synced(node.shards / "gate.damaged" / str(shard_id))
+        require(marker is not None, f"a power failure could lose the report that {copy} is damaged")
+
+
+def _check_count_is_durable(node, *_):
+    starts = yield
+    require(
+        node.read_synced_gate().get("starts") == starts, f"a power failure could lose start {starts} of {node.name}"
+    )
+
+
+def _check_digests_are_exported(node, _shards, ticket):
+    yield
+    copy = node.copy(ticket.shard_id)
+    require(copy.export_token >= ticket.token, f"{copy} lists its digests outside of an export")
+
+
+def _list_uses(copy):
+    return {use for use, _ in copy.node.program._gate._inside.get(copy.shard_id, ())}
+
+
+def _check_write_is_inside(node, _calls, call, _work):
+    if call.purpose is Purpose.WRITE:
+        copy = node.copy(call.shard_id)
+        may_be_copied_tombstone = call.method != "merge" and copy.is_fetching
+        is_inside = _Use.WRITE in _list_uses(copy)
+        require(is_inside or may_be_copied_tombstone, f"{copy} begins to store a write outside of the gate")
+
+
+async def _check_pages(original, shards, call, *arguments):
+    copy, began = scheduler.fiber.process.machine.copy(call.shard_id), scheduler.now
+    file = shards._catalog.peek(call.shard_id).tombstones
+    lacks_tombstones = file is not None and file.damage
+
+    def check():
+        require(_list_uses(copy) & {_Use.READ, _Use.EXPORT}, f"{copy} is read outside of the gate")
+        require(copy.removal_began_at < began, f"a read of {copy} continues after a removal")
+        require(not lacks_tombstones, f"{copy} is read although its tombstones are damaged")
+
+    async with aclosing(original(shards, call, *arguments)) as pages:
+        async for page in pages:
+            check()
+            yield page
+    check()

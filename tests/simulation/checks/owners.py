@@ -1,0 +1,106 @@
+"""Rules 2, 4 and 5 of "Live writes", and step 4 of "Checked copies": how an owner is marked, and how it returns."""
+
+import math
+from collections import defaultdict
+
+from etcdmeta.copies.catching_up import CatchingUp
+from etcdmeta.errors import PointsRefused
+from etcdmeta.node.repair.transfer import RowTransfer
+from etcdmeta.replication.write import Write
+from tests.simulation.clients import describe_rows
+from tests.simulation.cluster import list_write_set
+from tests.simulation.copies import find_covered
+from tests.simulation.probes import observe, require
+from tests.simulation.world.scheduler import scheduler
+
+
+class OwnerChecks:
+    """Its sets and dicts have pairs of a `Copy` and an attempt."""
+
+    def __init__(self, cluster):
+        self._cluster = cluster
+        self._missed_writes, self._complete_copies = set(), set()
+        self._tombstones_at_last_page = {}
+        self._last_tries = defaultdict(lambda: -math.inf)
+        cluster.shard_observers.append(self._check_change)
+        observe(Write, "end_round", self._check_marks)
+        observe(CatchingUp, "find_next", self._check_catch_up)
+        observe(RowTransfer, "copy", self._check_copy)
+        observe(RowTransfer, "_copy_rows", self._note_last_page)
+
+    # --- What etcd stores
+
+    def _check_change(self, before, after):
+        for copy in self._cluster.list_copies(after.id, before.serving_owners()):
+            copy.served_until = scheduler.now
+        for copy in self._cluster.list_copies(after.id, after.owners):
+            self._check_owner(copy, before, after)
+
+    def _check_owner(self, copy, before, after):
+        old, new = before.owner(copy.node.id), after.owner(copy.node.id)
+        took_writes, takes_writes = old in list_write_set(before), new in list_write_set(after)
+        if takes_writes and not took_writes:
+            require(new.attempt > before.last_attempt, f"{copy} enters the write set without a new token")
+        if new.serves and old not in before.serving_owners():
+            require((copy, new.attempt) in self._complete_copies, f"{copy} serves without a complete and intact copy")
+        if took_writes and not takes_writes and new.reason.startswith("missed writes"):
+            require((copy, old.attempt) in self._missed_writes, f"{copy} is marked for a write of another attempt")
+            require(after.intact_owners() or not old.has_intact_copy, f"the intact {copy} gives way to a damaged one")
+        if new.damage_accepted and not old.damage_accepted:
+            require(not before.intact_owners(), f"the damage of {copy} is accepted beside an intact owner")
+            require(after.data_losses != before.data_losses, f"the damage of {copy} is accepted without a record")
+
+    # --- What the nodes do
+
+    def _check_marks(self, _node, write):
+        yield
+        for (node_id, _reason), marks in write._marks.items():
+            for mark, part in marks.items():
+                copy, send = self._cluster.nodes[node_id].copy(mark.shard_id), part.sends.get(node_id)
+                self._missed_writes.add((copy, mark.attempt))
+                stored = sum(map(part.is_stored_on, part.route.shard.serving_owners()))
+                require(stored >= write._min_copies, f"{copy} is marked, but fewer than min_copies have the write")
+                require(not (send and isinstance(send.error, PointsRefused)), f"{copy} is marked for refusing a write")
+
+    def _check_catch_up(self, node, job):
+        had_problem, began = node.snapshot.storage_problem(node.id), scheduler.now
+        command = yield
+        if command is None:
+            return
+        copy = node.copy(command.shard_id)
+        has_problem = had_problem and node.snapshot.storage_problem(node.id)
+        require(not has_problem, f"{copy} begins to catch up although its node reports a storage problem")
+        pause = scheduler.now - self._last_tries[job, copy]
+        require(pause >= node.times.first_retry / 2, f"{copy} tries to catch up again without a pause")
+        self._last_tries[job, copy] = began
+
+    def _note_last_page(self, node, _transfer, job, **_):
+        yield
+        source = self._cluster.nodes[job.source.node_id].copy(job.shard.id)
+        self._tombstones_at_last_page[node.copy(job.shard.id), job.attempt] = source.confirmed_tombstones
+
+    def _check_copy(self, node, _transfer, job):
+        copy, source = node.copy(job.shard.id), self._cluster.nodes[job.source.node_id].copy(job.shard.id)
+        began, rows = scheduler.now, source.list_live_rows()
+        copy.is_fetching = True
+        yield
+        copy.is_fetching = False
+        if copy.is_known_damaged:
+            return
+        self._complete_copies.add((copy, job.attempt))
+        require(source.export_token >= job.attempt, f"{copy} was copied outside of an export")
+        if self._cluster.was_disturbed(copy.shard_id, began):
+            return
+        require(not copy.is_lost, f"a copy ends although {copy} is lost")
+        tombstones = self._tombstones_at_last_page[copy, job.attempt]
+        require(tombstones.issubset(copy.tombstones), f"a copy ends although {copy} lacks a tombstone of its source")
+        owner = job.shard.owner(node.id)
+        trusts_digests = owner.is_catching_up and owner.has_served and not owner.damage
+        is_injured = any(copy.shard_id in each.node.injured_shards for each in (copy, source))
+        if not (trusts_digests and is_injured):
+            missing = copy.find_missing(rows)
+            require(not missing, f"a copy ends although {copy} lacks {describe_rows(missing)}")
+            require(not copy.find_damaged_times(), f"a copy ends although {copy} has a damaged row")
+        if not is_injured:
+            unerased = find_covered(copy.rows.values(), tombstones)
+            require(not unerased, f"a copy ends although {copy} has not erased {describe_rows(unerased)}")

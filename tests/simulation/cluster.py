@@ -1,0 +1,74 @@
+"""`Cluster`: all disks, and all that etcd has ever said, as no node can see them."""
+
+from bisect import bisect_right
+from operator import attrgetter
+
+from tests.simulation.trace import find_changed_shards
+
+
+class Cluster:
+    """Each of the ``shard_observers`` gets a shard before and after each change. For a new one, both are the same."""
+
+    def __init__(self, etcd, nodes):
+        self.etcd = etcd
+        self.nodes = {node.id: node for node in nodes}
+        self._history = [etcd.snapshot]
+        self.shard_observers = []
+        etcd.observers.append(self._note_changes)
+
+    def _note_changes(self, changes):
+        previous = self._history[-1]
+        self._history.append(self.snapshot)
+        for change in changes:
+            for shard in find_changed_shards(change):
+                for observe in self.shard_observers:
+                    observe(previous.find_shard(shard.id) or shard, shard)
+
+    @property
+    def snapshot(self):
+        return self.etcd.snapshot
+
+    def list_shards(self):
+        return [shard for group in self.snapshot.groups() for shard in group.shards]
+
+    def list_snapshots(self, first, last=None):
+        """Returns those of all revisions from the first snapshot to the last one, or to the present."""
+        start, end = (
+            bisect_right(self._history, each.revision, key=attrgetter("revision"))
+            for each in (first, last or self.snapshot)
+        )
+        return self._history[max(0, start - 1) : end]
+
+    def list_versions(self, shard_id, since):
+        """Returns each state that the shard has had from this snapshot on."""
+        shards = (snapshot.find_shard(shard_id) for snapshot in self.list_snapshots(since))
+        return list(dict.fromkeys(filter(None, shards)))
+
+    def list_copies(self, shard_id, owners=None):
+        """Returns those of these owners, or of all nodes."""
+        node_ids = self.nodes if owners is None else [owner.node_id for owner in owners]
+        return [self.nodes[node_id].copy(shard_id) for node_id in node_ids]
+
+    def count_starts(self, node):
+        record = self.snapshot.verification(node.id)
+        return 0 if record is None else max(record.starts, record.running_count)
+
+    def has_current_disk(self, node):
+        """Whether the node runs, and has dealt with any older image."""
+        return node.is_ready and (node.read_gate().get("starts") or 0) >= self.count_starts(node)
+
+    def was_disturbed(self, shard_id, since):
+        """Whether any copy was damaged or removed since this time. Earlier knowledge of its rows is then worthless."""
+        return any(max(copy.damaged_at, copy.removed_at) >= since for copy in self.list_copies(shard_id))
+
+    def has_full_round(self, shard_id, since, min_copies, has_stored):
+        """Whether rule 1 of live writes holds for any state of the shard from the snapshot ``since`` on."""
+        return any(
+            len(shard.serving_owners()) >= min_copies
+            and all(map(has_stored, self.list_copies(shard_id, list_write_set(shard))))
+            for shard in self.list_versions(shard_id, since)
+        )
+
+
+def list_write_set(shard):
+    return [owner for owner in shard.owners if owner.status in ("active", "leaving", "copying")]

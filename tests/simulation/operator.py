@@ -1,0 +1,116 @@
+"""`Operator`: moves single shards, verifies, asks whether a node may stop, and repairs as the manual says."""
+
+import threading
+import time
+
+from etcdmeta.admin import ok_to_stop, verify_shards
+from etcdmeta.model.plans import Move, PlanKind
+from etcdmeta.placement.layout import PlanDraft
+from tests.points_campaign.moves import as_operator
+from tests.simulation.clients import to_line
+from tests.simulation.copies import find_covered
+from tests.simulation.injuries import find_deletable
+from tests.simulation.probes import require
+from tests.simulation.world.scheduler import scheduler
+from tests.simulation.world.threads import spawn
+
+_PATIENCE_SECONDS = 5.0
+
+
+class Operator:
+    def __init__(self, stage, cluster):
+        self._stage, self._cluster, self._checker = stage, cluster, stage.checker
+        self._verifying = threading.Lock()
+        """A new request would replace the running one."""
+
+    def move(self, copy, dice):
+        """Moves the shard off that node, or back to it."""
+        store, shard = self._stage.store, self._cluster.snapshot.shard(copy.shard_id)
+        owners = [owner.node_id for owner in shard.owners]
+        others = [node_id for node_id in self._cluster.nodes if node_id not in owners]
+        if not others or self._is_moving(shard.id):
+            return
+        old, new = (copy.node.id if copy.node.id in ids else dice.choice(ids) for ids in (owners, others))
+        self._stage.count("move", f"shard {shard.id} from n{old} to n{new}")
+        with as_operator(self._stage):
+            store.start_plan(store.propose(PlanDraft(PlanKind.REBALANCE, (Move(shard.id, old, new),))).id)
+
+    def _is_moving(self, shard_id):
+        snapshot = self._cluster.snapshot
+        moves = (move for plan in snapshot.plans() if plan.is_active for move in snapshot.plan_moves(plan.id))
+        return any(move.shard_id == shard_id for move in moves)
+
+    def verify(self, shard_ids):
+        with self._verifying, as_operator(self._stage):
+            began, snapshot = scheduler.now, self._cluster.snapshot
+            self._stage.count("verification", ", ".join(f"shard {shard_id}" for shard_id in shard_ids))
+            for shard_id in verify_shards(self._stage.store, shard_ids, patience=_PATIENCE_SECONDS).verified:
+                is_pushed = any(
+                    all(copy.pushed_at >= began for copy in self._cluster.list_copies(shard_id, shard.serving_owners()))
+                    for shard in self._cluster.list_versions(shard_id, snapshot)
+                )
+                require(is_pushed, f"shard {shard_id} is called verified, but not every serving owner has pushed it")
+
+    def ask_to_stop_partner(self, copy, dice):
+        """A yes must not rest on a copy that was lost before the question."""
+        cluster, shard_id = self._cluster, copy.shard_id
+        snapshot, owners = cluster.snapshot, cluster.snapshot.shard(shard_id).owners
+        stopped = [owner.node_id for owner in owners if owner.node_id != copy.node.id]
+        began = scheduler.now
+        with as_operator(self._stage):
+            answer = ok_to_stop(self._stage.store, dice.choice(stopped), min_copies=len(stopped), timeout=5)
+            self._stage.note(f"the operator hears: {answer}")
+            attempts = {shard.last_attempt for shard in cluster.list_versions(shard_id, snapshot)}
+            is_needed = len(owners) > len(stopped) and len(attempts) == 1 and copy.removed_at < began
+            is_unchanged = len(cluster.snapshot.shard(shard_id).owners) == len(owners)
+            if answer.ok and not answer.unchecked_nodes and is_unchanged:
+                require(not is_needed, f"a yes to stopping a node rests on {copy}, which is lost")
+
+    # --- Damage
+
+    def keep_repairing(self, dice):
+        """Only a verification finds damage that no request touches, and only an operator can give up a last copy."""
+        while True:
+            time.sleep(dice.uniform(0.5, 2))
+            if not all(shard.intact_owners() for shard in self._cluster.list_shards()):
+                with as_operator(self._stage):
+                    self._stage.accept_damage_of_last_copies()
+            unsound = [each.shard_id for each in self._checker.list_open_injuries() if self._needs_verification(each)]
+            is_due = self._stage.stopping.is_set() or dice.random() < 0.3
+            if unsound and is_due and not self._verifying.locked():
+                spawn("verification", self.verify, unsound)
+
+    def _needs_verification(self, injury):
+        """Ends the injury if the shard has healed."""
+        shard = self._cluster.snapshot.shard(injury.shard_id)
+        owners = self._cluster.list_copies(shard.id, shard.owners)
+        if len(shard.intact_owners()) < len(owners) or not all(
+            self._cluster.has_current_disk(copy.node) for copy in owners
+        ):
+            return False
+        if not self._has_healed(injury, owners):
+            return True
+        self._checker.end_injury(injury, given_up=self._find_lost(injury, owners))
+        self._stage.count("healed", f"shard {shard.id}")
+        return False
+
+    def _has_healed(self, injury, owners):
+        """Each row that was hit must be back if any node can still give it, also one that is no owner any more."""
+        times = set().union(*injury.times.values())
+        givers = [copy for copy in self._cluster.list_copies(injury.shard_id) if not copy.has_damaged_tombstones]
+        rows = [row for copy in givers for row in copy.list_live_rows() if row.time in times]
+        tombstones = {each for copy in givers for each in copy.tombstones} if injury.undeleted else set()
+        return all(
+            copy.is_sound
+            and not copy.is_known_damaged
+            and not copy.find_missing(rows)
+            and tombstones.issubset(copy.tombstones)
+            and not find_covered(copy.rows.values(), tombstones)
+            for copy in owners
+        )
+
+    def _find_lost(self, injury, owners):
+        """After the loss of a tombstone, nobody can say which of the deletable points should be there."""
+        hit = injury.find_excused(self._checker.list_sent())
+        lost = hit.difference(map(to_line, owners[0].rows.values()))
+        return lost | find_deletable(hit) if injury.undeleted else lost
