@@ -1,6 +1,7 @@
 """`Campaign`: the run of one seed. A cluster starts, suffers faults, and must then become healthy by itself."""
 
 import gc
+import itertools
 import math
 import random
 import time
@@ -11,7 +12,8 @@ from etcdmeta import MetaStore
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from etcdmeta.model.cluster_size import MAX_NODES_OF_SMALL_CLUSTER, ClusterSize
-from etcdmeta.node.data import pages
+from etcdmeta.node.data import column_digests, pages
+from etcdmeta.node.repair import fetching
 from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.report.health_check import collect_health
@@ -43,10 +45,11 @@ from tests.simulation.moments import Moments
 from tests.simulation.nodes import Node, connect
 from tests.simulation.operator import Operator
 from tests.simulation.races import Races
+from tests.simulation.small_deletions import SmallDeletions
 from tests.simulation.themes import LANES, THEMES, choose_lanes, choose_theme
 from tests.simulation.trace import EVENT, Trace
 from tests.simulation.world.etcd import Etcd, EtcdClient
-from tests.simulation.world.network import Network
+from tests.simulation.world.network import LinkFault, Network
 from tests.simulation.world.scheduler import Machine, Process, scheduler
 from tests.simulation.world.storage import ColumnsOnDisk, RowsOnDisk
 from tests.simulation.world.threads import spawn
@@ -57,6 +60,8 @@ _SHORT_TIMES = {
     "longest_retry": 1.0,
     "longest_commit_pause": 1.0,
     "settle": 0.5,
+    "hang": 1.0,
+    "refusal": 2.0,
     "progress": 0.5,
     "file_search": 3.0,
     "raise_start_count": 3.0,
@@ -65,6 +70,7 @@ _SHORT_TIMES = {
 """Most seeds have these, so that an owner can be marked and return many times in one run."""
 _LARGE_SIZES = (21, 50, 1000)
 _PATIENCE_SECONDS = 300.0
+_SHORT_PATIENCE_SECONDS = 100.0
 _CENSUS_SECONDS = 10.0
 _ETCD_QUOTA_BYTES = 2 << 30
 
@@ -91,7 +97,7 @@ class Campaign:
         }
         self._replicas = dice.choice((2, 2, 3))
         # Only with more than five nodes does a large cluster have some that leave the reports to others.
-        count = dice.choice((5, 6, 7)) if dice.random() < 0.12 else self._replicas + 1
+        count = dice.choice((5, 6, 7)) if dice.random() < 0.08 else self._replicas + 1
         size = dice.choice(_LARGE_SIZES) if count > 5 or dice.random() < 0.4 else None
         self._size = options.size or size
         node_ids = range(1, 1 + (options.nodes or count))
@@ -102,11 +108,12 @@ class Campaign:
         self._etcd.observers.append(self.trace.note_changes)
         self._cluster = Cluster(self._etcd, self._nodes)
         self.checker = Checker(self._cluster, self.trace)
-        self.stage = Stage(None, self._nodes, self.checker, partial(self.trace.note, EVENT), _PATIENCE_SECONDS)
+        patience = _SHORT_PATIENCE_SECONDS if self._has_short_times else _PATIENCE_SECONDS
+        self.stage = Stage(None, self._nodes, self.checker, partial(self.trace.note, EVENT), patience)
         self._moments = Moments(self._cluster, THEMES[theme].moments.split())
         self._load = Load(self.stage, self._clients, self._replicas)
-        self._operator = Operator(self.stage, self._cluster)
         self._removals, self._pushes = RemovalChecks(self._cluster), PushChecks(self._cluster)
+        self._operator = Operator(self.stage, self._cluster, self._pushes)
         GateChecks(self._cluster, self._moments)
         OwnerChecks(self._cluster)
         DeletionChecks(self._cluster, self.stage)
@@ -140,7 +147,9 @@ class Campaign:
         dice, stage = self._dice, self.stage
         replicas = self._replicas
         # With small pages, the few rows of a run take several steps to read or copy, as a real shard's do.
-        page_rows = dice.choice((16, pages.PAGE_ROWS))
+        page_rows = dice.choice((16, 16, pages.PAGE_ROWS))
+        for module in (fetching, column_digests):
+            patch.object(module, "RANGE_ROWS", min(module.RANGE_ROWS, page_rows // 2)).start()
         patch.object(pages, "PAGE_ROWS", page_rows).start()
         use_small_windows(self.checker.figures)
         if dice.random() < 0.2:
@@ -164,11 +173,39 @@ class Campaign:
         stage.store.create_database(DATABASE, replicas=replicas, group_duration=GROUP_DURATION)
         self._load.fill_shards(dice)
         time.sleep(3 * self._options["times"].quiet_window)  # The nodes save the digests of these rows.
+        # A distant etcd widens each gap between a decision and its commit, and costs no further steps.
+        distance = LinkFault(delay=dice.choice((0, 0.03, 0.1)))
+        for node in self._nodes:
+            for link in itertools.permutations((node, self._etcd.machine)):
+                self._etcd.network.faults[link].append(distance)
 
     def _make_events(self):
         stage, log = self.stage, self.checker
         aim, operator = self._moments.aim, self._operator
-        faults, damage = Faults(stage, self._etcd, aim), Damage(stage, self._cluster, aim, operator)
+        load, faults = self._load, Faults(stage, self._etcd, aim)
+        damage = Damage(stage, self._cluster, operator, faults.start, self._dice)
+        races, deletions = Races(stage, self._cluster, aim, load), SmallDeletions(stage, self._cluster, self._clients)
+        # Races and errors use the requests and changes of the seed's other lanes, too.
+        changes, requests = [*3 * [races.fail_write], operator.move], [*3 * [load.write_to], load.read_from]
+        if "damage" in self._lanes:
+            changes += 2 * [damage.cause]
+        if "move" in self._lanes:
+            changes += 5 * [operator.move]
+        if "small-deletions" in self._lanes:
+            requests += 3 * [deletions.write, deletions.delete]
+        if "small-writers" in self._lanes:
+            requests += 3 * [load.write_in_crowd]
+        if "read" in self._lanes:
+            requests += 6 * [load.read_from]
+
+        def aimed(*steps):
+            def event(dice):
+                copy = aim(dice)
+                for step in steps:
+                    step(copy, dice)
+
+            return event
+
         clients = [*self._clients, self._clients[0].with_clock_error(0)]
         return {
             "delay": faults.delay,
@@ -181,17 +218,18 @@ class Campaign:
             "slow-disk": faults.slow_disk,
             "full-disk": faults.fill_disk,
             "no-erasure": faults.prevent_erasure,
-            "errors": faults.fail_calls,
-            "damage": damage.cause,
+            "errors": partial(faults.fail_calls, requests),
+            "damage": aimed(damage.cause),
             "old-image": damage.put_back_image,
             "clock": WrongClock(stage, self._clients, log).cause,
-            "race": Races(stage, self._cluster, aim, self._load, operator).cause,
-            "move": lambda dice: operator.move(aim(dice), dice),
+            "race": partial(races.cause, changes, requests),
+            "move": aimed(operator.move),
             "drain": partial(move_shards, stage),
             "verify": lambda dice: operator.verify([aim(dice).shard_id]),
             "truncate": Truncation(stage, clients, log).cause,
             "delete": Deletions(stage, clients, log).cause,
-            "small-writers": self._load.write_in_crowd,
+            "small-deletions": aimed(deletions.write, deletions.delete),
+            "small-writers": aimed(load.write_in_crowd),
             "late-writes": partial(self._load.write_late, Scans()),
             "read": self._load.read,
         }
@@ -218,10 +256,10 @@ class Campaign:
     # --- After the faults
 
     def _wait_until_healthy(self, lanes):
-        deadline = time.monotonic() + _PATIENCE_SECONDS
+        deadline = time.monotonic() + self.stage.patience
         while reasons := self._find_unhealthy(lanes):
             if time.monotonic() > deadline:
-                raise Finding(f"not healthy {_PATIENCE_SECONDS:g} s after the faults: {'; '.join(reasons)}")
+                raise Finding(f"not healthy {self.stage.patience:g} s after the faults: {'; '.join(reasons)}")
             time.sleep(self._dice.uniform(1, 3))  # At a fixed pace, each look could meet a write.
         self.stage.note("the cluster is healthy")
 
@@ -229,7 +267,7 @@ class Campaign:
         reasons = find_unsettled(self._etcd.snapshot)
         reasons += [f"the lane {lane.name} still waits" for lane in lanes if lane.is_alive()]
         reasons += [f"shard {injury.shard_id} has not healed" for injury in self.checker.list_open_injuries()]
-        reasons += self._pushes.find_overdue() + self._removals.find_unlisted()
+        reasons += [*self._pushes.find_overdue().values(), *self._removals.find_unlisted()]
         reasons += [reason for node in self._nodes for reason in find_unfinished(node)]
         return reasons or self.checker.find_remains() or self._ask_health() or self._find_refusing_clients()
 

@@ -121,8 +121,7 @@ class Checker(AnswerChecker):
         for injury in self.list_open_injuries():
             if injury.shard_id == shard_id:
                 return injury
-        snapshot = self._etcd.snapshot
-        self.injuries.append(Injury(snapshot.group(snapshot.tables.shards[shard_id]), shard_id))
+        self.injuries.append(Injury(self._cluster.find_group(shard_id), shard_id))
         return self.injuries[-1]
 
     def end_injury(self, injury, given_up):

@@ -38,7 +38,7 @@ class Client:
     def with_clock_error(self, nanoseconds):
         return Client(self.node, nanoseconds)
 
-    def write(self, lines, timeout=_WRITE_SECONDS, on_part=None, **options):
+    def write(self, lines, hang_up_after=_WRITE_SECONDS, on_part=None, **options):
         """``on_part`` gets the lines that are acknowledged although others are not."""
         version = None if self._clock_error is None else time.time_ns() + self._clock_error
         points = [_to_point(line, version) for line in lines.splitlines()]
@@ -56,7 +56,7 @@ class Client:
 
         acknowledged, began, pauses = [], scheduler.now, self.node.pauses
         was_paused = self.node.process.is_paused
-        answer = self._ask(write, timeout)
+        answer = self._ask(write, hang_up_after)
         if not was_paused and pauses == self.node.pauses and not self.node.is_stopping:
             require(scheduler.now < began + _WRITE_SECONDS, f"{self.name} never answers a write: {lines}")
         if acknowledged and on_part:
@@ -101,9 +101,9 @@ class Client:
 
         return self._ask(list_series, timeout)
 
-    def delete(self, deletion):
+    def delete(self, deletion, **options):
         """Some deletions demand two copies, and some have a dry run first."""
-        options = _to_options(deletion.selection) | {"min_copies": scheduler.dice.choice((1, 1, 2))}
+        options |= _to_options(deletion.selection) | {"min_copies": scheduler.dice.choice((1, 1, 2))}
         has_dry_run = scheduler.dice.random() < 0.3
 
         async def delete(program):

@@ -31,13 +31,19 @@ class Cluster:
     def list_shards(self):
         return [shard for group in self.snapshot.groups() for shard in group.shards]
 
+    def find_group(self, shard_id):
+        return self.snapshot.group(self.snapshot.tables.shards[shard_id])
+
+    def find_snapshot(self, revision):
+        return self._history[self._find_index(revision)]
+
     def list_snapshots(self, first, last=None):
         """Returns those of all revisions from the first snapshot to the last one, or to the present."""
-        start, end = (
-            bisect_right(self._history, each.revision, key=attrgetter("revision"))
-            for each in (first, last or self.snapshot)
-        )
-        return self._history[max(0, start - 1) : end]
+        last = last or self.snapshot
+        return self._history[self._find_index(first.revision) : self._find_index(last.revision) + 1]
+
+    def _find_index(self, revision):
+        return max(0, bisect_right(self._history, revision, key=attrgetter("revision")) - 1)
 
     def list_versions(self, shard_id, since):
         """Returns each state that the shard has had from this snapshot on."""
@@ -68,6 +74,10 @@ class Cluster:
             and all(map(has_stored, self.list_copies(shard_id, list_write_set(shard))))
             for shard in self.list_versions(shard_id, since)
         )
+
+
+def list_moves(snapshot):
+    return [move for plan in snapshot.plans() if plan.is_active for move in snapshot.plan_moves(plan.id)]
 
 
 def list_write_set(shard):

@@ -104,7 +104,7 @@ class Copy:
         """Returns those that it has neither stored, nor overwritten, nor deleted."""
         own = self.rows
         absent = [row for row in rows if row.key not in own or own[row.key].version < row.version]
-        return sorted(set(absent).difference(find_covered(absent, self.tombstones)))
+        return sorted(set(absent).difference(find_covered(absent, self.received_tombstones.union(self.tombstones))))
 
     # --- Tombstones
 

@@ -11,14 +11,16 @@ from tests.simulation.world.threads import spawn
 
 
 class Damage:
-    def __init__(self, stage, cluster, aim, operator):
+    def __init__(self, stage, cluster, operator, start, dice):
         self._stage, self._cluster, self._checker = stage, cluster, stage.checker
-        self._aim, self._operator = aim, operator
+        self._operator, self._start = operator, start
+        # A shard that has once lost its last copy heals in another way, so half of the seeds make that rare.
+        self._waits_for_healing = dice.random() < 0.5
 
-    def cause(self, dice):
-        first = self._aim(dice)
+    def cause(self, first, dice):
         others = [copy for copy in self._cluster.list_copies(first.shard_id) if copy is not first]
-        if not _has_files(first):
+        is_injured = any(injury.shard_id == first.shard_id for injury in self._checker.list_open_injuries())
+        if not _has_files(first) or (is_injured and self._waits_for_healing):
             return
         # The harm to the other copies gives the first one rows of its own, or leaves it no intact source.
         harm = dice.choice((None, None, None, _lose_rows, _lose_rows, _make_unreadable))
@@ -47,7 +49,7 @@ class Damage:
         """A node prefers its own copy."""
         if copy.is_lost and dice.random() < 0.5:
             self._operator.ask_to_stop_partner(copy, dice)
-        if dice.random() < 0.4:
+        if dice.random() < 0.6:
             self._checker.check_listing(Client(copy.node), Listing())
         self._checker.check_read(Client(copy.node))
 
@@ -73,7 +75,7 @@ class Damage:
                 files[node.data_dir.name] = node.disk.take_image()[node.data_dir.name]
             self._replace_disk(node, files, stored)
             time.sleep(dice.uniform(0, 1))
-            node.start()
+            self._start(node, dice)
             node.wait_until_ready()
         self._checker.check_read(Client(node))
 
@@ -93,22 +95,22 @@ def _has_files(copy):
 
 
 def _list_harms(copy):
-    harms = [_lose_shard, _lose_rows]
+    harms = [_lose_shard, _lose_shard, _lose_rows]
     if not copy.find_damaged_times():  # Without `recover`, no search can promise the rows between two damaged places.
         harms += [_make_unreadable, _make_unreadable]
         if isinstance(copy.node.storage, RowsOnDisk):
             harms += [_change_value, _change_value]
     if copy.tombstones and copy.node.disk.read_synced(copy.counts_file):
-        harms += [_cut_tombstones, _cut_tombstones, _lose_tombstones]
+        harms += 2 * [_cut_tombstones, _lose_tombstones]
     if copy.node.stored.erased[copy.shard_id]:
-        harms.append(_return_erased_rows)
+        harms += 2 * [_return_erased_rows]
     return harms
 
 
 def _choose_row(copy, dice):
     """Searches and comparisons have their edge cases at the ends of a shard."""
     rows = sorted(copy.rows.values())
-    return dice.choice([rows[0], rows[-1], rows[-1], *dice.choices(rows, k=3)])
+    return dice.choice([rows[0], *3 * [rows[-1]], *dice.choices(rows, k=2)])
 
 
 def _lose_shard(copy, _dice):

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 from etcdmeta.model.durations import DAY, SECOND
 from etcdmeta.node.data.batches import from_rows
+from etcdmeta.node.data.rows import compute_checksum
 from etcdmeta.node.data.windows import ALL_TIMES, DIGEST_BYTES, WindowHasher, Windows
 from etcdmeta.node.repair import digest_saving
 from etcdmeta.node.repair.fetching import RowFetch
@@ -17,7 +18,7 @@ from etcdmeta.node.storage.digest_file import DIGEST_FILE_NAME, DigestFile
 from etcdmeta.node.storage.digest_scan import DigestScan
 from etcdmeta.node.storage.saved_digests import ShardDigests
 from tests.points_campaign.node import wrap
-from tests.points_campaign.questions import parse_point
+from tests.simulation.clients import to_line
 from tests.simulation.world.disk import read_if_there
 from tests.simulation.world.threads import Waiters
 
@@ -161,18 +162,14 @@ def meddle_with_files(stage, node, dice):
         case "older release":
             stage.note(f"an older release runs on {node.name} without etcd, and stores rows")
             node.disk.write_durably(node.data_dir / "lock", b"1\n")
-            _store_missed_rows(stage, node)
+            _store_late_rows(stage, node)
 
 
-def _store_missed_rows(stage, node):
-    """These are rows that no lane deletes or overwrites, and that another node has intact."""
-    for shard_id, rows in node.stored.rows.items():
-        required = {parse_point(point).key for point in stage.checker.list_required(shard_id)}
-        for other in stage.nodes:
-            if shard_id not in other.injured_shards | node.injured_shards:
-                theirs = other.stored.rows.get(shard_id, {})
-                rows.update({key: row for key, row in theirs.items() if key in required and _is_plain(row)})
-
-
-def _is_plain(row):
-    return row.series.startswith("cpu,")
+def _store_late_rows(stage, node):
+    """Nobody has acknowledged them."""
+    for rows in node.stored.rows.values():
+        if neighbours := [row for row in rows.values() if row.series.startswith("cpu,")]:
+            first = min(neighbours)
+            row = first._replace(time=first.time + 1000, value="7i")
+            rows.setdefault(row.key, row._replace(checksum=compute_checksum(row)))
+            stage.checker.list_sent().add(to_line(row))

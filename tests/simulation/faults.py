@@ -5,8 +5,10 @@ import threading
 import time
 
 from etcdmeta.agent.datadir import CACHE_FILE
+from tests.simulation.clients import Client
 from tests.simulation.digests import meddle_with_files
 from tests.simulation.world.network import CUT, LinkFault
+from tests.simulation.world.threads import spawn
 
 _DURATIONS = (0.5, 0.5, 3, 3, 8, 15, 30)
 """The longest seconds of a fault. They lie around the timeouts of a send, a request to etcd, a lease and a page."""
@@ -90,7 +92,18 @@ class Faults:
             self._age_cache(node, dice)
             self._last("crash", f"{node.name} {how}", dice, _DURATIONS if dice.random() < 0.3 else _SHORT_DURATIONS)
             meddle_with_files(self._stage, node, dice)
-            node.start()
+            self.start(node, dice)
+
+    def start(self, node, dice):
+        """Sometimes the node must serve by its cache file at first."""
+        node.start()
+        if dice.random() < 0.4:
+            with self._etcd.network.suffering(CUT, [(node, self._etcd.machine)]):
+                self._stage.note(f"{node.name} starts without etcd")
+                node.wait_until_ready(timeout=6)
+                for other in dice.sample([other for other in self._nodes if other is not node], 2):
+                    spawn("reader", self._stage.checker.check_read, Client(other))
+                time.sleep(1)
 
     def _wait_for_sync(self, node, dice):
         """At a random moment, a node is hardly ever between two changes of its files."""
@@ -124,11 +137,18 @@ class Faults:
 
     # --- Disks
 
-    def fail_calls(self, dice):
-        copy = self._aim_at_copy(dice)
-        copy.node.disk.failing_shards.add(copy.shard_id)
-        self._last("errors", f"all calls for {copy} fail", dice, _SHORT_DURATIONS)
-        copy.node.disk.failing_shards.discard(copy.shard_id)
+    def fail_calls(self, requests, dice):
+        """The fault is so short that it needs one of the ``requests`` to meet it."""
+        copy, share = self._aim_at_copy(dice), dice.choice((0.3, 1))
+        nodes = self._nodes if dice.random() < 0.25 else [copy.node]
+        for node in nodes:
+            node.disk.failing_shares[copy.shard_id] = share
+        spawn("request", dice.choice(requests), copy, dice)
+        self._last(
+            "errors", f"{share:.0%} of the calls for shard {copy.shard_id} on {_names(nodes)}", dice, _SHORT_DURATIONS
+        )
+        for node in nodes:
+            del node.disk.failing_shares[copy.shard_id]
 
     def slow_disk(self, dice):
         node = self._aim(dice)

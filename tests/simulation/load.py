@@ -2,6 +2,7 @@
 
 import itertools
 import time
+from functools import partial
 
 from etcdmeta.model.durations import DAY
 from tests.points_campaign.clients import Outcome
@@ -17,6 +18,8 @@ _AGES = (0, 0, DAY)
 _COLD_AGE = 2 * DAY
 """Few later writes mark the owners of these shards, so an ordinary catch-up seldom hides a faulty healing."""
 _HOSTS = 12
+_TIMEOUTS = (0.5, 2, 10)
+"""With the shorter ones, even a short fault outlasts a write."""
 _DELETED_MEASUREMENT = "dropped"
 
 
@@ -29,8 +32,13 @@ class Load:
         self._values = itertools.count(100)
 
     def fill_shards(self, dice):
-        ages = [age + dice.randrange(HISTORY) for age in (0, DAY, _COLD_AGE) for _ in range(10)]
-        self._write(self._clients[0], [point for age in ages for point in self._make_points(2, age, dice)])
+        ages = [age + dice.randrange(HISTORY) for age in (0, DAY, _COLD_AGE) for _ in range(7)]
+        points = [point for age in ages for point in self._make_points(1, age, dice)]
+        # A page can then end between two rows of the same time.
+        points += [
+            f"cpu,host={host} n={next(self._values)}i {parse_point(point).time}" for point in points for host in "ab"
+        ]
+        self._write(self._clients[0], points)
 
     def write_each_second(self, dice):
         """A write does not wait for the one before. This continues after the faults."""
@@ -38,25 +46,26 @@ class Load:
             spawn("writer", self.write_through, dice.choice(self._clients), dice)
             time.sleep(1)
 
-    def write_through(self, client, dice):
+    def write_through(self, client, dice, **options):
         """Returns whether the write was acknowledged."""
         ages = dice.choices(_AGES, k=dice.randint(1, 2))
         points = [point for age in ages for point in self._make_points(1, age, dice)]
-        return self._write(client, points, min_copies=self._choose_min_copies(dice))
+        return self._write(client, points, min_copies=self._choose_min_copies(dice), **options)
 
     def _choose_min_copies(self, dice):
         return dice.choice((1, 1, 1, 1, 2, self._replicas))
 
-    def write_in_crowd(self, dice):
+    def write_in_crowd(self, _copy, dice):
         """Many small writes reach one or two nodes together, so that coordinators and owners batch them."""
-        clients, writers = dice.sample(self._clients, dice.randint(1, 2)), dice.randint(6, 16)
+        clients, writers = dice.sample(self._clients, dice.randint(1, 2)), dice.randint(5, 10)
         if not self._has_deletion:
-            answer = clients[0].delete(Deletion("", Selection(_DELETED_MEASUREMENT)))
-            self._has_deletion = answer.outcome is Outcome.OK
+            self._has_deletion = True
+            clients[0].delete(Deletion("", Selection(_DELETED_MEASUREMENT)))
         self._stage.count("small writers", f"{writers} through {' and '.join(client.name for client in clients)}")
         trouble = dice.choice((self._write_and_hang_up, self._write_invalid, self._write_refused, self._write_deleted))
+        timeout = dice.choice(_TIMEOUTS)  # Only writes with similar ones are batched.
         for write in dice.choices((self.write_through, trouble), weights=(3, 1), k=writers):
-            spawn("writer", write, dice.choice(clients), dice)
+            spawn("writer", partial(write, timeout=timeout), dice.choice(clients), dice)
             time.sleep(dice.uniform(0, 0.001))
 
     def write_to(self, copy, dice):
@@ -65,9 +74,9 @@ class Load:
         if not neighbours:
             return
         neighbour = parse_point(dice.choice(neighbours))
-        options = {"min_copies": self._choose_min_copies(dice)}
-        if dice.random() < 0.2:
-            options["timeout"] = dice.choice((0.02, 0.2)) * dice.random()
+        options = {"min_copies": self._choose_min_copies(dice), "timeout": dice.choice(_TIMEOUTS)}
+        if dice.random() < 0.3:
+            options["hang_up_after"] = dice.choice((0.02, 0.2)) * dice.random()
         self._write(dice.choice(self._clients), [self._make_point(neighbour.host, neighbour.time)], **options)
 
     def read_from(self, copy, dice):
@@ -116,28 +125,30 @@ class Load:
             self._checker.expect(points)
         return answer.outcome is Outcome.OK
 
-    def _write_and_hang_up(self, client, dice):
-        self._write(client, self._make_points(1, 0, dice), timeout=dice.uniform(0, 0.03))
+    def _write_and_hang_up(self, client, dice, **options):
+        self._write(client, self._make_points(1, 0, dice), hang_up_after=dice.uniform(0, 0.1), **options)
 
-    def _write_invalid(self, client, dice):
+    def _write_invalid(self, client, dice, **options):
         """The checker does not learn of the valid point, so it reports any disk or answer that has it."""
         (valid,) = self._make_points(1, 0, dice)
         with_unsorted_tags = valid.replace("cpu,", "cpu,zone=a,")
-        if client.write(f"{valid}\n{with_unsorted_tags}").outcome is Outcome.OK:
+        if client.write(f"{valid}\n{with_unsorted_tags}", **options).outcome is Outcome.OK:
             self._checker.findings.append(f"{client.name} has acknowledged an invalid point: {with_unsorted_tags}")
 
-    def _write_refused(self, client, dice):
+    def _write_refused(self, client, dice, **options):
         (point,) = self._make_points(1, 0, dice)
-        answer = client.write(point.replace("cpu", REFUSED_MEASUREMENT))
+        answer = client.write(point.replace("cpu", REFUSED_MEASUREMENT), **options)
         require(answer.outcome is not Outcome.OK, f"{client.name} has acknowledged a refused point: {point}")
 
-    def _write_deleted(self, client, dice):
+    def _write_deleted(self, client, dice, **options):
         """A tombstone covers the version of one point. The other one must not suffer from that."""
         (point,) = self._make_points(1, dice.choice(_AGES), dice)
         points = [point, point.replace("cpu", _DELETED_MEASUREMENT)]
-        self._checker.offer(
-            client.with_clock_error(-DAY), points, on_part=lambda part: self._checker.expect({point}.intersection(part))
-        )
+
+        def expect(acknowledged):
+            self._checker.expect({point}.intersection(acknowledged))
+
+        self._checker.offer(client.with_clock_error(-DAY), points, on_part=expect, **options)
 
     def _make_points(self, count, age, dice):
         at = time.time_ns() - age

@@ -6,6 +6,7 @@ from typing import NamedTuple
 from etcdmeta.node.repair.sharing import RowSharing
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.tombstone_file import TombstoneFile
+from etcdmeta.replication import Gate
 from tests.simulation.copies import Copy
 from tests.simulation.probes import observe
 from tests.simulation.world.threads import Waiters
@@ -29,6 +30,7 @@ class Moments:
         self._moments = []
         self._waiters = Waiters()
         cluster.shard_observers.append(self._note_change)
+        observe(Gate, "report_damage", lambda node, _gate, shard_id, *_, **__: self.note("damage", node.copy(shard_id)))
         observe(RowSharing, "run", lambda node, push: self.note("push", node.copy(push._job.shard_id)))
         observe(TombstoneFile, "add", lambda node, file, _: self.note("tombstone", node.copy(file._shard_id)))
         observe(CheckedShard, "erase", lambda node, shard, _: self.note("erasure", node.copy(shard.id)))
@@ -45,7 +47,7 @@ class Moments:
             shards = self._cluster.list_shards()
             return dice.choice([each for shard in shards for each in self._list_targets(shard.id)])
         time.sleep(dice.choice((0, 0, 0.03, 0.2)) * dice.random())
-        return copy if dice.random() < 0.5 else dice.choice([copy, *self._list_targets(copy.shard_id)])
+        return copy if dice.random() < 0.65 else dice.choice([copy, *self._list_targets(copy.shard_id)])
 
     def _list_targets(self, shard_id):
         shard, copies = self._cluster.snapshot.shard(shard_id), self._cluster.list_copies(shard_id)

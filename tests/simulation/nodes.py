@@ -71,8 +71,8 @@ class Node(Machine):
         self.process = Process(self, self._invariants.check)
         self._thread = spawn("main", self._run, process=self.process)
 
-    def wait_until_ready(self):
-        self._waiters.wait_for(lambda: self.is_ready)
+    def wait_until_ready(self, timeout=None):
+        self._waiters.wait_for(lambda: self.is_ready, timeout)
 
     def stop(self):
         self.is_stopping = True

@@ -4,10 +4,12 @@ import threading
 import time
 
 from etcdmeta.admin import ok_to_stop, verify_shards
-from etcdmeta.model.plans import Move, PlanKind
+from etcdmeta.commands.damage import AcceptDamage
+from etcdmeta.model.plans import Move, PlanKind, PlanState
 from etcdmeta.placement.layout import PlanDraft
 from tests.points_campaign.moves import as_operator
 from tests.simulation.clients import to_line
+from tests.simulation.cluster import list_moves
 from tests.simulation.copies import find_covered
 from tests.simulation.injuries import find_deletable
 from tests.simulation.probes import require
@@ -18,7 +20,8 @@ _PATIENCE_SECONDS = 5.0
 
 
 class Operator:
-    def __init__(self, stage, cluster):
+    def __init__(self, stage, cluster, pushes):
+        self._pushes = pushes
         self._stage, self._cluster, self._checker = stage, cluster, stage.checker
         self._verifying = threading.Lock()
         """A new request would replace the running one."""
@@ -27,18 +30,22 @@ class Operator:
         """Moves the shard off that node, or back to it."""
         store, shard = self._stage.store, self._cluster.snapshot.shard(copy.shard_id)
         owners = [owner.node_id for owner in shard.owners]
-        others = [node_id for node_id in self._cluster.nodes if node_id not in owners]
-        if not others or self._is_moving(shard.id):
+        others = [node.id for node in self._cluster.snapshot.nodes() if node.takes_shards and node.id not in owners]
+        if not others or any(move.shard_id == shard.id for move in list_moves(self._cluster.snapshot)):
             return
         old, new = (copy.node.id if copy.node.id in ids else dice.choice(ids) for ids in (owners, others))
         self._stage.count("move", f"shard {shard.id} from n{old} to n{new}")
         with as_operator(self._stage):
             store.start_plan(store.propose(PlanDraft(PlanKind.REBALANCE, (Move(shard.id, old, new),))).id)
 
-    def _is_moving(self, shard_id):
+    def _abort_blocked_moves(self):
+        """The lane ``drain`` may have taken their target."""
         snapshot = self._cluster.snapshot
-        moves = (move for plan in snapshot.plans() if plan.is_active for move in snapshot.plan_moves(plan.id))
-        return any(move.shard_id == shard_id for move in moves)
+        for plan in snapshot.plans():
+            if plan.kind == PlanKind.REBALANCE and plan.state == PlanState.RUNNING:
+                targets = [snapshot.node(move.to_node) for move in snapshot.plan_moves(plan.id) if move.to_node]
+                if not all(node.takes_shards for node in targets):
+                    self._stage.store.abort_plan(plan.id)
 
     def verify(self, shard_ids):
         with self._verifying, as_operator(self._stage):
@@ -72,13 +79,22 @@ class Operator:
         """Only a verification finds damage that no request touches, and only an operator can give up a last copy."""
         while True:
             time.sleep(dice.uniform(0.5, 2))
-            if not all(shard.intact_owners() for shard in self._cluster.list_shards()):
-                with as_operator(self._stage):
+            with as_operator(self._stage):
+                self._abort_blocked_moves()
+                if not all(shard.intact_owners() for shard in self._cluster.list_shards()):
                     self._stage.accept_damage_of_last_copies()
+                self._accept_too_early()
             unsound = [each.shard_id for each in self._checker.list_open_injuries() if self._needs_verification(each)]
             is_due = self._stage.stopping.is_set() or dice.random() < 0.3
             if unsound and is_due and not self._verifying.locked():
                 spawn("verification", self.verify, unsound)
+
+    def _accept_too_early(self):
+        """An intact owner is only down, so the command must refuse."""
+        for shard in self._cluster.list_shards():
+            for owner in shard.serving_owners():
+                if owner.damage and shard.intact_owners():
+                    self._stage.store.execute(AcceptDamage(shard_id=shard.id, node_id=owner.node_id))
 
     def _needs_verification(self, injury):
         """Ends the injury if the shard has healed."""
@@ -89,7 +105,7 @@ class Operator:
         ):
             return False
         if not self._has_healed(injury, owners):
-            return True
+            return shard.id not in self._pushes.find_overdue()  # A request would hide that a node omits those.
         self._checker.end_injury(injury, given_up=self._find_lost(injury, owners))
         self._stage.count("healed", f"shard {shard.id}")
         return False

@@ -3,53 +3,58 @@
 import time
 from contextlib import ExitStack
 
-from tests.simulation.world.network import LinkFault
+from tests.simulation.world.network import CUT, LinkFault
 from tests.simulation.world.threads import spawn
 
 
 class Races:
-    def __init__(self, stage, cluster, aim, load, operator):
+    def __init__(self, stage, cluster, aim, load):
         self._stage, self._cluster, self._etcd = stage, cluster, cluster.etcd
-        self._aim, self._load, self._operator = aim, load, operator
+        self._aim, self._load = aim, load
 
-    def cause(self, dice):
-        copy, seconds = self._aim(dice), dice.choice((0.1, 0.5, 1.5))
-        self._stage.count("race", f"around {copy}, for {seconds:g} s")
-        holds = (self._hold_storage, self._hold_storage, self._hold_cache, self._hold_commits, self._hold_link)
-        changes = dice.choices((self._fail_write, self._fail_write, self._operator.move), k=dice.randint(1, 2))
-        requests = dice.choices((self._load.write_to, self._load.read_from), weights=(4, 1), k=dice.randint(3, 7))
+    def cause(self, changes, requests, dice):
+        """``changes`` and ``requests`` are functions that get a `Copy` and the dice."""
+        copy, seconds = self._aim(dice), dice.choice((0.1, 0.5, 1.5, 1.5))
+        self._stage.count("race", f"around {copy}, for about {seconds:g} s")
+        holds = (self._hold_storage, self._slow_storages, self._hold_cache, self._hold_commits, self._hold_links)
+        steps = dice.choices(changes, k=dice.randint(1, 3)) + dice.choices(requests, k=dice.randint(3, 6))
+        dice.shuffle(steps)
         with ExitStack() as held:
-            for hold in dice.sample(holds, dice.randint(1, 3)):
-                held.enter_context(hold(copy, dice))
-            steps = dice.sample(changes + requests, len(changes + requests))
+            for hold in dice.sample(holds, dice.randint(1, 2)):
+                for context in hold(copy, dice):
+                    held.enter_context(context)
             for step in steps:
                 spawn("race", step, copy, dice)
                 time.sleep(dice.choice((0, 4 * dice.random())) * seconds / len(steps))
 
-    def _fail_write(self, copy, dice):
+    def fail_write(self, copy, dice):
         """An error gets an owner marked at once, where silence takes seconds."""
         owners = self._cluster.snapshot.shard(copy.shard_id).owners
-        victim = self._cluster.nodes[dice.choice(owners).node_id]
-        self._stage.note(f"the next write to {victim.copy(copy.shard_id)} fails")
-        victim.disk.failing_merges.add(copy.shard_id)
+        victim = dice.choice(self._cluster.list_copies(copy.shard_id, owners))
+        self._stage.note(f"the next write to {victim} fails")
+        victim.node.disk.failing_merges.add(copy.shard_id)
         self._load.write_to(copy, dice)
-        victim.disk.failing_merges.discard(copy.shard_id)
+        victim.node.disk.failing_merges.discard(copy.shard_id)
 
     def _hold_storage(self, copy, dice):
         self._stage.note(f"the storage of {copy} is held up")
-        return copy.node.disk.delaying(copy.shard_id, dice.choice((0.05, 0.3, 1)))
+        yield copy.node.disk.delaying(copy.shard_id, dice.choice((0.3, 1, 3)))
+
+    def _slow_storages(self, copy, _dice):
+        self._stage.note(f"all storages of shard {copy.shard_id} are slow")
+        for node in self._stage.nodes:
+            yield node.disk.delaying(copy.shard_id, 0.2)
 
     def _hold_cache(self, _copy, dice):
         node = dice.choice(self._stage.nodes)
         self._stage.note(f"the cache of {node.name} is held up")
-        return self._etcd.holding_events([node])
+        yield self._etcd.holding_events([node])
 
     def _hold_commits(self, _copy, dice):
-        return self._delay(dice.choice(self._stage.nodes), self._etcd.machine)
+        for node in dice.sample(self._stage.nodes, dice.randint(1, 2)):
+            self._stage.note(f"the requests of {node.name} to etcd are held up")
+            yield self._etcd.network.suffering(CUT, [(node, self._etcd.machine)])
 
-    def _hold_link(self, _copy, dice):
-        return self._delay(*dice.sample(self._stage.nodes, 2))
-
-    def _delay(self, sender, receiver):
-        self._stage.note(f"messages from {sender.name} to {receiver.name} are held up")
-        return self._etcd.network.suffering(LinkFault(delay=1.5), [(sender, receiver)])
+    def _hold_links(self, copy, _dice):
+        self._stage.note(f"the requests of other nodes to {copy.node.name} are held up")
+        yield self._etcd.network.suffering(LinkFault(delay=1), [(node, copy.node) for node in self._stage.nodes])

@@ -8,7 +8,7 @@ from etcdmeta.errors import PointsRefused
 from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.replication.write import Write
 from tests.simulation.clients import describe_rows
-from tests.simulation.cluster import list_write_set
+from tests.simulation.cluster import list_moves, list_write_set
 from tests.simulation.copies import find_covered
 from tests.simulation.probes import observe, require
 from tests.simulation.world.scheduler import scheduler
@@ -21,8 +21,10 @@ class OwnerChecks:
         self._cluster = cluster
         self._missed_writes, self._complete_copies = set(), set()
         self._tombstones_at_last_page = {}
+        self._failed_at = {}
         self._last_tries = defaultdict(lambda: -math.inf)
         cluster.shard_observers.append(self._check_change)
+        observe(Write, "begin_round", self._check_round)
         observe(Write, "end_round", self._check_marks)
         observe(CatchingUp, "find_next", self._check_catch_up)
         observe(RowTransfer, "copy", self._check_copy)
@@ -41,6 +43,8 @@ class OwnerChecks:
         took_writes, takes_writes = old in list_write_set(before), new in list_write_set(after)
         if takes_writes and not took_writes:
             require(new.attempt > before.last_attempt, f"{copy} enters the write set without a new token")
+        if took_writes and not takes_writes:
+            self._failed_at[copy, new.attempt] = scheduler.now
         if new.serves and old not in before.serving_owners():
             require((copy, new.attempt) in self._complete_copies, f"{copy} serves without a complete and intact copy")
         if took_writes and not takes_writes and new.reason.startswith("missed writes"):
@@ -51,6 +55,16 @@ class OwnerChecks:
             require(after.data_losses != before.data_losses, f"the damage of {copy} is accepted without a record")
 
     # --- What the nodes do
+
+    def _check_round(self, _node, write):
+        yield
+        for part in write._open_parts():
+            for node_id, send in part.sends.items():
+                shard, ticket = part.route.shard, send.to.ticket
+                counts = f"a router counts a send to {self._cluster.nodes[node_id].copy(shard.id)}"
+                require(ticket.token == shard.last_attempt, f"{counts} that has an older token")
+                served = self._cluster.find_snapshot(ticket.revision).shard(shard.id).owner(node_id).serves
+                require(served or not shard.owner(node_id).serves, f"{counts} from before the end of its copy")
 
     def _check_marks(self, _node, write):
         yield
@@ -63,15 +77,21 @@ class OwnerChecks:
                 require(not (send and isinstance(send.error, PointsRefused)), f"{copy} is marked for refusing a write")
 
     def _check_catch_up(self, node, job):
-        had_problem, began = node.snapshot.storage_problem(node.id), scheduler.now
+        before, began = node.snapshot, scheduler.now
         command = yield
         if command is None:
             return
         copy = node.copy(command.shard_id)
-        has_problem = had_problem and node.snapshot.storage_problem(node.id)
+        has_problem = before.storage_problem(node.id) and node.snapshot.storage_problem(node.id)
         require(not has_problem, f"{copy} begins to catch up although its node reports a storage problem")
-        pause = scheduler.now - self._last_tries[job, copy]
-        require(pause >= node.times.first_retry / 2, f"{copy} tries to catch up again without a pause")
+        snapshot = node.snapshot
+        owner = snapshot.shard(copy.shard_id).owner(node.id)
+        if snapshot is before and scheduler.now < self._last_tries[job, copy] + node.times.longest_retry:
+            pause = scheduler.now - self._failed_at[copy, owner.attempt]
+            require(pause >= node.times.first_retry, f"{copy} tries to catch up again without a pause")
+        if snapshot is before and not owner.has_served:
+            is_planned = any((move.shard_id, move.to_node) == (copy.shard_id, node.id) for move in list_moves(snapshot))
+            require(not is_planned, f"{copy} repeats a copy that belongs to a plan")
         self._last_tries[job, copy] = began
 
     def _note_last_page(self, node, _transfer, job, **_):

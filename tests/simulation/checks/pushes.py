@@ -1,7 +1,12 @@
 """Step 5 of "Checked copies", "Verification" and rule 7 of "Deletions": a push counts only if it has done its work."""
 
+from collections import defaultdict
+from typing import NamedTuple
+
 from etcdmeta.copies.sharing import Sharing
 from etcdmeta.copies.verification_schedule import VerificationSchedule
+from etcdmeta.model.entities import Shard
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.data.batches import to_rows
 from etcdmeta.node.repair.sharing import RowSharing
 from tests.simulation.clients import describe_rows
@@ -11,26 +16,33 @@ from tests.simulation.probes import observe, require
 from tests.simulation.world.scheduler import scheduler
 
 
+class _Comparison(NamedTuple):
+    ended_at: float
+    shard: Shard
+    snapshot_at_end: Snapshot
+
+
 class PushChecks:
     def __init__(self, cluster):
         self._cluster = cluster
         self._tombstones_at_start = {}
+        self._comparisons = defaultdict(list)
         self._due = {}
         """For each `Copy` that must push by itself, since when and why."""
         cluster.shard_observers.append(self._note_duties)
         observe(Sharing, "share", self._check_outcome)
         observe(Sharing, "_make_job", _check_receivers)
-        observe(RowSharing, "run", self._note_start)
+        observe(RowSharing, "run", self._note_push)
         observe(RowSharing, "_send", self._check_sent_rows)
         observe(VerificationSchedule, "note_success", _check_verified)
 
     def find_overdue(self):
-        """Nobody asks for these pushes. A damaged copy can only try."""
-        return [
-            f"{copy} has not pushed its rows after {cause}"
+        """Returns a text by the id of the shard. Nobody asks for these pushes, and a damaged copy can only try."""
+        return {
+            copy.shard_id: f"{copy} has not pushed its rows after {cause}"
             for copy, (since, cause) in self._due.items()
             if copy.rows and copy.tried_push_at < since
-        ]
+        }
 
     def _note_duties(self, before, after):
         for copy in self._cluster.list_copies(after.id):
@@ -51,6 +63,7 @@ class PushChecks:
         if outcome.problem:
             return
         copy.pushed_at, copy.push_ended_at = max(copy.pushed_at, began), scheduler.now
+        self._check_same_owners(copy, began)
         if cluster.was_disturbed(shard_id, began):
             return
         require(not (was_damaged and copy.is_known_damaged), f"the push of the damaged {copy} counts as complete")
@@ -68,14 +81,35 @@ class PushChecks:
                 return f"node {other.node.id} lacks a tombstone"
         return ""
 
-    def _note_start(self, node, push):
-        self._tombstones_at_start[push] = node.copy(push._job.shard_id).confirmed_tombstones
+    def _note_push(self, node, push):
+        job = push._job
+        self._tombstones_at_start[push] = node.copy(job.shard_id).confirmed_tombstones
+        yield
+        if job.send_to:
+            compared = self._cluster.find_snapshot(job.send_to[0].ticket.revision).shard(job.shard_id)
+            self._comparisons[node.copy(job.shard_id)].append(
+                _Comparison(scheduler.now, compared, self._cluster.snapshot)
+            )
+
+    def _check_same_owners(self, copy, began):
+        """A verification and a hand-over of the same copy may overlap, so one fitting comparison is enough."""
+        are_same = [
+            _list_serving(shard) == _list_serving(comparison.shard)
+            for comparison in self._comparisons[copy]
+            if comparison.ended_at >= began
+            for shard in self._cluster.list_versions(copy.shard_id, comparison.snapshot_at_end)
+        ]
+        require(any(are_same) or not are_same, f"the push of {copy} counts although the serving owners have changed")
 
     def _check_sent_rows(self, node, push, _owner, rows):
         copy = node.copy(push._job.shard_id)
         deleted = find_covered(to_rows(rows), self._tombstones_at_start[push].intersection(copy.tombstones))
         require(not deleted, f"{copy} pushes {describe_rows(deleted)}, which it has deleted")
         require(not push._intact._tombstone_damage, f"{copy} pushes rows although its tombstones are damaged")
+
+
+def _list_serving(shard):
+    return {(owner.node_id, owner.attempt) for owner in shard.serving_owners()}
 
 
 def _check_receivers(node, _sharing, snapshot, shard_id, *_):

@@ -1,6 +1,7 @@
 """Rules 4 to 8 of "Deletions": what an owner does with its tombstones."""
 
 from etcdmeta.node.storage.checked import CheckedShard
+from etcdmeta.node.storage.digest_scan import DigestScan
 from etcdmeta.node.storage.tombstone_file import TombstoneFile
 from tests.simulation.clients import describe_rows
 from tests.simulation.copies import convert_tombstones, find_covered, parse_tombstones
@@ -16,6 +17,7 @@ def observe_tombstones():
     observe(TombstoneFile, "check", _check_reading)
     observe(TombstoneFile, "_save_erased", _check_counts)
     observe(CheckedShard, "begin_anew", _check_healing)
+    observe(DigestScan, "_add_page", _check_digest_scan)
 
 
 def _check_stored_rows(node, _storage, shard_id, rows):
@@ -66,6 +68,11 @@ def _check_erasure(copy, file):
         rows = [*copy.rows.values(), *copy.node.stored.unsynced_erasures.get(copy.shard_id, {}).values()]
         unerased = find_covered(rows, copy.tombstones[: file._erased])
         require(not unerased, f"{copy} counts as erased, but its disk has {describe_rows(unerased)}")
+
+
+def _check_digest_scan(node, scan, *_):
+    copy, file = node.copy(scan._shard.id), scan._shard.known.tombstones
+    require(file is None or file.is_erased, f"{copy} computes a digest before its deleted rows are erased")
 
 
 def _check_healing(node, shard):

@@ -40,7 +40,8 @@ class Disk:
         self.is_full = False
         self.refused_at = -math.inf
         self.can_erase = True
-        self.failing_shards = set()
+        self.failing_shares = {}
+        """By the id of a shard, the share of its calls that fail."""
         self.failing_merges = set()
         """The ids of the shards whose next merge fails."""
         self._delays = []
@@ -95,7 +96,7 @@ class Disk:
             self._forget_deleted()
             return
         content = inode.read()
-        if self.is_full and _count_blocks(content) > _count_blocks(inode.synced_content):
+        if self.is_full and _needs_block(inode.synced_content, content):
             os.ftruncate(descriptor, len(inode.synced_content))
             self.require_space()
         inode.synced_content = content
@@ -171,6 +172,12 @@ def read_if_there(path):
             return file.read()
     except FileNotFoundError:
         return None
+
+
+def _needs_block(old, new):
+    """The logs of a short run are small, so each addition counts as one that crosses the end of a block."""
+    is_appended = len(new) > len(old) and new.startswith(old)
+    return is_appended or _count_blocks(new) > _count_blocks(old)
 
 
 def _count_blocks(content):
