@@ -26,6 +26,8 @@ from tests.points_campaign.node import wrap
 from tests.points_campaign.questions import Count, Selection
 from tests.points_campaign.stage import Finding, Stage
 from tests.points_campaign.truncation import Truncation
+from tests.simulation.breakpoints import Breakpoints
+from tests.simulation.bursts import Bursts
 from tests.simulation.checker import Checker
 from tests.simulation.checks.deletions import DeletionChecks
 from tests.simulation.checks.gate import GateChecks
@@ -44,7 +46,8 @@ from tests.simulation.load import Load
 from tests.simulation.moments import Moments
 from tests.simulation.nodes import Node, connect
 from tests.simulation.operator import Operator
-from tests.simulation.races import Races
+from tests.simulation.races import RACES, play_races
+from tests.simulation.scene import Tools
 from tests.simulation.small_deletions import SmallDeletions
 from tests.simulation.themes import LANES, THEMES, choose_lanes, choose_theme
 from tests.simulation.trace import EVENT, Trace
@@ -91,7 +94,7 @@ class Campaign:
         times = _SHORT_TIMES if self._has_short_times else {}
         self._options = {
             "ttl": 4.0 if self._has_short_times else 10.0,
-            "grace": dice.choice((1, 1, 3, DEFAULT_GRACE_SECONDS)),
+            "grace": THEMES[theme].grace or dice.choice((1, 1, 3, DEFAULT_GRACE_SECONDS)),
             "verify_every": dice.choice((20, DEFAULT_VERIFY_EVERY_SECONDS, DEFAULT_VERIFY_EVERY_SECONDS)),
             "times": NodeTimes(quiet_window=dice.choice(QUIET_SECONDS), **times),
         }
@@ -128,7 +131,8 @@ class Campaign:
     def _play(self):
         stage = self.stage
         self._start_cluster()
-        spawn("writers", self._load.write_each_second, self._make_dice("writers"))
+        # A steady writer would often take the place of the request that a race is about.
+        spawn("writers", self._load.keep_writing, 4 if RACES.keys() & self._lanes else 1, self._make_dice("writers"))
         spawn("operator", self._operator.keep_repairing, self._make_dice("operator"))
         spawn("census", self._keep_checking_disks)
         spawn("garbage", _keep_collecting_garbage)
@@ -137,6 +141,9 @@ class Campaign:
         events = self._make_events()
         lanes = [spawn(name, self._report_findings, self._run_lane, name, events[name]) for name in self._lanes]
         time.sleep(self._seconds)
+        for lane in lanes:
+            if lane.name in RACES:
+                lane.join()
         stage.note("the faults end, and those that were about to begin last no time")
         stage.impatient_from = time.monotonic()
         stage.stopping.set()
@@ -149,7 +156,7 @@ class Campaign:
         # With small pages, the few rows of a run take several steps to read or copy, as a real shard's do.
         page_rows = dice.choice((16, 16, pages.PAGE_ROWS))
         for module in (fetching, column_digests):
-            patch.object(module, "RANGE_ROWS", min(module.RANGE_ROWS, page_rows // 2)).start()
+            patch.object(module, "RANGE_ROWS", min(module.RANGE_ROWS, page_rows // 4)).start()
         patch.object(pages, "PAGE_ROWS", page_rows).start()
         use_small_windows(self.checker.figures)
         if dice.random() < 0.2:
@@ -182,11 +189,12 @@ class Campaign:
     def _make_events(self):
         stage, log = self.stage, self.checker
         aim, operator = self._moments.aim, self._operator
-        load, faults = self._load, Faults(stage, self._etcd, aim)
+        load, faults = self._load, Faults(stage, self._etcd, aim, self._load)
         damage = Damage(stage, self._cluster, operator, faults.start, self._dice)
-        races, deletions = Races(stage, self._cluster, aim, load), SmallDeletions(stage, self._cluster, self._clients)
-        # Races and errors use the requests and changes of the seed's other lanes, too.
-        changes, requests = [*3 * [races.fail_write], operator.move], [*3 * [load.write_to], load.read_from]
+        bursts, deletions = Bursts(stage, self._cluster, aim), SmallDeletions(stage, self._cluster, self._clients)
+        tools = Tools(stage, self._cluster, Breakpoints(), load, deletions, faults, damage, operator)
+        # Bursts and errors use the requests and changes of the seed's other lanes, too.
+        changes, requests = [*3 * [faults.fail_write], operator.move], [*3 * [load.write_to], load.read_from]
         if "damage" in self._lanes:
             changes += 2 * [damage.cause]
         if "move" in self._lanes:
@@ -222,7 +230,7 @@ class Campaign:
             "damage": aimed(damage.cause),
             "old-image": damage.put_back_image,
             "clock": WrongClock(stage, self._clients, log).cause,
-            "race": partial(races.cause, changes, requests),
+            "burst": partial(bursts.cause, changes, requests),
             "move": aimed(operator.move),
             "drain": partial(move_shards, stage),
             "verify": lambda dice: operator.verify([aim(dice).shard_id]),
@@ -232,10 +240,14 @@ class Campaign:
             "small-writers": aimed(load.write_in_crowd),
             "late-writes": partial(self._load.write_late, Scans()),
             "read": self._load.read,
+            **{name: partial(play_races, races, tools) for name, races in RACES.items()},
         }
 
     def _run_lane(self, name, event):
         dice = self._make_dice(name)
+        if name in RACES:
+            event(dice)
+            return
         while not self.stage.stopping.wait(dice.uniform(0, LANES[name])):
             event(dice)
 

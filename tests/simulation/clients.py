@@ -102,14 +102,8 @@ class Client:
         return self._ask(list_series, timeout)
 
     def delete(self, deletion, **options):
-        """Some deletions demand two copies, and some have a dry run first."""
-        options |= _to_options(deletion.selection) | {"min_copies": scheduler.dice.choice((1, 1, 2))}
-        has_dry_run = scheduler.dice.random() < 0.3
-
         async def delete(program):
-            if has_dry_run:
-                await program.delete_async(DATABASE, dry_run=True, **options)
-            await program.delete_async(DATABASE, **options)
+            await program.delete_async(DATABASE, **_to_options(deletion.selection), **options)
 
         return self._ask(delete, _DELETION_SECONDS)
 

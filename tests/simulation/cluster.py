@@ -31,6 +31,9 @@ class Cluster:
     def list_shards(self):
         return [shard for group in self.snapshot.groups() for shard in group.shards]
 
+    def find_moving_shards(self):
+        return {move.shard_id for move in list_moves(self.snapshot)}
+
     def find_group(self, shard_id):
         return self.snapshot.group(self.snapshot.tables.shards[shard_id])
 

@@ -23,22 +23,31 @@ class Damage:
         if not _has_files(first) or (is_injured and self._waits_for_healing):
             return
         # The harm to the other copies gives the first one rows of its own, or leaves it no intact source.
-        harm = dice.choice((None, None, None, _lose_rows, _lose_rows, _make_unreadable))
-        for copy in filter(_has_files, others if harm else ()):
-            if harm in _list_harms(copy):
-                self._inflict(harm, copy, dice)
-        self._inflict(dice.choice(_list_harms(first)), first, dice)
+        harm = dice.choice((None, None, None, lose_rows, lose_rows, make_unreadable))
+        for copy in others if harm else ():
+            self.inflict(harm, copy, dice)
+        self.inflict(dice.choice(_list_harms(first)), first, dice)
         if dice.random() < 0.7:
             spawn("reader", self._touch, first, dice)
 
-    def _inflict(self, harm, copy, dice):
+    def inflict(self, harm, copy, dice):
+        if not _has_files(copy) or harm not in _list_harms(copy):
+            return
         injury, before = self._injure(copy), copy.list_valid_rows()
         self._stage.count("damage", f"{copy} {harm(copy, dice)}")
         injury.times[copy.node.id] |= {row.time for row in set(before).difference(copy.list_valid_rows())}
-        if harm in (_lose_rows, _return_erased_rows):
+        if harm in (lose_rows, return_erased_rows):
             injury.may_lack_rows = True
-        if harm in (_cut_tombstones, _lose_tombstones, _return_erased_rows):
+        if harm in (cut_tombstones, lose_tombstones, return_erased_rows):
             injury.undeleted.add(copy.node.id)
+
+    def report(self, copy):
+        """A database may report damage at any moment, even if its files turn out to be sound."""
+        if (node := copy.node).is_ready:
+            self._injure(copy)
+            self._stage.count("damage", f"{copy} is reported as damaged")
+            spawn("report", node.program._gate.report_damage, copy.shard_id, "it is suspect", process=node.process)
+            time.sleep(0.06)
 
     def _injure(self, copy):
         copy.damaged_at = scheduler.now
@@ -95,60 +104,61 @@ def _has_files(copy):
 
 
 def _list_harms(copy):
-    harms = [_lose_shard, _lose_shard, _lose_rows]
+    harms = [lose_shard, lose_shard, lose_rows]
     if not copy.find_damaged_times():  # Without `recover`, no search can promise the rows between two damaged places.
-        harms += [_make_unreadable, _make_unreadable]
+        harms += [make_unreadable, make_end_unreadable]
         if isinstance(copy.node.storage, RowsOnDisk):
-            harms += [_change_value, _change_value]
+            harms += [change_value, change_value]
     if copy.tombstones and copy.node.disk.read_synced(copy.counts_file):
-        harms += 2 * [_cut_tombstones, _lose_tombstones]
+        harms += 2 * [cut_tombstones, lose_tombstones]
     if copy.node.stored.erased[copy.shard_id]:
-        harms += 2 * [_return_erased_rows]
+        harms += 2 * [return_erased_rows]
     return harms
 
 
-def _choose_row(copy, dice):
-    """Searches and comparisons have their edge cases at the ends of a shard."""
-    rows = sorted(copy.rows.values())
-    return dice.choice([rows[0], *3 * [rows[-1]], *dice.choices(rows, k=2)])
-
-
-def _lose_shard(copy, _dice):
+def lose_shard(copy, _dice):
     copy.node.stored.remove(copy.shard_id)
     return "is lost"
 
 
-def _make_unreadable(copy, dice):
-    row = _choose_row(copy, dice)
+def make_unreadable(copy, dice):
+    return _block_row(copy, dice.choice(sorted(copy.rows.values())))
+
+
+def make_end_unreadable(copy, _dice):
+    return _block_row(copy, max(copy.rows.values()))
+
+
+def _block_row(copy, row):
     copy.node.stored.unreadable_keys[copy.shard_id].add(row.key)
     return f"cannot be read at n={row.value}"
 
 
-def _change_value(copy, dice):
-    row = _choose_row(copy, dice)
+def change_value(copy, dice):
+    row = dice.choice(sorted(copy.rows.values()))
     copy.rows[row.key] = row._replace(value=f"9{row.value}")
     return f"has a changed value in place of n={row.value}"
 
 
-def _lose_rows(copy, dice):
-    count = dice.choice((1, dice.randint(1, len(copy.rows)), dice.randint(1, len(copy.rows))))
+def lose_rows(copy, dice):
+    count = dice.choice((1, min(3, len(copy.rows)), dice.randint(1, len(copy.rows))))
     for key in dice.sample(sorted(copy.rows), count):
         del copy.rows[key]
     return f"loses {count} of its rows without a trace"
 
 
-def _return_erased_rows(copy, _dice):
+def return_erased_rows(copy, _dice):
     copy.rows.update(copy.node.stored.erased[copy.shard_id] | copy.rows)
     return "gets its erased rows back"
 
 
-def _cut_tombstones(copy, dice):
+def cut_tombstones(copy, dice):
     lines = copy.tombstone_file.read_bytes().splitlines(keepends=True)
     kept = dice.randrange(len(lines))
     copy.node.disk.write_durably(copy.tombstone_file, b"".join(lines[:kept]) + lines[kept][: dice.choice((0, 12))])
     return f"keeps only {kept} lines of its tombstones"
 
 
-def _lose_tombstones(copy, _dice):
+def lose_tombstones(copy, _dice):
     copy.tombstone_file.unlink()
     return "loses the file of its tombstones"

@@ -3,6 +3,7 @@
 import itertools
 import threading
 import time
+from contextlib import ExitStack
 
 from etcdmeta.agent.datadir import CACHE_FILE
 from tests.simulation.clients import Client
@@ -16,10 +17,10 @@ _SHORT_DURATIONS = (0.2, 1, 2)
 
 
 class Faults:
-    def __init__(self, stage, etcd, aim):
-        self._aim_at_copy = aim
+    def __init__(self, stage, etcd, aim, load):
+        self._aim_at_copy, self._load = aim, load
         self._stage, self._etcd, self._nodes = stage, etcd, stage.nodes
-        self._older_caches = {}
+        self._first_caches = {node: (node.data_dir / CACHE_FILE).read_bytes() for node in self._nodes}
 
     def _last(self, kind, detail, dice, durations=_DURATIONS):
         seconds = dice.choice(durations) * dice.uniform(0.3, 1)
@@ -30,7 +31,7 @@ class Faults:
         return self._aim_at_copy(dice).node
 
     def _choose_nodes(self, dice):
-        others = dice.choice((0, 0, 0, 0, 1, len(self._nodes)))
+        others = dice.choice((0, 0, 0, 0, 0, 0, 1, len(self._nodes)))
         return sorted({self._aim(dice), *dice.sample(self._nodes, others)}, key=lambda node: node.id)
 
     # --- The network and etcd
@@ -89,21 +90,36 @@ class Faults:
             if dice.random() < 0.4:
                 self._wait_for_sync(node, dice)
             how = self._end_process(node, dice)
-            self._age_cache(node, dice)
-            self._last("crash", f"{node.name} {how}", dice, _DURATIONS if dice.random() < 0.3 else _SHORT_DURATIONS)
+            if dice.random() < 0.3:
+                self._age_cache(node)
+            self._last("crash", f"{node.name} {how}", dice, _DURATIONS if dice.random() < 0.2 else _SHORT_DURATIONS)
             meddle_with_files(self._stage, node, dice)
             self.start(node, dice)
 
+    def restart_with_first_cache(self, node, dice):
+        with self._stage.busy[node]:
+            node.kill()
+            self._age_cache(node)
+            self._start_without_etcd(node, dice)
+
     def start(self, node, dice):
-        """Sometimes the node must serve by its cache file at first."""
-        node.start()
-        if dice.random() < 0.4:
-            with self._etcd.network.suffering(CUT, [(node, self._etcd.machine)]):
-                self._stage.note(f"{node.name} starts without etcd")
-                node.wait_until_ready(timeout=6)
-                for other in dice.sample([other for other in self._nodes if other is not node], 2):
-                    spawn("reader", self._stage.checker.check_read, Client(other))
-                time.sleep(1)
+        if dice.random() < 0.3:
+            self._start_without_etcd(node, dice)
+        else:
+            node.start()
+
+    def _start_without_etcd(self, node, dice):
+        """The node decides by its cache file. The other owners fail, so that readers turn to it."""
+        self._stage.note(f"{node.name} starts without etcd")
+        with self._etcd.network.suffering(CUT, [(node, self._etcd.machine)]), ExitStack() as failures:
+            node.start()
+            node.wait_until_ready(timeout=6)
+            others = [other for other in self._nodes if other is not node]
+            for shard_id in list(node.stored.rows):
+                for other in others:
+                    failures.enter_context(other.disk.failing(shard_id, share=1))
+                spawn("reader", self._load.read_from, node.copy(shard_id), dice, Client(dice.choice(others)))
+            time.sleep(1)
 
     def _wait_for_sync(self, node, dice):
         """At a random moment, a node is hardly ever between two changes of its files."""
@@ -125,15 +141,10 @@ class Faults:
                 lost = node.cut_power(loss=dice.choice((0.5, 1)))
                 return f"loses its power, and the unsynced changes of [{' '.join(map(str, lost))}]"
 
-    def _age_cache(self, node, dice):
+    def _age_cache(self, node):
         """The cache file can be of any age, because a node goes on if it cannot save it."""
-        path = node.data_dir / CACHE_FILE
-        if not path.exists():
-            return
-        older, self._older_caches[node] = self._older_caches.get(node), path.read_bytes()
-        if older is not None and dice.random() < 0.5:
-            self._stage.note(f"{node.name} gets the cache file of its previous crash")
-            node.disk.write_durably(path, older)
+        self._stage.note(f"{node.name} gets the cache file from before the faults")
+        node.disk.write_durably(node.data_dir / CACHE_FILE, self._first_caches[node])
 
     # --- Disks
 
@@ -141,14 +152,19 @@ class Faults:
         """The fault is so short that it needs one of the ``requests`` to meet it."""
         copy, share = self._aim_at_copy(dice), dice.choice((0.3, 1))
         nodes = self._nodes if dice.random() < 0.25 else [copy.node]
-        for node in nodes:
-            node.disk.failing_shares[copy.shard_id] = share
-        spawn("request", dice.choice(requests), copy, dice)
-        self._last(
-            "errors", f"{share:.0%} of the calls for shard {copy.shard_id} on {_names(nodes)}", dice, _SHORT_DURATIONS
-        )
-        for node in nodes:
-            del node.disk.failing_shares[copy.shard_id]
+        with ExitStack() as failures:
+            for node in nodes:
+                failures.enter_context(node.disk.failing(copy.shard_id, share))
+            spawn("request", dice.choice(requests), copy, dice)
+            detail = f"{share:.0%} of the calls for shard {copy.shard_id} on {_names(nodes)}"
+            self._last("errors", detail, dice, _SHORT_DURATIONS)
+
+    def fail_write(self, copy, dice):
+        """An error gets an owner marked at once, where silence takes seconds."""
+        self._stage.note(f"the next write to {copy} fails")
+        copy.node.disk.failing_merges.add(copy.shard_id)
+        self._load.write_beside(copy, dice)
+        copy.node.disk.failing_merges.discard(copy.shard_id)
 
     def slow_disk(self, dice):
         node = self._aim(dice)

@@ -40,11 +40,11 @@ class Load:
         ]
         self._write(self._clients[0], points)
 
-    def write_each_second(self, dice):
+    def keep_writing(self, seconds, dice):
         """A write does not wait for the one before. This continues after the faults."""
         while True:
             spawn("writer", self.write_through, dice.choice(self._clients), dice)
-            time.sleep(1)
+            time.sleep(seconds)
 
     def write_through(self, client, dice, **options):
         """Returns whether the write was acknowledged."""
@@ -69,20 +69,24 @@ class Load:
             time.sleep(dice.uniform(0, 0.001))
 
     def write_to(self, copy, dice):
-        """Writes to that shard, beside one of its points. Some writers hang up."""
-        neighbours = sorted(point for point in self._checker.list_required(copy.shard_id) if point.startswith("cpu,"))
-        if not neighbours:
-            return
-        neighbour = parse_point(dice.choice(neighbours))
+        """Like `write_beside`, with random options. Some writers hang up."""
         options = {"min_copies": self._choose_min_copies(dice), "timeout": dice.choice(_TIMEOUTS)}
-        if dice.random() < 0.3:
+        if dice.random() < 0.2:
             options["hang_up_after"] = dice.choice((0.02, 0.2)) * dice.random()
-        self._write(dice.choice(self._clients), [self._make_point(neighbour.host, neighbour.time)], **options)
+        self.write_beside(copy, dice, **options)
 
-    def read_from(self, copy, dice):
+    def write_beside(self, copy, dice, **options):
+        """Writes to that shard, beside one of its points."""
+        neighbours = sorted(point for point in self._checker.list_required(copy.shard_id) if point.startswith("cpu,"))
+        if neighbours:
+            neighbour = parse_point(dice.choice(neighbours))
+            self._write(dice.choice(self._clients), [self._make_point(neighbour.host, neighbour.time)], **options)
+
+    def read_from(self, copy, dice, client=None):
         """Reads the times of that shard."""
         if times := [key.time for key in copy.rows]:
-            self._checker.check_selection(dice.choice(self._clients), Selection(start=min(times), end=max(times) + 1))
+            selection = Selection(start=min(times), end=max(times) + 1)
+            self._checker.check_selection(client or dice.choice(self._clients), selection)
 
     def write_late(self, scans, dice):
         """Writes beside an earlier point: mostly into a window that a node is just reading for its digest."""

@@ -9,7 +9,6 @@ from etcdmeta.model.plans import Move, PlanKind, PlanState
 from etcdmeta.placement.layout import PlanDraft
 from tests.points_campaign.moves import as_operator
 from tests.simulation.clients import to_line
-from tests.simulation.cluster import list_moves
 from tests.simulation.copies import find_covered
 from tests.simulation.injuries import find_deletable
 from tests.simulation.probes import require
@@ -31,7 +30,7 @@ class Operator:
         store, shard = self._stage.store, self._cluster.snapshot.shard(copy.shard_id)
         owners = [owner.node_id for owner in shard.owners]
         others = [node.id for node in self._cluster.snapshot.nodes() if node.takes_shards and node.id not in owners]
-        if not others or any(move.shard_id == shard.id for move in list_moves(self._cluster.snapshot)):
+        if not others or shard.id in self._cluster.find_moving_shards():
             return
         old, new = (copy.node.id if copy.node.id in ids else dice.choice(ids) for ids in (owners, others))
         self._stage.count("move", f"shard {shard.id} from n{old} to n{new}")
@@ -63,14 +62,14 @@ class Operator:
         cluster, shard_id = self._cluster, copy.shard_id
         snapshot, owners = cluster.snapshot, cluster.snapshot.shard(shard_id).owners
         stopped = [owner.node_id for owner in owners if owner.node_id != copy.node.id]
-        began = scheduler.now
+        began, was_lost = scheduler.now, copy.is_lost
         with as_operator(self._stage):
             answer = ok_to_stop(self._stage.store, dice.choice(stopped), min_copies=len(stopped), timeout=5)
             self._stage.note(f"the operator hears: {answer}")
             attempts = {shard.last_attempt for shard in cluster.list_versions(shard_id, snapshot)}
             is_needed = len(owners) > len(stopped) and len(attempts) == 1 and copy.removed_at < began
             is_unchanged = len(cluster.snapshot.shard(shard_id).owners) == len(owners)
-            if answer.ok and not answer.unchecked_nodes and is_unchanged:
+            if was_lost and answer.ok and not answer.unchecked_nodes and is_unchanged:
                 require(not is_needed, f"a yes to stopping a node rests on {copy}, which is lost")
 
     # --- Damage

@@ -1,60 +1,128 @@
-"""The lane ``race``: one shard gets many requests while its owners change and a part of the work is held up."""
+"""The lanes ``…-races``: orders of events that are too narrow for chance. They check nothing themselves."""
 
 import time
 from contextlib import ExitStack
+from typing import NamedTuple
 
-from tests.simulation.world.network import CUT, LinkFault
+from tests.simulation.breakpoints import CALLS, Hold
+from tests.simulation.scene import Scene, wait_briefly
 from tests.simulation.world.threads import spawn
 
+_STEP_SECONDS = 1.0
+_REACH_SECONDS = 5.0
 
-class Races:
-    def __init__(self, stage, cluster, aim, load):
-        self._stage, self._cluster, self._etcd = stage, cluster, cluster.etcd
-        self._aim, self._load = aim, load
 
-    def cause(self, changes, requests, dice):
-        """``changes`` and ``requests`` are functions that get a `Copy` and the dice."""
-        copy, seconds = self._aim(dice), dice.choice((0.1, 0.5, 1.5, 1.5))
-        self._stage.count("race", f"around {copy}, for about {seconds:g} s")
-        holds = (self._hold_storage, self._slow_storages, self._hold_cache, self._hold_commits, self._hold_links)
-        steps = dice.choices(changes, k=dice.randint(1, 3)) + dice.choices(requests, k=dice.randint(3, 6))
-        dice.shuffle(steps)
-        with ExitStack() as held:
-            for hold in dice.sample(holds, dice.randint(1, 2)):
-                for context in hold(copy, dice):
-                    held.enter_context(context)
-            for step in steps:
-                spawn("race", step, copy, dice)
-                time.sleep(dice.choice((0, 4 * dice.random())) * seconds / len(steps))
+class Race(NamedTuple):
+    """The last of the steps ``before`` leads to a call that is held ``at`` a breakpoint during the steps ``meanwhile``.
 
-    def fail_write(self, copy, dice):
-        """An error gets an owner marked at once, where silence takes seconds."""
-        owners = self._cluster.snapshot.shard(copy.shard_id).owners
-        victim = dice.choice(self._cluster.list_copies(copy.shard_id, owners))
-        self._stage.note(f"the next write to {victim} fails")
-        victim.node.disk.failing_merges.add(copy.shard_id)
-        self._load.write_to(copy, dice)
-        victim.node.disk.failing_merges.discard(copy.shard_id)
+    The steps are methods of `Scene`. A command is held on any node, and another call on that of the scene's copy.
+    """
 
-    def _hold_storage(self, copy, dice):
-        self._stage.note(f"the storage of {copy} is held up")
-        yield copy.node.disk.delaying(copy.shard_id, dice.choice((0.3, 1, 3)))
+    before: str
+    at: str = ""
+    meanwhile: str = ""
+    skip: int = 0
 
-    def _slow_storages(self, copy, _dice):
-        self._stage.note(f"all storages of shard {copy.shard_id} are slow")
-        for node in self._stage.nodes:
-            yield node.disk.delaying(copy.shard_id, 0.2)
 
-    def _hold_cache(self, _copy, dice):
-        node = dice.choice(self._stage.nodes)
-        self._stage.note(f"the cache of {node.name} is held up")
-        yield self._etcd.holding_events([node])
+RACES = {
+    "gate-races": (
+        Race("fail_write", "mark missed writes", "fail_write await_return"),
+        Race("fail_write", "mark missed writes", "hold_catch_ups fail_other"),
+        Race("fail_write", "mark missed writes", "cut_off_etcd"),
+        Race("fail_write", "finish copy", "hold_catch_ups fail_write"),
+        Race("fail_write", "finish copy", "hold_other_merges begin_write"),
+        Race("fail_write await_return fail_write"),
+        Race("write", "merge", "hang_up begin_write write_hastily"),
+        Race("write", "merge", "move pause"),
+        Race("hold_other_reads read", "gate", "hold_catch_ups fail_write"),
+        Race("read", "scan", "fail_calls", skip=1),
+        Race("fail_other await_return restart_with_old_cache"),
+        Race("fill_disk write write"),
+    ),
+    "healing-races": (
+        Race("write", "merge", "report_damage"),
+        Race("fail_other", "floor", "report_damage"),
+        Race("fail_write", "copied tombstones", "report_damage"),
+        Race("hold_other_reads read", "gate", "report_damage await_removal", skip=2),
+        Race("others_lose_rows make_unreadable read"),
+        Race("others_lose_rows make_unreadable read", "merge", "restart"),
+        Race("damage_all_ends report_damage"),
+        Race("lose_rows report_damage"),
+        Race("lose_rows verify"),
+        Race("lose_shard list_series"),
+        Race("ask_to_stop", "answer file check", "lose_shard ask_to_stop"),
+        Race("fail_calls lose_shard ask_to_stop"),
+        Race("stop_others report_damage pause pause pause"),
+        Race("move await_move damage_all_ends read"),
+    ),
+    "move-races": (
+        Race("move", "advance move", "pause write", skip=2),
+        Race("move", "finish copy", "hold_plans fail_target pause"),
+        Race("move", "drop", "move pause"),
+        Race("move", "removal", "move pause begin_write"),
+        Race("move", "end of push", "hold_catch_ups fail_other"),
+        Race("move", "end of push", "change_value move await_move"),
+        Race("verify", "end of push", "fail_other await_return"),
+    ),
+    "deletion-races": (
+        Race("write_deletable delete_part", "erasure step", "delete", skip=2),
+        Race("prevent_erasure write_deletable delete dry_run restart"),
+        Race("delete", "tombstone", "hold_merges begin_write write_covered"),
+        Race("delete_everywhere", "begin deletion", "hold_catch_ups fail_write"),
+        Race("write_ahead delete_half fail_calls delete"),
+        Race("write_deletable delete_half write_covered verify"),
+        Race("prevent_erasure write_deletable delete verify"),
+        Race("write_deletable fail_write", "copied page", "delete_half"),
+        Race("write_deletable delete return_erased_rows read"),
+        Race("delete delete", "tombstone", "cut_tombstones"),
+        Race("delete others_lose_rows lose_tombstones verify", "healing", "verify pause"),
+    ),
+}
+_SURPRISES = ("fail_write", "fail_other", "move", "restart", "report_damage", "delete_half", "lose_shard", "verify")
+"""Some races get one of these steps in addition, so that further seeds try orders which nobody has thought of."""
 
-    def _hold_commits(self, _copy, dice):
-        for node in dice.sample(self._stage.nodes, dice.randint(1, 2)):
-            self._stage.note(f"the requests of {node.name} to etcd are held up")
-            yield self._etcd.network.suffering(CUT, [(node, self._etcd.machine)])
 
-    def _hold_links(self, copy, _dice):
-        self._stage.note(f"the requests of other nodes to {copy.node.name} are held up")
-        yield self._etcd.network.suffering(LinkFault(delay=1), [(node, copy.node) for node in self._stage.nodes])
+def play_races(races, tools, dice):
+    """Plays each once, in a random order."""
+    for race in dice.sample(races, len(races)):
+        copies = wait_briefly(lambda: _list_healthy_copies(tools))
+        if copies:
+            _play(race, tools, dice.choice(copies), dice)
+
+
+def _list_healthy_copies(tools):
+    cluster, checker = tools.cluster, tools.stage.checker
+    if not all(node.is_ready and node.program.fence() for node in cluster.nodes.values()):
+        return []
+    busy = {injury.shard_id for injury in checker.list_open_injuries()} | cluster.find_moving_shards()
+    shards = [shard for shard in cluster.list_shards() if len(shard.intact_owners()) == len(shard.owners) > 1]
+    shards = [shard for shard in shards if shard.id not in busy and len(checker.list_required(shard.id)) > 5]
+    # A shard that has once lost its last copy heals in another way.
+    shards = [shard for shard in shards if not shard.data_losses] or shards
+    return [copy for shard in shards for copy in cluster.list_copies(shard.id, shard.owners)]
+
+
+def _play(race, tools, copy, dice):
+    *preparation, trigger = race.before.split()
+    meanwhile = race.meanwhile.split()
+    if dice.random() < 0.2:
+        meanwhile.insert(dice.randint(0, len(meanwhile)), dice.choice(_SURPRISES))
+    tools.stage.count("race", f"around {copy}: {race.before}; held at {race.at or 'nothing'}; {' '.join(meanwhile)}")
+    hold = Hold(race.at, [copy] if race.at in CALLS else tools.cluster.list_copies(copy.shard_id), race.skip)
+    with ExitStack() as until_end:
+        scene = Scene(tools, copy, hold, until_end, dice)
+        for step in preparation:
+            _take_step(scene, step, _REACH_SECONDS)
+        with tools.breakpoints.holding(hold):
+            _take_step(scene, trigger, 0 if race.at else _REACH_SECONDS)
+            if race.at and not tools.breakpoints.wait_until_reached(hold, _REACH_SECONDS):
+                tools.stage.note(f"the race has not reached {race.at}")
+                return
+            for step in meanwhile:
+                _take_step(scene, step, _STEP_SECONDS)
+        time.sleep(0.5)
+
+
+def _take_step(scene, name, seconds):
+    """A step may wait for the held call, so the race goes on without its end."""
+    spawn("race", getattr(scene, name)).join(None if name.startswith("await") else seconds)

@@ -2,6 +2,9 @@
 
 from typing import NamedTuple
 
+from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
+from tests.simulation.races import RACES
+
 LANES = {
     "delay": 6,
     "loss": 6,
@@ -17,7 +20,7 @@ LANES = {
     "damage": 1.5,
     "old-image": 3,
     "clock": 5,
-    "race": 0.5,
+    "burst": 0.5,
     "move": 2,
     "drain": 8,
     "truncate": 15,
@@ -27,32 +30,34 @@ LANES = {
     "small-writers": 4,
     "late-writes": 2,
     "read": 3,
+    **dict.fromkeys(RACES, 0),
 }
 """The longest rest between two events, in seconds."""
 
 
 class Theme(NamedTuple):
-    """Lanes that belong together, and the kinds of `Moment` at which their faults aim."""
+    """Lanes that belong together, and the kinds of `Moment` at which their faults aim. ``grace``: None for any."""
 
     lanes: str
-    moments: str
+    moments: str = "owners"
+    grace: float | None = None
 
 
 THEMES = {
-    "gate": Theme("race", "owners export"),
-    "healing": Theme("damage errors", "salvage emptied owners"),
-    "erasures": Theme("small-deletions errors no-erasure crash", "tombstone erasure"),
-    "batches": Theme("small-writers errors", "owners"),
-    "crashes": Theme("crash late-writes errors", "export owners"),
-    "leftovers": Theme("move verify damage", "drop push owners"),
-    "tombstones": Theme("small-deletions damage", "tombstone"),
-    "reads": Theme("read truncate errors lag", "owners"),
-    "salvages": Theme("race damage", "salvage damage export"),
-    "deletions": Theme("small-deletions race", "tombstone erasure export"),
+    "gate": Theme("burst", "owners export"),
+    "gate-races": Theme("gate-races"),
+    "healing-races": Theme("healing-races", grace=DEFAULT_GRACE_SECONDS),
+    "deletion-races": Theme("deletion-races"),
+    "move-races": Theme("move-races", grace=1),
+    "batches": Theme("small-writers errors"),
+    "healing": Theme("damage errors", "salvage emptied damage"),
+    "crashes": Theme("crash late-writes small-deletions", "export tombstone erasure"),
+    "reads": Theme("read truncate errors lag"),
+    "images": Theme("old-image late-writes"),
     "disks": Theme("slow-disk full-disk late-writes", "owners export"),
-    "images": Theme("old-image pause damage", "damage emptied"),
-    "moves": Theme("race move", "drop push"),
-    "versions": Theme("clock delete drain", "owners"),
+    "versions": Theme("clock delete drain"),
+    "leftovers": Theme("move verify damage", "drop push owners"),
+    "salvages": Theme("burst damage small-deletions", "salvage damage tombstone export"),
 }
 
 
@@ -63,4 +68,5 @@ def choose_theme(seed):
 
 def choose_lanes(theme, dice):
     """The further lanes let any two meet sooner or later."""
-    return {*THEMES[theme].lanes.split(), *dice.sample(list(LANES), dice.choice((0, 1, 1, 2)))}
+    count = dice.choice((0, 0, 0, 1) if theme in RACES else (0, 1, 1, 2))
+    return {*THEMES[theme].lanes.split(), *dice.sample([name for name in LANES if name not in RACES], count)}

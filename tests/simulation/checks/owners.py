@@ -19,7 +19,7 @@ class OwnerChecks:
 
     def __init__(self, cluster):
         self._cluster = cluster
-        self._missed_writes, self._complete_copies = set(), set()
+        self._stored_on, self._complete_copies = defaultdict(set), set()
         self._tombstones_at_last_page = {}
         self._failed_at = {}
         self._last_tries = defaultdict(lambda: -math.inf)
@@ -47,8 +47,12 @@ class OwnerChecks:
             self._failed_at[copy, new.attempt] = scheduler.now
         if new.serves and old not in before.serving_owners():
             require((copy, new.attempt) in self._complete_copies, f"{copy} serves without a complete and intact copy")
+            require(took_writes, f"{copy} serves although it was marked")
         if took_writes and not takes_writes and new.reason.startswith("missed writes"):
-            require((copy, old.attempt) in self._missed_writes, f"{copy} is marked for a write of another attempt")
+            stored_on = self._stored_on[copy, old.attempt]
+            require(stored_on, f"{copy} is marked for a write of another attempt")
+            is_served = any(owner.node_id in stored_on for owner in before.serving_owners())
+            require(is_served, f"{copy} is marked for a write that no serving owner has")
             require(after.intact_owners() or not old.has_intact_copy, f"the intact {copy} gives way to a damaged one")
         if new.damage_accepted and not old.damage_accepted:
             require(not before.intact_owners(), f"the damage of {copy} is accepted beside an intact owner")
@@ -71,7 +75,7 @@ class OwnerChecks:
         for (node_id, _reason), marks in write._marks.items():
             for mark, part in marks.items():
                 copy, send = self._cluster.nodes[node_id].copy(mark.shard_id), part.sends.get(node_id)
-                self._missed_writes.add((copy, mark.attempt))
+                self._stored_on[copy, mark.attempt].add(mark.stored_on)
                 stored = sum(map(part.is_stored_on, part.route.shard.serving_owners()))
                 require(stored >= write._min_copies, f"{copy} is marked, but fewer than min_copies have the write")
                 require(not (send and isinstance(send.error, PointsRefused)), f"{copy} is marked for refusing a write")

@@ -40,8 +40,7 @@ class Disk:
         self.is_full = False
         self.refused_at = -math.inf
         self.can_erase = True
-        self.failing_shares = {}
-        """By the id of a shard, the share of its calls that fail."""
+        self._failures = []
         self.failing_merges = set()
         """The ids of the shards whose next merge fails."""
         self._delays = []
@@ -63,6 +62,15 @@ class Disk:
         self._delays.append((shard_id, seconds))
         yield
         self._delays.remove((shard_id, seconds))
+
+    @contextmanager
+    def failing(self, shard_id, share):
+        self._failures.append((shard_id, share))
+        yield
+        self._failures.remove((shard_id, share))
+
+    def does_call_fail(self, shard_id):
+        return any(scheduler.dice.random() < share for failing_id, share in self._failures if failing_id == shard_id)
 
     def hang(self, shard_id=None):
         """None stands for the whole disk."""

@@ -11,7 +11,6 @@ from etcdmeta.node import ColumnStorage
 from etcdmeta.node.data.batches import from_rows, to_checked_rows
 from etcdmeta.node.data.rows import RowKey
 from tests.rigs.memory_storage import MemoryStorage
-from tests.simulation.world.scheduler import scheduler
 
 REFUSED_MEASUREMENT = "refused"
 _ROW_BYTES = 40
@@ -119,7 +118,7 @@ class RowsOnDisk(MemoryStorage):
         self.calls.append(shard_id)
         try:
             self._disk.access(shard_id)
-            if scheduler.dice.random() < self._disk.failing_shares.get(shard_id, 0):
+            if self._disk.does_call_fail(shard_id):
                 raise _make_passing_error()
             yield
         finally:
