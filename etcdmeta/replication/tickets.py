@@ -29,7 +29,7 @@ _REFUSALS = {kind.reason: kind for kind in (StaleRoute, PointsRefused, ClusterRe
 class Ticket(NamedTuple):
     """Names the node and shard for which a write, read or export is meant, and what its sender knew of the shard.
 
-    ``token`` is the number of the shard's latest copy, ``revision`` the mod revision of its group. Send
+    ``token`` is the number of the shard's latest copy, ``revision`` at least the mod revision of its group. Send
     ``str(ticket)``, which is safe in URLs and headers. A ticket is not a credential: anybody can make one.
     """
 
@@ -77,6 +77,17 @@ def make_destination(snapshot: Snapshot, group: ShardGroup, shard: Shard, node_i
     assert cluster is not None  # it has a shard
     ticket = Ticket(cluster.cluster_id, cluster.epoch, node_id, shard.id, shard.last_attempt, group.mod_revision)
     return Destination(node_id, "" if node is None else node.host, ticket)
+
+
+def demand_start_count(snapshot: Snapshot, owner: Destination) -> Destination:
+    """Makes the owner's gate wait until it knows its count of starts in this snapshot.
+
+    An older image of a disk brings an older cache file along, by which the gate would take the image for current.
+    """
+    ticket, record = owner.ticket, snapshot.verification(owner.node_id)
+    if record is None or ticket.epoch != snapshot.position.epoch:
+        return owner
+    return owner._replace(ticket=ticket._replace(revision=max(ticket.revision, record.mod_revision)))
 
 
 def require_trusted(snapshot: Snapshot) -> ClusterRecord:
