@@ -27,7 +27,7 @@ def _first_argument(_self, shard_id, *_, **__):
     return shard_id
 
 
-CALLS = {
+_CALLS = {
     "gate": (Admission, "__aenter__", lambda admission: admission._shard_id),
     "floor": (Gate, "_raise_floor", lambda *_: None),
     "merge": (RowsOnDisk, "merge", _first_argument),
@@ -63,7 +63,7 @@ class Breakpoints:
     def __init__(self):
         self._holds = []
         self._waiters = Waiters()
-        for name, (owner, method, find_shard) in CALLS.items():
+        for name, (owner, method, find_shard) in _CALLS.items():
             self._add(name, owner, method, find_shard)
         wrap(MetaStore, "_submit_own", self._submit)
 

@@ -49,7 +49,7 @@ from tests.simulation.operator import Operator
 from tests.simulation.races import RACES, play_races
 from tests.simulation.scene import Tools
 from tests.simulation.small_deletions import SmallDeletions
-from tests.simulation.themes import LANES, THEMES, choose_lanes, choose_theme
+from tests.simulation.themes import LANES, THEMES, choose_lanes, choose_theme, is_turn_of_large_cluster
 from tests.simulation.trace import EVENT, Trace
 from tests.simulation.world.etcd import Etcd, EtcdClient
 from tests.simulation.world.network import LinkFault, Network
@@ -101,7 +101,7 @@ class Campaign:
         self._replicas = dice.choice((2, 2, 3))
         # Only with more than five nodes does a large cluster have some that leave the reports to others.
         count = dice.choice((5, 6, 7)) if dice.random() < 0.08 else self._replicas + 1
-        size = dice.choice(_LARGE_SIZES) if count > 5 or dice.random() < 0.4 else None
+        size = dice.choice(_LARGE_SIZES) if count > 5 or is_turn_of_large_cluster(seed) else None
         self._size = options.size or size
         node_ids = range(1, 1 + (options.nodes or count))
         self._nodes = [Node(each, dice.choice((RowsOnDisk, ColumnsOnDisk)), **self._options) for each in node_ids]

@@ -36,7 +36,7 @@ class Damage:
         injury, before = self._injure(copy), copy.list_valid_rows()
         self._stage.count("damage", f"{copy} {harm(copy, dice)}")
         injury.times[copy.node.id] |= {row.time for row in set(before).difference(copy.list_valid_rows())}
-        if harm in (lose_rows, return_erased_rows):
+        if harm in (lose_rows, lose_ends, return_erased_rows):
             injury.may_lack_rows = True
         if harm in (cut_tombstones, lose_tombstones, return_erased_rows):
             injury.undeleted.add(copy.node.id)
@@ -104,7 +104,7 @@ def _has_files(copy):
 
 
 def _list_harms(copy):
-    harms = [lose_shard, lose_shard, lose_rows]
+    harms = [lose_shard, lose_shard, lose_rows, lose_ends]
     if not copy.find_damaged_times():  # Without `recover`, no search can promise the rows between two damaged places.
         harms += [make_unreadable, make_end_unreadable]
         if isinstance(copy.node.storage, RowsOnDisk):
@@ -145,6 +145,14 @@ def lose_rows(copy, dice):
     for key in dice.sample(sorted(copy.rows), count):
         del copy.rows[key]
     return f"loses {count} of its rows without a trace"
+
+
+def lose_ends(copy, _dice):
+    """The rows are so far apart that a comparison finds equal ones between them."""
+    keys = sorted(copy.rows)
+    for key in {keys[0], *keys[-2:-1]}:
+        del copy.rows[key]
+    return "loses a row at each end without a trace"
 
 
 def return_erased_rows(copy, _dice):

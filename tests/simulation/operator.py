@@ -37,6 +37,11 @@ class Operator:
         with as_operator(self._stage):
             store.start_plan(store.propose(PlanDraft(PlanKind.REBALANCE, (Move(shard.id, old, new),))).id)
 
+    def drain_without_plan(self, node):
+        if all(each.takes_shards for each in self._cluster.snapshot.nodes()):
+            with as_operator(self._stage):
+                self._stage.store.drain_node(node.id)
+
     def _abort_blocked_moves(self):
         """The lane ``drain`` may have taken their target."""
         snapshot = self._cluster.snapshot

@@ -4,18 +4,21 @@ import time
 from contextlib import ExitStack
 from typing import NamedTuple
 
-from tests.simulation.breakpoints import CALLS, Hold
+from tests.simulation.breakpoints import Hold
 from tests.simulation.scene import Scene, wait_briefly
 from tests.simulation.world.threads import spawn
 
 _STEP_SECONDS = 1.0
 _REACH_SECONDS = 5.0
+_FOLLOWED = ("floor", "finish copy")
+"""The nodes choose the source and the target of a copy, so the scene continues with the one that is held."""
+_ON_ANY_NODE = (*_FOLLOWED, "mark missed writes", "advance move", "begin deletion")
 
 
 class Race(NamedTuple):
     """The last of the steps ``before`` leads to a call that is held ``at`` a breakpoint during the steps ``meanwhile``.
 
-    The steps are methods of `Scene`. A command is held on any node, and another call on that of the scene's copy.
+    The steps are methods of `Scene`. ``skip`` calls pass the breakpoint first.
     """
 
     before: str
@@ -37,6 +40,8 @@ RACES = {
         Race("hold_other_reads read", "gate", "hold_catch_ups fail_write"),
         Race("read", "scan", "fail_calls", skip=1),
         Race("fail_other await_return restart_with_old_cache"),
+        Race("lose_ends report_damage"),
+        Race("lose_shard list_series"),
         Race("fill_disk write write"),
     ),
     "healing-races": (
@@ -57,11 +62,12 @@ RACES = {
     ),
     "move-races": (
         Race("move", "advance move", "pause write", skip=2),
-        Race("move", "finish copy", "hold_plans fail_target pause"),
+        Race("move", "finish copy", "hold_plans fail_write pause"),
         Race("move", "drop", "move pause"),
         Race("move", "removal", "move pause begin_write"),
         Race("move", "end of push", "hold_catch_ups fail_other"),
         Race("move", "end of push", "change_value move await_move"),
+        Race("move", "drop", "change_value move await_move"),
         Race("verify", "end of push", "fail_other await_return"),
     ),
     "deletion-races": (
@@ -74,6 +80,7 @@ RACES = {
         Race("prevent_erasure write_deletable delete verify"),
         Race("write_deletable fail_write", "copied page", "delete_half"),
         Race("write_deletable delete return_erased_rows read"),
+        Race("drain fail_write"),
         Race("delete delete", "tombstone", "cut_tombstones"),
         Race("delete others_lose_rows lose_tombstones verify", "healing", "verify pause"),
     ),
@@ -108,7 +115,7 @@ def _play(race, tools, copy, dice):
     if dice.random() < 0.2:
         meanwhile.insert(dice.randint(0, len(meanwhile)), dice.choice(_SURPRISES))
     tools.stage.count("race", f"around {copy}: {race.before}; held at {race.at or 'nothing'}; {' '.join(meanwhile)}")
-    hold = Hold(race.at, [copy] if race.at in CALLS else tools.cluster.list_copies(copy.shard_id), race.skip)
+    hold = Hold(race.at, tools.cluster.list_copies(copy.shard_id) if race.at in _ON_ANY_NODE else [copy], race.skip)
     with ExitStack() as until_end:
         scene = Scene(tools, copy, hold, until_end, dice)
         for step in preparation:
@@ -118,6 +125,8 @@ def _play(race, tools, copy, dice):
             if race.at and not tools.breakpoints.wait_until_reached(hold, _REACH_SECONDS):
                 tools.stage.note(f"the race has not reached {race.at}")
                 return
+            if race.at in _FOLLOWED:
+                scene.turn_to(hold.node)
             for step in meanwhile:
                 _take_step(scene, step, _STEP_SECONDS)
         time.sleep(0.5)

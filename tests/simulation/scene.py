@@ -55,6 +55,9 @@ class Scene:
     def _others(self):
         return [copy for copy in self._all if copy is not self._copy and self._shard.owner(copy.node.id)]
 
+    def turn_to(self, node):
+        self._copy = node.copy(self._copy.shard_id)
+
     # --- Waiting
 
     def pause(self):
@@ -121,9 +124,6 @@ class Scene:
         for copy in self._others[:1]:
             self._tools.faults.fail_write(copy, self._dice)
 
-    def fail_target(self):
-        self._tools.faults.fail_write(self._hold.node.copy(self._copy.shard_id), self._dice)
-
     def fail_calls(self):
         self._keep(self._copy.node.disk.failing(self._copy.shard_id, share=1))
 
@@ -172,6 +172,9 @@ class Scene:
     def lose_rows(self):
         self._inflict(damage.lose_rows)
 
+    def lose_ends(self):
+        self._inflict(damage.lose_ends)
+
     def others_lose_rows(self):
         self._inflict(damage.lose_rows, self._others)
 
@@ -197,6 +200,9 @@ class Scene:
 
     def move(self):
         self._tools.operator.move(self._copy, self._dice)
+
+    def drain(self):
+        self._tools.operator.drain_without_plan(self._copy.node)
 
     def verify(self):
         self._tools.operator.verify([self._copy.shard_id])

@@ -66,6 +66,12 @@ def choose_theme(seed):
     return list(THEMES)[seed % len(THEMES)]
 
 
+def is_turn_of_large_cluster(seed):
+    """Each theme alternates between the sizes."""
+    rounds, place = divmod(seed, len(THEMES))
+    return (rounds + place) % 2 == 1
+
+
 def choose_lanes(theme, dice):
     """The further lanes let any two meet sooner or later."""
     count = dice.choice((0, 0, 0, 1) if theme in RACES else (0, 1, 1, 2))

@@ -1,6 +1,5 @@
 """Steps 1 and 3 of "Checked copies", and "Leftover files": a node gives up no row that may be the last of its kind."""
 
-from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.shards import LocalShards
 from tests.simulation.clients import describe_rows
@@ -20,10 +19,7 @@ class RemovalChecks:
         observe(LocalShards, "drop", self._check_drop)
 
     def find_unlisted(self):
-        """A large cluster may take hours for that."""
         snapshot = self._cluster.snapshot
-        if ClusterSize.of(snapshot).delays_reports:
-            return []
         return [
             f"etcd does not list the leftover files of {node.copy(shard_id)}"
             for node in self._cluster.nodes.values()
