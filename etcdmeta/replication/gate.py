@@ -384,6 +384,8 @@ class Gate:
     def _save_floor(self, snapshot: Snapshot, starts: int | None = None) -> None:
         self._check_open()
         floor = self._floor._replace(epoch=require_trusted(snapshot).epoch, generation=snapshot.generation)
+        if floor.epoch == self._floor.epoch and floor.generation < self._floor.generation:
+            floor = self._floor  # Another request has raised it since the caller read its snapshot.
         self._file.write(floor, starts)
         self._floor = floor
 

@@ -1,5 +1,6 @@
 """An image of the disk from after the node's last start is noticed, if the node has stored rows since."""
 
+import json
 from dataclasses import replace
 
 import pytest
@@ -48,6 +49,20 @@ def test_an_image_from_before_a_write_is_noticed_at_the_start(rig):
     wait_until(lambda: node.points.get(rig.shards[0]) == {"late"}, lambda: f"it has {node.points}")
     rig.wait_until_all_serve()
     assert not node.gate.has_missed_a_start(rig.store.read_consistent())
+
+
+def test_counting_the_start_of_an_image_keeps_a_floor_that_has_risen_meanwhile(rig):
+    node = rig.nodes[1]
+    node.stop()
+    node.open_gate()
+    rig.store.execute(RaiseStartCount(node_id=node.id, count=100))
+    before_drop = rig.store.read_consistent()
+    rig.store.create_database("later")
+    generation = node.store.read_consistent().generation
+    with node.gate.drop(999):
+        pass
+    node.gate.count_start(before_drop)
+    assert json.loads(node.gate_file.read_text().splitlines()[0])["generation"] >= generation
 
 
 @pytest.mark.long
