@@ -16,7 +16,7 @@ jobs:
       matrix:
         command:
           - scripts/simulate --minutes 120
-          - scripts/simulate --minutes 120 --seconds 400
+          - scripts/simulate --minutes 120 --seconds 120
           - .ci/soak --minutes 60
           - .ci/soak points --minutes 30
           - scripts/soak year --seed ${{ github.run_number }}

@@ -20,14 +20,10 @@ from etcdmeta.report.health_check import collect_health
 from etcdmeta.report.verdicts import TroubleKind
 from tests.points_campaign.checker import find_unsettled
 from tests.points_campaign.clients import DATABASE, Outcome
-from tests.points_campaign.deletions import Deletions
-from tests.points_campaign.moves import move_shards
 from tests.points_campaign.node import wrap
 from tests.points_campaign.questions import Count, Selection
 from tests.points_campaign.stage import Finding, Stage
-from tests.points_campaign.truncation import Truncation
 from tests.simulation.breakpoints import Breakpoints
-from tests.simulation.bursts import Bursts
 from tests.simulation.checker import Checker
 from tests.simulation.checks.deletions import DeletionChecks
 from tests.simulation.checks.gate import GateChecks
@@ -38,7 +34,8 @@ from tests.simulation.checks.tombstones import observe_tombstones
 from tests.simulation.clients import Client
 from tests.simulation.cluster import Cluster
 from tests.simulation.damage import Damage
-from tests.simulation.digests import QUIET_SECONDS, Scans, use_small_windows
+from tests.simulation.digests import QUIET_SECONDS, use_small_windows
+from tests.simulation.events import make_events
 from tests.simulation.faults import Faults
 from tests.simulation.invariants import find_unfinished
 from tests.simulation.listings import GROUP_DURATION, Listing
@@ -46,7 +43,7 @@ from tests.simulation.load import Load
 from tests.simulation.moments import Moments
 from tests.simulation.nodes import Node, connect
 from tests.simulation.operator import Operator
-from tests.simulation.races import RACES, play_races
+from tests.simulation.races import RACES
 from tests.simulation.scene import Tools
 from tests.simulation.small_deletions import SmallDeletions
 from tests.simulation.themes import LANES, THEMES, choose_lanes, choose_theme, is_turn_of_large_cluster
@@ -56,7 +53,6 @@ from tests.simulation.world.network import LinkFault, Network
 from tests.simulation.world.scheduler import Machine, Process, scheduler
 from tests.simulation.world.storage import ColumnsOnDisk, RowsOnDisk
 from tests.simulation.world.threads import spawn
-from tests.simulation.wrong_clock import WrongClock
 
 _SHORT_TIMES = {
     "first_retry": 0.1,
@@ -138,7 +134,7 @@ class Campaign:
         spawn("garbage", _keep_collecting_garbage)
         # Faults can follow each other without a gap, so nothing is due while they last.
         stage.impatient_from = math.inf
-        events = self._make_events()
+        events = make_events(self._make_tools(), self._clients, self._moments.aim, self._lanes)
         lanes = [spawn(name, self._report_findings, self._run_lane, name, events[name]) for name in self._lanes]
         time.sleep(self._seconds)
         for lane in lanes:
@@ -186,62 +182,12 @@ class Campaign:
             for link in itertools.permutations((node, self._etcd.machine)):
                 self._etcd.network.faults[link].append(distance)
 
-    def _make_events(self):
-        stage, log = self.stage, self.checker
-        aim, operator = self._moments.aim, self._operator
-        load, faults = self._load, Faults(stage, self._etcd, aim, self._load)
-        damage = Damage(stage, self._cluster, operator, faults.start, self._dice)
-        bursts, deletions = Bursts(stage, self._cluster, aim), SmallDeletions(stage, self._cluster, self._clients)
-        tools = Tools(stage, self._cluster, Breakpoints(), load, deletions, faults, damage, operator)
-        # Bursts and errors use the requests and changes of the seed's other lanes, too.
-        changes, requests = [*3 * [faults.fail_write], operator.move], [*3 * [load.write_to], load.read_from]
-        if "damage" in self._lanes:
-            changes += 2 * [damage.cause]
-        if "move" in self._lanes:
-            changes += 5 * [operator.move]
-        if "small-deletions" in self._lanes:
-            requests += 3 * [deletions.write, deletions.delete]
-        if "small-writers" in self._lanes:
-            requests += 3 * [load.write_in_crowd]
-        if "read" in self._lanes:
-            requests += 6 * [load.read_from]
-
-        def aimed(*steps):
-            def event(dice):
-                copy = aim(dice)
-                for step in steps:
-                    step(copy, dice)
-
-            return event
-
-        clients = [*self._clients, self._clients[0].with_clock_error(0)]
-        return {
-            "delay": faults.delay,
-            "loss": faults.lose,
-            "cut": faults.cut,
-            "lag": faults.lag,
-            "etcd": faults.stop_etcd,
-            "pause": faults.pause,
-            "crash": faults.crash,
-            "slow-disk": faults.slow_disk,
-            "full-disk": faults.fill_disk,
-            "no-erasure": faults.prevent_erasure,
-            "errors": partial(faults.fail_calls, requests),
-            "damage": aimed(damage.cause),
-            "old-image": damage.put_back_image,
-            "clock": WrongClock(stage, self._clients, log).cause,
-            "burst": partial(bursts.cause, changes, requests),
-            "move": aimed(operator.move),
-            "drain": partial(move_shards, stage),
-            "verify": lambda dice: operator.verify([aim(dice).shard_id]),
-            "truncate": Truncation(stage, clients, log).cause,
-            "delete": Deletions(stage, clients, log).cause,
-            "small-deletions": aimed(deletions.write, deletions.delete),
-            "small-writers": aimed(load.write_in_crowd),
-            "late-writes": partial(self._load.write_late, Scans()),
-            "read": self._load.read,
-            **{name: partial(play_races, races, tools) for name, races in RACES.items()},
-        }
+    def _make_tools(self):
+        stage, cluster, operator = self.stage, self._cluster, self._operator
+        faults = Faults(stage, self._etcd, self._moments.aim, self._load)
+        damage = Damage(stage, cluster, operator, faults.start, self._dice)
+        deletions = SmallDeletions(stage, cluster, self._clients)
+        return Tools(stage, cluster, Breakpoints(), self._load, deletions, faults, damage, operator)
 
     def _run_lane(self, name, event):
         dice = self._make_dice(name)

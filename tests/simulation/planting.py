@@ -22,10 +22,9 @@ class Edit(NamedTuple):
 
 
 class Rule(NamedTuple):
-    """A documented rule, with the ``edits`` that break it or the reason why it is ``unchecked``.
+    """A documented rule, with the ``edits`` that break it.
 
-    ``test``: an ordinary test for an unchecked rule.
-    ``events``, ``finding``: the events that expose the mistake, and a pattern for the resulting finding.
+    ``unchecked``: why the simulation does not notice that. Such a rule needs no edits, and names an ordinary ``test``.
     """
 
     name: str
@@ -33,8 +32,6 @@ class Rule(NamedTuple):
     edits: tuple[Edit, ...] = ()
     unchecked: str = ""
     test: str = ""
-    events: str = ""
-    finding: str = ""
 
 
 def _load_rules():

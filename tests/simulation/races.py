@@ -42,6 +42,7 @@ RACES = {
         Race("fail_other await_return restart_with_old_cache"),
         Race("lose_ends report_damage"),
         Race("lose_shard list_series"),
+        Race("await_all ask_to_stop", "answer file check", "lose_shard ask_to_stop"),
         Race("fill_disk write write"),
     ),
     "healing-races": (
@@ -55,8 +56,7 @@ RACES = {
         Race("lose_rows report_damage"),
         Race("lose_rows verify"),
         Race("lose_shard list_series"),
-        Race("ask_to_stop", "answer file check", "lose_shard ask_to_stop"),
-        Race("fail_calls lose_shard ask_to_stop"),
+        Race("await_all fail_calls lose_shard ask_to_stop"),
         Race("stop_others report_damage pause pause pause"),
         Race("move await_move damage_all_ends read"),
     ),
@@ -67,7 +67,7 @@ RACES = {
         Race("move", "removal", "move pause begin_write"),
         Race("move", "end of push", "hold_catch_ups fail_other"),
         Race("move", "end of push", "change_value move await_move"),
-        Race("move", "drop", "change_value move await_move"),
+        Race("move", "drop", "change_value move"),
         Race("verify", "end of push", "fail_other await_return"),
     ),
     "deletion-races": (

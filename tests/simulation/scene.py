@@ -5,6 +5,7 @@ import time
 from typing import Any, NamedTuple
 
 from etcdmeta.model.durations import HOUR
+from tests.points_campaign.checker import find_unsettled
 from tests.simulation import damage
 from tests.simulation.breakpoints import Hold
 from tests.simulation.clients import Client
@@ -65,6 +66,9 @@ class Scene:
 
     def await_return(self):
         wait_briefly(lambda: all(owner.serves for owner in self._shard.owners))
+
+    def await_all(self):
+        wait_briefly(lambda: not find_unsettled(self._tools.cluster.snapshot))
 
     def await_move(self):
         wait_briefly(lambda: self._copy.shard_id not in self._tools.cluster.find_moving_shards())

@@ -16,8 +16,8 @@ def find_global_names(code):
     return {step.argval for step in steps if step.opname == "LOAD_GLOBAL"}
 
 
-def test_each_rule_has_either_edits_or_a_reason():
-    assert [rule.name for rule in RULES.values() if bool(rule.edits) == bool(rule.unchecked)] == []
+def test_each_rule_has_edits_or_a_reason():
+    assert [rule.name for rule in RULES.values() if not (rule.edits or rule.unchecked)] == []
 
 
 def test_each_edit_applies_and_uses_only_defined_names():

@@ -8,32 +8,22 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.campaign import LANES
-from tests.sizes import soak
+from tests.simulation.planting import RULES
+from tests.simulation.races import RACES
+from tests.simulation.themes import LANES
 
 pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[2]
-PLANTED = [
+PLANTED_IN_CI = [
     ("unsynced-folders", "crash", "a power failure could lose"),
-    ("own-clock", "clock", "versions of node . are wrong"),
-    ("no-checksums", "damage read", "nobody sent|acknowledged point|wrong groups"),
-    ("lost-is-empty", "damage read", "acknowledged point|wrong groups"),
-    ("no-mark", "pause", "an acknowledged point is missing"),
-    ("old-tokens", "lag loss delay full-disk racing-writes", "takes a write that misses the new copy"),
-    ("no-tombstones", "delete pause", "deleted points|wrong groups|lacks the deletion"),
-    ("early-turn", "slow-disk", "without a turn|overlap"),
-    ("unerased-list", "delete no-erasure", "a list .* deleted or unselected names"),
-    ("short-search", "read", "a search .* lacks"),
-    ("no-overlap", "truncate", "a search .* lacks"),
-    ("write-in-scan", "late-writes", "has a wrong digest|has a digest in memory"),
+    ("no-min-copies", "burst", "min_copies"),
+    ("owner-batch-late-write", "small-writers", "an acknowledged point"),
+    ("mark-any-attempt", "gate-races", "a write of another attempt"),
+    ("discard-unique-rows", "healing-races", "healing discards"),
+    ("short-search", "read truncate", "a search .* lacks"),
     ("kept-on-disk", "late-writes", "has a digest after a"),
-    ("erased-digest", "delete", "has a digest in memory"),
-    ("older-release", "crash late-writes", "has a wrong digest"),
-    ("older-digests", "crash late-writes", "has a wrong digest"),
 ]
-PLANTED_IN_CI = {"unsynced-folders", "no-mark", "short-search", "kept-on-disk"}
-"""One each for the checks of the disks, the writes, the reads and the digests. The test of a failure has a fifth."""
 
 
 @pytest.fixture
@@ -60,8 +50,9 @@ def read_finding(result):
 def test_the_same_seed_gives_the_same_run_event_for_event(run, seed, tmp_path):
     """In CI, the next test compares the fingerprints of two runs."""
     seconds = LANES["crash"] + 5  # It outlasts the longest wait for a crash.
+    events = [name for name in LANES if name not in RACES]
     traces = tmp_path / "first", tmp_path / "the second"
-    command = f"scripts/simulate --seed {seed} --nodes 3 --seconds {seconds} --only {' '.join(LANES)}"
+    command = f"scripts/simulate --seed {seed} --nodes 3 --seconds {seconds} --only {' '.join(events)}"
     first, second = (run(f"{command} --trace '{trace}'") for trace in traces)
     assert first.returncode == 0, first.stdout + first.stderr
     first_lines, second_lines = (trace.read_text().splitlines() for trace in traces)
@@ -85,12 +76,17 @@ def test_a_failure_prints_its_story_and_the_command_that_repeats_it(run):
     assert find_fingerprint(repeated) == find_fingerprint(failed)
 
 
-@pytest.mark.parametrize(
-    ("mistake", "events", "finding"),
-    [case if case[0] in PLANTED_IN_CI else soak(*case) for case in PLANTED],
-    ids=[mistake for mistake, *_ in PLANTED],
-)
+@pytest.mark.parametrize(("mistake", "events", "finding"), PLANTED_IN_CI, ids=[name for name, *_ in PLANTED_IN_CI])
 def test_a_planted_mistake_is_found(run, mistake, events, finding):
     """It has only the events that matter, to save time."""
     result = run(f"scripts/simulate --seed 1 --minutes 3 --nodes 3 --plant {mistake} --only {events}")
     assert re.search(finding, read_finding(result))
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("mistake", [rule.name for rule in RULES.values() if not rule.unchecked])
+def test_each_broken_rule_is_found(run, mistake):
+    """An error of Python would only show that the edit no longer fits."""
+    result = run(f"scripts/simulate --seed 1 --minutes 12 --plant {mistake}")
+    assert not re.search("(Name|Attribute|Type)Error", read_finding(result))

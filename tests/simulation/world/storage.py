@@ -3,12 +3,14 @@
 import errno
 from collections import defaultdict
 from contextlib import contextmanager
+from functools import partial
 
 import pyarrow as pa
 
 from etcdmeta.errors import PointsRefused
 from etcdmeta.node import ColumnStorage
 from etcdmeta.node.data.batches import from_rows, to_checked_rows
+from etcdmeta.node.data.digests import RowDigest, digest_scans
 from etcdmeta.node.data.rows import RowKey
 from tests.rigs.memory_storage import MemoryStorage
 
@@ -70,6 +72,10 @@ class RowsOnDisk(MemoryStorage):
         if unreadable and any(row.key in unreadable for row in rows):
             raise OSError(errno.EIO, "a block cannot be read")
         return rows
+
+    def digests(self, shard_id, after, counts):
+        """Like the reference node's SQLite, it joins the stored checksums without checking the rows."""
+        return digest_scans(partial(self.scan, shard_id), RowDigest.for_copy, after, counts)
 
     def erase_rows(self, shard_id, keys):
         """Only the last call, which has no keys, makes the erasure durable."""
