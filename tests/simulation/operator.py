@@ -87,11 +87,21 @@ class Operator:
                 self._abort_blocked_moves()
                 if not all(shard.intact_owners() for shard in self._cluster.list_shards()):
                     self._stage.accept_damage_of_last_copies()
+                self._remove_abandoned_copies()
                 self._accept_too_early()
             unsound = [each.shard_id for each in self._checker.list_open_injuries() if self._needs_verification(each)]
             is_due = self._stage.stopping.is_set() or dice.random() < 0.3
             if unsound and is_due and not self._verifying.locked():
                 spawn("verification", self.verify, unsound)
+
+    def _remove_abandoned_copies(self):
+        """A plan that is aborted while its shard has no intact copy leaves its failed target to the operator."""
+        moving = self._cluster.find_moving_shards()
+        for shard in self._cluster.list_shards():
+            if shard.data_losses and shard.intact_owners() and shard.id not in moving:
+                for owner in shard.owners:
+                    if owner.status == "failed" and not owner.is_catching_up:
+                        self._stage.store.cancel_copy(shard.id, owner.node_id, attempt=owner.attempt)
 
     def _accept_too_early(self):
         """An intact owner is only down, so the command must refuse."""
