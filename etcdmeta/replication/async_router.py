@@ -89,7 +89,7 @@ class AsyncRouter(Generic[P]):
     ) -> list[ShardRead]:
         """See `Router.shards_between`."""
         snapshot = await self._store.read_consistent(timeout) if consistent else self._store.snapshot()
-        return self._shard_finder.find(snapshot, database, policy, start, end, series)
+        return self._shard_finder.find(snapshot, database, policy, start, end, series, consistent)
 
     def note_progress(self, to: Destination, stored: int) -> None:
         """See `Router.note_progress`."""

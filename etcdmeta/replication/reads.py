@@ -17,7 +17,7 @@ from etcdmeta.model.routing import AnySeries, to_series_hashes
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import MIN_TIME, YEAR_1971, AnyTime, format_time, guess_other_unit, to_time
 from etcdmeta.records import keys
-from etcdmeta.replication.tickets import Destination, make_destination, require_trusted
+from etcdmeta.replication.tickets import Destination, find_count_revision, make_destination, require_trusted
 
 MAX_REMEMBERED_SHARDS: Final = 10_000
 """For each router. With three owners each, they and their decoded groups need about 55 MB."""
@@ -50,6 +50,7 @@ class _NodeFacts(NamedTuple):
     host: str
     is_live: bool | None
     rank: _Rank
+    demanded_revision: int
 
 
 class _Basis(NamedTuple):
@@ -78,7 +79,8 @@ class ShardFinder:
     def __init__(self, local_node: int | None) -> None:
         self._local_node = local_node
         self._lock = threading.Lock()
-        self._groups: dict[int, _KnownGroup] = {}
+        self._groups: dict[tuple[int, bool], _KnownGroup] = {}
+        """By the group's id, and by whether the read is consistent."""
         self._shard_count = 0
 
     def find(
@@ -89,16 +91,17 @@ class ShardFinder:
         start: AnyTime,
         end: AnyTime,
         series: Iterable[AnySeries] | None = None,
+        consistent: bool = False,
     ) -> list[ShardRead]:
         """See `Router.shards_between`."""
-        return self.find_in_groups(snapshot, find_groups(snapshot, database, policy, start, end), series)
+        return self.find_in_groups(snapshot, find_groups(snapshot, database, policy, start, end), series, consistent)
 
     def find_in_groups(
-        self, snapshot: Snapshot, groups: Iterable[ShardGroup], series: Iterable[AnySeries] | None
+        self, snapshot: Snapshot, groups: Iterable[ShardGroup], series: Iterable[AnySeries] | None, consistent: bool
     ) -> list[ShardRead]:
         """Like `find`, for some of the groups of `find_groups`."""
         cluster = require_trusted(snapshot)
-        facts_of = cache(partial(_describe_node, snapshot, self._local_node))
+        facts_of = cache(partial(_describe_node, snapshot, self._local_node, consistent))
         if series is not None:
             shards = _find_shards_of_series(groups, series)
             return [random.choice(_find_choices(snapshot, group, shard, facts_of)) for group, shard in shards]
@@ -108,25 +111,25 @@ class ShardFinder:
 
         reads: list[ShardRead] = []
         for group in groups:
-            known = self._groups.get(group.id)
+            known = self._groups.get((group.id, consistent))
             # Snapshots share the object of a group until it changes.
             if known is None or known.group is not group or known.basis != basis_of(known.node_ids):
                 node_ids = tuple({owner.node_id for shard in group.shards for owner in shard.owners})
                 choices = tuple(_find_choices(snapshot, group, shard, facts_of) for shard in group.shards)
                 known = _KnownGroup(group, node_ids, basis_of(node_ids), choices)
-                self._remember(known)
+                self._remember((group.id, consistent), known)
             # `random.choice` would take three times as long.
             reads += [choices[int(random.random() * len(choices))] for choices in known.choices]
         return reads
 
-    def _remember(self, known: _KnownGroup) -> None:
+    def _remember(self, key: tuple[int, bool], known: _KnownGroup) -> None:
         """Forgets all other groups if there is no room for this one."""
         with self._lock:
-            if known.group.id not in self._groups:
+            if key not in self._groups:
                 if self._shard_count + len(known.choices) > MAX_REMEMBERED_SHARDS:
                     self._groups, self._shard_count = {}, 0
                 self._shard_count += len(known.choices)
-            self._groups[known.group.id] = known
+            self._groups[key] = known
 
 
 def find_groups(snapshot: Snapshot, database: str, policy: str, start: AnyTime, end: AnyTime) -> list[ShardGroup]:
@@ -161,14 +164,15 @@ def _find_shards_of_series(
             yield group, group.shard_for(index)
 
 
-def _describe_node(snapshot: Snapshot, local_node: int | None, node_id: int) -> _NodeFacts:
+def _describe_node(snapshot: Snapshot, local_node: int | None, consistent: bool, node_id: int) -> _NodeFacts:
     """An owner that is down may only have lost its lease, and still answer. For the local one, that is certain."""
     node, is_live = snapshot.find_node(node_id), snapshot.is_live(node_id)
     is_remote = node_id != local_node
     is_down = is_live is False if is_remote else bool(snapshot.database_problem(node_id))
     is_unusable = snapshot.is_storage_unusable(node_id)
     rank = _Rank(is_damaged=False, is_unusable=is_unusable, is_down=is_down, is_remote=is_remote)
-    return _NodeFacts("" if node is None else node.host, is_live, rank)
+    demanded_revision = find_count_revision(snapshot, node_id) if consistent else 0
+    return _NodeFacts("" if node is None else node.host, is_live, rank, demanded_revision)
 
 
 def _find_choices(
@@ -185,10 +189,9 @@ def _find_choices(
         )
     by_rank: defaultdict[_Rank, list[Destination]] = defaultdict(list)
     for owner in owners:
-        rank = facts_of(owner.node_id).rank
-        if owner.damage:
-            rank = rank._replace(is_damaged=True)
-        by_rank[rank].append(make_destination(snapshot, group, shard, owner.node_id))
+        facts = facts_of(owner.node_id)
+        rank = facts.rank._replace(is_damaged=True) if owner.damage else facts.rank
+        by_rank[rank].append(make_destination(snapshot, group, shard, owner.node_id, facts.demanded_revision))
     orders: list[tuple[Destination, ...]] = [()]
     for rank in sorted(by_rank):
         orders = [better + equals for better in orders for equals in _fair_orders(by_rank[rank])]

@@ -136,7 +136,7 @@ class Router(Generic[P]):
         `InvalidTime`, `ClusterRestored`, `Unavailable`.
         """
         snapshot = self._store.read_consistent(timeout) if consistent else self._store.snapshot()
-        return self._shard_finder.find(snapshot, database, policy, start, end, series)
+        return self._shard_finder.find(snapshot, database, policy, start, end, series, consistent)
 
     def note_progress(self, to: Destination, stored: int) -> None:
         """Say that the owner is storing other writes while a send waits for it. So it is not taken for silent.

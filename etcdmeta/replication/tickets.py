@@ -72,22 +72,23 @@ def remote_error(reason: str, message: str) -> EtcdMetaError:
     return _REFUSALS.get(reason, ShardUnavailable)(message)
 
 
-def make_destination(snapshot: Snapshot, group: ShardGroup, shard: Shard, node_id: int) -> Destination:
+def make_destination(
+    snapshot: Snapshot, group: ShardGroup, shard: Shard, node_id: int, demanded_revision: int = 0
+) -> Destination:
     cluster, node = snapshot.cluster, snapshot.find_node(node_id)
     assert cluster is not None  # it has a shard
-    ticket = Ticket(cluster.cluster_id, cluster.epoch, node_id, shard.id, shard.last_attempt, group.mod_revision)
+    revision = max(group.mod_revision, demanded_revision)
+    ticket = Ticket(cluster.cluster_id, cluster.epoch, node_id, shard.id, shard.last_attempt, revision)
     return Destination(node_id, "" if node is None else node.host, ticket)
 
 
-def demand_start_count(snapshot: Snapshot, owner: Destination) -> Destination:
-    """Makes the owner's gate wait until it knows its count of starts in this snapshot.
+def find_count_revision(snapshot: Snapshot, node_id: int) -> int:
+    """The revision from which a gate knows its latest count of starts. A consistent read demands it in its ticket.
 
     An older image of a disk brings an older cache file along, by which the gate would take the image for current.
     """
-    ticket, record = owner.ticket, snapshot.verification(owner.node_id)
-    if record is None or ticket.epoch != snapshot.position.epoch:
-        return owner
-    return owner._replace(ticket=ticket._replace(revision=max(ticket.revision, record.mod_revision)))
+    _value, mod_revision, _create_revision = snapshot.tables.verifications.get(node_id, (b"", 0, 0))
+    return mod_revision
 
 
 def require_trusted(snapshot: Snapshot) -> ClusterRecord:

@@ -7,7 +7,9 @@ from dataclasses import replace
 import pytest
 
 from etcdmeta import errors
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Selection
+from etcdmeta.replication import Router
 from etcdmeta.testing.proxy import Proxy
 from tests.rigs.nodes import NodeRig, make_points
 
@@ -47,3 +49,8 @@ def test_an_image_without_etcd_answers_only_reads_that_accept_old_data(etcd_clus
         for request in requests:
             with pytest.raises(errors.ShardUnavailable, match=r"too old|busy"):
                 request()
+
+        with Router(rig.store, send=print) as router:
+            (shard,) = router.shards_between(database, "", MIN_TIME, MAX_TIME)
+        with pytest.raises(errors.TooStale), restored._gate.read(shard.owners[0].ticket):
+            pass

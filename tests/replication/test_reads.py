@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from etcdmeta.cache.builder import apply_revision
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.entities import Liveness, Node, StorageProblem, StorageProblemKind
+from etcdmeta.model.verification_record import Verification
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import DELETE_EVENT, PUT_EVENT, Event, KeyValue
@@ -85,6 +86,15 @@ def test_answers_follow_every_change(random):
                 )
                 ranks = [rank(snapshot, shard, found.node_id) for found in read.owners]
                 assert ranks == sorted(ranks)
+
+
+def test_only_a_consistent_read_demands_the_owners_latest_count_of_starts():
+    finder, snapshot = ShardFinder(None), make_snapshot(groups=1, nodes=(2,))
+    for starts in (1, 2):
+        snapshot = commit(snapshot, keys.verification(2), Verification(node_id=2, starts=starts))
+        for consistent, revision in (True, snapshot.revision), (False, snapshot.group(1).mod_revision):
+            (read,) = finder.find(snapshot, *EVERYTHING, consistent=consistent)
+            assert read.owners[0].ticket.revision == revision
 
 
 @pytest.mark.parametrize(("nodes", "expected"), [((2, 3, 4), 6), (NODES, 4)])

@@ -14,7 +14,6 @@ from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
 from etcdmeta.replication import AsyncRouter, Destination, ShardRead
 from etcdmeta.replication.sends import DEFAULT_SENDS_PER_NODE, SendMonitor
-from etcdmeta.replication.tickets import demand_start_count
 from etcdmeta.replication.write import Write
 from etcdmeta.store.async_store import AsyncMetaStore
 
@@ -50,15 +49,11 @@ class BatchRouter(AsyncRouter[RoutedRows]):
     async def read_snapshot(self, *, consistent: bool) -> Snapshot:
         return await self._store.read_consistent() if consistent else self._store.snapshot()
 
-    def prepare_read(self, owner: Destination, *, consistent: bool) -> Destination:
-        """A read that is not consistent must work without etcd, so it asks no more of the owner's cache."""
-        return demand_start_count(self._store.sync.latest(), owner) if consistent else owner
-
     def shards_of_groups(
-        self, snapshot: Snapshot, groups: Iterable[ShardGroup], series: Iterable[str] | None
+        self, snapshot: Snapshot, groups: Iterable[ShardGroup], series: Iterable[str] | None, consistent: bool
     ) -> list[ShardRead]:
         """Like `shards_between`, for groups of this snapshot."""
-        return self._shard_finder.find_in_groups(snapshot, groups, series)
+        return self._shard_finder.find_in_groups(snapshot, groups, series, consistent)
 
     async def write_parts(
         self,

@@ -19,7 +19,7 @@ from etcdmeta.node.asking.shard_reader import ShardReader
 from etcdmeta.node.asking.slow_owners import SlowOwners
 from etcdmeta.node.data.queries import Edge
 from etcdmeta.node.data.selection import Selection
-from etcdmeta.node.data.streams import Answering, OwnerPages, Pages
+from etcdmeta.node.data.streams import Answering, Pages
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import Destination, ShardRead
@@ -80,28 +80,19 @@ class RowReader:
         """
         snapshot = await self._router.read_snapshot(consistent=wanted.consistent)
         groups = find_groups(snapshot, wanted.database, wanted.policy, wanted.start, wanted.end)
-        return (
-            Part(self._router.shards_of_groups(snapshot, step, wanted.selection.series), wanted.start, wanted.end)
-            for step in _split_into_steps(groups, edge)
-        )
+        find = partial(self._router.shards_of_groups, series=wanted.selection.series, consistent=wanted.consistent)
+        return (Part(find(snapshot, step), wanted.start, wanted.end) for step in _split_into_steps(groups, edge))
 
     async def ask_owners(
         self, wanted: WantedRows, shard: ShardRead, ask: Callable[[Destination], Answering]
     ) -> pa.Table:
         """Returns one owner's answer to a query. It chooses among the owners as a read does."""
-
-        def ask_owner(owner: Destination) -> Answering:
-            return ask(self._router.prepare_read(owner, consistent=wanted.consistent))
-
         find_owners = partial(self._find_owners, shard, wanted)
-        async with aclosing(Failover(shard, ask_owner, find_owners, self._slow_owners, self._page_timeout)) as failover:
+        async with aclosing(Failover(shard, ask, find_owners, self._slow_owners, self._page_timeout)) as failover:
             return await failover.next_page()
 
     def _open_reader(self, wanted: WantedRows, part: Part, shard: ShardRead) -> ShardReader:
-        def read_from(owner: Destination, start: int) -> OwnerPages:
-            prepared = self._router.prepare_read(owner, consistent=wanted.consistent)
-            return self._peers.read(prepared, start, part.end, selection=wanted.selection)
-
+        read_from = partial(self._peers.read, end=part.end, selection=wanted.selection)
         find_owners = partial(self._find_owners, shard, wanted)
         return ShardReader(shard, part.start, read_from, find_owners, self._slow_owners, self._page_timeout)
 

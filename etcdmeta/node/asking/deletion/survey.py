@@ -23,7 +23,7 @@ from etcdmeta.node.owner.extent import Extent, join_series
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.client import DeletionsUnknown
 from etcdmeta.node.wire.deletion_peers import DeletionPeers
-from etcdmeta.replication.tickets import Destination, Ticket, demand_start_count, make_destination, require_trusted
+from etcdmeta.replication.tickets import Destination, Ticket, find_count_revision, make_destination, require_trusted
 from etcdmeta.store.async_store import AsyncMetaStore
 
 _KEEP_ALIVES_OF_DRY_RUN = 10
@@ -109,7 +109,7 @@ class Survey:
         problems: list[str] = []
 
         async def ask(node_id: int) -> None:
-            owner = demand_start_count(snapshot, make_destination(snapshot, group, shard, node_id))
+            owner = make_destination(snapshot, group, shard, node_id, find_count_revision(snapshot, node_id))
             try:
                 answers.append(await self._measure_copy(owner, own_version))
                 self.counted_on.append(owner)
