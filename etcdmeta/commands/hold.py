@@ -222,7 +222,7 @@ def require_epoch(snapshot: Snapshot, epoch: int) -> ClusterRecord:
         raise Refused(
             "the cluster was restored in the meantime",
             value=epoch,
-            rule="after a restore, the same id can mean another shard",
+            rule="a hold, a release or a report applies only to the state that its author has seen",
             remedy="`etcdmeta cluster files` shows the current state",
         )
     return snapshot.cluster

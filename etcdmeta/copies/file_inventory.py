@@ -131,6 +131,7 @@ class FileInventory:
             self._require_ledger_turn(snapshot)
             found = self._context.store.history(limit=1, commands=[AcceptRestore.NAME], timeout=_LEDGER_TIMEOUT_SECONDS)
             self._restores_in_ledger[cluster.epoch] = bool(found)
+            self._ledger_schedule.cancel_turns()
         return self._restores_in_ledger[cluster.epoch]
 
     def _require_ledger_turn(self, snapshot: Snapshot) -> None:

@@ -17,7 +17,7 @@ from etcdmeta.model.leftover_files_rules import Fate, Origin, make_batches
 from etcdmeta.model.report_schedule import Pace, ReportSchedule
 
 REPORTS_IN_A_ROW = 8
-"""After these, there is one report in each interval, so that a long drain does not flood the ledger."""
+"""After these, there are at most two in each interval, so that a long drain does not flood the ledger."""
 
 
 class Requests(NamedTuple):

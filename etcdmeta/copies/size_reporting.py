@@ -119,7 +119,9 @@ class SizeReporting(NodeJob):
     async def _follow_disk(self, epoch: int) -> Sleep:
         if self._is_look_due():
             await self._look()
-        if self._change.shard_ids and self._schedule.is_due(clock.monotonic(), self._choose_pace()):
+        if not self._change.shard_ids:
+            self._schedule.cancel_turns()
+        elif self._schedule.is_due(clock.monotonic(), self._choose_pace()):
             await self._context.threads.run(self._commit, epoch, self._change.shard_ids)
             self._change = SizeChange()
             self._schedule.note_report(clock.monotonic())

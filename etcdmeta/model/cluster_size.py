@@ -73,8 +73,8 @@ class ClusterSize:
         return self._is_large
 
     def report_period(self, usual: float) -> float:
-        """In a large cluster, five minutes become 10 s for each node, and 5 s become a sixth of a second for each."""
-        return usual * self.nodes / _TURNS_IN_USUAL_PERIOD if self._is_large else usual
+        """With many nodes, five minutes become 10 s for each node, and 5 s become a sixth of a second for each."""
+        return usual * max(1, self.nodes / _TURNS_IN_USUAL_PERIOD)
 
     def pace_in_turns(self, node_id: int, period: float, *, is_soon: bool = False) -> Pace | None:
         """Once in a period, and only after the node's own part of it. None if the nodes need no turns."""

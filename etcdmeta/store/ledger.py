@@ -21,7 +21,6 @@ from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.records.transaction import DeleteRange, RawKeyValue, Write
 from etcdmeta.store.operations import Operation, Outcome
 
-MAX_ENTRY_BYTES = 8 * 1024
 MAX_ACTOR_LENGTH = 256
 _MAX_TOUCHED_BYTES = 4 * 1024
 _MAX_SUMMARY_LENGTH = 1024

@@ -43,7 +43,7 @@ def list_reports(node_id, nodes, seconds, has_news):
 
 @pytest.mark.parametrize("nodes", [21, 100, 300])
 def test_a_common_event_causes_few_reports_in_each_minute_and_all_within_a_period(nodes):
-    period = 10 * nodes
+    period = max(300, 10 * nodes)
     reports = [now for i in range(1, nodes + 1) for now in list_reports(i, nodes, period + 10, lambda done: not done)]
     assert len(reports) == nodes
     assert max(Counter(now // 60 for now in reports).values()) <= 8
@@ -86,12 +86,13 @@ class Turns:
     """Holds back all turns until ``are_due``, and counts how often the nodes have asked."""
 
     def __init__(self, monkeypatch):
-        self.are_due, self.refused = False, 0
+        self.are_due, self.refused, self.asking = False, 0, set()
         find_due_time = ReportSchedule.find_due_time
 
         def hold_back(schedule, now, pace):
             if pace.turn is None:
                 return find_due_time(schedule, now, pace)
+            self.asking.add(schedule)
             self.refused += not self.are_due
             return now if self.are_due else math.inf
 
@@ -118,6 +119,20 @@ def test_sizes_wait_for_the_turn_which_also_corrects_a_repeated_report(cluster, 
     epoch = cluster.store.latest().position.epoch
     cluster.store.execute(ReportSizes(node_id=1, epoch=epoch, pages=(0,), shards=(shard, 99), sizes=(1, 1)))
     disk.wait_for_report({shard: 100})
+
+
+def test_sizes_that_no_longer_differ_give_up_their_turn(cluster, turns, monkeypatch):
+    """Otherwise all nodes would report their next common change at once."""
+    shard, node = cluster.create_shard(), cluster.nodes[1]
+    monkeypatch.setattr(type(node), "can_measure_shards", True)
+    Disk(node, {shard: 100})
+    turns.wait_for_refusals()
+    cancel_turns = mock.Mock()
+    for schedule in list(turns.asking):
+        monkeypatch.setattr(schedule, "cancel_turns", cancel_turns)
+    epoch = cluster.store.latest().position.epoch
+    cluster.store.execute(ReportSizes(node_id=1, epoch=epoch, pages=(0,), shards=(shard,), sizes=(100,)))
+    wait_until(lambda: cancel_turns.called)
 
 
 @pytest.mark.long
@@ -188,7 +203,7 @@ def test_dropped_shards_are_listed_at_a_turn_for_which_the_node_wakes(cluster, m
     store.wait_for(lambda now: now.leftovers(1))
     assert (answers[0], answers[-1]) == (False, True)
     monkeypatch.setattr(leftovers, "PATIENCE_SECONDS", 0)
-    assert "take turns for up to 4 s" in leftovers.prepare_file_deletion(store).warnings[-1]
+    assert "take turns for up to 5 s" in leftovers.prepare_file_deletion(store).warnings[-1]
 
 
 @pytest.mark.long

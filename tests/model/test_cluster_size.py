@@ -11,9 +11,9 @@ from etcdmeta.model.durations import SECOND
 
 NODES = (3, 20, 21, 100, 1000)
 DOCUMENTED = {
-    "seconds between sizes": (300, 300, 210, 1000, 10_000),
-    "sizes a minute": (0.6, 4, 6, 6, 6),
-    "seconds between reports of progress": (5, 5, 3.5, 100 / 6, 1000 / 6),
+    "seconds between sizes": (300, 300, 300, 1000, 10_000),
+    "sizes a minute": (0.6, 4, 4.2, 6, 6),
+    "seconds between reports of progress": (5, 5, 5, 100 / 6, 1000 / 6),
     "longest wait of a load": (0, 0, 5.25, 25, 250),
     "longest wait of an old cache": (0, 0, 0.525, 2.5, 25),
     "longest wait for the ledger": (0, 0, 21, 100, 1000),
