@@ -67,7 +67,7 @@ _SHORT_TIMES = {
     "size_period": 3.0,
 }
 """Most seeds have these, so that an owner can be marked and return many times in one run."""
-_LARGE_SIZES = (21, 50, 1000)
+_LARGE_SIZES = (21, 50, 1000, 1000)
 _PATIENCE_SECONDS = 300.0
 _SHORT_PATIENCE_SECONDS = 100.0
 _CENSUS_SECONDS = 10.0

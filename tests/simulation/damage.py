@@ -3,6 +3,7 @@
 import time
 from copy import deepcopy
 
+from etcdmeta.node.data.rows import compute_checksum
 from tests.simulation.clients import Client
 from tests.simulation.listings import Listing
 from tests.simulation.world.scheduler import scheduler
@@ -36,7 +37,7 @@ class Damage:
         injury, before = self._injure(copy), copy.list_valid_rows()
         self._stage.count("damage", f"{copy} {harm(copy, dice)}")
         injury.times[copy.node.id] |= {row.time for row in set(before).difference(copy.list_valid_rows())}
-        if harm in (lose_rows, lose_ends, return_erased_rows):
+        if harm in (lose_rows, lose_ends, undo_overwrite, return_erased_rows):
             injury.may_lack_rows = True
         if harm in (cut_tombstones, lose_tombstones, return_erased_rows):
             injury.undeleted.add(copy.node.id)
@@ -64,12 +65,15 @@ class Damage:
 
     # --- Older images
 
-    def put_back_image(self, dice):
+    def put_back_image(self, write_beside, dice):
         """An image leaves a trace only if the node has raised its count of starts since."""
         stage, node = self._stage, dice.choice(self._stage.nodes)
         files, stored = node.disk.take_image(), deepcopy(node.stored)
         starts = node.read_gate().get("starts")
-        if not starts or stage.stopping.wait(dice.uniform(1, 4)):
+        # The steady writer soon gets the node marked in the newer shards, which hides what the image lacks there.
+        for shard_id in stored.rows:
+            write_beside(node.copy(shard_id), dice)
+        if not starts or stage.stopping.wait(dice.uniform(0, 2)):
             return
         with stage.holding(node):
             has_new_rows = any(rows != stored.rows.get(shard_id) for shard_id, rows in node.stored.rows.items())
@@ -84,7 +88,7 @@ class Damage:
                 files[node.data_dir.name] = node.disk.take_image()[node.data_dir.name]
             self._replace_disk(node, files, stored)
             time.sleep(dice.uniform(0, 1))
-            self._start(node, dice)
+            self._start(node, dice, share_without_etcd=0.7)
             node.wait_until_ready()
         self._checker.check_read(Client(node))
 
@@ -105,6 +109,8 @@ def _has_files(copy):
 
 def _list_harms(copy):
     harms = [lose_shard, lose_shard, lose_rows, lose_ends]
+    if _list_undeletable(copy):
+        harms.append(undo_overwrite)
     if not copy.find_damaged_times():  # Without `recover`, no search can promise the rows between two damaged places.
         harms += [make_unreadable, make_end_unreadable]
         if isinstance(copy.node.storage, RowsOnDisk):
@@ -153,6 +159,18 @@ def lose_ends(copy, _dice):
     for key in {keys[0], *keys[-2:-1]}:
         del copy.rows[key]
     return "loses a row at each end without a trace"
+
+
+def undo_overwrite(copy, dice):
+    """The older version has the same value, so only the checks of copies and pushes can tell the two apart."""
+    row = dice.choice(_list_undeletable(copy))
+    older = row._replace(version=row.version - 1)
+    copy.rows[row.key] = older._replace(checksum=compute_checksum(older))
+    return f"gets an older version of n={row.value} without a trace"
+
+
+def _list_undeletable(copy):
+    return sorted(row for row in copy.list_valid_rows() if row.series.startswith("cpu,"))
 
 
 def return_erased_rows(copy, _dice):

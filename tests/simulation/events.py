@@ -39,7 +39,7 @@ def make_events(tools, of_nodes, aim, lanes):
         "no-erasure": faults.prevent_erasure,
         "errors": partial(faults.fail_calls, requests),
         "damage": aimed(damage.cause),
-        "old-image": damage.put_back_image,
+        "old-image": partial(damage.put_back_image, load.write_beside),
         "clock": WrongClock(stage, of_nodes, log).cause,
         "burst": partial(Bursts(stage, tools.cluster, aim).cause, _list_changes(tools, lanes), requests),
         "move": aimed(operator.move),

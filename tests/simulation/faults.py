@@ -102,8 +102,8 @@ class Faults:
             self._age_cache(node)
             self._start_without_etcd(node, dice)
 
-    def start(self, node, dice):
-        if dice.random() < 0.3:
+    def start(self, node, dice, share_without_etcd=0.3):
+        if dice.random() < share_without_etcd:
             self._start_without_etcd(node, dice)
         else:
             node.start()

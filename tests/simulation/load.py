@@ -4,7 +4,7 @@ import itertools
 import time
 from functools import partial
 
-from etcdmeta.model.durations import DAY
+from etcdmeta.model.durations import DAY, MICROSECOND
 from tests.points_campaign.clients import Outcome
 from tests.points_campaign.deletions import Deletion
 from tests.points_campaign.questions import Selection, draw_count, draw_selection, parse_point
@@ -75,16 +75,17 @@ class Load:
             options["hang_up_after"] = dice.choice((0.02, 0.2)) * dice.random()
         self.write_beside(copy, dice, **options)
 
-    def write_beside(self, copy, dice, **options):
+    def write_beside(self, copy, dice, client=None, **options):
         """Writes to that shard, beside one of its points."""
         neighbours = sorted(point for point in self._checker.list_required(copy.shard_id) if point.startswith("cpu,"))
         if neighbours:
             neighbour = parse_point(dice.choice(neighbours))
-            self._write(dice.choice(self._clients), [self._make_point(neighbour.host, neighbour.time)], **options)
+            point = self._make_point(neighbour.host, neighbour.time)
+            self._write(client or dice.choice(self._clients), [point], **options)
 
     def read_from(self, copy, dice, client=None):
         """Reads the times of that shard."""
-        if times := [key.time for key in copy.rows]:
+        if times := [key.time for node in self._stage.nodes for key in node.copy(copy.shard_id).rows]:
             selection = Selection(start=min(times), end=max(times) + 1)
             self._checker.check_selection(client or dice.choice(self._clients), selection)
 
@@ -123,11 +124,22 @@ class Load:
         return selection._replace(start=at - dice.randrange(DAY), end=at + dice.randrange(DAY))
 
     def _write(self, client, points, **options):
+        began, are_clocks_right = time.time_ns(), self._stage.clocks_right_since < time.monotonic()
         answer = self._checker.offer(client, points, on_part=self._checker.expect, **options)
         self._checker.record_answer("new points", f"a write through {client.name}", answer)
         if answer.outcome is Outcome.OK:
             self._checker.expect(points)
+        if are_clocks_right and self._stage.clocks_right_since < time.monotonic():
+            self._check_versions(points, began)
         return answer.outcome is Outcome.OK
+
+    def _check_versions(self, points, began):
+        """With an earlier version, a point would lose to one that was acknowledged before it was sent."""
+        shards = [rows for node in self._stage.nodes for rows in node.stored.rows.values()]
+        for point in points:
+            key = parse_point(point).key
+            is_current = all(rows[key].version >= began - MICROSECOND for rows in shards if key in rows)
+            require(is_current, f"a point has a version from before its write: {point}")
 
     def _write_and_hang_up(self, client, dice, **options):
         self._write(client, self._make_points(1, 0, dice), hang_up_after=dice.uniform(0, 0.1), **options)

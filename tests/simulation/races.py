@@ -45,6 +45,14 @@ RACES = {
         Race("await_all ask_to_stop", "answer file check", "lose_shard ask_to_stop"),
         Race("fill_disk write write"),
     ),
+    "batch-races": (
+        Race("hold_catch_ups fail_write write_together"),
+        Race("hold_catch_ups fail_other write_together"),
+        Race("write", "merge", "begin_lone_write begin_lone_write fail_calls"),
+        Race("write", "merge", "begin_leaving_write begin_lone_write begin_lone_write"),
+        Race("delete hold_other_merges write", "merge", "begin_lone_write begin_covered_write"),
+        Race("delete hold_other_merges write", "merge", "begin_covered_write begin_lone_write"),
+    ),
     "healing-races": (
         Race("write", "merge", "report_damage"),
         Race("fail_other", "floor", "report_damage"),
@@ -55,6 +63,7 @@ RACES = {
         Race("damage_all_ends report_damage"),
         Race("lose_rows report_damage"),
         Race("lose_rows verify"),
+        Race("undo_overwrite verify"),
         Race("lose_shard list_series"),
         Race("await_all fail_calls lose_shard ask_to_stop"),
         Race("stop_others report_damage pause pause pause"),

@@ -1,7 +1,9 @@
 """`Scene`: the steps of which a race consists."""
 
+import itertools
 import math
 import time
+from functools import partial
 from typing import Any, NamedTuple
 
 from etcdmeta.model.durations import HOUR
@@ -45,6 +47,7 @@ class Scene:
         self._tools, self._copy, self._hold, self._dice = tools, copy, hold, dice
         self._keep, self._at_end = until_end.enter_context, until_end.callback
         self._began = scheduler.now
+        self._timeouts = (3 * 1.5**index for index in itertools.count())
         self._all = tools.cluster.list_copies(copy.shard_id)
         self._deletable = tools.deletions.make_own_selection(copy)
 
@@ -113,6 +116,19 @@ class Scene:
     def write_hastily(self):
         self._write(timeout=0.5)
 
+    def write_together(self):
+        """The first write keeps the others waiting, so they are batched as far as their options allow."""
+        client, owners = Client(self._dice.choice(self._all).node), len(self._shard.owners)
+        for min_copies in (1, 1, owners, 1, owners, owners):
+            spawn("writer", partial(self._write, client=client, min_copies=min_copies, timeout=0.5)).join(0.0005)
+
+    def begin_lone_write(self):
+        """No other write has a similar timeout, so only the owners can batch this one."""
+        spawn("writer", partial(self._write, timeout=next(self._timeouts))).join(0.05)
+
+    def begin_leaving_write(self):
+        spawn("writer", partial(self._write, timeout=next(self._timeouts), hang_up_after=0.1)).join(0.05)
+
     def read(self):
         self._tools.load.read_from(self._copy, self._dice, Client(self._copy.node))
 
@@ -176,6 +192,9 @@ class Scene:
     def lose_rows(self):
         self._inflict(damage.lose_rows)
 
+    def undo_overwrite(self):
+        self._inflict(damage.undo_overwrite)
+
     def lose_ends(self):
         self._inflict(damage.lose_ends)
 
@@ -224,6 +243,9 @@ class Scene:
 
     def write_covered(self):
         self._tools.deletions.write_into(self._deletable, self._dice, -HOUR)
+
+    def begin_covered_write(self):
+        spawn("writer", self.write_covered).join(0.05)
 
     def _delete(self, selection=None, **options):
         self._tools.deletions.delete_selected(selection or self._deletable, self._dice, **options)

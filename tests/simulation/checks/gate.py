@@ -3,6 +3,7 @@
 from contextlib import aclosing
 from typing import NamedTuple
 
+from etcdmeta.copies.start_count import StartCount
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.storage.calls import StorageCalls
@@ -37,6 +38,7 @@ class GateChecks:
         observe(Gate, "_leave", self._check_exit)
         observe(Gate, "report_damage", _check_damage_is_durable)
         observe(Gate, "count_start", _check_count_is_durable)
+        observe(StartCount, "step", _check_count_is_timely)
         observe(GuardedShards, "export_digests", _check_digests_are_exported)
         observe(StorageCalls, "start", _check_write_is_inside)
         wrap(LocalShards, "_scan", _check_pages)
@@ -128,6 +130,13 @@ def _check_count_is_durable(node, *_):
     require(
         node.read_synced_gate().get("starts") == starts, f"a power failure could lose start {starts} of {node.name}"
     )
+
+
+def _check_count_is_timely(node, _job):
+    """This limits the rows that an image without a trace can lack, in a cluster of any size."""
+    sleep = yield
+    is_timely = sleep.seconds <= node.times.raise_start_count
+    require(is_timely, f"{node.name} waits {sleep.seconds:g} s before it raises its count of starts again")
 
 
 def _check_digests_are_exported(node, _shards, ticket):

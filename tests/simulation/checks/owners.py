@@ -119,11 +119,14 @@ class OwnerChecks:
         tombstones = self._tombstones_at_last_page[copy, job.attempt]
         require(tombstones.issubset(copy.tombstones), f"a copy ends although {copy} lacks a tombstone of its source")
         owner = job.shard.owner(node.id)
-        trusts_digests = owner.is_catching_up and owner.has_served and not owner.damage
+        is_returning = owner.is_catching_up and owner.has_served
+        trusts_digests = is_returning and not owner.damage
         is_injured = any(copy.shard_id in each.node.injured_shards for each in (copy, source))
         if not (trusts_digests and is_injured):
             missing = copy.find_missing(rows)
             require(not missing, f"a copy ends although {copy} lacks {describe_rows(missing)}")
+        # An owner that returns does not check the rows that it has, so it may overlook damage since its last salvage.
+        if not is_returning or copy.damaged_at < copy.removal_began_at:
             require(not copy.find_damaged_times(), f"a copy ends although {copy} has a damaged row")
         if not is_injured:
             unerased = find_covered(copy.rows.values(), tombstones)
