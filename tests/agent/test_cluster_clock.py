@@ -551,6 +551,17 @@ def test_late_records_make_no_node_of_a_large_cluster_ask(cluster, error, wrong)
 
 
 @pytest.mark.long
+def test_a_node_of_a_large_cluster_asks_again_if_no_witness_has_ever_matched_its_clock(cluster):
+    start_large_cluster(cluster)
+    cluster.delay = 2 * SECOND
+    (ahead,) = cluster.start(DAY)
+    cluster.run(5)
+    cluster.delay = 0
+    cluster.run(10)
+    assert ahead.error_in_use() == 0
+
+
+@pytest.mark.long
 def test_a_node_asks_only_once_if_late_answers_rule_its_jump_out(cluster):
     *_, jumping = start_large_cluster(cluster)
     before = cluster.questions()[-1]

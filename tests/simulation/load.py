@@ -58,15 +58,23 @@ class Load:
     def write_in_crowd(self, _copy, dice):
         """Many small writes reach one or two nodes together, so that coordinators and owners batch them."""
         clients, writers = dice.sample(self._clients, dice.randint(1, 2)), dice.randint(5, 10)
-        if not self._has_deletion:
-            self._has_deletion = True
-            clients[0].delete(Deletion("", Selection(_DELETED_MEASUREMENT)))
+        self._delete_once(clients[0])
         self._stage.count("small writers", f"{writers} through {' and '.join(client.name for client in clients)}")
         trouble = dice.choice((self._write_and_hang_up, self._write_invalid, self._write_refused, self._write_deleted))
         timeout = dice.choice(_TIMEOUTS)  # Only writes with similar ones are batched.
         for write in dice.choices((self.write_through, trouble), weights=(3, 1), k=writers):
             spawn("writer", partial(write, timeout=timeout), dice.choice(clients), dice)
             time.sleep(dice.uniform(0, 0.001))
+
+    def write_partly_covered(self, dice):
+        client = dice.choice(self._clients)
+        self._delete_once(client)
+        self._write_deleted(client, dice)
+
+    def _delete_once(self, client):
+        if not self._has_deletion:
+            self._has_deletion = True
+            client.delete(Deletion("", Selection(_DELETED_MEASUREMENT)))
 
     def write_to(self, copy, dice):
         """Like `write_beside`, with random options. Some writers hang up."""

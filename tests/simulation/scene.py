@@ -12,11 +12,13 @@ from tests.simulation import damage
 from tests.simulation.breakpoints import Hold
 from tests.simulation.clients import Client
 from tests.simulation.listings import Listing
+from tests.simulation.small_deletions import WRITE_SECONDS
 from tests.simulation.world.network import CUT
 from tests.simulation.world.scheduler import scheduler
 from tests.simulation.world.threads import spawn
 
 _WAIT_SECONDS = 10.0
+_TOGETHER_SECONDS = 0.0005
 
 
 class Tools(NamedTuple):
@@ -87,6 +89,9 @@ class Scene:
     def hold_catch_ups(self):
         self._hold_all("begin catch-up", self._all)
 
+    def hold_cache(self):
+        self._keep(self._tools.cluster.etcd.holding_events([self._copy.node]))
+
     def hold_plans(self):
         self._hold_all("advance move", self._all)
 
@@ -120,7 +125,8 @@ class Scene:
         """The first write keeps the others waiting, so they are batched as far as their options allow."""
         client, owners = Client(self._dice.choice(self._all).node), len(self._shard.owners)
         for min_copies in (1, 1, owners, 1, owners, owners):
-            spawn("writer", partial(self._write, client=client, min_copies=min_copies, timeout=0.5)).join(0.0005)
+            write = partial(self._write, client=client, min_copies=min_copies, timeout=0.5)
+            spawn("writer", write).join(_TOGETHER_SECONDS)
 
     def begin_lone_write(self):
         """No other write has a similar timeout, so only the owners can batch this one."""
@@ -131,6 +137,9 @@ class Scene:
 
     def read(self):
         self._tools.load.read_from(self._copy, self._dice, Client(self._copy.node))
+
+    def begin_read(self):
+        spawn("reader", self.read).join(0.3)
 
     def list_series(self):
         self._tools.stage.checker.check_listing(Client(self._copy.node), Listing())
@@ -244,6 +253,17 @@ class Scene:
     def write_covered(self):
         self._tools.deletions.write_into(self._deletable, self._dice, -HOUR)
 
+    def write_partly_covered(self):
+        self._tools.load.write_partly_covered(self._dice)
+
+    def write_covered_together(self):
+        """Like `write_together`, with a covered write between the others."""
+        client = Client(self._dice.choice(self._all).node)
+        ordinary = partial(self._write, client=client, timeout=WRITE_SECONDS)
+        covered = partial(self._tools.deletions.write_into, self._deletable, self._dice, -HOUR, client)
+        for write in (ordinary, ordinary, covered, ordinary):
+            spawn("writer", write).join(_TOGETHER_SECONDS)
+
     def begin_covered_write(self):
         spawn("writer", self.write_covered).join(0.05)
 
@@ -265,9 +285,14 @@ class Scene:
     def delete_half(self):
         """The deletion gives up while the copy lacks its tombstone, and marks nobody."""
         with self._tools.breakpoints.holding(Hold("tombstone", [self._copy], count=math.inf)):
-            self._delete(timeout=0.5)
+            self._delete(timeout=1.2)
             time.sleep(0.1)
 
-    def prevent_erasure(self):
-        self._copy.node.disk.can_erase = False
-        self._at_end(setattr, self._copy.node.disk, "can_erase", True)
+    def prevent_all_erasures(self):
+        for copy in self._all:
+            self.prevent_erasure(copy)
+
+    def prevent_erasure(self, copy=None):
+        disk = (copy or self._copy).node.disk
+        disk.can_erase = False
+        self._at_end(setattr, disk, "can_erase", True)

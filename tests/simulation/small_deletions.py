@@ -9,6 +9,7 @@ from tests.points_campaign.deletions import Deletion
 from tests.points_campaign.questions import Selection
 from tests.simulation.listings import Listing
 
+WRITE_SECONDS = 2
 _FIRST_VALUE = 500_000
 
 
@@ -29,11 +30,11 @@ class SmallDeletions:
         options = {"timeout": dice.choice((0.5, 2)), "min_copies": dice.choice((1, 1, 2))}
         self.delete_selected(selection, dice, dry_run=dice.random() < 0.2, **options)
 
-    def write_into(self, selection, dice, clock_error=0):
+    def write_into(self, selection, dice, clock_error=0, client=None):
         values = itertools.islice(self._values, 2)
         points = [f"{selection.measurement},host=s{value % 2} n={value}i {selection.start + value}" for value in values]
-        client = dice.choice(self._clients).with_clock_error(clock_error)
-        if self._checker.offer(client, points, timeout=2).outcome is Outcome.OK:
+        client = (client or dice.choice(self._clients)).with_clock_error(clock_error)
+        if self._checker.offer(client, points, timeout=WRITE_SECONDS).outcome is Outcome.OK:
             self._acknowledged.update(points)
 
     def delete_selected(self, selection, dice, dry_run=False, **options):

@@ -23,7 +23,7 @@ LANES = {
     "burst": 0.5,
     "move": 2,
     "drain": 8,
-    "truncate": 15,
+    "truncate": 5,
     "verify": 3,
     "delete": 3,
     "small-deletions": 2,
