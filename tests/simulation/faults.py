@@ -4,6 +4,7 @@ import itertools
 import threading
 import time
 from contextlib import ExitStack
+from functools import partial
 
 from etcdmeta.agent.datadir import CACHE_FILE
 from tests.simulation.clients import Client
@@ -119,6 +120,8 @@ class Faults:
                 for other in others:
                     failures.enter_context(other.disk.failing(shard_id, share=1))
                 spawn("reader", self._load.read_from, node.copy(shard_id), dice, Client(dice.choice(others)))
+                # Only a ticket from the same old cache can get as far as the gate's floor.
+                spawn("writer", partial(self._load.write_beside, timeout=0.5), node.copy(shard_id), dice, Client(node))
             time.sleep(1)
 
     def _wait_for_sync(self, node, dice):

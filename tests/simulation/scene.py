@@ -64,6 +64,9 @@ class Scene:
     def turn_to(self, node):
         self._copy = node.copy(self._copy.shard_id)
 
+    def turn_to_source(self):
+        self._copy = max(self._all, key=lambda copy: copy.export_token)
+
     # --- Waiting
 
     def pause(self):
@@ -155,6 +158,10 @@ class Scene:
 
     def fail_calls(self):
         self._keep(self._copy.node.disk.failing(self._copy.shard_id, share=1))
+
+    def fail_other_calls(self):
+        for copy in self._others:
+            self._keep(copy.node.disk.failing(copy.shard_id, share=1))
 
     def fill_disk(self):
         self._copy.node.disk.is_full = True
