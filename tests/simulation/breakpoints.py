@@ -11,6 +11,7 @@ from etcdmeta.node.owner.deletions import GuardedDeletions
 from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.node.storage.calls import StorageCalls
+from etcdmeta.node.storage.digests import LocalDigests
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.replication.gate import Admission, Gate
@@ -27,6 +28,11 @@ def _first_argument(_self, shard_id, *_, **__):
     return shard_id
 
 
+def _find_half_scanned(digests, shard_id, _step):
+    known = digests.saved.find(shard_id)
+    return known is not None and known.scanned is not None and shard_id
+
+
 _CALLS = {
     "gate": (Admission, "__aenter__", lambda admission: admission._shard_id),
     "floor": (Gate, "_raise_floor", lambda *_: None),
@@ -34,6 +40,7 @@ _CALLS = {
     "scan": (RowsOnDisk, "scan", _first_argument),
     "read": (StorageCalls, "run", lambda _self, call, _: call.purpose is Purpose.READ and call.shard_id),
     "erasure step": (StorageCalls, "run", lambda _self, call, _: call.method == "erase_rows" and call.shard_id),
+    "digest step": (LocalDigests, "run_step", _find_half_scanned),
     "removal": (RowsOnDisk, "drop", _first_argument),
     "tombstone": (GuardedDeletions, "add_tombstones", lambda _self, ticket, _: ticket.shard_id),
     "copied page": (LocalShards, "merge_copied", _first_argument),

@@ -49,6 +49,7 @@ RACES = {
     "batch-races": (
         Race("hold_catch_ups fail_write write_together"),
         Race("delete write_covered_together"),
+        Race("await_digests write_deletable", "digest step", "write_deletable"),
         Race("write", "merge", "begin_lone_write begin_lone_write fail_calls"),
         Race("write", "merge", "begin_leaving_write begin_lone_write begin_lone_write"),
         Race("delete hold_other_merges write", "merge", "begin_lone_write begin_covered_write"),
@@ -96,6 +97,7 @@ RACES = {
         Race("prevent_erasure write_deletable delete others_lose_rows make_unreadable read await_removal pause"),
         Race("write_deletable fail_write", "copied page", "delete_half"),
         Race("write_deletable delete return_erased_rows read"),
+        Race("write_deletable await_digests delete"),
         Race("drain fail_write"),
         Race("delete delete", "tombstone", "cut_tombstones"),
         Race("delete others_lose_rows lose_tombstones verify", "healing", "verify pause"),

@@ -81,6 +81,9 @@ class Scene:
     def await_move(self):
         wait_briefly(lambda: self._copy.shard_id not in self._tools.cluster.find_moving_shards())
 
+    def await_digests(self):
+        time.sleep(3 * self._copy.node.times.quiet_window)
+
     def await_removal(self):
         wait_briefly(lambda: self._copy.removal_began_at > self._began)
 

@@ -14,7 +14,7 @@ _FIRST_VALUE = 500_000
 
 
 class SmallDeletions:
-    """Each point has a time of its own, so none overwrites another."""
+    """Each point has a time of its own, so none overwrites another. It lies before the points that were sent earlier."""
 
     def __init__(self, stage, cluster, clients):
         self._stage, self._cluster, self._checker, self._clients = stage, cluster, stage.checker, clients
@@ -32,7 +32,7 @@ class SmallDeletions:
 
     def write_into(self, selection, dice, clock_error=0, client=None):
         values = itertools.islice(self._values, 2)
-        points = [f"{selection.measurement},host=s{value % 2} n={value}i {selection.start + value}" for value in values]
+        points = [f"{selection.measurement},host=s{value % 2} n={value}i {selection.end - value}" for value in values]
         client = (client or dice.choice(self._clients)).with_clock_error(clock_error)
         if self._checker.offer(client, points, timeout=WRITE_SECONDS).outcome is Outcome.OK:
             self._acknowledged.update(points)
