@@ -86,7 +86,7 @@ class Campaign:
         theme = choose_theme(seed)
         chosen = choose_lanes(theme, dice)
         self._lanes = [name for name in LANES if name in (chosen if options.only is None else options.only)]
-        self._has_short_times = dice.random() < 0.85
+        self._has_short_times = dice.random() < 0.85 or theme in RACES  # Each race waits for the one before.
         times = _SHORT_TIMES if self._has_short_times else {}
         self._options = {
             "ttl": 4.0 if self._has_short_times else 10.0,

@@ -108,7 +108,7 @@ def _has_files(copy):
 
 
 def _list_harms(copy):
-    harms = [lose_shard, lose_shard, lose_rows, lose_ends]
+    harms = [lose_shard, empty_shard, lose_rows, lose_ends]
     if _list_undeletable(copy):
         harms.append(undo_overwrite)
     if not copy.find_damaged_times():  # Without `recover`, no search can promise the rows between two damaged places.
@@ -125,6 +125,12 @@ def _list_harms(copy):
 def lose_shard(copy, _dice):
     copy.node.stored.remove(copy.shard_id)
     return "is lost"
+
+
+def empty_shard(copy, _dice):
+    copy.node.stored.remove(copy.shard_id)
+    copy.node.stored.rows[copy.shard_id] = {}
+    return "is emptied"
 
 
 def make_unreadable(copy, dice):

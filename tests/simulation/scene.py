@@ -208,6 +208,9 @@ class Scene:
     def lose_shard(self):
         self._inflict(damage.lose_shard)
 
+    def empty_shard(self):
+        self._inflict(damage.empty_shard)
+
     def lose_rows(self):
         self._inflict(damage.lose_rows)
 

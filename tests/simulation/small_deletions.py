@@ -14,7 +14,7 @@ _FIRST_VALUE = 500_000
 
 
 class SmallDeletions:
-    """Each point has a time of its own, so none overwrites another. It lies before the points that were sent earlier."""
+    """Each point has a time of its own, so none overwrites another. It lies before those of the earlier points."""
 
     def __init__(self, stage, cluster, clients):
         self._stage, self._cluster, self._checker, self._clients = stage, cluster, stage.checker, clients

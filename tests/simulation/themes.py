@@ -53,6 +53,7 @@ THEMES = {
     "healing": Theme("damage errors", "salvage emptied damage"),
     "crashes": Theme("crash late-writes small-deletions", "export tombstone erasure"),
     "reads": Theme("read truncate errors lag"),
+    "silence": Theme("pause cut"),
     "images": Theme("old-image"),
     "disks": Theme("slow-disk full-disk late-writes", "owners export"),
     "versions": Theme("clock delete drain"),
