@@ -3,7 +3,7 @@
 import itertools
 import threading
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 
 from etcdmeta.agent.datadir import CACHE_FILE
@@ -73,10 +73,15 @@ class Faults:
 
     def pause(self, dice):
         node = self._aim(dice)
+        with self.pausing(node):
+            self._last("pause", node.name, dice)
+
+    @contextmanager
+    def pausing(self, node):
         with self._stage.busy[node]:
             node.pauses += 1
             node.process.pause()
-            self._last("pause", node.name, dice)
+            yield
             node.process.resume()
 
     def crash(self, dice):

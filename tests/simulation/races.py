@@ -44,6 +44,7 @@ RACES = {
         Race("lose_ends report_damage"),
         Race("lose_shard list_series"),
         Race("await_all ask_to_stop", "answer file check", "lose_shard ask_to_stop"),
+        Race("write_past_silent_node"),
         Race("fill_disk write write"),
     ),
     "batch-races": (

@@ -176,6 +176,14 @@ class Scene:
         with etcd.network.suffering(CUT, [(self._hold.node, etcd.machine)]):
             time.sleep(9)
 
+    def write_past_silent_node(self):
+        """The first write finds the node silent, so the same router leaves it out in the other shards."""
+        node = self._copy.node
+        client = Client(self._dice.choice([copy.node for copy in self._all if copy.node is not node]))
+        with self._tools.faults.pausing(node):
+            for shard_id in list(node.stored.rows):
+                self._tools.load.write_beside(node.copy(shard_id), self._dice, client, timeout=3)
+
     def restart(self):
         node = self._copy.node
         with self._tools.stage.busy[node]:

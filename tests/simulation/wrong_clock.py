@@ -30,6 +30,7 @@ class WrongClock(JumpingClock):
                 return
             self._stage.clocks_right_since = math.inf
             node.clock_error = -_SMALL_STEP
+            self._log.send(client, [key._replace(time=key.time + 1).earlier])  # The order must outlast one write.
             if self._log.send(client, [key.later]):
                 self._log.expect([key.later])
             node.clock_error = 0
