@@ -52,9 +52,11 @@ class Checker(AnswerChecker):
         answer = client.write("\n".join(points), **options)
         self.figures["writes" if answer.outcome is Outcome.OK else "failed writes"] += 1
         values = " ".join(f"n={parse_point(point).number}i" for point in points)
-        self.note(f"write through {client.name} since {began:.3f}: {answer.text or answer.outcome}; {values}")
+        min_copies = options.get("min_copies", 1)
+        name = f"write through {client.name} with min_copies={min_copies}"
+        self.note(f"{name} since {began:.3f}: {answer.text or answer.outcome}; {values}")
         if answer.outcome is Outcome.OK:
-            self._check_round(points, known, options.get("min_copies", 1))
+            self._check_round(points, known, min_copies)
         return answer
 
     def _check_round(self, points, known, min_copies):

@@ -12,7 +12,7 @@ import textwrap
 from collections import Counter
 from pathlib import Path
 
-from tests.simulation.planting import RULES, plant
+from tests.simulation.planting import RULES, compile_edits, plant
 from tests.simulation.seeds import run_seed
 from tests.simulation.themes import LANES
 from tests.simulation.trace import select_story
@@ -64,7 +64,7 @@ def _parse_options():
         help="simulated time with faults, for each seed (default: %(default)s)",
     )
     add("--nodes", type=_at_least(3), help="how many nodes run (default: 3 to 7, by the seed)")
-    add("--size", type=_at_least(3), help="they follow the rules for so many nodes (default: by the seed)")
+    add("--size", type=_at_least(3), help="apply the rules for so many nodes; above 20, a cluster is large")
     add("--only", nargs="*", choices=LANES, metavar="EVENT", help="only these beside the writes, or none: %(choices)s")
     add("--plant", type=_mistake, metavar="MISTAKE", help=f"break a rule on purpose; {_RULES_FOLDER} has the names")
     add("--trace", type=_writable_file, metavar="FILE", help="save the trace of the last seed there")
@@ -89,6 +89,10 @@ def _mistake(name):
         raise argparse.ArgumentTypeError(f"{_RULES_FOLDER} has no entry {name!r}; the most similar are {similar}")
     if not RULES[name].edits:
         raise argparse.ArgumentTypeError(f"{name} has no mistake to plant. {RULES[name].unchecked}")
+    try:
+        compile_edits(RULES[name])
+    except ValueError as error:  # Its exit code must differ from that of a finding.
+        raise argparse.ArgumentTypeError(str(error)) from None
     return name
 
 

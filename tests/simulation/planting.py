@@ -37,11 +37,14 @@ class Rule(NamedTuple):
 def _load_rules():
     rules = {}
     for path in sorted(Path(__file__).with_name("rules").glob("*.toml")):
-        for name, entry in tomllib.loads(path.read_text()).items():
-            if name in rules:
-                raise ValueError(f"[{name}] is in {path.name} and in another file; rename one of them")
-            edits = tuple(Edit(**edit) for edit in entry.pop("edits", ()))
-            rules[name] = Rule(name, edits=edits, **entry)
+        try:
+            for name, entry in tomllib.loads(path.read_text()).items():
+                if name in rules:
+                    raise ValueError(f"another file has [{name}], too; rename one of them")
+                edits = tuple(Edit(**edit) for edit in entry.pop("edits", ()))
+                rules[name] = Rule(name, edits=edits, **entry)
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"correct tests/simulation/rules/{path.name}: {error}") from None
     return rules
 
 

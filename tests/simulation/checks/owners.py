@@ -77,7 +77,8 @@ class OwnerChecks:
                 copy, send = self._cluster.nodes[node_id].copy(mark.shard_id), part.sends.get(node_id)
                 self._stored_on[copy, mark.attempt].add(mark.stored_on)
                 stored = sum(map(part.is_stored_on, part.route.shard.serving_owners()))
-                require(stored >= write._min_copies, f"{copy} is marked, but fewer than min_copies have the write")
+                copies = f"min_copies={write._min_copies}, but only {stored} of the serving owners have it"
+                require(stored >= write._min_copies, f"a router is about to mark {copy} for a write with {copies}")
                 require(not (send and isinstance(send.error, PointsRefused)), f"{copy} is marked for refusing a write")
 
     def _check_catch_up(self, node, job):
