@@ -6,6 +6,7 @@ from copy import deepcopy
 from etcdmeta.node.data.rows import compute_checksum
 from tests.simulation.clients import Client
 from tests.simulation.listings import Listing
+from tests.simulation.probes import observe
 from tests.simulation.world.scheduler import scheduler
 from tests.simulation.world.storage import RowsOnDisk
 from tests.simulation.world.threads import spawn
@@ -17,6 +18,12 @@ class Damage:
         self._operator, self._start = operator, start
         # A shard that has once lost its last copy heals in another way, so half of the seeds make that rare.
         self._waits_for_healing = dice.random() < 0.5
+        observe(RowsOnDisk, "merge", self._note_refill)
+
+    def _note_refill(self, node, _storage, shard_id, _rows):
+        """A write does not look whether an open shard is empty. Afterwards, the loss of its rows has left no trace."""
+        if node.copy(shard_id).is_lost and shard_id in node.stored.rows:
+            self._checker.open_injury(shard_id).may_lack_rows = True
 
     def cause(self, first, dice):
         others = [copy for copy in self._cluster.list_copies(first.shard_id) if copy is not first]
@@ -38,6 +45,8 @@ class Damage:
         self._stage.count("damage", f"{copy} {harm(copy, dice)}")
         injury.times[copy.node.id] |= {row.time for row in set(before).difference(copy.list_valid_rows())}
         if harm in (lose_rows, lose_ends, undo_overwrite, return_erased_rows):
+            injury.may_lack_rows = True
+        if harm is empty_shard and any(shard_id == copy.shard_id for shard_id, _ in copy.node.storage.changes):
             injury.may_lack_rows = True
         if harm in (cut_tombstones, lose_tombstones, return_erased_rows):
             injury.undeleted.add(copy.node.id)

@@ -74,7 +74,7 @@ class Operator:
             attempts = {shard.last_attempt for shard in cluster.list_versions(shard_id, snapshot)}
             is_needed = len(owners) > len(stopped) and len(attempts) == 1 and copy.removed_at < began
             is_unchanged = len(cluster.snapshot.shard(shard_id).owners) == len(owners)
-            if was_lost and answer.ok and not answer.unchecked_nodes and is_unchanged:
+            if was_lost and copy.is_lost and answer.ok and not answer.unchecked_nodes and is_unchanged:
                 require(not is_needed, f"a yes to stopping a node rests on {copy}, which is lost")
 
     # --- Damage
