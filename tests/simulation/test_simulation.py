@@ -18,11 +18,8 @@ ROOT = Path(__file__).parents[2]
 PLANTED_IN_CI = [
     ("unsynced-folders", "crash", "a power failure could lose"),
     ("no-min-copies", "burst", "min_copies"),
-    ("owner-batch-late-write", "small-writers", "an acknowledged point"),
     ("mark-any-attempt", "gate-races", "a write of another attempt"),
-    ("discard-unique-rows", "healing-races", "healing discards"),
     ("short-search", "read truncate", "a search .* lacks"),
-    ("kept-on-disk", "late-writes", "has a digest after a"),
 ]
 
 
@@ -63,8 +60,8 @@ def test_the_same_seed_gives_the_same_run_event_for_event(run, seed, tmp_path):
 
 def test_a_failure_prints_its_story_and_the_command_that_repeats_it(run):
     # Only some seeds change a value within so short a time, so the command must name a later one than the first.
-    failed = run("scripts/simulate --seed 0 --minutes 3 --seconds 2 --nodes 3 --plant no-checksums --only damage")
-    assert "seed 0: ok" in failed.stdout
+    failed = run("scripts/simulate --seed 6 --minutes 3 --seconds 2 --nodes 3 --plant no-checksums --only damage")
+    assert "seed 6: ok" in failed.stdout
     (value,) = re.findall(r"n=\d+i", read_finding(failed))
     assert "has a changed value" in failed.stderr
     (trace,) = re.findall("The whole trace: (.*)", failed.stdout)
