@@ -539,8 +539,13 @@ class Follower:
         self._monitor = self._monitor.for_next_stream(self._now)
         self._held_events = 0
         self._publish_revisions()
-        if self.phase is Phase.CATCHING_UP and self._upstream.is_live:
+        if self.phase is not Phase.CATCHING_UP:
+            return
+        if self._upstream.is_live:
             self._send_probe()
+        else:
+            # An agent without etcd fails each probe, although its watch works. So only its silence causes one.
+            self._monitor.on_response(self._now)
 
     def _publish_revisions(self) -> None:
         while self._revisions:

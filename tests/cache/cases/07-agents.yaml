@@ -49,6 +49,16 @@
     - stale Unavailable
   age: 9
 
+- name: an agent without etcd is not probed before its first heartbeat, because failed probes would end its watch
+  given: {history: [init], after: [start, list from agent 9, agent created disconnected, read]}
+  inputs: [wait 0.1, wait 1, wait 1.8]
+  actions: []
+
+- name: an agent without etcd that sends no heartbeat is probed like any silent member
+  given: {history: [init], after: [start, list from agent 9, agent created disconnected, read]}
+  inputs: [wait 3]
+  actions: [read a generation]
+
 - name: when the agent is connected to etcd again, the follower is live again
   given: {history: [init], after: [start, list from agent 9, agent created disconnected, read, agent heartbeat 9 disconnected]}
   inputs: [agent heartbeat 0]
