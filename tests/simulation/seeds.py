@@ -4,18 +4,16 @@ import gc
 import os
 import pickle
 import signal
-import tempfile
 import time
 import traceback
 import zlib
 from collections import Counter
-from pathlib import Path
 from typing import NamedTuple
 
+from tests.rigs.memory_folder import folder_in_memory
 from tests.simulation.campaign import Campaign
 from tests.simulation.world.scheduler import scheduler
 
-_MEMORY = Path("/dev/shm")
 _STANDSTILL_SECONDS = 60
 
 
@@ -31,9 +29,8 @@ class Result(NamedTuple):
 
 
 def run_seed(seed, options):
-    parent = _MEMORY if os.access(_MEMORY, os.W_OK) else None
-    with tempfile.TemporaryDirectory(prefix="etcdmeta-simulation-", dir=parent) as folder:
-        path = Path(folder, "result")
+    with folder_in_memory("etcdmeta-simulation-") as folder:
+        path = folder / "result"
         child = os.fork()
         if not child:
             _run_in_child(seed, options, path)

@@ -12,6 +12,7 @@ from etcdmeta.node import Row
 from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.reference.storage import Storage
 from tests.benchmarks.load import START, Clients, Target
+from tests.rigs.memory_folder import folder_in_memory
 
 LINES = 5000
 CLIENTS = 4
@@ -23,9 +24,17 @@ async def write_at_once(target, fields):
         return await asyncio.gather(*(clients.write(target) for _ in range(CLIENTS)))
 
 
+@pytest.fixture
+def healthy_disk():
+    """Other programs can hold up an fsync on the machine's disk for seconds, and then a mark would be right."""
+    with folder_in_memory("etcdmeta-batches-") as folder:
+        yield folder
+
+
 @pytest.mark.long
-def test_four_clients_with_large_batches_mark_nobody(etcd_cluster, etcd_prefix, tmp_path):
-    with reference_nodes(2, tmp_path, program=("-m", "tests.stress.slow_sqlite_node")) as nodes:
+@pytest.mark.last
+def test_four_clients_with_large_batches_mark_nobody(etcd_cluster, etcd_prefix, healthy_disk):
+    with reference_nodes(2, healthy_disk, program=("-m", "tests.stress.slow_sqlite_node")) as nodes:
         for node in nodes:
             node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60", wait=False)
         for node in nodes:
