@@ -544,7 +544,7 @@ class Follower:
         if self._upstream.is_live:
             self._send_probe()
         else:
-            # An agent without etcd fails each probe, although its watch works. So only its silence causes one.
+            # An agent without etcd fails each probe, although its watch works. So the first one is postponed.
             self._monitor.on_response(self._now)
 
     def _publish_revisions(self) -> None:
