@@ -17,7 +17,7 @@ import random
 import ssl
 import threading
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -70,6 +70,7 @@ from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.services.base import ClusterService
 from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.store import Fence, MetaStore
+from etcdmeta.supervision import Supervisor
 from etcdmeta.threads import run_in_thread
 from etcdmeta.version import __version__
 
@@ -123,6 +124,8 @@ class Agent:
         self._times = times
         self._routes = routes
         self._clock = ClusterClock()
+        self._supervisor = Supervisor()
+        """For the tasks. Some begin before there is a store, which has a supervisor of its own."""
         self._other_etcd: OtherEtcdCheck | None = None
         self._service_names = select_services(config.services)
         self._info = AgentInfo(version=__version__, host=config.host)
@@ -133,7 +136,7 @@ class Agent:
         """A subclass that has shards sets it. While that file exists, the agent does not join as a new node."""
         self._disk = None if config.disk is None else WatchedDisk(Path(config.disk), has_all_shards=True)
         """A subclass that has shards may set it, if the configuration does not."""
-        self._disk_watch = DiskWatch(times)
+        self._disk_watch = DiskWatch(times, self._supervisor)
         self._is_database_unchecked = False
         """A subclass sets it if the database is another process, and nothing checks it."""
         self._targets = ScrapeTargets(None)
@@ -246,7 +249,7 @@ class Agent:
                     start.result()
                     self.health.is_ready = True
                     if self._http_server is not None:
-                        self._create_task(self.health.catch_up.run())
+                        self._keep_running("the probe /caught-up", self.health.catch_up.run)
                     log.info("ready: serving at %s", self.address, extra=log_fields(node=self.node_id or None))
                     on_ready()
                     await stop_request
@@ -337,9 +340,9 @@ class Agent:
                 "nothing checks the database, so the node counts as live even if no database runs: "
                 "set --database-check, for example to http://127.0.0.1:8086/ping"
             )
-        self._create_task(self.health.run())
+        self._keep_running("checking the agent", self.health.run)
         if self._disk is not None or self._disk_watch.check_room is not None:
-            self._create_task(self._disk_watch.run())
+            self._keep_running(DiskWatch.NAME, self._disk_watch.run)
         if config.tls is not None:
             self._load_certificates()
         if config.metrics_listen is not None:
@@ -357,8 +360,8 @@ class Agent:
             self._follow_targets()
         if self._directory is not None:
             self._incident_files = IncidentFiles(self.store, self._directory.path)
-            self._create_task(self._keep_incident_files(self._incident_files))
-        self._create_task(report_restores(self.store))
+            self._keep_running("saving lost metadata", partial(self._keep_incident_files, self._incident_files))
+        self._keep_running("reporting restores", partial(report_restores, self.store))
         if self._info.snapshot() is not None and not config.is_local:  # A local cluster can answer at once.
             freshness = self.store.freshness()
             log.warning(
@@ -427,7 +430,7 @@ class Agent:
     def _follow_targets(self) -> None:
         self._targets = ScrapeTargets(None if self._directory is None else self._directory.targets_file)
         self.store.internal.tap(self._targets.observe)
-        self._create_task(self._keep_targets_file())
+        self._keep_running("saving the targets for Prometheus", self._keep_targets_file)
 
     async def _find_sources(self) -> MetadataSources:
         """Returns the endpoints for the store: from the configuration, or from the agents through which the node joins.
@@ -467,7 +470,9 @@ class Agent:
         check = self._other_etcd = OtherEtcdCheck(self.config, self._directory, self._sources, cluster_id, self._times)
         await run_in_thread(check.check_move)
         self._open_store()
-        self._create_task(check.watch(self.store, self._info))
+        self.store.internal.tap(check.note_departures)
+        watch = partial(check.watch, self.store, self._info)
+        self._keep_running("looking for another etcd", watch, final=EtcdMetaError)
 
     def _open_store(self) -> None:
         config = self.config
@@ -538,7 +543,7 @@ class Agent:
             save_sources(self._directory.sources_file, MetadataSources(self._sources.etcd, self._other_agents()))
             if config.database_check is not None:
                 monitor = DatabaseMonitor(config.database_check, config.ttl, self._on_database_state, self._times)
-                self._create_task(monitor.run())
+                self._keep_running("checking the database", monitor.run)
                 await monitor.wait_for_first_check()
             await self._start_disk_monitor()
             heartbeat = self._info.heartbeat = Heartbeat(
@@ -560,7 +565,7 @@ class Agent:
                 load=self._measure_load,
             )
             heartbeat.start()
-            self._create_task(self._stay_member(membership))
+            self._keep_running("staying a member", partial(self._stay_member, membership))
             if not await run_in_thread(heartbeat.wait_live, self._times.attempt):
                 log.warning("node %d is not live yet; the agent keeps trying", node_id)
             elif not await run_in_thread(self._clock.wait_until_checked, self._times.attempt):
@@ -678,8 +683,14 @@ class Agent:
                     log.warning("node %d cannot join the cluster again yet: %s", self.node_id, error)
                 last_reason = error.reason
 
+    def _keep_running(
+        self, name: str, work: Callable[[], Awaitable[None]], *, final: type[EtcdMetaError] = StoreClosed
+    ) -> asyncio.Task[None]:
+        """Runs long-lived work in the background, under the `Supervisor`. A ``final`` error stops the agent."""
+        return self._create_task(self._supervisor.run_async(name, work, final=final))
+
     def _create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Runs a coroutine in the background. If it raises an error, the agent stops with that error."""
+        """For a step of the start. If it raises an error, the agent stops with that error."""
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)

@@ -16,7 +16,7 @@ import os
 import ssl
 import threading
 import time
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -25,7 +25,7 @@ import aiohttp
 
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.callbacks import needs_await
-from etcdmeta.threads import run_in_thread
+from etcdmeta.threads import Threads
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -52,7 +52,9 @@ class DatabaseMonitor:
         self._interval, self._timeout = min(ttl / 5, times.look), ttl / 2
         self._report = report
         self._free_threads = threading.Semaphore(MAX_HANGING_CALLS)
+        self._threads = Threads("database-check")
         self._checked = asyncio.Event()
+        self._state = DatabaseState("no answer yet", time.time_ns())
 
     async def wait_for_first_check(self) -> None:
         """Returns after `AgentTimes.first_look` at the latest."""
@@ -60,21 +62,25 @@ class DatabaseMonitor:
             await asyncio.wait_for(self._checked.wait(), self._times.first_look)
 
     async def run(self) -> None:
-        """Checks until it is cancelled."""
-        state, failures = DatabaseState("no answer yet", time.time_ns()), FAILURES_UNTIL_DOWN
-        self._report(state)
+        """Checks until it is cancelled. A further call continues with the last state."""
+        failures = FAILURES_UNTIL_DOWN if self._state.problem else 0
+        self._report(self._state)
         while True:
             began = time.monotonic()
             problem = await self._find_problem()
             failures = failures + 1 if problem else 0
-            if state.problem and not problem:
+            if self._state.problem and not problem:
                 log.info("the database is up")
-                self._report(state := DatabaseState())
-            elif failures >= FAILURES_UNTIL_DOWN and problem != state.problem:
+                self._set_state(DatabaseState())
+            elif failures >= FAILURES_UNTIL_DOWN and problem != self._state.problem:
                 log.warning("the database is down, so the node does not serve: %s", problem)
-                self._report(state := DatabaseState(problem, state.down_since or time.time_ns()))
+                self._set_state(DatabaseState(problem, self._state.down_since or time.time_ns()))
             self._checked.set()
             await asyncio.sleep(began + self._interval - time.monotonic())
+
+    def _set_state(self, state: DatabaseState) -> None:
+        self._state = state
+        self._report(state)
 
     async def _find_problem(self) -> str:
         timeout = asyncio.timeout(self._timeout)
@@ -95,7 +101,7 @@ class DatabaseMonitor:
         if inspect.iscoroutinefunction(check):  # in a thread, a stop could leave its coroutine unawaited
             result = check()
         elif self._free_threads.acquire(blocking=False):
-            result = await run_in_thread(call)
+            result = await self._run_counted(call)
         else:
             return f"{MAX_HANGING_CALLS} checks have not returned"
         if inspect.isawaitable(result):
@@ -109,6 +115,13 @@ class DatabaseMonitor:
             async for _ in result:
                 await asyncio.sleep(0)  # The timeout must be able to end it.
         return "the check returned False" if result is False else ""
+
+    def _run_counted(self, call: Callable[[], object]) -> Awaitable[object]:
+        try:
+            return self._threads.run(call)
+        except RuntimeError:  # No thread has started, so none will give its place back.
+            self._free_threads.release()
+            raise
 
 
 def _exhaust(generator: Generator[object, None, object]) -> object:

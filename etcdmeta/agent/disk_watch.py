@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 
 from etcdmeta.agent.disk_monitor import DiskMonitor
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.hang_timer import HangTimer
+from etcdmeta.supervision import Supervisor
 from etcdmeta.threads import run_in_thread
-
-log = logging.getLogger("etcdmeta.agent")
-
 
 _Part = Callable[[], None]
 
@@ -27,12 +24,14 @@ class DiskWatch:
     other. A part that has not returned yet is left out of the next looks.
     """
 
-    def __init__(self, times: AgentTimes) -> None:
+    NAME = "looking at the disk"
+
+    def __init__(self, times: AgentTimes, supervisor: Supervisor | None = None) -> None:
+        self._supervisor = supervisor or Supervisor()
         self.check_room: _Part | None = None
         self.monitor: DiskMonitor | None = None
         self._times = times
         self._running: dict[_Part, asyncio.Task[None]] = {}
-        self._failing: set[_Part] = set()
 
     async def run(self) -> None:
         """Looks again and again, until it is cancelled."""
@@ -67,10 +66,6 @@ class DiskWatch:
         timer.hung.add_done_callback(lambda _: on_problem("a look at it hangs"))
         try:
             await looking
-        except Exception as error:  # The agent must outlast it.
-            if part not in self._failing:
-                log.exception("unexpected error while looking at the disk")
-            self._failing.add(part)
+        except Exception as error:  # noqa: BLE001 - the supervisor logs it
+            self._supervisor.note_failure(self.NAME, error)
             on_problem(type(error).__name__)
-        else:
-            self._failing.discard(part)

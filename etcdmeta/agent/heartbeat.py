@@ -67,6 +67,7 @@ MAX_TTL_SECONDS = 3600.0
 LEASE_EXPIRY_GRACE_SECONDS = 3.0
 """Time that etcd may need to delete the keys of an expired lease. It checks twice a second; the rest is a margin."""
 STOP_TIMEOUT_SECONDS = 3.0
+_NAME = "keeping the node live"
 _FAILURES_OF_AN_OUTAGE = 2
 """In a row. Single failures must not keep a node with a bad connection from reporting that its cache is old."""
 
@@ -271,12 +272,7 @@ class Heartbeat:
     def _run(self) -> None:
         refusal = None
         try:
-            while not self._stopping:
-                delay = self._step()
-                with self._changed:
-                    self._changed.notify_all()
-                    self._changed.wait_for(lambda: self._stopping or self._woken, max(0.0, delay))
-                    self._woken = False
+            self._store.internal.supervisor.run(_NAME, self._keep_live, self._pause, final=NodeIdentityRefused)
         except NodeIdentityRefused as error:
             refusal = error
             log.error("node %d: %s", self._node_id, error.message)  # noqa: TRY400 - expected, needs no traceback
@@ -293,8 +289,23 @@ class Heartbeat:
         if refusal is not None and self._on_refused is not None:
             self._on_refused(refusal)
 
+    def _keep_live(self) -> None:
+        while not self._stopping:
+            self._pause(self._step())
+
+    def _pause(self, seconds: float) -> bool:
+        """Returns whether the heartbeat must stop."""
+        with self._changed:
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: self._stopping or self._woken, max(0.0, seconds))
+            self._woken = False
+            return self._stopping
+
     def _step(self) -> float:
-        """Takes one step and returns the seconds until the next. Raises only `NodeIdentityRefused`, `StoreClosed`."""
+        """Takes one step and returns the seconds until the next. Raises only `NodeIdentityRefused`, `StoreClosed`.
+
+        It also chooses the pause after an unexpected error, because that must fit the lease.
+        """
         try:
             check_not_removed(self._store.latest(), self._node_id)
             delay = self._maintain() if self._live_since else self._acquire()
@@ -304,8 +315,8 @@ class Heartbeat:
             raise
         except EtcdMetaError as error:
             return self._handle_failure(error)
-        except Exception as error:
-            log.exception("node %d: unexpected error in the heartbeat", self._node_id)
+        except Exception as error:  # noqa: BLE001 - the supervisor logs it
+            self._store.internal.supervisor.note_failure(_NAME, error, retry_in=self._ttl / 3)
             return self._handle_failure(
                 Defect(f"unexpected error in the heartbeat of node {self._node_id}: {type(error).__name__}")
             )

@@ -144,7 +144,6 @@ class OtherEtcdCheck:
 
     async def watch(self, store: MetaStore, info: AgentInfo) -> None:
         """Keeps ``info`` and the liveness record up to date until it is cancelled. Raises what `check_move` raises."""
-        store.internal.tap(self._note_departures)
         await self.finish_move_check()
         elsewhere: dict[str, ClusterState] = {}
         while True:
@@ -157,7 +156,8 @@ class OtherEtcdCheck:
             info.other_etcd = problem
             await asyncio.sleep(self._times.other_etcd_pause)
 
-    def _note_departures(self, publication: Publication) -> None:
+    def note_departures(self, publication: Publication) -> None:
+        """Must get each publication of the store."""
         for change in publication.changes:
             has_departed = change.kind == RecordKind.LIVENESS.value and change.action == "removed"
             if has_departed and isinstance(record := change.before, Liveness):

@@ -31,6 +31,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import RawWatchResponse, ReadResult, Transaction, TxnResult
 from etcdmeta.rpc.pb import agent_pb2 as pb
+from etcdmeta.supervision import find_supervisor
 
 if TYPE_CHECKING:
     from etcdmeta.consensus.agent import AgentStrategy
@@ -246,6 +247,7 @@ class FallbackStrategy:
 
         `close` also closes ``etcd`` and the connection to a peer.
         """
+        self.supervisor = find_supervisor(etcd)
         self._etcd = etcd
         self._peer_addresses = addresses
         self._connect = connect

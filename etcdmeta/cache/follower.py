@@ -174,6 +174,21 @@ class Follower:
             self._set_timer(now, ticked=isinstance(item, messages.Tick))
         return actions
 
+    def recover(self, error: EtcdMetaError, now: float) -> list[messages.Action]:
+        """For the driver, if `receive` has raised an error. Returns the actions of that input, and further ones.
+
+        The input is lost, and may be half applied. So the follower lists all records again.
+        """
+        if self.phase not in (Phase.CLOSED, Phase.HALTED):
+            self._disconnect()
+            self._must_list = True
+            self._connection_problem = error
+            self.phase = Phase.BACKING_OFF
+            self._deadline = now + self._backoff.before_next_list(now)
+            self._report_state()
+            self._set_timer(now, ticked=True)
+        return self._connection.actions
+
     @property
     def state(self) -> FollowerState:
         """How current the snapshot is."""

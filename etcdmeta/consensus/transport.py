@@ -29,6 +29,7 @@ from etcdmeta.consensus.channels import (
     may_be_tls_refusal,
     open_channel,
 )
+from etcdmeta.consensus.grpc_threads import starting_call
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.errors import (
     EtcdMetaError,
@@ -41,6 +42,7 @@ from etcdmeta.errors import (
 )
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.outages import combine_failures
+from etcdmeta.supervision import Supervisor
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -92,6 +94,7 @@ class Transport(ABC):
         self.picker = EndpointPicker(self.endpoints)
         self.streams: set[GrpcWatchStream] = set()
         """The watches that have not ended."""
+        self.supervisor = Supervisor()
         self._addresses = dict(addresses)
         self._tls = tls
         self._pid = _grpc_process_id()
@@ -148,11 +151,13 @@ class Transport(ABC):
 
         Raises `grpc.RpcError` if the request was sent and failed, and an `EtcdMetaError` if it was certainly not sent.
         """
-        call, timeout = getattr(self.channel(endpoint).stub, method), deadline - time.monotonic()
+        channel, timeout = self.channel(endpoint), deadline - time.monotonic()
         if timeout <= 0:
             raise self._deadline_passed(endpoint, self._last_errors.get(endpoint))
+        call = getattr(channel.stub, method)
         try:
-            return call(request, timeout=min(timeout, MAX_CALL_TIMEOUT), metadata=self.metadata(method))
+            with starting_call(channel.channel):
+                return call(request, timeout=min(timeout, MAX_CALL_TIMEOUT), metadata=self.metadata(method))
         except ValueError as error:  # raised by gRPC if the channel is closed
             self.check_usable()
             raise Unavailable(f"the channel to {endpoint} was closed", value=endpoint) from error
@@ -434,7 +439,8 @@ class GrpcWatchStream(ABC):
         try:
             # Opened without holding the lock: a garbage collection inside of gRPC may wait for another channel, and
             # `cancel` would have to wait, too.
-            call = self._open(channel.stub)
+            with starting_call(channel.channel):
+                call = self._open(channel.stub)
             with self._lock:
                 self._call = call
             if self._cancelled:  # `cancel` was called before it could see the call

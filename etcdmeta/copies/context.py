@@ -73,7 +73,8 @@ class JobContext:
         self.clock = clock or store.internal.clock
         self.monotonic = monotonic
         self.times = times
-        # They are kept, because a step that cannot start a thread would end all jobs.
+        self.supervisor = store.internal.supervisor
+        # They are kept, so that the jobs go on while the process cannot start a thread.
         self.threads = Threads("jobs", _MAX_THREADS, are_kept=True)
         self.commits = Commits(store, node_id, fence, times, self.threads)
         self.reservations = Reservations()

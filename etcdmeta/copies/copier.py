@@ -133,7 +133,8 @@ class Copier(NodeJob):
         self._retries.note_failure(copy.key, clock.monotonic(), circumstances=disk)
         error = task.exception()
         if error is not None and not isinstance(error, StoreClosed):
-            log.error("copying shard %d ended with an unexpected error", copy.shard.id, exc_info=error)
+            error.add_note(f"in shard {copy.shard.id}")
+            self._context.supervisor.note_failure("the copy of a shard", error, retry_in=self._retries.longest)
 
     # --- The source
 

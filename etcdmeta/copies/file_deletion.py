@@ -62,7 +62,6 @@ class FileDeletion(NodeJob):
     """
 
     NAME = "looking for files to delete"
-    EXPECTED_ERRORS = Exception  # the transfer may raise anything
 
     def __init__(self, context: JobContext, inventory: FileInventory, grace: float | None, look_every: float) -> None:
         super().__init__(context)
@@ -78,7 +77,7 @@ class FileDeletion(NodeJob):
             "deleting the files",
             self._delete,
             self.wake,
-            context.threads,
+            context,
             first_pause=context.times.first_retry,
             longest_pause=look_every,
         )
@@ -86,7 +85,7 @@ class FileDeletion(NodeJob):
             "the hand-over",
             self._hand_over_and_delete,
             self.wake,
-            context.threads,
+            context,
             first_pause=context.times.first_retry,
             longest_pause=_LOOKS_PER_HAND_OVER * look_every,
             at_once=HAND_OVERS_AT_ONCE,

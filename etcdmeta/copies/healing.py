@@ -61,7 +61,7 @@ class Healing(NodeJob):
             "the salvage",
             self._run_task,
             self.wake,
-            context.threads,
+            context,
             first_pause=times.first_retry,
             longest_pause=times.longest_retry,
             stall=times.stall,

@@ -2,6 +2,7 @@
 
 A job repeats one step: it looks at the metadata and the node, does or starts what is due, and says how long it may
 sleep. News from the metadata wakes it earlier. If a step fails, the job logs that and repeats it after a pause.
+Unexpected errors go to the `Supervisor`, and concern no other job.
 
 To add a job, derive from `NodeJob`, write `NodeJob.step` and `NodeJob.notice`, and list it in `node_jobs._make_jobs`.
 """
@@ -19,7 +20,7 @@ from typing import ClassVar, NamedTuple
 from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.retries import choose_pause
-from etcdmeta.errors import EtcdMetaError, Fenced, StoreClosed, Unavailable
+from etcdmeta.errors import Defect, EtcdMetaError, Fenced, StoreClosed, Unavailable
 from etcdmeta.store.listeners import Publication
 
 log = logging.getLogger(__name__)
@@ -54,9 +55,7 @@ class NodeJob(ABC):
     """
 
     NAME: ClassVar[str]
-    """Completes "… will be tried again" in the log."""
-    EXPECTED_ERRORS: ClassVar[type[Exception]] = EtcdMetaError
-    """After these, the step is repeated. `StoreClosed` and all others end all jobs of the node."""
+    """Completes "… will be tried again" in the log, and names the job if the node reports that it keeps failing."""
 
     def __init__(self, context: JobContext) -> None:
         self._context = context
@@ -101,42 +100,43 @@ class NodeJob(ABC):
     # --- The loop
 
     async def run(self) -> None:
-        """Runs until it is cancelled. Raises `StoreClosed`, and unexpected errors."""
+        """Runs until it is cancelled. Raises `StoreClosed`."""
         try:
-            while True:
-                self._take_news()
-                sleep = await self._try_step()
-                await self._sleep(sleep)
+            await self._context.supervisor.run_async(self.NAME, self._repeat_steps)
         finally:
             await self.close()
+
+    async def _repeat_steps(self) -> None:
+        while True:
+            self._take_news()
+            sleep = await self._try_step()
+            await self._sleep(sleep)
 
     async def _try_step(self) -> Sleep:
         try:
             sleep = await fail_if_cancelled_within(self.step())
         except StoreClosed:
             raise
-        except self.EXPECTED_ERRORS as error:
+        except Exception as error:  # noqa: BLE001 - the transfer may raise anything
             self.on_failure()
-            self._log_failure(error)
             self._failed_steps += 1
             first = self._context.times.first_retry
             pause = choose_pause(self._failed_steps, first, self.find_longest_pause())
+            self._note_failure(error, pause)
             return Sleep(pause, rest=min(first, pause))
+        if self._failed_steps:
+            self._context.supervisor.note_success(self.NAME)
         self._failed_steps, self._last_problem = 0, ""
         return sleep
 
-    def _log_failure(self, error: Exception) -> None:
-        problem = error.message if isinstance(error, EtcdMetaError) else repr(error)
-        if problem == self._last_problem:
-            return
-        self._last_problem = problem
-        message = "%s will be tried again: %s"
-        if isinstance(error, Unavailable | Fenced):  # the store or the heartbeat warns of these
-            log.info(message, self.NAME, problem)
-        elif isinstance(error, EtcdMetaError):
-            log.warning(message, self.NAME, problem)
-        else:
-            log.error(message, self.NAME, problem, exc_info=error)
+    def _note_failure(self, error: Exception, pause: float) -> None:
+        if isinstance(error, Defect) or not isinstance(error, EtcdMetaError):
+            self._context.supervisor.note_failure(self.NAME, error, retry_in=pause)
+        elif error.message != self._last_problem:
+            self._last_problem = error.message
+            is_known = isinstance(error, Unavailable | Fenced)  # The store or the heartbeat warns of these.
+            level = logging.INFO if is_known else logging.WARNING
+            log.log(level, "%s will be tried again: %s", self.NAME, error.message)
 
     async def _sleep(self, sleep: Sleep) -> None:
         await asyncio.sleep(0)  # the other jobs get their turn, even if this one never has to wait

@@ -114,7 +114,6 @@ class ShardMerger(NodeJob):
     """Does the steps of the merge whose target is this node, ``at_once`` at a time, while the cluster is held."""
 
     NAME = "merging"
-    EXPECTED_ERRORS = Exception  # the transfer may raise anything
 
     def __init__(self, context: JobContext, inventory: FileInventory, at_once: int) -> None:
         super().__init__(context)

@@ -40,20 +40,13 @@ class NodeJobs:
         self._stopped = asyncio.Event()
 
     async def run(self) -> None:
-        """Runs the jobs until `stop`, or until the store is closed. Call this once.
-
-        An unexpected error of one job ends all of them. It is logged, and raised.
-        """
+        """Runs the jobs until `stop`, or until the store is closed. Call this once."""
         node_id = self._context.node_id
         try:
             with closing(self._context.threads):
                 await self._run_jobs()
         except StoreClosed:
             log.info("node %d stops copying shards, because the store was closed", node_id)
-        except Exception:
-            log.exception("node %d stops copying shards, because of an unexpected error", node_id)
-            await self._wait_for_threads()
-            raise
         await self._wait_for_threads()
 
     def stop(self) -> None:
@@ -65,9 +58,7 @@ class NodeJobs:
         await run_in_thread(self._context.threads.join)
 
     async def _run_jobs(self) -> None:
-        call_on_loop = asyncio.get_running_loop().call_soon_threadsafe  # noqa: TID251 - news comes from a thread
-        # Subscribing and unsubscribing wait for the cache, which may be publishing a change of all shards.
-        unsubscribe = await run_in_thread(self._context.store.internal.tap, partial(self._pass_on, call_on_loop))
+        unsubscribe = await self._context.supervisor.run_async("starting the node's jobs", self._subscribe)
         tasks: list[asyncio.Task[object]] = [asyncio.ensure_future(job.run()) for job in self._jobs]
         tasks.append(asyncio.ensure_future(self._stopped.wait()))
         try:
@@ -77,13 +68,20 @@ class NodeJobs:
         finally:
             await asyncio.gather(cancel_all(tasks), run_in_thread(unsubscribe))
 
+    async def _subscribe(self) -> Callable[[], None]:
+        """Returns the function that unsubscribes. Both wait for the cache, which may be publishing a large change."""
+        if self._stopped.is_set():
+            return lambda: None
+        call_on_loop = asyncio.get_running_loop().call_soon_threadsafe  # noqa: TID251 - news comes from a thread
+        return await run_in_thread(self._context.store.internal.tap, partial(self._pass_on, call_on_loop))
+
     def _pass_on(self, call_on_loop: Callable[[Callable[[], None]], object], publication: Publication) -> None:
         """Wakes the jobs that a new snapshot concerns. This never runs on the event loop."""
         for job in self._jobs:
             try:
                 urgency = job.notice(publication)
-            except Exception:  # the thread of the cache must go on
-                log.exception("%s cannot follow a change of the metadata", job.NAME)
+            except Exception as error:  # noqa: BLE001 - the other jobs must get the news
+                self._context.supervisor.note_failure(job.NAME, error)
                 urgency = Urgency.USUAL
             if urgency is not Urgency.NONE:
                 with suppress(RuntimeError):  # The loop has closed before the subscription has ended.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Hashable, Iterator, Mapping
 from functools import partial
@@ -11,11 +10,9 @@ from typing import NamedTuple
 
 from etcdmeta import clock
 from etcdmeta.copies.cancellation import cancel_all
+from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.retries import Retries, Retry
 from etcdmeta.errors import StoreClosed
-from etcdmeta.threads import Threads
-
-log = logging.getLogger(__name__)
 
 _SECONDS_PER_SHARD = 0.1
 """If many shards fail, the pauses get so long that they cause at most about ten attempts in a second."""
@@ -48,7 +45,7 @@ class ShardTasks:
         name: str,
         work: Callable[[int], Awaitable[None]],
         on_idle: Callable[[], None],
-        threads: Threads,
+        context: JobContext,
         *,
         first_pause: float,
         longest_pause: float,
@@ -58,7 +55,7 @@ class ShardTasks:
         self._name = name
         self._work = work
         self._on_idle = on_idle
-        self._threads = threads
+        self._context = context
         self._longest_pause = longest_pause
         self._at_once = at_once
         self._stall = stall
@@ -82,7 +79,7 @@ class ShardTasks:
             return math.inf
         # Tasks go on starting and ending while the thread works, so it gets copies.
         retries, self._started = self._retries.copy(), set(self._running)
-        order = await self._threads.run(_put_in_order, shards, retries, self.list_running())
+        order = await self._context.threads.run(_put_in_order, shards, retries, self.list_running())
         started = frozenset(self._started)
         for ended in started.difference(self._running):
             retries.take_from(self._retries, ended)
@@ -119,7 +116,8 @@ class ShardTasks:
         if isinstance(error, StoreClosed):
             self.postpone()
         elif error is not None:
-            log.error("%s of shard %d failed and will be tried again", self._name, shard_id, exc_info=error)
+            error.add_note(f"in shard {shard_id}")
+            self._context.supervisor.note_failure(f"{self._name} of a shard", error, retry_in=self._retries.longest)
         self._retries.longest = max(self._longest_pause, _SECONDS_PER_SHARD * len(self._retries))
         self._retries.note_failure(shard_id, clock.monotonic(), circumstances)
         self._start_tasks()

@@ -63,7 +63,6 @@ class SizeReporting(NodeJob):
     """
 
     NAME = "reporting the sizes of the node's copies"
-    EXPECTED_ERRORS = Exception
 
     def __init__(self, context: JobContext) -> None:
         super().__init__(context)

@@ -603,6 +603,7 @@ class DatabaseNode(Agent):
             require_disk=self._missing_disk.require_disk,
             on_duration=self._node_metrics.time_storage_call,
             times=self._times,
+            supervisor=self._supervisor,
         )
         self._parts.push_async_callback(self._close_storage, shards)
         # The port comes first, so that a node which nobody could reach does not join the cluster.
@@ -649,9 +650,9 @@ class DatabaseNode(Agent):
         parts.push_async_callback(peers.close)
 
         self._start_jobs(gate, RowTransfer(store, node_id, shards, peers, self._times, gate.has_missed_a_start))
-        parts.callback(asyncio.ensure_future(shards.watch_files()).cancel)
+        parts.callback(self._keep_running("looking for lost files", shards.watch_files).cancel)
         saver = DigestSaver(store, node_id, shards, partial(self._is_writing, gate), self._clock.now, self._times)
-        parts.callback(asyncio.ensure_future(saver.run()).cancel)
+        parts.callback(self._keep_running("saving the digests of shards", saver.run).cancel)
 
         async def send(to: Destination, parts: Sequence[RoutedRows]) -> None:
             with self._load_meter.waiting_for(to.node_id):
@@ -690,8 +691,7 @@ class DatabaseNode(Agent):
             look_every=min(DROP_INTERVAL_SECONDS, max(_MIN_DROP_INTERVAL_SECONDS, self._grace)),
             verify_every=self._verify_every,
         )
-        # If the jobs fail, they log that, and the node goes on serving its shards.
-        running = asyncio.gather(jobs.run(), return_exceptions=True)
+        running = asyncio.ensure_future(jobs.run())
 
         async def stop_jobs() -> None:
             jobs.stop()

@@ -84,6 +84,7 @@ class LeaderLock:
         self.lost_at = 0
         """When this process stopped being the leader (nanoseconds). 0 if it has seen a leader since, or never led."""
         self._strategy = store.strategy
+        self._supervisor = store.internal.supervisor
         self._key = LeasedKey(
             store.strategy,
             store.keyspace,
@@ -138,10 +139,7 @@ class LeaderLock:
             self.note_leader(leader)
             self._released.clear()
             self._is_lost = False
-            self._renewal_thread = threading.Thread(
-                target=self._renew_until_lost, name=f"etcdmeta-leader-{self.name}", daemon=True
-            )
-            self._renewal_thread.start()
+            self._start_renewals()
             log.info("this process holds the leader lock of %s, lease %x", self.name, self._key.lease_id)
             return True
 
@@ -158,6 +156,17 @@ class LeaderLock:
         if self._renewal_thread is not None:
             self._renewal_thread.join()
         self._key.release()
+
+    def _start_renewals(self) -> None:
+        work = (f"renewing the leader lock of {self.name}", self._renew_until_lost, self._released.wait)
+        name = f"etcdmeta-leader-{self.name}"
+        thread = threading.Thread(target=self._supervisor.run, args=work, name=name, daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:
+            self._release()
+            raise
+        self._renewal_thread = thread
 
     def _renew_until_lost(self) -> None:
         reason = "its lease has expired"

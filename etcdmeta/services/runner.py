@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.consensus.lease import Lease
@@ -48,7 +49,7 @@ class ServiceStatus:
 
     - ``failures``: the number of failed passes. ``problem``: the error of the last failed pass.
     - ``last_error``: the error of the last pass, None if it succeeded. After an error that is not an `EtcdMetaError`,
-      which is a defect, the service does not run any more.
+      which is a defect, this process gives up the leadership, and competes again after a pause.
     - ``did``: the result of the last pass that changed something.
     - ``notes``: what the last pass found for the operator. Only the leader has any.
     - ``failures_in_a_row``: the failed passes since the last success, while this process is the leader. Those that a
@@ -91,15 +92,18 @@ class _Worker:
     thread: threading.Thread | None = None
     """Runs while this process competes for the service or leads it. Only this thread changes the status meanwhile."""
     vacancy: Vacancy | None = None
-    has_defect: bool = False
 
     @property
     def title(self) -> str:
         return f"{'job' if self.service.is_job else 'service'} {self.service.name}"
 
     @property
+    def work_name(self) -> str:
+        return f"the {self.title}"
+
+    @property
     def is_standing_by(self) -> bool:
-        return not self.has_defect and not (self.thread is not None and self.thread.is_alive())
+        return self.thread is None or not self.thread.is_alive()
 
     def show_leader(self, leader: LeaderRecord | None) -> None:
         self.status.leader, self.status.since = ("", 0) if leader is None else (leader.name, leader.since)
@@ -128,12 +132,13 @@ class ServiceRunner:
         node_id: int = 0,
     ) -> None:
         self._store = store
+        self._supervisor = store.internal.supervisor
         self._node_id = node_id
         self._clock = clock or store.internal.clock
         self._ttl = ttl
         self._stopping = threading.Event()
         self._starting = threading.Lock()  # no thread of a service starts after `stop` has begun
-        self._elections = threading.Thread(target=self._follow_elections, name="etcdmeta-elections", daemon=True)
+        self._elections = threading.Thread(target=self._run_elections, name="etcdmeta-elections", daemon=True)
         self._workers = []
         lease_of_jobs = Lease(store.strategy, math.ceil(ttl))
         for service in services:
@@ -169,21 +174,19 @@ class ServiceRunner:
 
     # --- The thread that follows the elections.
 
-    def _follow_elections(self) -> None:
+    def _run_elections(self) -> None:
         try:
-            while not self._stopping.is_set():
-                # At least twice per time to live, at random times, so that the agents do not all ask at once.
-                interval = self._ttl * random.uniform(0.3, 0.5)
-                next_turn = self._check_leaders([worker for worker in self._workers if worker.is_standing_by])
-                waits_for_etcd = any(worker.status.waits_for_etcd for worker in self._workers)
-                self._wait(min(interval, next_turn - time.monotonic()), waits_for_etcd=waits_for_etcd)
+            self._supervisor.run("competing for the services", self._follow_elections, self._stopping.wait)
         except StoreClosed:
             log.info("this process stops competing for services, because the store was closed")
-        except Exception as error:
-            log.exception("the elections of the services ended with an unexpected error")
-            for worker in self._workers:
-                if worker.is_standing_by:
-                    self._record_defect(worker, error)
+
+    def _follow_elections(self) -> None:
+        while not self._stopping.is_set():
+            # At least twice per time to live, at random times, so that the agents do not all ask at once.
+            interval = self._ttl * random.uniform(0.3, 0.5)
+            next_turn = self._check_leaders([worker for worker in self._workers if worker.is_standing_by])
+            waits_for_etcd = any(worker.status.waits_for_etcd for worker in self._workers)
+            self._wait(min(interval, next_turn - time.monotonic()), waits_for_etcd=waits_for_etcd)
 
     def _check_leaders(self, workers: Sequence[_Worker]) -> float:
         """Read the leaders, and compete where there is none. Returns when the next turn comes; infinite for never."""
@@ -227,12 +230,19 @@ class ServiceRunner:
         with self._starting:
             if not self._stopping.is_set():
                 name = f"etcdmeta-service-{worker.lock.name}"
-                worker.thread = threading.Thread(target=self._run_service, args=(worker,), name=name, daemon=True)
-                worker.thread.start()
+                thread = threading.Thread(target=self._run_service, args=(worker,), name=name, daemon=True)
+                thread.start()
+                worker.thread = thread
 
     # --- The thread of one service.
 
     def _run_service(self, worker: _Worker) -> None:
+        try:
+            self._supervisor.run(worker.work_name, partial(self._lead, worker), self._stopping.wait)
+        except StoreClosed:
+            log.info("the %s ends, because the store was closed", worker.title)
+
+    def _lead(self, worker: _Worker) -> None:
         """Ends when an attempt to get the leader lock fails, or this process must not lead any more."""
         status = worker.status
 
@@ -246,17 +256,17 @@ class ServiceRunner:
                     return
                 self._wait(seconds, waits_for_etcd=status.waits_for_etcd, is_over=is_status_wrong)
         except StoreClosed:
-            log.info("the %s ends, because the store was closed", worker.title)
+            raise
         except Exception as error:
-            log.exception("the %s ended with an unexpected error", worker.title)
-            self._record_defect(worker, error)
+            self._record_defect(status, error)
+            raise
         finally:
             status.leads = False
             worker.lock.release()
 
-    def _record_defect(self, worker: _Worker, error: Exception) -> None:
-        worker.has_defect, status = True, worker.status
-        status.problem = f"it ended with an unexpected {type(error).__name__}; see the log, and restart the agent"
+    def _record_defect(self, status: ServiceStatus, error: Exception) -> None:
+        status.failures += 1
+        status.problem = f"it ended with an unexpected {type(error).__name__}, and starts again; see the log"
         status.last_error, status.problem_at, status.waits_for_etcd = error, self._clock.now(), False
 
     def _wait(self, seconds: float, *, waits_for_etcd: bool, is_over: Callable[[], bool] = lambda: False) -> None:
@@ -299,6 +309,7 @@ class ServiceRunner:
         except EtcdMetaError as error:
             return self._record_failure(worker, error, has_begun=has_begun)
         worker.forget_failures()
+        self._supervisor.note_success(worker.work_name)
         status.notes, status.pass_ended = tuple(context.notes), self._clock.now()
         status.passes += 1
         if did:

@@ -19,6 +19,7 @@ from etcdmeta.cache.changes import Change
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind, RecordRef
 from etcdmeta.store.cache_file import CachedSnapshot, ChangesFile, WrittenFile, save_snapshot
+from etcdmeta.supervision import Supervisor
 from etcdmeta.throttle import Throttle
 
 log = logging.getLogger("etcdmeta.cache")
@@ -68,6 +69,7 @@ class CacheSaver:
         cluster: str,
         find_snapshot: Callable[[], CachedSnapshot | None],
         lock: AbstractContextManager[Any],
+        supervisor: Supervisor,
         *,
         has_file: bool,
     ) -> None:
@@ -75,6 +77,7 @@ class CacheSaver:
         self._cluster = cluster
         self._find_snapshot = find_snapshot
         self._lock = lock
+        self._supervisor = supervisor
         self._has_file = has_file
         self._base: _Base | None = None
         self._published: Snapshot | None = None
@@ -114,6 +117,14 @@ class CacheSaver:
         self._requested.set()
 
     def _run(self) -> None:
+        def pause(seconds: float) -> bool:
+            self._base = None  # The changes since the last save may be forgotten.
+            self._requested.set()
+            return self._closed.wait(seconds)
+
+        self._supervisor.run("saving the cache file", self._keep_saving, pause)
+
+    def _keep_saving(self) -> None:
         # While groups are created without a break, saving them takes about a twentieth of a core.
         saves = Throttle(20, shortest=0.1, longest=_MAX_PAUSE_SECONDS)
         while not self._closed.is_set():

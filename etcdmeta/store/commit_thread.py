@@ -128,6 +128,8 @@ class CommitThread:
         """What the next snapshot must contain: the last commit of this store, or one that caused a conflict."""
         self._last_commit: Position | None = None
         self._unsettled: list[_LostTransaction] = []
+        self._waiting: list[CommitRequest] = []
+        """The requests of the present round. They outlast an unexpected error."""
         self._thread = threading.Thread(target=self._run, name="etcdmeta-commit", daemon=True)
         self._thread.start()
 
@@ -147,25 +149,27 @@ class CommitThread:
 
     def _run(self) -> None:
         WAITS_FOR_CONNECTION.set(False)
-        waiting: list[CommitRequest] = []
+        self._cache.supervisor.run("committing changes", self._serve, self.closing.wait)
+        for request in self._waiting + self._receive(until=0.0):
+            self._answer(request, _store_closed())
+
+    def _serve(self) -> None:
         while True:
-            if left := [request for request in waiting if request.result is None]:
-                waiting = left + self._receive(min(request.retry_at for request in left))
+            if left := [request for request in self._waiting if request.result is None]:
+                self._waiting = left + self._receive(min(request.retry_at for request in left))
             else:
-                waiting = self._gather(answered=len(waiting))
+                self._waiting = self._gather(answered=len(self._waiting))
             if self.closing.is_set():
-                break
+                return
             now = time.monotonic()
             # Here this thread holds only the `decision` of unsettled requests. Others were withdrawn by their callers.
-            waiting = [r for r in waiting if r.unsettled or (now < r.deadline and not r.decision.locked())]
-            due = [request for request in waiting if request.retry_at <= now and not request.unsettled]
+            self._waiting = [r for r in self._waiting if r.unsettled or (now < r.deadline and not r.decision.locked())]
+            due = [request for request in self._waiting if request.retry_at <= now and not request.unsettled]
             for lost in [lost for lost in self._unsettled if lost.requests[0].retry_at <= now]:
                 self._unsettled.remove(lost)
                 self._attempt(self._settle_again, *lost)
             if due:
                 self._attempt(self._commit, due)
-        for request in waiting:
-            self._answer(request, _store_closed())
 
     def _attempt(self, work: Callable[..., None], requests: Sequence[CommitRequest], *more: object) -> None:
         """Work on requests. An error is their answer."""

@@ -24,6 +24,7 @@ from etcdmeta.store.ids import read_counters
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.local_cache import LocalCache
 from etcdmeta.store.operations import Clock, Operation, Outcome, SystemClock, check_operation_id, operation_time
+from etcdmeta.supervision import Supervisor
 
 
 @dataclass
@@ -52,10 +53,15 @@ class StoreInternals:
         """Call ``callback`` with every new snapshot and its raw events, starting with the current snapshot.
 
         Returns a function that ends this. It is meant for agents, which pass the data on. The callback runs in the
-        thread that publishes, under a lock: it must be quick and must not raise.
+        thread that publishes, under a lock: it must be quick.
         """
         self._cache.check_open()
         return self._cache.listeners.tap(callback)
+
+    @property
+    def supervisor(self) -> Supervisor:
+        """For all background work with this store. An agent reports what keeps failing there."""
+        return self._cache.supervisor
 
     @property
     def has_snapshot(self) -> bool:

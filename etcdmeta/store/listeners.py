@@ -23,6 +23,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.transaction import RawEvent
 from etcdmeta.seconds import check_seconds
+from etcdmeta.supervision import Supervisor
 
 Item = TypeVar("Item")
 
@@ -51,8 +52,9 @@ class Publication(NamedTuple):
 class ChangeListeners:
     """All listeners of a store. Thread-safe, but `notify` is called by one thread at a time."""
 
-    def __init__(self, prefix: bytes = b"") -> None:
-        """``prefix``: of the cluster's keys in etcd."""
+    def __init__(self, prefix: bytes = b"", supervisor: Supervisor | None = None) -> None:
+        """``prefix``: of the cluster's keys in etcd. ``supervisor`` gets the errors of listeners."""
+        self._supervisor = supervisor or Supervisor()
         self._prefix = prefix
         self._mutex = threading.Lock()
         self._taps: tuple[Callable[[Publication], None], ...] = ()
@@ -71,17 +73,23 @@ class ChangeListeners:
                     events = changes_to_events(changes, snapshot, self._prefix)
                 publication = Publication(snapshot, changes, joined, events)
                 for tap in self._taps:
-                    tap(publication)
+                    self._call(tap, publication)
             if self._streams:
                 reported = _without_indexes(changes)
                 for stream in self._streams:
-                    stream.offer(snapshot, reported)
+                    self._call(stream.offer, snapshot, reported)
+
+    def _call(self, listener: Callable[..., None], *arguments: object) -> None:
+        """The error of one listener must not keep a change from the others."""
+        try:
+            listener(*arguments)
+        except Exception as error:  # noqa: BLE001 - the supervisor logs it
+            self._supervisor.note_failure("passing on changes of the metadata", error)
 
     def tap(self, callback: Callable[[Publication], None]) -> Callable[[], None]:
         """Call ``callback`` with every publication, starting with the current snapshot.
 
-        Returns a function that ends this. The callback runs in the thread that publishes: it must be quick and must not
-        raise.
+        Returns a function that ends this. The callback runs in the thread that publishes: it must be quick.
         """
         with self._mutex:
             self._taps = (*self._taps, callback)

@@ -72,10 +72,12 @@ from etcdmeta.store.listeners import (
     seconds_until,
 )
 from etcdmeta.store.shared_read import SharedRead
+from etcdmeta.supervision import describe_error, find_supervisor
 
 log = logging.getLogger("etcdmeta.follower")
 
 _JOIN_TIMEOUT_SECONDS = 5.0
+_NAME = "keeping the metadata current"
 PASSING_PROBLEMS = (Unavailable, LimitReached)
 """Problems of a starting cache that can end by themselves."""
 _WRITE_PREVENTING_PROBLEMS = (ClusterDestroyed, ClusterRestored, PrefixNotEmpty, SchemaTooNew, RecordUnreadable)
@@ -116,6 +118,7 @@ class LocalCache:
         Raises `ConfigurationInvalid`.
         """
         cached = None if cache_file is None else load_snapshot(cache_file, keyspace.cluster)
+        self.supervisor = find_supervisor(strategy)
         self._strategy = strategy
         self._keyspace = keyspace
         self._endpoints = strategy.endpoints
@@ -132,7 +135,12 @@ class LocalCache:
         self._saver: CacheSaver | None = None
         if cache_file is not None:
             self._saver = CacheSaver(
-                cache_file, keyspace.cluster, self._find_snapshot_to_save, self._mutex, has_file=cached is not None
+                cache_file,
+                keyspace.cluster,
+                self._find_snapshot_to_save,
+                self._mutex,
+                self.supervisor,
+                has_file=cached is not None,
             )
         self._pid = os.getpid()
         self._snapshot = self._follower.snapshot
@@ -149,7 +157,7 @@ class LocalCache:
         self._timer = threading.Thread(target=self._run_timer, name="etcdmeta-clock", daemon=True)
         self._generation_reads = SharedRead(self._read_generation)
         self.waiters = RevisionWaiters(self.report_late_watch)
-        self.listeners = ChangeListeners(keyspace.prefix)
+        self.listeners = ChangeListeners(keyspace.prefix, self.supervisor)
         if self._snapshot is not None:
             self.waiters.notify(self._snapshot.revision)
             self.listeners.notify(self._snapshot, ())
@@ -462,7 +470,10 @@ class LocalCache:
     # --- The follower: inputs and actions.
 
     def _handle(self, event: messages.Input) -> None:
-        """Give an input to the follower and carry out the actions that it returns."""
+        """Give an input to the follower and carry out the actions that it returns.
+
+        If an action fails, the others still follow. A request that was not sent times out in the follower.
+        """
         with self._mutex:
             if self._closed:
                 return
@@ -470,11 +481,27 @@ class LocalCache:
             if self._acknowledged and not (isinstance(event, messages.WatchMessage) and event.response.events):
                 self._handle(self._acknowledged.pop())
             has_changed = False
-            for action in self._follower.receive(event, time.monotonic()):
+            for action in self._decide(event):
                 has_changed |= isinstance(action, messages.Publish | messages.ReportState)
-                self._perform(action)
+                try:
+                    self._perform(action)
+                except Exception as error:  # noqa: BLE001 - the supervisor logs it
+                    self.supervisor.note_failure(_NAME, error)
         if has_changed:
             self._state_changed.notify()
+
+    def _decide(self, event: messages.Input) -> list[messages.Action]:
+        try:
+            return self._follower.receive(event, time.monotonic())
+        except Exception as error:  # noqa: BLE001 - as above
+            return self._follower.recover(self._to_typed_error(error), time.monotonic())
+
+    def _to_typed_error(self, problem: Exception) -> EtcdMetaError:
+        """The follower accepts only errors of `etcdmeta.errors`. Any other exception is a defect."""
+        if isinstance(problem, EtcdMetaError):
+            return problem
+        self.supervisor.note_failure(_NAME, problem)
+        return Defect(f"{_NAME} has failed: {describe_error(problem)}", remedy="see the log of this process")
 
     def _perform(self, action: messages.Action) -> None:
         match action:
@@ -493,8 +520,8 @@ class LocalCache:
             case messages.OpenWatch():
                 self._streams[action.stream_id] = None
                 thread = threading.Thread(target=self._watch, args=(action,), name="etcdmeta-watch", daemon=True)
-                self._watch_threads.add(thread)
                 thread.start()
+                self._watch_threads.add(thread)
             case messages.CancelWatch(stream_id):
                 stream = self._streams.pop(stream_id, None)
                 if stream is not None:
@@ -516,13 +543,22 @@ class LocalCache:
         self._snapshot = snapshot
         if self._saver is not None:
             self._saver.on_published(snapshot, action.changes)
-        self.listeners.notify(snapshot, action.changes, action.joined, action.events)
-        # Last, because the threads that this wakes need the GIL, which this thread holds until it has finished.
-        self.waiters.notify(snapshot.revision)
+        try:
+            self.listeners.notify(snapshot, action.changes, action.joined, action.events)
+        finally:
+            # Last, because the threads that this wakes need the GIL, which this thread holds until it has finished.
+            self.waiters.notify(snapshot.revision)
 
     # --- The threads.
 
     def _run_timer(self) -> None:
+        def pause(seconds: float) -> bool:
+            self._wake_at = 0.0  # The tick that was due may be lost, and an early one does no harm.
+            return self._state_changed.wait_until(lambda: self._closed, time.monotonic() + seconds)
+
+        self.supervisor.run(_NAME, self._send_ticks, pause)
+
+    def _send_ticks(self) -> None:
         """Send the follower a tick whenever it has asked for one, and tell it of a late watch."""
         while True:
             with self._timer_changed:
@@ -540,7 +576,7 @@ class LocalCache:
             self._handle(messages.Tick())
 
     def _watch(self, request: messages.OpenWatch) -> None:
-        """Open a watch and give every response to the follower."""
+        """Open a watch and give every response to the follower. After an error, the follower opens another one."""
         error: EtcdMetaError | None = None
         try:
             stream = self._strategy.watch(
@@ -555,11 +591,8 @@ class LocalCache:
                 return
             for response in stream:
                 self._handle(messages.WatchMessage(request.stream_id, response))
-        except EtcdMetaError as problem:
-            error = problem
-        except Exception as problem:
-            log.exception("the watch failed with an unexpected error")
-            error = Defect(f"the watch failed: {problem}")
+        except Exception as problem:  # noqa: BLE001 - given to the follower, and logged if it is a defect
+            error = self._to_typed_error(problem)
         finally:
             with self._mutex:
                 self._streams.pop(request.stream_id, None)
@@ -580,7 +613,7 @@ class LocalCache:
         except Compacted:
             self._handle(messages.ListCompacted(request_id))
         except Exception as problem:  # noqa: BLE001 - given to the follower, and logged if it is a defect
-            self._handle(messages.ListFailed(request_id, _to_typed_error(problem)))
+            self._handle(messages.ListFailed(request_id, self._to_typed_error(problem)))
         else:
             self._handle(messages.ListEnded(request_id))
 
@@ -599,7 +632,7 @@ class LocalCache:
         except FutureRevision:
             self._handle(messages.ReadFutureRevision(request_id))
         except Exception as problem:  # noqa: BLE001 - as above
-            self._handle(messages.ReadFailed(request_id, _to_typed_error(problem)))
+            self._handle(messages.ReadFailed(request_id, self._to_typed_error(problem)))
         else:
             self._handle(messages.ReadAnswered(request_id, result))
 
@@ -622,14 +655,6 @@ def is_other_history(before: Snapshot, after: Snapshot) -> bool:
     """
     is_first_epoch = before.cluster is None and after.restores == before.restores and after.revision >= before.revision
     return not is_first_epoch and before.position.epoch != after.position.epoch
-
-
-def _to_typed_error(problem: Exception) -> EtcdMetaError:
-    """The follower accepts only errors of `etcdmeta.errors`. Any other exception is a defect and is logged as one."""
-    if isinstance(problem, EtcdMetaError):
-        return problem
-    log.exception("a read for the local cache failed with an unexpected error")
-    return Defect(f"a read failed: {problem}")
 
 
 class StateLogLevel:

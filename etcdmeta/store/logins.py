@@ -7,8 +7,11 @@ import logging
 import math
 import secrets
 import threading
+import time
 from collections import deque
+from collections.abc import Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from etcdmeta.cache.state import FollowerState
@@ -156,8 +159,24 @@ class Logins:
         with self._lock:
             self._unread.extend(unread)
             if not self._is_reading:
+                with self._forgetting_all_on_error():
+                    threading.Thread(target=self._run, name="etcdmeta-logins", daemon=True).start()
                 self._is_reading = True
-                threading.Thread(target=self._forget_changed, name="etcdmeta-logins", daemon=True).start()
+
+    @contextmanager
+    def _forgetting_all_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception:
+            self._known.clear()  # Nobody knows which password has changed.
+            raise
+
+    def _run(self) -> None:
+        def work() -> None:
+            with self._forgetting_all_on_error():
+                self._forget_changed()
+
+        self._store.internal.supervisor.run("forgetting changed passwords", work, time.sleep)
 
     def _forget_changed(self) -> None:
         while True:

@@ -181,7 +181,7 @@ def test_the_watch_outlasts_an_unexpected_error_and_logs_it_once(disk, scene, ca
 
     asyncio.run(look_three_times())
     assert [usage is None for usage in scene.published] == [False, True, False]
-    assert caplog.messages.count("unexpected error while looking at the disk") == 1
+    assert caplog.messages.count("looking at the disk has failed, and will be tried again: KeyError") == 1
 
 
 # --- The database's files

@@ -12,11 +12,10 @@ from http.client import HTTPConnection
 from typing import NamedTuple
 from unittest.mock import patch
 
-from etcdmeta import MetaStore
+from etcdmeta import MetaStore, supervision
 from etcdmeta.agent import AgentConfig
 from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
-from etcdmeta.copies import node_jobs
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.node import DatabaseNode, DataPoint
 from etcdmeta.records import keys
@@ -65,15 +64,15 @@ class Node(DatabaseNode):
 
 
 @contextmanager
-def _collect_failed_jobs():
-    """A node only logs the unexpected error that ends its jobs."""
+def _collect_unexpected_errors():
+    """A node only logs those of its background work, and starts that again."""
     records, handler = [], logging.Handler(logging.ERROR)
     handler.emit = records.append
-    node_jobs.log.addHandler(handler)
+    supervision.log.addHandler(handler)
     try:
         yield records
     finally:
-        node_jobs.log.removeHandler(handler)
+        supervision.log.removeHandler(handler)
 
 
 class NodeRig:
@@ -86,7 +85,8 @@ class NodeRig:
         self._names = itertools.count()
         self._resources = resources = ExitStack()
         resources.enter_context(patch("etcdmeta.node.data.pages.PAGE_ROWS", page_rows))
-        self._failed_jobs = resources.enter_context(_collect_failed_jobs())
+        self.unexpected_errors = resources.enter_context(_collect_unexpected_errors())
+        """Records of the log. A test that causes some must set this to None."""
         self.store = resources.enter_context(MetaStore.open(endpoints, cluster=name, timeout=TIMEOUT))
         self.store.init_cluster()
         self.background = resources.enter_context(ThreadPoolExecutor(8, "test"))
@@ -98,7 +98,7 @@ class NodeRig:
         for node in self.nodes:
             node.end()  # so they all stop at the same time
         self._resources.close()
-        assert not self._failed_jobs, logging.Formatter().format(self._failed_jobs[0])
+        assert not self.unexpected_errors, logging.Formatter().format(self.unexpected_errors[0])
         for node in self.nodes:
             if isinstance(node.storage, MemoryStorage):
                 assert not node.storage.overlaps, f"calls for one shard have overlapped: {node.storage.overlaps}"

@@ -177,5 +177,5 @@ def test_a_defect_is_the_problem_of_the_service(service: ScriptedService) -> Non
     service._steps.put(fail_with(KeyError("s3cret")))
     wait_until(lambda: not service.status().leads, "the service has ended")
     status = service.status()
-    assert status.problem == "it ended with an unexpected KeyError; see the log, and restart the agent"
+    assert status.problem == "it ended with an unexpected KeyError, and starts again; see the log"
     assert not status.waits_for_etcd

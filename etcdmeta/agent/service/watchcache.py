@@ -178,13 +178,13 @@ class WatchCache:
         _wake(self._batch_due)
 
     def _on_heartbeat(self) -> None:
+        # The next one is set first, so that no error can end them.
+        self._heartbeat_timer = asyncio.get_running_loop().call_later(self._limits.heartbeat / 2, self._on_heartbeat)
         try:
             problem = self._store.freshness().problem
         except StoreClosed as closed:
             problem = closed
         self._permanent_failure = problem if isinstance(problem, _PERMANENT_FAILURES) else None
-        loop = asyncio.get_running_loop()
-        self._heartbeat_timer = loop.call_later(self._limits.heartbeat / 2, self._on_heartbeat)
         _wake(self._changed)
         _wake(self._batch_due)
 

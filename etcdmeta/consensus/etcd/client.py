@@ -149,6 +149,7 @@ class EtcdStrategy(Strategy):
         self._given = parse_endpoints(endpoints, secure=any((ca, cert, key)))
         self._transport = EtcdTransport(self._given, ClientTls(ca, cert, key), user, password)
         self._sync: MemberSync | None = None
+        self.supervisor = self._transport.supervisor
 
     def follow_members(
         self,

@@ -188,19 +188,22 @@ class MemberSync:
         self._thread.join(SMALL_CALL_TIMEOUT)
 
     def _run(self) -> None:
-        tracker, reported = self._tracker, None
         with suppress(StoreClosed):
-            while True:
-                before = tracker.endpoints
-                is_current = tracker.update(self._ask)
-                self._transport.use_endpoints([str(endpoint) for endpoint in tracker.endpoints])
-                if tracker.endpoints != before:
-                    log.info("etcd's members are now at %s", ", ".join(self._transport.endpoints))
-                found = tracker.cluster_id, tuple(endpoint.url for endpoint in tracker.endpoints)
-                if is_current and found != reported and self._on_change is not None:
-                    self._on_change(*found)
-                    reported = found
-                self._transport.pause(SYNC_INTERVAL_SECONDS)
+            self._transport.supervisor.run("following etcd's member list", self._follow, self._transport.pause)
+
+    def _follow(self) -> None:
+        tracker, reported = self._tracker, None
+        while True:
+            before = tracker.endpoints
+            is_current = tracker.update(self._ask)
+            self._transport.use_endpoints([str(endpoint) for endpoint in tracker.endpoints])
+            if tracker.endpoints != before:
+                log.info("etcd's members are now at %s", ", ".join(self._transport.endpoints))
+            found = tracker.cluster_id, tuple(endpoint.url for endpoint in tracker.endpoints)
+            if is_current and found != reported and self._on_change is not None:
+                self._on_change(*found)
+                reported = found
+            self._transport.pause(SYNC_INTERVAL_SECONDS)
 
     def _ask(self, endpoint: Endpoint) -> MemberList | None:
         """Raises `StoreClosed`. A learner refuses the call, so it is not used until it is promoted."""

@@ -31,6 +31,7 @@ from etcdmeta.consensus.channels import code_and_message, drop_traceback
 from etcdmeta.consensus.etcd import errors
 from etcdmeta.consensus.etcd.messages import rpc
 from etcdmeta.consensus.etcd.watchdog import SERVED_CODES, MemberWatchdog
+from etcdmeta.consensus.grpc_threads import make_thread_error, starting_call
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.errors import Unavailable
 from etcdmeta.model.backoff import backoff_delay
@@ -141,7 +142,11 @@ class TokenKeeper:
 
     def _start_renewal(self, endpoint: str, doubted: str | None) -> _Renewal:
         renewal = _Renewal(endpoint)
-        threading.Thread(target=self._renew, args=(renewal, doubted), name="etcdmeta-sign-in", daemon=True).start()
+        thread = threading.Thread(target=self._renew, args=(renewal, doubted), name="etcdmeta-sign-in", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError as error:
+            raise make_thread_error() from error
         self._renewal = renewal
         return renewal
 
@@ -220,9 +225,11 @@ class TokenKeeper:
 
     def _send(self, endpoint: str, method: str, request: Any, *metadata: tuple[str, str]) -> Any:
         """Returns gRPC's future."""
-        call = getattr(self._transport.channel(endpoint).stub, method)
+        channel = self._transport.channel(endpoint)
+        call = getattr(channel.stub, method)
         try:
-            return call.future(request, timeout=_RENEWAL_SECONDS, metadata=(*metadata, HAS_LEADER))
+            with starting_call(channel.channel):
+                return call.future(request, timeout=_RENEWAL_SECONDS, metadata=(*metadata, HAS_LEADER))
         except ValueError as error:  # raised by gRPC if the channel is closed
             self._transport.check_usable()
             raise Unavailable(f"the channel to {endpoint} was closed", value=endpoint) from error

@@ -17,6 +17,7 @@ from etcdmeta.consensus.etcd import errors
 from etcdmeta.consensus.etcd.messages import rpc
 from etcdmeta.consensus.etcd.tokens import HAS_LEADER, PROBE_REQUEST, SUSPICIOUS_SILENCE, TokenKeeper
 from etcdmeta.consensus.etcd.watchdog import MemberWatchdog
+from etcdmeta.consensus.grpc_threads import starting_call
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.consensus.transport import Metadata, ServerChannel, Transport
 from etcdmeta.errors import PermissionDenied, Unavailable
@@ -104,7 +105,8 @@ class EtcdTransport(Transport):
 
     def start_probe(self, channel: ServerChannel) -> Any:
         """Starts a linearizable read that waits for a connection, and returns gRPC's future. It has no deadline."""
-        return channel.stub.range.future(PROBE_REQUEST, metadata=(HAS_LEADER,), wait_for_ready=True)
+        with starting_call(channel.channel):
+            return channel.stub.range.future(PROBE_REQUEST, metadata=(HAS_LEADER,), wait_for_ready=True)
 
     def start_call(self, endpoint: str, method: str, request: Any, deadline: float) -> Any:
         """Repeats a request if etcd refused the token.

@@ -24,6 +24,7 @@ import grpc
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.consensus.transport import ServerChannel
 from etcdmeta.errors import EtcdMetaError, StoreClosed
+from etcdmeta.supervision import Supervisor
 
 log = logging.getLogger("etcdmeta.members")
 
@@ -38,6 +39,7 @@ _MAX_PAUSE_SECONDS = 3.0
 _SLOW_SECONDS = 10.0
 """The members count as slow for this time after such a comparison, unless a later one is served."""
 _JOIN_TIMEOUT_SECONDS = 2.0
+_NAME = "looking for frozen members of etcd"
 
 SERVED_CODES = frozenset(
     {
@@ -54,6 +56,7 @@ class Members(Protocol):
     """What the watchdog needs of a transport."""
 
     endpoints: tuple[str, ...]
+    supervisor: Supervisor
 
     def open_channel(self, endpoint: str) -> ServerChannel: ...
 
@@ -117,13 +120,21 @@ class MemberWatchdog:
         self._is_idle = False
         self._wakeups.put(None)
         if self._first_call.acquire(blocking=False):
-            uninterrupted(self._thread.start)()
+            try:
+                uninterrupted(self._thread.start)()
+            except RuntimeError as error:  # The call can do without the thread, and the next one tries again.
+                self._members.supervisor.note_failure(_NAME, error)
+                self._is_idle = True
+                self._first_call.release()
 
     def _run(self) -> None:
+        with suppress(StoreClosed):
+            self._members.supervisor.run(_NAME, self._watch_calls, self._members.pause)
+
+    def _watch_calls(self) -> None:
         try:
-            with suppress(StoreClosed):
-                while True:
-                    self._members.pause(self._step())
+            while True:
+                self._members.pause(self._step())
         finally:
             self._close_channels()
 

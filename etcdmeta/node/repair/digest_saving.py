@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
@@ -15,8 +14,6 @@ from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import run_in_thread
-
-log = logging.getLogger("etcdmeta.node")
 
 MIN_SHARD_BYTES = 1_000_000
 """All rows of a smaller shard are compared in a moment, and its digests would take much memory for its size."""
@@ -51,11 +48,8 @@ class DigestSaver:
             if not is_unfinished:
                 await asyncio.sleep(self._times.quiet_window)
             is_unfinished = False
-            try:
-                with suppress(EtcdMetaError):
-                    is_unfinished = await self._run_round()
-            except Exception:
-                log.exception("saving the digests of shards has failed; the node tries again")
+            with suppress(EtcdMetaError):
+                is_unfinished = await self._run_round()
 
     async def _run_round(self) -> bool:
         """Returns whether a shard has used up its time.

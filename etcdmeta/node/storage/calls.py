@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -17,6 +16,7 @@ from etcdmeta.node.storage.full_disk import ProblemReports
 from etcdmeta.node.storage.hangs import Call, HangWatch
 from etcdmeta.node.storage.turns import Purpose, Turns
 from etcdmeta.node.times import NodeTimes
+from etcdmeta.supervision import describe_error
 from etcdmeta.threads import Threads
 from etcdmeta.throttle import Throttle
 
@@ -166,7 +166,8 @@ class StorageCalls:
     def explain_failure(self, call: Call, error: BaseException) -> ShardUnavailable:
         """Logs an error that is the node's own, and returns what others may see of it. Any thread may call this."""
         self._on_failure()
-        problem = f"the storage failed in {call}: {_describe(error)}"
+        cause = str(error) if isinstance(error, EtcdMetaError) else describe_error(error)
+        problem = f"the storage failed in {call}: {cause}"
         if self._is_log_due(call.method, error):
             log.error("%s", problem, exc_info=None if isinstance(error, EtcdMetaError) else error)
         return ShardUnavailable(problem, remedy="the log of its node has the details")
@@ -231,12 +232,3 @@ def _hanging(call: Call) -> ShardUnavailable:
         value=call.shard_id,
         remedy="use another owner, and check the node's disk; the node recovers when the call returns",
     )
-
-
-def _describe(error: BaseException) -> str:
-    """Leaves out foreign texts, which may contain secrets. Clients and all readers of the metadata see the result."""
-    if isinstance(error, EtcdMetaError):
-        return str(error)
-    if isinstance(error, OSError) and isinstance(error.errno, int) and error.errno > 0:
-        return os.strerror(error.errno)
-    return type(error).__name__

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Sequence
 from functools import partial
 
 from etcdmeta import clock
-from etcdmeta.errors import ShardUnavailable
+from etcdmeta.errors import EtcdMetaError, ShardUnavailable
 from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.storage.base import find_missing_method
@@ -18,6 +18,7 @@ from etcdmeta.node.storage.erasure import REPEAT_SECONDS, Erasure, Step
 from etcdmeta.node.storage.hangs import LONG_CALL_SECONDS, Call
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import NodeTimes
+from etcdmeta.supervision import Supervisor
 
 _MAX_RUNNING_ERASURES = 2
 """Each may have a file of its shard in memory."""
@@ -26,10 +27,11 @@ _MAX_RUNNING_ERASURES = 2
 class LocalDeletions:
     """Stores tombstones, and runs the erasures. Its methods raise only `ShardUnavailable`."""
 
-    def __init__(self, catalog: ShardCatalog, calls: StorageCalls, times: NodeTimes) -> None:
+    def __init__(self, catalog: ShardCatalog, calls: StorageCalls, times: NodeTimes, supervisor: Supervisor) -> None:
         self._catalog = catalog
         self._calls = calls
         self._times = times
+        self._supervisor = supervisor
         self._erasures: dict[int, asyncio.Task[None]] = {}
         self._slots = asyncio.Semaphore(_MAX_RUNNING_ERASURES)
         self._progress_at: dict[int, float] = {}
@@ -111,8 +113,14 @@ class LocalDeletions:
     def _start_erasure(self, shard_id: int) -> asyncio.Task[None]:
         if shard_id not in self._erasures:
             task = self._erasures[shard_id] = asyncio.create_task(self._erase_all(shard_id))
-            task.add_done_callback(_take_error)
+            task.add_done_callback(self._take_error)
         return self._erasures[shard_id]
+
+    def _take_error(self, task: asyncio.Task[None]) -> None:
+        """`resume_erasures` tries again. Errors of the storage are in the log already."""
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, EtcdMetaError):
+            self._supervisor.note_failure("erasing deleted rows", error, retry_in=self._times.file_search)
 
     async def _erase_all(self, shard_id: int) -> None:
         """Erases until no tombstone is left. Those that arrive during one erasure share the next one."""
@@ -144,9 +152,3 @@ class LocalDeletions:
         now = clock.monotonic()
         progress_at = self._progress_at.get(shard_id, max(self._progress_at.values(), default=now))
         return now - progress_at >= self._times.erasure_stall
-
-
-def _take_error(task: asyncio.Task[None]) -> None:
-    """Keeps asyncio from logging the error. It is in the log already, and `resume_erasures` tries again."""
-    if not task.cancelled():
-        task.exception()

@@ -52,6 +52,7 @@ from etcdmeta.node.storage.sizes import LocalSizes
 from etcdmeta.node.storage.slices import RangeSlices
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
+from etcdmeta.supervision import Supervisor
 
 _ENDED = object()
 _SHARDS_PER_SECOND = 1000
@@ -84,6 +85,7 @@ class LocalShards:
         require_disk: Callable[[], None] = lambda: None,
         times: NodeTimes = DEFAULT_TIMES,
         on_duration: Callable[[str, float], None] = lambda _method, _seconds: None,
+        supervisor: Supervisor | None = None,
     ) -> None:
         self._times = times
         self._list_reported = list_reported
@@ -91,7 +93,7 @@ class LocalShards:
         self._calls = StorageCalls(reports, on_failure, times, require_disk, on_duration)
         self._merges = JoinedMerges(self._calls, self._store_written, self._find_budget)
         self.queries = QueryCalls(storage, self._calls, times)
-        self.deletions = LocalDeletions(self._catalog, self._calls, times)
+        self.deletions = LocalDeletions(self._catalog, self._calls, times, supervisor or Supervisor())
         self.digests = LocalDigests(self._catalog, self._calls)
         self.sizes = LocalSizes(self._catalog, require_disk, times)
         self._last_stored_at = -math.inf
