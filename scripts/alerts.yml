@@ -332,6 +332,29 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}{{ with printf `instance:etcdmeta_node_id{job=%q,instance=%q} > 0` $labels.job $labels.instance | query }} (node {{ . | first | value | printf `%.0f` }}){{ end }} keeps refusing {{ if $value }}{{ $value | humanizePercentage }} of its {{ end }}writes, because the cluster has too much load"
           description: "Clients must send them again. `etcdmeta health` names the database with the most refused writes, and the owners for which writes wait. Check their disks, add a node, or send less: `etcdmeta help stress`."
+      # One cause usually makes many nodes report, so these two alerts count the nodes.
+      - alert: EtcdmetaRequestsFail
+        expr: >-
+          count by (job, kind) (max by (job, node, kind) (last_over_time(etcdmeta_node_problem[90s])) == 2)
+          unless on (job) job:etcdmeta_unsettled
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "requests of clients keep failing on {{ $value }} nodes: {{ $labels.kind }}"
+          description: "`etcdmeta health` shows the nodes, the cause and the next step."
+      - alert: EtcdmetaNodeProblem
+        expr: >-
+          count by (job, kind) (max by (job, node, kind) (last_over_time(etcdmeta_node_problem[90s])) == 1
+          unless on (job, node, kind) (etcdmeta_node_problem{kind=~"unreachable|check-hangs"}
+          and on (job, node) etcdmeta_node_problem == 2))
+          unless on (job) job:etcdmeta_unsettled
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} nodes report the problem {{ $labels.kind }}"
+          description: "`etcdmeta health` shows the nodes, the cause and the next step."
       # Both problems can end for a moment and return, so a gap of one scrape does not restart the wait.
       - alert: EtcdmetaStorageHangs
         expr: max by (job, node) (last_over_time(etcdmeta_storage_hangs[90s]))

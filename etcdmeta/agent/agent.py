@@ -44,6 +44,8 @@ from etcdmeta.agent.incidents import IncidentFiles
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.membership import NodeMembership, is_retryable
 from etcdmeta.agent.metrics import AgentMetrics
+from etcdmeta.agent.missing_services import NEEDED_SERVICES, MissingServices
+from etcdmeta.agent.node_problems import NodeProblems
 from etcdmeta.agent.open_files import GRPC_PORT_PART, GRPC_PORT_PART_IN_NODE
 from etcdmeta.agent.other_etcd import OtherEtcdCheck
 from etcdmeta.agent.restores import report_restores
@@ -126,6 +128,7 @@ class Agent:
         self._clock = ClusterClock()
         self._supervisor = Supervisor()
         """For the tasks. Some begin before there is a store, which has a supervisor of its own."""
+        self._problems = NodeProblems(self._supervisor)
         self._other_etcd: OtherEtcdCheck | None = None
         self._service_names = select_services(config.services)
         self._info = AgentInfo(version=__version__, host=config.host)
@@ -563,14 +566,24 @@ class Agent:
                 cluster_clock=self._clock,
                 other_etcd=lambda: self._info.other_etcd_report,
                 load=self._measure_load,
+                problems=partial(self._problems.make_report, store, node_id),
+                problem_interval=self._times.problem_look,
             )
             heartbeat.start()
             self._keep_running("staying a member", partial(self._stay_member, membership))
+            self._look_for_missing_services()
             if not await run_in_thread(heartbeat.wait_live, self._times.attempt):
                 log.warning("node %d is not live yet; the agent keeps trying", node_id)
             elif not await run_in_thread(self._clock.wait_until_checked, self._times.attempt):
                 log.warning("node %d uses its own clock until other nodes have answered with theirs", node_id)
         self._start_services()
+
+    def _look_for_missing_services(self) -> None:
+        names = [name for name in NEEDED_SERVICES if name not in self._service_names]
+        if names and self._sources.etcd:
+            missing = MissingServices(self.store, self.node_id, names, self._times)
+            self._problems.add_source(missing.find_problems)
+            self._keep_running("looking for the leaders of the services", missing.run)
 
     def _start_services(self) -> None:
         names = self._service_names if self._sources.etcd else ()

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
 
-from prometheus_client.core import Metric
+from prometheus_client.core import GaugeMetricFamily, Metric
 
 from etcdmeta.agent.etcd_usage import EtcdUsage
 from etcdmeta.agent.metric_families import counter, gauge
@@ -17,6 +17,7 @@ from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.model.files_after_restore_rules import kept_files
 from etcdmeta.model.health import Health
+from etcdmeta.model.node_problems import list_problems
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.obstacles import Obstacle, ObstacleKind, find_blocked_plans
@@ -74,6 +75,7 @@ def _trouble_metrics_of_all_nodes(view: StatusView) -> Iterator[Metric]:
     unusable = _nodes_with(snapshot, StorageProblemKind.HANGS) | _nodes_with(snapshot, StorageProblemKind.MISSING)
     yield gauge("storage_hangs", "1: the node's storage hangs, or its disk is missing.", unusable, "node")
     yield gauge("disk_full", "1: the node's disk is full.", _nodes_with(snapshot, StorageProblemKind.FULL), "node")
+    yield _problem_metric(snapshot)
     text = "1: the node's disk is above the low watermark. 2: it is above the high one."
     yield gauge("disk_watermarks", text, _count_watermarks(snapshot), "node")
     offsets = {str(clock.node_id): clock.offset / 1e9 for clock in find_clock_offsets(snapshot)}
@@ -104,6 +106,15 @@ def _trouble_metrics_of_all_nodes(view: StatusView) -> Iterator[Metric]:
     yield gauge("verification_problems", text, count_verification_problems(snapshot), "cause")
     text = "Leftover copies of shards that stay, because their nodes cannot hand them over."
     yield gauge("blocked_hand_overs", text, count_blocked_hand_overs(snapshot))
+
+
+def _problem_metric(snapshot: Snapshot) -> Metric:
+    text = "1: the node reports that it cannot do something. 2: the requests of its clients keep failing."
+    metric = GaugeMetricFamily("etcdmeta_node_problem", text, labels=("node", "kind"))
+    for node in snapshot.nodes():
+        for problem in list_problems(snapshot, node.id):
+            metric.add_metric((str(node.id), str(problem.kind)), 2 if problem.fails_clients else 1)
+    return metric
 
 
 def _down_nodes(snapshot: Snapshot) -> dict[str, int]:

@@ -63,6 +63,7 @@ class DataDirectory:
         self.sources_file = self.path / SOURCES_FILE
         self.members_file = self.path / "members.json"
         self.starts_file = self.path / "starts.json"
+        self.versions_file = self.path / "versions.json"
         self.targets_file = self.path / "targets.json"
         try:
             create_folder(self.path, mode=0o700)

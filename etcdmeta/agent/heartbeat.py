@@ -45,8 +45,22 @@ from etcdmeta.errors import (
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import NEVER_CURRENT, DiskUsage, Liveness, NodeLoad, OtherEtcdReport, StorageProblem
-from etcdmeta.model.liveness_reports import MAX_UPDATE_INTERVAL_SECONDS, Urgency, is_clock_answer, urgency_of_change
+from etcdmeta.model.entities import (
+    NEVER_CURRENT,
+    DiskUsage,
+    Liveness,
+    NodeLoad,
+    NodeProblem,
+    OtherEtcdReport,
+    StorageProblem,
+)
+from etcdmeta.model.liveness_reports import (
+    MAX_UPDATE_INTERVAL_SECONDS,
+    Urgency,
+    has_other_problems,
+    is_clock_answer,
+    urgency_of_change,
+)
 from etcdmeta.model.report_schedule import Pace, ReportSchedule
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
@@ -101,6 +115,8 @@ class Heartbeat:
         cluster_clock: ClusterClock | None = None,
         other_etcd: Callable[[], OtherEtcdReport | None] = lambda: None,
         load: Callable[[], NodeLoad | None] = lambda: None,
+        problems: Callable[[], tuple[NodeProblem, ...]] = tuple,
+        problem_interval: float = math.inf,
     ) -> None:
         """Arguments:
 
@@ -116,6 +132,8 @@ class Heartbeat:
         - ``cluster_clock``: it compares the clocks of the nodes through this heartbeat's record.
         - ``other_etcd``: like ``database``, for the nodes that run the cluster on another etcd.
         - ``load``: returns the node's recent work, at each renewal of the lease. Each new result costs a write.
+        - ``problems``: the same for what the node cannot do. With a long TTL, the heartbeat still asks for them every
+          ``problem_interval`` seconds, and reports a new or ended one as often.
 
         Raises `ConfigurationInvalid` if ``ttl`` is out of range.
         """
@@ -159,6 +177,8 @@ class Heartbeat:
         self._cluster_clock = cluster_clock
         self._other_etcd = other_etcd
         self._load = load
+        self._problems = problems
+        self._problem_interval = problem_interval
 
         self._live_since = 0  # nanoseconds since 1970; 0 while this process does not hold the key
         self._schedule = ReportSchedule()
@@ -398,7 +418,7 @@ class Heartbeat:
                 return self._mark_lost("its key was deleted from etcd, or another process holds it")
             self._note_stored(record, self._monotonic())
             update_due = math.inf
-        delay = min(self.key.next_renewal, update_due) - self._monotonic()
+        delay = min(min(self.key.next_renewal, update_due) - self._monotonic(), self._problem_interval)
         return delay if self._cluster_clock is None else min(delay, self._cluster_clock.seconds_until_question())
 
     def _find_due_time(self, record: Liveness) -> float:
@@ -418,15 +438,18 @@ class Heartbeat:
         urgency = urgency_of_change(stored, record)
         if urgency is Urgency.AT_ONCE:
             return Pace()
+        pause = self._ttl / 2
+        if has_other_problems(stored, record):
+            pause = min(pause, self._problem_interval)
         is_clock_old = bool(stored.clock) and now >= self._schedule.reported_at + MAX_UPDATE_INTERVAL_SECONDS
         if record.clock:  # Few nodes have one in their records, so they need no turns.
             has_changed = record.model_copy(update={"clock": stored.clock}) != stored
-            return Pace(pause=self._ttl / 2) if has_changed or is_clock_old else None
+            return Pace(pause=pause) if has_changed or is_clock_old else None
         if urgency is Urgency.NONE and not is_clock_old:
             return None
         is_soon = urgency is Urgency.SOON
         turn = size.time_until_liveness_turn(self._node_id, self._clock.now(), is_soon=is_soon)
-        return Pace(pause=self._ttl / 2, turn=turn / SECOND, is_soon=is_soon)
+        return Pace(pause=pause, turn=turn / SECOND, is_soon=is_soon)
 
     def _note_stored(self, record: Liveness, stored_at: float) -> None:
         self._schedule.note_report(stored_at)
@@ -505,6 +528,7 @@ class Heartbeat:
             clock_report=clock_report,
             other_etcd=self._other_etcd(),
             load=self._load(),
+            problems=self._problems(),
         )
 
     def _reports_time(self) -> bool:

@@ -27,6 +27,12 @@ class AgentTimes:
     other_etcd_pause: float = 10.0
     """The time between two checks whether the nodes that are down run on another etcd."""
 
+    lasting_problem: float = 15.0
+    """A node reports a problem that has lasted for so long. By then, a node that has died usually counts as down."""
+
+    problem_look: float = 5.0
+    """The longest time between two looks for problems, and the pause between two probes of an unreachable node."""
+
     late_marks: float = 10.0
     """How long after a node's return a router may still mark it for a write that it missed: the timeout of a write."""
 

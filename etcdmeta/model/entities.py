@@ -614,6 +614,42 @@ class NodeLoad(FrozenModel):
     refused_database_ids: tuple[int, ...] = ()
 
 
+class NodeProblemKind(StrEnum):
+    """What a live node can report that it cannot do."""
+
+    WRITES_FAIL = "writes-fail"
+    """The writes of its clients keep failing."""
+    READS_FAIL = "reads-fail"
+    """Their reads or queries do."""
+    UNREACHABLE = "unreachable"
+    """It gets no answer from another live node. Either of them may be at fault."""
+    CHECK_HANGS = "check-hangs"
+    """Calls of its ``check_write`` do not return."""
+    WORK_FAILS = "work-fails"
+    """Some of its background work keeps ending with an unexpected error."""
+    VERSIONS_AHEAD = "versions-ahead"
+    """It has given points versions that its clock has not reached."""
+    NO_SERVICES = "no-services"
+    """Neither its own agent nor another one runs retention, or prunes the ledger."""
+
+
+class NodeProblem(FrozenModel):
+    """Something that a live node cannot do.
+
+    - ``detail``: the cause, for people. ``since``: when it has begun. ``until``: when it will end, 0 if unknown.
+    - ``fails_clients``: writes or reads of the node's clients keep failing, so the cluster is degraded.
+    - ``node_ids``, ``database_ids``: some of the other nodes, and of the databases, that it concerns.
+    """
+
+    kind: Annotated[NodeProblemKind | str, KNOWN_FIRST]
+    detail: str = ""
+    since: int = 0
+    until: int = 0
+    fails_clients: bool = False
+    node_ids: tuple[int, ...] = ()
+    database_ids: tuple[int, ...] = ()
+
+
 class Liveness(Record):
     """A node's liveness record. It exists under an etcd lease while the node's agent runs.
 
@@ -635,6 +671,7 @@ class Liveness(Record):
     - ``clock_report``: None for an older release.
     - ``other_etcd``: None if the agent knows of no other etcd that runs the cluster.
     - ``load``: None if the node does not report it.
+    - ``problems``: at most one of each kind. The node stays live.
     """
 
     node_id: Id
@@ -659,6 +696,7 @@ class Liveness(Record):
     clock_report: ClockReport | None = None
     other_etcd: OtherEtcdReport | None = None
     load: NodeLoad | None = None
+    problems: tuple[NodeProblem, ...] = ()
 
     def has_same_problems(self, other: "Liveness") -> bool:
         """Whether both records say the same about the database and the storage."""

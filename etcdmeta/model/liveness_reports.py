@@ -6,7 +6,7 @@ from enum import Enum, auto
 from typing import Final
 
 from etcdmeta.model.disks import DiskLevel, level_of
-from etcdmeta.model.entities import DiskUsage, Liveness
+from etcdmeta.model.entities import DiskUsage, Liveness, NodeProblem
 from etcdmeta.model.load import is_busy
 
 MAX_UPDATE_INTERVAL_SECONDS: Final = 300.0
@@ -43,13 +43,24 @@ def urgency_of_change(stored: Liveness, new: Liveness) -> Urgency:
         return Urgency.SOON
     if is_busy(new.load) != is_busy(stored.load):
         return Urgency.SOON
+    if has_other_problems(stored, new):
+        return Urgency.SOON
     # Old interruptions are dropped from the record, but its readers ignore them anyway.
     passing_fields = {"generation": stored.generation, "clock": stored.clock, "interruptions": stored.interruptions}
     rest = new.model_copy(update=passing_fields)
     if rest == stored:
         return Urgency.NONE
-    routine_fields = {"cache_age": stored.cache_age, "load": stored.load}
+    routine_fields = {"cache_age": stored.cache_age, "load": stored.load, "problems": stored.problems}
     return Urgency.ROUTINE if rest.model_copy(update=routine_fields) == stored else Urgency.SOON
+
+
+def has_other_problems(stored: Liveness, new: Liveness) -> bool:
+    """The latest error of failing requests does not count, because it can change with each of them."""
+
+    def summarise(record: Liveness) -> list[NodeProblem]:
+        return [each.model_copy(update={"detail": ""}) if each.fails_clients else each for each in record.problems]
+
+    return summarise(stored) != summarise(new)
 
 
 def _is_urgent_disk_change(stored: DiskUsage | None, new: DiskUsage | None) -> bool:

@@ -19,9 +19,11 @@ from etcdmeta import clock, errors
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH
 from etcdmeta.agent.metric_families import counter
 from etcdmeta.agent.metrics import DURATION_BUCKETS, MAX_LABELLED_DATABASES
+from etcdmeta.model.entities import NodeProblemKind
 from etcdmeta.node.asking.intake import take_admission_time
 from etcdmeta.node.data.batches import count_points, last_key
 from etcdmeta.node.data.streams import Pages
+from etcdmeta.node.failing_requests import FailingRequests
 from etcdmeta.node.load_meter import LoadMeter
 from etcdmeta.node.wire.busy_answers import BusyAnswers
 from etcdmeta.node.wire.encoding import is_busy
@@ -89,8 +91,11 @@ class NodeMetrics:
     The name of a database comes from a client, and can be anything. So only the ids of existing ones are kept.
     """
 
-    def __init__(self, registry: CollectorRegistry, load: LoadMeter, get_store: Callable[[], MetaStore]) -> None:
+    def __init__(
+        self, registry: CollectorRegistry, load: LoadMeter, failing: FailingRequests, get_store: Callable[[], MetaStore]
+    ) -> None:
         self._load = load
+        self._failing = failing
         self._get_store = get_store
         self._written_by_database = _PointsByDatabase(get_store)
         registry.register(self._written_by_database)
@@ -132,11 +137,8 @@ class NodeMetrics:
         """Measures a write. The duration includes the time in the intake, because the client waits for that too."""
         admitted_at = take_admission_time()
         began = clock.monotonic() if admitted_at is None else admitted_at
-        try:
+        with self._noting_outcome(RequestKind.WRITE, database):
             yield
-        except errors.EtcdMetaError as error:
-            self._count_refusal(RequestKind.WRITE, error, database)
-            raise
         self._durations[RequestKind.WRITE].observe(clock.monotonic() - began)
         self._load.count_write()
 
@@ -153,16 +155,16 @@ class NodeMetrics:
         return None if database is None else database.id
 
     @contextmanager
-    def querying(self) -> Iterator[None]:
+    def querying(self, database: str) -> Iterator[None]:
         began = clock.monotonic()
-        with self._counting_failure(RequestKind.QUERY):
+        with self._noting_outcome(RequestKind.QUERY, database):
             yield
         self._durations[RequestKind.QUERY].observe(clock.monotonic() - began)
 
-    async def reading(self, pages: Pages) -> Pages:
+    async def reading(self, database: str, pages: Pages) -> Pages:
         """Passes the pages on. The duration leaves out the time that the client takes between them."""
         seconds, reached = 0.0, None
-        with self._counting_failure(RequestKind.READ):
+        with self._noting_outcome(RequestKind.READ, database):
             async with aclosing(pages):
                 while True:
                     asked_at = clock.monotonic()
@@ -207,12 +209,16 @@ class NodeMetrics:
             self._count_refusal(kind, error)
 
     @contextmanager
-    def _counting_failure(self, kind: RequestKind) -> Iterator[None]:
+    def _noting_outcome(self, kind: RequestKind, database: str) -> Iterator[None]:
+        problem = NodeProblemKind.WRITES_FAIL if kind is RequestKind.WRITE else NodeProblemKind.READS_FAIL
         try:
             yield
-        except errors.EtcdMetaError as error:
-            self._count_refusal(kind, error)
+        except Exception as error:
+            if isinstance(error, errors.EtcdMetaError):
+                self._count_refusal(kind, error, database)
+            self._failing.note_error(problem, database, error)
             raise
+        self._failing.note_success(problem, database)
 
     def _count_refusal(self, kind: RequestKind, error: errors.EtcdMetaError, database: str = "") -> None:
         self._counted.add(error)

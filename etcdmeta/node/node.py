@@ -25,11 +25,12 @@ from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS, DEFAULT_MAX_COPIES, DROP_INTERVAL_SECONDS
 from etcdmeta.copies.node_jobs import NodeJobs
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
-from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, Unavailable, WaitTimedOut
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import NodeLoad
 from etcdmeta.model.names import is_loopback
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
 from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
+from etcdmeta.node.asking.check_threads import CheckThreads
 from etcdmeta.node.asking.deletion.request import DeletionRequest
 from etcdmeta.node.asking.deletion.results import DeletionResult
 from etcdmeta.node.asking.deletion.run import Deletion
@@ -39,6 +40,7 @@ from etcdmeta.node.asking.querying import ClusterQuery
 from etcdmeta.node.asking.reading import RowReader, WantedRows
 from etcdmeta.node.asking.routed_rows import RoutedRows, join_parts
 from etcdmeta.node.asking.versions import Versions
+from etcdmeta.node.asking.write_check import WriteChecker
 from etcdmeta.node.asking.writing import PointWriter
 from etcdmeta.node.data.batches import Batch, to_rows
 from etcdmeta.node.data.pages import PageBudget
@@ -46,6 +48,8 @@ from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS, Edge
 from etcdmeta.node.data.rows import AnyPoint, Row
 from etcdmeta.node.data.selection import Selection, check_selection
 from etcdmeta.node.data.streams import Pages
+from etcdmeta.node.failing_requests import FailingRequests
+from etcdmeta.node.issued_versions import IssuedVersions
 from etcdmeta.node.load_meter import LoadMeter
 from etcdmeta.node.loop_calls import LoopCalls, make_stopping_error
 from etcdmeta.node.metrics import NodeMetrics
@@ -62,6 +66,7 @@ from etcdmeta.node.tables.wide import TableLayout
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.node.wire.access import PortAccess, check_own_certificate
 from etcdmeta.node.wire.peers import Peers
+from etcdmeta.node.wire.reachability import Reachability
 from etcdmeta.node.wire.server import NodeServer
 from etcdmeta.page import page_routes
 from etcdmeta.replication import Destination, Gate
@@ -198,7 +203,9 @@ class DatabaseNode(Agent):
         self._has_started = asyncio.Event()
         self._intake = Intake()
         self._load_meter = LoadMeter(times.load_window)
-        self._node_metrics = NodeMetrics(self._metrics.registry, self._load_meter, lambda: self.store)
+        failing = FailingRequests(lambda: self.store, lambda: self.fence() is not None, times.lasting_problem)
+        self._problems.add_source(failing.find_problems)
+        self._node_metrics = NodeMetrics(self._metrics.registry, self._load_meter, failing, lambda: self.store)
 
     async def __aenter__(self) -> Self:
         try:
@@ -440,7 +447,7 @@ class DatabaseNode(Agent):
         """
         wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
         serving = self._require_serving()
-        with self._node_metrics.querying():
+        with self._node_metrics.querying(database):
             return serving.calls.call(serving.make_query(wanted, request, find).run(timeout))
 
     async def query_async(
@@ -459,7 +466,7 @@ class DatabaseNode(Agent):
         """`query` for asyncio. Cancelling the task ends the query on all owners."""
         wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
         serving = self._require_serving()
-        with self._node_metrics.querying():
+        with self._node_metrics.querying(database):
             return await serving.calls.call_async(serving.make_query(wanted, request, find).run(timeout))
 
     def list_series(
@@ -486,7 +493,7 @@ class DatabaseNode(Agent):
         """
         wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
         serving = self._require_serving()
-        with self._node_metrics.querying():
+        with self._node_metrics.querying(database):
             return serving.calls.call(serving.make_listing(wanted, only).run(timeout))
 
     async def list_series_async(
@@ -504,7 +511,7 @@ class DatabaseNode(Agent):
         """`list_series` for asyncio."""
         wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
         serving = self._require_serving()
-        with self._node_metrics.querying():
+        with self._node_metrics.querying(database):
             return await serving.calls.call_async(serving.make_listing(wanted, only).run(timeout))
 
     def delete(
@@ -562,14 +569,14 @@ class DatabaseNode(Agent):
 
     def _read_pages(self, wanted: WantedRows) -> Generator[Batch, None, None]:
         serving = self._require_serving()
-        pages = self._node_metrics.reading(serving.reader.read(wanted))
+        pages = self._node_metrics.reading(wanted.database, serving.reader.read(wanted))
         with serving.calls.closing(pages):
             while (page := serving.calls.call(_next_page(pages))) is not None:
                 yield page
 
     async def _read_pages_async(self, wanted: WantedRows) -> Pages:
         serving = self._require_serving()
-        pages = self._node_metrics.reading(serving.reader.read(wanted))
+        pages = self._node_metrics.reading(wanted.database, serving.reader.read(wanted))
         with serving.calls.closing(pages):
             while (page := await serving.calls.call_async(_next_page(pages))) is not None:
                 yield page
@@ -648,6 +655,9 @@ class DatabaseNode(Agent):
         guarded = GuardedShards(gate, shards, self._times)
         peers = Peers(node_id, guarded, certificates, lambda other: store.latest().verification(other) is not None)
         parts.push_async_callback(peers.close)
+        reachability = Reachability(store, peers.client, self._times)
+        self._problems.add_source(reachability.find_problems)
+        parts.callback(self._keep_running("probing other nodes", reachability.run).cancel)
 
         self._start_jobs(gate, RowTransfer(store, node_id, shards, peers, self._times, gate.has_missed_a_start))
         parts.callback(self._keep_running("looking for lost files", shards.watch_files).cancel)
@@ -662,7 +672,9 @@ class DatabaseNode(Agent):
         versions = Versions(self._clock.version_time)
         admit, choose_budget = partial(self._intake.admit_call, node_id), peers.known.choose_write_budget
         count_written = self._node_metrics.count_written
-        writer = PointWriter(store, router, versions, admit, choose_budget, count_written, self._check_write)
+        issued = await self._follow_issued_versions()
+        checker = self._make_checker()
+        writer = PointWriter(store, router, versions, admit, choose_budget, count_written, issued.note, checker)
         parts.callback(writer.close)
         calls = LoopCalls()
         parts.push_async_callback(calls.close, self._times.drain)
@@ -672,6 +684,29 @@ class DatabaseNode(Agent):
         make_deletion = partial(Deletion, AsyncMetaStore(store), peers.deletions, versions, self._times)
         self._serving = _Serving(guarded, writer, reader, make_query, make_listing, make_deletion, calls)
         self._has_started.set()
+
+    async def _follow_issued_versions(self) -> IssuedVersions:
+        assert self._directory is not None
+        path = self._directory.versions_file
+        issued = await run_in_thread(IssuedVersions, self.store, path, self._clock.version_time)
+        self._problems.add_source(issued.find_problems)
+        saving = self._keep_running("saving the greatest versions", partial(issued.keep_saving, self._times.look))
+
+        async def save_at_end() -> None:
+            saving.cancel()
+            with suppress(StoreClosed):  # The program may have closed it.
+                issued.take_recent()
+            await self._run_with_timeout("saving the greatest versions", issued.save, _STORAGE_DRAIN_SECONDS)
+
+        self._parts.push_async_callback(save_at_end)
+        return issued
+
+    def _make_checker(self) -> WriteChecker | None:
+        if self._check_write is None:
+            return None
+        threads = CheckThreads(self._times)
+        self._problems.add_source(threads.find_problems)
+        return WriteChecker(self.store, self._check_write, threads)
 
     def _open_digests(self, gate: Gate, shards: LocalShards) -> None:
         assert self._directory is not None

@@ -155,14 +155,18 @@ function showNodes() {
   )));
 }
 
+const failsClients = (node) => node.problems?.some((problem) => problem.failsClients);
+
 /** What can be unusual about a node, the worst first: [words, state for the colour, test]. */
 const NODE_TROUBLES = [
   ["down", "down", (node) => node.condition === "down" && !node.maintenanceUntil],
   ["with a storage problem", "failed", (node) => node.storageProblems?.length],
+  ["with failing requests", "failed", failsClients],
   ["with damage", "damaged", (node) => node.damagedShards],
   [WATERMARKS["above-high"], "above-high", (node) => node.diskLevel === "above-high"],
   ["flapping", "flapping", (node) => node.flapping],
   ["busy", "busy", (node) => node.busy],
+  ["with a warning", "busy", (node) => node.problems?.length],
   ["in maintenance", "unknown", (node) => node.maintenanceUntil],
   ...["draining", "removing", "joining", "unknown"].map((name) => [name, name, (node) => node.condition === name]),
   ["copying", "copying", (node, copies) => copies.has(node.id)],
@@ -182,7 +186,7 @@ function countNodes(title, nodes, copies) {
 
 /** The worst fact about a node, which gives it its colour. */
 function stateOf(node) {
-  if (node.storageProblems?.length) return "failed";
+  if (node.storageProblems?.length || failsClients(node)) return "failed";
   if (node.damagedShards && node.condition !== "down") return "damaged";
   if (node.flapping) return "flapping";
   return node.busy ? "busy" : node.condition;
@@ -208,6 +212,8 @@ function nodeCard(node, copies) {
     node.databaseProblem && element("div", {}, element("small", {}, `database down: ${node.databaseProblem}`)),
     storageProblems.map(({ summary, detail, since }) => element("div", {},
       coloured("failed", summary), " ", element("small", {}, joined(since && `since ${formatTime(since)}`, detail)))),
+    (node.problems ?? []).map((problem) => element("div", { title: problem.nextStep },
+      element("small", {}, coloured(problem.failsClients ? "failed" : "busy", problem.text)))),
     node.damagedShards && element("div", {}, coloured("damaged", `▲ ${count(node.damagedShards, "shard")} damaged`)),
     node.downSince && element("small", {}, `since ${formatTime(node.downSince)}`),
     node.maintenanceUntil && element("div", {},

@@ -161,6 +161,10 @@ def _summarize(parts: Sequence[DeletionResult], *, dry_run: bool) -> StatementRe
     if remaining:
         tables.append(Series("remaining", ["node", "shards", "until"], [_to_row(each) for each in remaining.values()]))
     warnings = list(remaining)
+    if refusing := [part for part in parts if part.refuses_writes_until is not None]:
+        until = max(part.refuses_writes_until or 0 for part in refusing)
+        tables.append(Series("refuses_writes", ["until"], [[format_time(until)]]))
+        warnings += dict.fromkeys(part.warning for part in refusing)
     if not parts:
         warnings.append("no point can match: the range of time is empty, or one tag must have two values")
     elif not values:

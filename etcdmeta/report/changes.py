@@ -7,10 +7,12 @@ from typing import Any
 from etcdmeta.cache.changes import Change, display_name
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import CopyProgress, Liveness, Node, Record, Shard, ShardGroup, ShardOwner
+from etcdmeta.model.liveness_reports import has_other_problems
 from etcdmeta.model.names import format_size, mask_destination
 from etcdmeta.model.times import format_time
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.report.items import Item, Time
+from etcdmeta.report.node_problems import ReportedProblem
 from etcdmeta.report.text import format_period
 
 
@@ -59,6 +61,10 @@ def describe_change(change: Change) -> str:
             return f"the database of node {change.where} is back"
         case "liveness", _, Liveness() if news := _describe_storage_changes(before, after):
             return f"node {change.where}{' is live' * (before is None)}: {news}"
+        case "liveness", Liveness(), Liveness() if has_other_problems(before, after):
+            problems = (ReportedProblem.of(change.snapshot, {after.node_id: each}) for each in after.problems)
+            news = "; ".join(each.describe() for each in problems)
+            return f"node {change.where}: {news or 'its problems have ended'}"
         case "liveness", _, _:
             return f"node {change.where} {_LIVENESS_VERBS[change.action]}"
         case "progress", CopyProgress(missing_bytes=missing), CopyProgress(missing_bytes=0) if missing:

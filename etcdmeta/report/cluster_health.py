@@ -18,6 +18,7 @@ from etcdmeta.model.names import name_nodes
 from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.busy_nodes import BusyNodeItem, list_busy_nodes
 from etcdmeta.report.disks import find_filling_disks
+from etcdmeta.report.node_problems import NodeProblemItem, make_problem_items
 from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_of_unchecked_databases
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ class NodeCounts:
     ``clock_offsets``: the clocks that differ from those of the other nodes.
     ``busy``: the load of the nodes that refuse writes, by node id.
     ``busy_items``: the same nodes, with the names of the databases whose writes they refuse.
+    ``problems``: what the nodes report that they cannot do.
     """
 
     total: int = 0
@@ -55,6 +57,7 @@ class NodeCounts:
     clock_offsets: Sequence[ClockOffset] = ()
     busy: Mapping[int, NodeLoad] = field(default_factory=dict)
     busy_items: Sequence[BusyNodeItem] = ()
+    problems: Sequence[NodeProblemItem] = ()
 
     def unplanned(self, node_ids: Sequence[int]) -> list[int]:
         """Those that are not in maintenance."""
@@ -180,4 +183,5 @@ def count_nodes(snapshot: Snapshot, now: int) -> NodeCounts:
         clocks,
         busy=find_busy_nodes(snapshot),
         busy_items=tuple(list_busy_nodes(snapshot)),
+        problems=tuple(item for node in snapshot.nodes() for item in make_problem_items(snapshot, node.id)),
     )

@@ -22,6 +22,7 @@ from etcdmeta.report.busy_nodes import list_busy_nodes, warn_of_busy_nodes
 from etcdmeta.report.disks import ABOVE_HIGH, ABOVE_LOW, HIGH, LOW, format_disk_cell, name_level, percent_used
 from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import MAGENTA, RED, Column, Listing
+from etcdmeta.report.node_problems import NodeProblemItem, make_problem_items
 from etcdmeta.report.silent_nodes import find_all_silent_nodes
 from etcdmeta.report.size_text import format_size_cell
 from etcdmeta.report.storage_problems import StorageProblemItem, make_storage_problem_items
@@ -60,6 +61,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``pointsWrittenPerSecond``, ``pointsReadPerSecond``: its recent work for its clients. ``refusedFraction``: the
       part of the writes, from 0 to 1, for which it was too busy. ``busy``: whether that is at least 1 %. Each is null
       if the node does not report it.
+    - ``problems``: what the node reports that it cannot do.
 
     What only the node itself can report is null while its agent does not run. Without etcd, ``lag`` and
     ``cacheAgeSeconds`` are null. With more than 20 agents, the rates and the figures of the disk can be minutes old;
@@ -103,6 +105,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     points_read_per_second: float | None = None
     refused_fraction: float | None = None
     busy: bool | None = None
+    problems: tuple[NodeProblemItem, ...] | None = None
 
 
 def list_nodes(*nodes: int | str) -> Callable[[Snapshot], Listing[NodeItem]]:
@@ -122,7 +125,10 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
         items if is_current else [NodeItem.of(item, lag=None, cache_age_seconds=None) for item in items],
         columns=_make_columns(snapshot, items, now, is_current=is_current),
         name=lambda item: str(item.id),
-        csv_cells={"storageProblems": lambda item: ",".join(found.kind for found in item.storage_problems or ())},
+        csv_cells={
+            "storageProblems": lambda item: ",".join(found.kind for found in item.storage_problems or ()),
+            "problems": lambda item: ",".join(found.kind for found in item.problems or ()),
+        },
         warnings=warn_of_busy_nodes(busy) if is_current else (),
     )
 
@@ -237,6 +243,7 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
         interruptions=liveness.recent_interruptions(now),
         schema_version=liveness.schema_version,
         storage_problems=make_storage_problem_items({node.id: liveness.storage_problems}),
+        problems=make_problem_items(snapshot, node.id),
     )
 
 
@@ -244,6 +251,7 @@ def format_node_state(item: NodeItem, *, is_silent: bool = False) -> str:
     """``live``, ``down``, …; ``live (flapping)``, ``down (database)``, ``live (disk full)``."""
     remarks = ["database"] * bool(item.database_problem) + ["flapping"] * bool(item.flapping)
     remarks += [problem.summary for problem in item.storage_problems or ()]
+    remarks += ["problem"] * bool(item.problems)
     remarks += ["no answer"] * is_silent
     remarks += ["busy"] * bool(item.busy)
     remarks += ["maintenance"] * bool(item.maintenance_until)
@@ -252,9 +260,10 @@ def format_node_state(item: NodeItem, *, is_silent: bool = False) -> str:
 
 
 def _state_colour(item: NodeItem) -> str:
-    if item.condition == NodeCondition.DOWN or item.storage_problems:
+    fails_clients = any(problem.fails_clients for problem in item.problems or ())
+    if item.condition == NodeCondition.DOWN or item.storage_problems or fails_clients:
         return RED
-    return MAGENTA if item.flapping or item.busy or item.damaged_shards else ""
+    return MAGENTA if item.flapping or item.busy or item.damaged_shards or item.problems else ""
 
 
 def _format_labels(item: NodeItem) -> str:

@@ -35,9 +35,11 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.verification_results import last_verified
 from etcdmeta.quoting import quote_text
+from etcdmeta.report.advice import without_repeats
 from etcdmeta.report.data_loss_advice import is_served_only_damaged
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.listing import Listing
+from etcdmeta.report.node_problems import find_problems_of_shard
 from etcdmeta.report.plan_troubles import find_plan_troubles
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.shard_advice import advise_on_shard
@@ -184,6 +186,10 @@ def explain_shard(
     shard = snapshot.shard(status.shard_id)
     findings = [] if status.is_deleted else find_findings(snapshot, shard.id)
     blocked = [] if status.is_deleted else find_blocked_hand_overs(snapshot, shard.id)
+    owner_ids = {owner.node_id for owner in status.owners}
+    is_in_use = status.health is not Health.UNKNOWN and not status.is_deleted
+    problems = find_problems_of_shard(snapshot, status.database, owner_ids) if is_in_use else []
+    advice[:0] = without_repeats(reported.advise() for reported in problems)
     if status.health is not Health.UNKNOWN:
         # A problem of verification usually follows from the shard's health, and then passes with it.
         lasting = [finding for finding in findings if finding.withheld_rows or status.health is Health.OK]
@@ -200,7 +206,6 @@ def explain_shard(
             damage=owner.damage if (owner := shard.owner(node_id)) else None,
         )
 
-    owner_ids = {owner.node_id for owner in status.owners}
     all_owner_ids = {owner.node_id for event in history.events for owner in event.owners or ()}
     losses = shard.data_losses
     return ShardExplanationItem.of(
@@ -209,6 +214,7 @@ def explain_shard(
             _describe_shard(status),
             *_explain_health(status),
             *_explain_damage(status),
+            *(f"Problem: {reported.describe()}." for reported in problems),
             *map(_describe_data_loss, losses),
         ],
         data_losses=losses,

@@ -29,6 +29,7 @@ from etcdmeta.report.etcd_troubles import find_cache_troubles, find_endpoint_tro
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.idle_nodes import advise_on_idle_nodes, find_idle_nodes, warn_of_idle_nodes
 from etcdmeta.report.node_advice import advise_on_down_nodes, advise_on_flapping
+from etcdmeta.report.node_problems import find_reported_problems, select_shown
 from etcdmeta.report.plan_troubles import LackOfSpace, PlanTrouble, find_plan_troubles
 from etcdmeta.report.shard_troubles import describe_causes, describe_shard_troubles
 from etcdmeta.report.status_advice import advise_on_shards
@@ -208,6 +209,19 @@ def _busy_nodes(facts: Facts) -> Iterator[Trouble]:
         yield Trouble(TroubleKind.BUSY, Health.OK, name_busy_nodes(busy), steps, Screen.SHARD_STATUS)
 
 
+def _node_problems(facts: Facts) -> Iterator[Trouble]:
+    """They count on the nodes whose clients keep failing. The cause of that then stands among the reasons, too."""
+    if facts.shards and facts.shards.is_too_old:
+        return
+    found = find_reported_problems(facts.snapshot)
+    failing = {node_id for reported in found if reported.problem.fails_clients for node_id in reported.reporters}
+    for reported in select_shown(found):
+        counts = reported.can_fail_clients and not failing.isdisjoint(reported.reporters) and not facts.filtered
+        severity = Health.DEGRADED if counts else Health.OK
+        screens = Screen.HEALTH | Screen.SHARD_STATUS
+        yield Trouble(TroubleKind.NODE_PROBLEM, severity, reported.describe(), _just(reported.advise()), screens)
+
+
 def _clocks(facts: Facts) -> Iterator[Trouble]:
     """Only a warning: the nodes keep working, and scripts rely on the exit code of such a cluster."""
     for words in describe_clocks(facts.health.nodes.clock_offsets) if facts.health else ():
@@ -350,6 +364,7 @@ _FINDERS = (
     _other_etcd,
     _unavailable_shards,
     _hold,
+    _node_problems,
     _copies,
     _plans,
     _idle_nodes,

@@ -29,6 +29,7 @@ class TroubleKind(Enum):
     NODE_DOWN = auto()
     FLAPPING = auto()
     BUSY = auto()
+    NODE_PROBLEM = auto()  # what a live node reports that it cannot do
     CLOCK = auto()
     OTHER_ETCD = auto()
     STORAGE = auto()
@@ -42,7 +43,9 @@ class TroubleKind(Enum):
     UNCHECKED = auto()  # a part that the verdict does not cover
 
 
-_TOLERABLE = frozenset({TroubleKind.STORAGE, TroubleKind.DISK, TroubleKind.COPIES, TroubleKind.PLAN})
+_TOLERABLE = frozenset(
+    {TroubleKind.STORAGE, TroubleKind.DISK, TroubleKind.COPIES, TroubleKind.PLAN, TroubleKind.NODE_PROBLEM}
+)
 """What a lenient verdict does not count. If one of these makes a shard unavailable, that is a trouble of its own."""
 
 

@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
+from unittest.mock import Mock
 
 import pytest
 import yaml
@@ -164,7 +165,9 @@ def test_alert_rules_and_dashboard_use_existing_metrics(measured_store: tuple[Me
     store, metrics = measured_store
     store.create_database("metrics")
     store.execute(CountStart(node_id=store.add_node("db-9:8088").id, starts=1))  # only such a node has repaired rows
-    NodeMetrics(metrics.registry, LoadMeter(30), lambda: store).time_storage_call("merge", 0.1)  # as a node does
+    NodeMetrics(metrics.registry, LoadMeter(30), Mock(), lambda: store).time_storage_call(
+        "merge", 0.1
+    )  # as a node does
     existing = {name for name, _ in samples(metrics)}
     existing |= {family.name for family in metrics.registry.collect() if not family.samples}
     used = [(where, name) for where, expression in expressions() for name in names_in(expression)]

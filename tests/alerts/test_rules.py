@@ -136,6 +136,23 @@ CASES = {
         ["busy_answers_total: 0+5x12", REFUSING.format("busy")],
         ["busy_answers_total: 0 50 99x10", REFUSING.format("invalid")],
     ),
+    "RequestsFail": (
+        4,
+        ["node_problem node=1 kind=writes-fail: 2", "node_problem node=1 kind=reads-fail: 2 stale 2 stale 2"],
+        ["node_problem node=1 kind=writes-fail: stale stale 2 stale", "node_problem node=1 kind=unreachable: 1"],
+    ),
+    "NodeProblem": (
+        7,
+        [
+            "node_problem node=1 kind=no-services: 1",
+            "node_problem node=1 kind=unreachable: 1; node_problem node=2 kind=writes-fail: 2",
+            "node_problem node=1 kind=work-fails: 1; node_problem node=1 kind=writes-fail: 2",
+        ],
+        [
+            "node_problem node=1 kind=work-fails: 1 1 stale",
+            "node_problem node=1 kind=unreachable: 1; node_problem node=1 kind=writes-fail: 2",
+        ],
+    ),
     "ClockWrong": (4, *returning("clock_offset_seconds node=2")),
     "DiskFull": (4, *returning("disk_full node=2")),
     "DiskNearlyFull": (

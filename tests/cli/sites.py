@@ -59,6 +59,7 @@ CAUSES = {
     "A node's storage hangs": Cause("storage hangs: n2", "storage hangs: n2"),
     "A node's disk is above the high watermark": Cause("high watermark: n1", "high watermark: n1"),
     "A node's disk is full": Cause("disk full: n2", "disk full: n2"),
+    "Clients' writes or reads keep failing": Cause("writes keep failing on n1", "n1 cannot reach n2"),
     "A copy is damaged": Cause("1 shard with a damaged copy", "damaged: n2"),
     "The last serving copy is damaged": Cause("1 shard unavailable", "damaged: n1"),
     "A node is gone for good": Cause("down: n", "node down: n"),
@@ -127,6 +128,12 @@ QUOTES = {
         health=["DEGRADED", "disk full:", "only this frees the space"],
         shard_explain=["its disk is full"],
         node_show=["live (disk full)"],
+    ),
+    "Clients' writes or reads keep failing": Quotes(
+        shard_status=["DEGRADED", "n1 cannot reach n2 at db-2:8088", "either end may be at fault"],
+        health=["DEGRADED", "n1 cannot reach n2 at db-2:8088", "either end may be at fault"],
+        shard_explain=["n1 cannot reach n2", "writes keep failing on n1", "restart its node with a --host"],
+        node_show=["n1 cannot reach n2", "restart its node with a --host"],
     ),
     "A copy is damaged": Quotes(
         shard_status=["damaged", "heals by itself"],

@@ -24,7 +24,7 @@ from etcdmeta.commands.replication import SetGateUse
 from etcdmeta.errors import NodeExists
 from etcdmeta.model import health
 from etcdmeta.model.disks import DiskLevel, level_of
-from etcdmeta.model.entities import StorageProblemKind
+from etcdmeta.model.entities import NodeProblem, StorageProblemKind
 from etcdmeta.page import page_routes
 from etcdmeta.page.documents import read_state
 from etcdmeta.report.changes import describe_change
@@ -89,6 +89,37 @@ def test_node_gone_for_good(any_site: OperatedSite, way_out: str) -> None:
     status = any_site.check_row("A node is gone for good", node=node)
     any_site.follow(any_site.follow(status, "node show"), way_out)
     any_site.check_healthy()
+
+
+@pytest.mark.long
+def test_failing_requests(secured: SecuredSite) -> None:
+    """`tests/node/test_problems.py` causes the reports."""
+    problems = []
+
+    class ReportingAgent(Agent):
+        def __init__(self, config):
+            super().__init__(config, times=AgentTimes(problem_look=0.05))
+            self._problems.add_source(problems.copy)
+
+    secured.start(1, ("retention", "ledger"), ReportingAgent)
+    secured.start(2)
+    database = secured.store.create_database("metrics", replicas=2)
+    secured.store.create_shard_group("metrics", "autogen", at=0)
+    problems += [
+        NodeProblem(kind="unreachable", detail="db-2:8088 (connection refused)", node_ids=(2,)),
+        NodeProblem(kind="writes-fail", detail="no answer", database_ids=(database.id,), fails_clients=True),
+    ]
+    secured.store.wait_for(lambda snapshot: snapshot.liveness(1).problems, TIMEOUT)
+    secured.check_row("Clients' writes or reads keep failing", node=2)
+    for screen in secured.screens.values():
+        assert max(map(len, screen.out.splitlines())) <= 80, screen.out
+    items = secured.run("etcdmeta health -o json").json["summary"]["nodes"]["problems"]
+    assert [(item["nodeIds"], item["databases"]) for item in items] == [(["2"], []), ([], ["metrics"])]
+    assert secured.run("etcdmeta node show 1 -o json").items[0]["problems"] == items
+    with secured.store.changes(timeout=TIMEOUT) as changes:
+        problems.clear()
+        assert any(describe_change(change).endswith(": its problems have ended") for change in changes)
+    secured.check_healthy()
 
 
 @pytest.mark.long

@@ -18,7 +18,15 @@ from etcdmeta.commands.shard import FailOwner
 from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
 from etcdmeta.model.custom_records import CLUSTER_SCOPE, CustomRecord
-from etcdmeta.model.entities import ClockReport, DiskUsage, Liveness, NodeLoad, OtherEtcdReport, StorageProblem
+from etcdmeta.model.entities import (
+    ClockReport,
+    DiskUsage,
+    Liveness,
+    NodeLoad,
+    NodeProblem,
+    OtherEtcdReport,
+    StorageProblem,
+)
 from etcdmeta.placement import plan_decommission
 from etcdmeta.records import codec, keys
 from etcdmeta.records.codec import encode_record
@@ -127,6 +135,17 @@ def _describe_agent(node_id):
             refused_fraction=0.5,
             waits_for=(2,),
             refused_database_ids=(1,),
+        ),
+        problems=(
+            NodeProblem(
+                kind="writes-fail",
+                detail="why",
+                since=NOW,
+                until=NOW,
+                fails_clients=True,
+                node_ids=(2,),
+                database_ids=(1,),
+            ),
         ),
     )
 

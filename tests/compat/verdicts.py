@@ -10,7 +10,15 @@ from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.model.durations import HOUR
-from etcdmeta.model.entities import ClockReport, DiskUsage, Liveness, NodeLoad, OtherEtcdReport, StorageProblem
+from etcdmeta.model.entities import (
+    ClockReport,
+    DiskUsage,
+    Liveness,
+    NodeLoad,
+    NodeProblem,
+    OtherEtcdReport,
+    StorageProblem,
+)
 from etcdmeta.placement import plan_decommission
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -72,6 +80,14 @@ def report_storage(kind, *node_ids):
     return lambda c: [c.report(n, storage_problems=(StorageProblem(kind=kind, since=c.now),)) for n in node_ids]
 
 
+WARNINGS = ("unreachable", "check-hangs", "work-fails", "versions-ahead", "no-services", "of-a-later-release")
+
+
+def report_problems(*kinds):
+    problems = tuple(NodeProblem(kind=kind, fails_clients=kind == "writes-fail") for kind in kinds)
+    return lambda c: c.report(2, problems=problems)
+
+
 def start_plan(cluster):
     store = cluster.store
     store.add_node("db-3:8088")
@@ -113,7 +129,12 @@ STATES = {
     "all-nodes-down": State(lambda c: c.reports.clear(), 11, 11),
     "all-down-no-shards": State(lambda c: (c.store.drop_database("d"), c.reports.clear()), 11, 11),
     "busy": State(lambda c: c.report(2, load=NodeLoad(refused_fraction=0.87)), 0, 0),
+    "warnings-of-a-node": State(report_problems(*WARNINGS), 0, 0),
+    "failing-writes": State(report_problems("unreachable", "writes-fail"), 0, 10),
 }
+UNSEEN_BY_NEWEST = {("failing-writes", "health"): 10, ("failing-writes", "shard status"): 10}
+UNSEEN_BY_NEWEST["failing-writes", "check --any-version"] = 1
+"""That release says ok although clients keep failing, which is wrong."""
 UNSEEN_BY_0_2 = ("all-storage-hangs", "all-copies-damaged")
 """That release counts an unavailable shard, but cannot read the fields that say so here. Its verdict is wrong."""
 WITH_LENIENT = ("health", "check --any-version")
@@ -134,7 +155,7 @@ def test_exit_codes_in_each_state(new, check_out):
 
     commands = (*WITH_LENIENT, *OTHER_VERDICTS)
     strict, lenient = run(new, commands), run(new, WITH_LENIENT, "--lenient")
-    assert strict == run(replace(new, path=check_out(NEWEST)), commands)
+    assert strict == run(replace(new, path=check_out(NEWEST)), commands) | UNSEEN_BY_NEWEST
     corrected = {(name, command): strict[name, command] for name in UNSEEN_BY_0_2 for command in WITH_LENIENT}
     assert lenient == run(replace(new, path=check_out(V0_2)), WITH_LENIENT) | corrected
     found = {name: (lenient[name, "health"], strict[name, "health"]) for name in STATES}

@@ -5,6 +5,7 @@ import json
 import math
 import subprocess
 from contextlib import ExitStack, closing
+from unittest.mock import Mock
 from urllib.request import urlopen
 
 import pyarrow as pa
@@ -188,7 +189,7 @@ def test_one_warning_covers_all_busy_nodes(of_first, of_second, named, advice):
 def test_only_existing_databases_have_a_series_and_their_number_is_limited(meta_store, monkeypatch):
     monkeypatch.setattr("etcdmeta.node.metrics.MAX_LABELLED_DATABASES", 2)
     registry = CollectorRegistry()
-    metrics = NodeMetrics(registry, LoadMeter(30), lambda: meta_store)
+    metrics = NodeMetrics(registry, LoadMeter(30), Mock(), lambda: meta_store)
     a, b, c = (str(meta_store.create_database(name).id) for name in "abc")
 
     def count(**points):
@@ -210,7 +211,7 @@ def test_only_existing_databases_have_a_series_and_their_number_is_limited(meta_
 def test_the_databases_with_the_most_refusals_are_named(meta_store, monkeypatch, refused, named):
     ids = {name: meta_store.create_database(name).id for name in "abcde"}
     meter = LoadMeter(30)
-    metrics = NodeMetrics(CollectorRegistry(), meter, lambda: meta_store)
+    metrics = NodeMetrics(CollectorRegistry(), meter, Mock(), lambda: meta_store)
     for database in refused:
         with pytest.raises(errors.NodeBusy), metrics.admitting(database), metrics.writing(database):
             raise errors.NodeBusy("too many writes are waiting")
@@ -222,7 +223,7 @@ def test_the_databases_with_the_most_refusals_are_named(meta_store, monkeypatch,
 
 def test_a_duration_has_the_wait_in_the_intake_but_not_the_pauses_of_a_reader(meta_store, simulated_clock):
     clock, registry, intake = simulated_clock, CollectorRegistry(), Intake()
-    metrics = NodeMetrics(registry, LoadMeter(30), lambda: meta_store)
+    metrics = NodeMetrics(registry, LoadMeter(30), Mock(), lambda: meta_store)
     with intake.admit(1, 0):
         clock.now += 5
         for _ in range(2):
@@ -234,7 +235,7 @@ def test_a_duration_has_the_wait_in_the_intake_but_not_the_pauses_of_a_reader(me
         yield from_rows([Row(NOW, "cpu", "a", 1, "1")])
 
     async def read_slowly():
-        async for _ in metrics.reading(make_pages()):
+        async for _ in metrics.reading("db", make_pages()):
             clock.now += 60
 
     asyncio.run(read_slowly())

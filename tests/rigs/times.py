@@ -7,8 +7,9 @@ from tests.rigs.waiting import TIMEOUT
 
 
 def patient_times(**changes):
-    """With these, a busy machine causes no mark and no hang."""
-    return NodeTimes(**{"send_timeout": TIMEOUT, "hang": 4 * TIMEOUT, "disk_hang": 4 * TIMEOUT} | changes)
+    """With these, a busy machine causes no mark and no hang, and no report of a problem."""
+    long_waits = dict.fromkeys(("hang", "disk_hang", "lasting_problem"), 4 * TIMEOUT)
+    return NodeTimes(**{"send_timeout": TIMEOUT} | long_waits | changes)
 
 
 @contextmanager

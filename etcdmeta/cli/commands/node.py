@@ -16,6 +16,7 @@ import typer
 from etcdmeta.cli.commands.node_list import NodeListScreen
 from etcdmeta.cli.display.next_steps import next_lines
 from etcdmeta.cli.display.table import format_fields
+from etcdmeta.cli.display.text import escape_unprintable, wrap_text
 from etcdmeta.cli.runtime.app import DRY_RUN, ExitCode, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.parse import new_random_id, parse_weight
@@ -33,9 +34,10 @@ from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import UNKNOWN_STATUS, NodeState, OwnerStatus
 from etcdmeta.model.times import format_time
-from etcdmeta.report.advice import CHECK_ETCD
+from etcdmeta.report.advice import CHECK_ETCD, Advice, without_repeats
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
 from etcdmeta.report.node_advice import advise_on_lost_node
+from etcdmeta.report.node_problems import find_problems_of_node
 from etcdmeta.report.nodes import (
     NodeItem,
     describe_disk,
@@ -56,6 +58,9 @@ from etcdmeta.report.unchecked_databases import find_unchecked_databases
 
 app = command_group("node")
 
+_PROBLEM_WIDTH = 66
+"""What 80 columns leave beside the longest name of a field."""
+
 
 @subcommand(app, "list")
 def list_(
@@ -75,7 +80,7 @@ def list_(
     is how full the disk with its shards is, or ? if that is unknown. Above the low watermark (85 %, "> low"), a node
     gets new shards only if no other can take them. Above the high one (90 %, "> high"), plan rebalance moves shards
     away from it. SIZE is the sum of its copies. WRITTEN/S and READ/S are the points per second of its clients. "(busy)"
-    means that it refuses writes because of too much load.
+    means that it refuses writes because of too much load, and "(problem)" that node show has something else to say.
 
     If a terminal cannot show all nodes of a large cluster, it shows every node in trouble, the worst first, and counts
     the others; -o wide lists all.
@@ -105,13 +110,17 @@ def show(
     reliefs = find_reliefs_of(snapshot, [item.id for item in listing.items], now) if shows_advice else []
     silent = find_all_silent_nodes(snapshot, now) if session.output.is_table else []
 
+    def advise(item: NodeItem) -> list[Advice]:
+        on_problems = (reported.advise() for reported in find_problems_of_node(snapshot, item.id))
+        return [*advise_on_disks(snapshot, [item.id], reliefs, now), *without_repeats(on_problems)]
+
     def draw(item: NodeItem) -> list[str]:
         below = []
         if not is_current:  # the node may have returned, or its disk been relieved
             below = ["", *next_lines([CHECK_ETCD], options)]
         elif item.live is False and item.state != NodeState.REMOVED and session.at_generation is None:
             below = ["", *next_lines(advise_on_lost_node(snapshot, snapshot.node(item.id), time.time_ns()), options)]
-        elif shows_advice and (advice := advise_on_disks(snapshot, [item.id], reliefs, now)):
+        elif shows_advice and (advice := advise(item)):
             below = ["", *next_lines(advice, options)]
         height = None if options.wide or options.height is None else options.height - options.count_rows(below)
         details = format_node_details(
@@ -270,6 +279,10 @@ def _format_unusual_facts(snapshot: Snapshot, item: NodeItem) -> list[tuple[str,
     for problem in item.storage_problems or ():
         since = f" since {format_time_to_second(problem.since)}" if problem.since else ""
         fields.append(("Storage", problem.summary + since + (f": {problem.detail}" if problem.detail else "")))
+    for reported in find_problems_of_node(snapshot, item.id):
+        text = f"{reported.describe()}, since {format_time_to_second(reported.problem.since)}"
+        first, *rest = wrap_text(escape_unprintable(text), _PROBLEM_WIDTH)
+        fields += [("Problem", first), *(("", line) for line in rest)]
     return fields
 
 

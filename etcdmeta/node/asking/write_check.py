@@ -5,42 +5,48 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 
 import pyarrow as pa
 
 from etcdmeta.callbacks import run_callback
-from etcdmeta.errors import NotFound, WaitTimedOut
+from etcdmeta.errors import EtcdMetaError, NotFound, WaitTimedOut
 from etcdmeta.node.asking.batch_router import WriteOptions
+from etcdmeta.node.asking.check_threads import CheckThreads
 from etcdmeta.node.bisection import Bisection
 from etcdmeta.store import MetaStore
-from etcdmeta.threads import Threads
 
 PATIENCE_SECONDS = 0.1
 """How long joined writes wait for their common check, before their halves are checked beside it."""
 MAX_SEARCH_SECONDS = 3.0
 """After this time, each undecided write is checked alone. Only that tells a slow check from several that block."""
-_MAX_THREADS = 1000
-"""A check must not wait for those that block. The limit only keeps checks that never return from piling up."""
 
 
 class WriteChecker:
     """``check`` gets a database and rows."""
 
-    def __init__(self, store: MetaStore, check: Callable[[str, pa.RecordBatch], None]) -> None:
+    def __init__(self, store: MetaStore, check: Callable[[str, pa.RecordBatch], None], threads: CheckThreads) -> None:
         self._store = store
         self._check = check
-        self._threads = Threads("checks", _MAX_THREADS)
+        self._threads = threads
 
     async def check(self, make_rows: Callable[[], pa.RecordBatch], options: WriteOptions) -> None:
-        """Raises what the check raises, `NotFound`, the errors of etcd, and `WaitTimedOut`. ``make_rows`` may block."""
-        call = self._threads.run(self._call, make_rows, options)
+        """Raises what the check raises, `NotFound`, `Unavailable` and `WaitTimedOut`. ``make_rows`` may block."""
+        limit = asyncio.timeout(options.timeout)
         try:
-            await asyncio.wait([call], timeout=options.timeout)
-            if not call.done():
-                raise _make_timeout_error(options.timeout)
-            call.result()
-        finally:
-            call.cancel()
+            async with limit:
+                await self._threads.run(self._find_database_id(options), partial(self._call, make_rows, options))
+        except TimeoutError:
+            if limit.expired():
+                raise _make_timeout_error(options.timeout) from None
+            raise
+
+    def _find_database_id(self, options: WriteOptions) -> int:
+        """Unknown names share the id 0. Otherwise a client could get further threads with each new name."""
+        try:
+            return self._store.latest().database(options.database).id
+        except EtcdMetaError:
+            return 0
 
     def _call(self, make_rows: Callable[[], pa.RecordBatch], options: WriteOptions) -> None:
         if rows := make_rows():

@@ -68,7 +68,7 @@ class PointWriter:
 
     ``admit``: see `Intake.admit_call`. ``choose_budget`` returns the size of the next batch.
     ``on_acknowledged`` gets the database and a number of points whenever some are safe, also if others fail.
-    ``check``: the program's ``check_write``, without its first argument.
+    ``on_version`` gets the database and the greatest new version of a write. ``checker``: if the program has a check.
     """
 
     def __init__(
@@ -79,9 +79,11 @@ class PointWriter:
         admit: Callable[[Sender, float], AbstractContextManager[None]],
         choose_budget: Callable[[], PageBudget],
         on_acknowledged: Callable[[str, int], None],
-        check: Callable[[str, pa.RecordBatch], None] | None = None,
+        on_version: Callable[[str, int], None],
+        checker: WriteChecker | None,
     ) -> None:
-        self._checker = None if check is None else WriteChecker(store, check)
+        self._checker = checker
+        self._on_version = on_version
         self._on_acknowledged = on_acknowledged
         self._store = store
         self._router = router
@@ -119,13 +121,18 @@ class PointWriter:
         if source.total is None:
             await self._write_stream(source, options)
             return
-        first_version = self._versions.reserve(source.total)
+        first_version = self._reserve_versions(source.total, options)
         if 0 < source.total <= small_writes.MAX_POINTS:
             await self._write_small(source, SmallWrite(given, source.total, first_version, options))
             return
         outcome = await self._write_alone(source, first_version, _LoneWrite(options, self._threads))
         if outcome.failures:
             raise outcome.make_error(source.total)
+
+    def _reserve_versions(self, count: int, options: WriteOptions) -> int:
+        first = self._versions.reserve(count)
+        self._on_version(options.database, first + count - 1)
+        return first
 
     # --- Small writes
 
@@ -193,7 +200,7 @@ class PointWriter:
         outcome = write.outcome
         try:
             while outcome.stopped_by is None and (piece := await run_in_thread(next, pieces, None)):
-                piece.number_versions(self._versions.reserve(piece.end - piece.start))
+                piece.number_versions(self._reserve_versions(piece.end - piece.start, options))
                 if await self._passes_check(piece, write):
                     await self._write_piece(piece, write)
         except PointsRefused as refusal:

@@ -48,6 +48,7 @@ class GuardedShards:
     """
 
     def __init__(self, gate: Gate, shards: LocalShards, times: NodeTimes = DEFAULT_TIMES) -> None:
+        self.node_id = gate.node_id
         self._gate = gate
         self._shards = shards
         self._keep_alive = times.keep_alive

@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from aiohttp import (
     ClientConnectorCertificateError,
+    ClientConnectorDNSError,
     ClientConnectorError,
     ClientError,
     ClientResponse,
@@ -22,6 +23,7 @@ from aiohttp import (
 from aiohttp.http import HttpProcessingError
 from pydantic import ValidationError
 
+from etcdmeta import clock
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
 from etcdmeta.model.outages import Silence, note_silence
@@ -70,11 +72,38 @@ class NodeClient:
 
     def __init__(self, certificates: ServerCertificates | None, known: KnownPeers) -> None:
         self.known = known
+        self.unanswered_since: dict[int, float] = {}
+        """By node id, the time of the first request since that node's last answer."""
         self._certificates = certificates
         self._session = ClientSession(connector=TCPConnector(limit=0), timeout=_SILENCE, cookie_jar=DummyCookieJar())
 
     async def close(self) -> None:
         await self._session.close()
+
+    async def probe(self, node_id: int, host: str) -> str:
+        """Returns why the node cannot be reached, or "". Every release refuses this request without any work."""
+        url, tls = self._address(host, encoding.READ_PATH)
+        try:
+            async with self._session.get(url, ssl=tls, allow_redirects=False) as response:
+                return self._note_answer(node_id, response)
+        except (ClientError, OSError) as error:
+            return _describe(error)
+
+    def _address(self, host: str, path: str) -> tuple[str, ssl.SSLContext | bool]:
+        """Returns the URL, and aiohttp's argument ``ssl``."""
+        if self._certificates is None:
+            return f"http://{host}{path}", True
+        return f"https://{host}{path}", self._certificates.mutual_tls().client
+
+    def _note_answer(self, node_id: int, response: ClientResponse) -> str:
+        """Returns why this answer does not show that the node can be reached, or ""."""
+        answering = response.headers.get(encoding.NODE_HEADER, "")
+        if answering.isdecimal() and answering != str(node_id):
+            return f"n{answering} answers there"
+        if response.status == HTTPStatus.FORBIDDEN:
+            return "it refuses the access"
+        self.unanswered_since.pop(node_id, None)
+        return ""
 
     async def ask(self, owner: Destination, path: str, query: str = "", body: bytes | None = None) -> Answering:
         """Sends a request to a path that answers as a query does."""
@@ -101,8 +130,7 @@ class NodeClient:
         body_type: str = JSON_TYPE,
         on_progress: OnProgress | None = None,
     ) -> AsyncIterator[ClientResponse]:
-        context = None if self._certificates is None else self._certificates.mutual_tls().client
-        url = f"{'http' if context is None else 'https'}://{to.host}{path}?ticket={to.ticket}{query}"
+        url, tls = self._address(to.host, f"{path}?ticket={to.ticket}{query}")
         headers = {"Accept": f"{encoding.COLUMNS_TYPE}, */*"}
         if body is not None:
             headers["Content-Type"] = body_type
@@ -116,11 +144,13 @@ class NodeClient:
         # Older nodes refuse an unknown path in many ways, or hang up. From a newer one that is a fault, and a copy
         # without digests would lose the checksums of its rows.
         may_not_know_path = is_comparison and not peer.knows_digests()
+        self.unanswered_since.setdefault(to.node_id, clock.monotonic())
         try:
             async with self._session.request(
-                method, url, data=body, headers=headers, ssl=context or True, allow_redirects=False, timeout=timeout
+                method, url, data=body, headers=headers, ssl=tls, allow_redirects=False, timeout=timeout
             ) as response:
                 has_answer = True
+                self._note_answer(to.node_id, response)
                 peer.note_answer(response.headers)
                 _require_abilities(to, peer, path, body_type, response.status)
                 if on_progress is not None:
@@ -227,6 +257,8 @@ def _describe(error: Exception) -> str:
         return f"its certificate is not accepted ({getattr(error.certificate_error, 'verify_message', 'invalid')})"
     if isinstance(error, ssl.SSLError):
         return "the TLS handshake failed; all nodes need the same authority in --tls-client-ca"
+    if isinstance(error, ClientConnectorDNSError):
+        return "the name cannot be resolved"
     if isinstance(error, TimeoutError):
         return "it is silent"
     if isinstance(error, EOFError):

@@ -71,12 +71,12 @@ class Peers:
         self._node_id = node_id
         self._own = own
         self.known = KnownPeers(node_id, can_share)
-        self._client = NodeClient(certificates, self.known)
-        self.deletions = DeletionPeers(node_id, own, self._client)
+        self.client = NodeClient(certificates, self.known)
+        self.deletions = DeletionPeers(node_id, own, self.client)
         self._paused_reads = PausedReads(count_files(PAUSED_READS_PART))
 
     async def close(self) -> None:
-        await self._client.close()
+        await self.client.close()
 
     async def write(self, to: Destination, rows: Batch, on_progress: OnProgress | None = None) -> None:
         """Returns when the rows are durable on that owner.
@@ -111,7 +111,7 @@ class Peers:
 
     async def _post(self, to: Destination, body: bytes, body_type: str, on_progress: OnProgress | None) -> None:
         path = encoding.WRITE_PATH
-        async with self._client.request(
+        async with self.client.request(
             "POST", to, path, body=body, body_type=body_type, on_progress=on_progress
         ) as response:
             self.known.note_write(has_columns=response.headers.get(encoding.KEEPS_HEADER) == encoding.KEEPS_COLUMNS)
@@ -160,7 +160,7 @@ class Peers:
     async def export_digests(self, source: Destination, *, has_tombstones: bool) -> WindowDigests | None:
         """Asks the source of a copy for its saved digests. Also raises `PathUnknown` and `TombstonesFirst`."""
         query = _HAS_TOMBSTONES if has_tombstones else ""
-        async with self._client.request("GET", source, encoding.EXPORT_DIGESTS_PATH, query=query) as response:
+        async with self.client.request("GET", source, encoding.EXPORT_DIGESTS_PATH, query=query) as response:
             try:
                 return encoding.decode_digests(await encoding.receive_page(response.content))
             except ValueError:
@@ -171,7 +171,7 @@ class Peers:
         self, owner: Destination, path: str, comparison: Comparison, query: str = ""
     ) -> AsyncIterator[Differences]:
         body = encoding.encode_comparison(comparison)
-        async with self._client.request("POST", owner, path, query=query, body=body) as response:
+        async with self.client.request("POST", owner, path, query=query, body=body) as response:
             try:
                 ranges = encoding.decode_ranges(await encoding.receive_page(response.content), comparison)
             except ValueError:
@@ -206,7 +206,7 @@ class Peers:
 
     def _ask(self, owner: Destination, path: str, question: Question, timeout: float) -> Answering:
         times = f"&start={question.start}&end={question.end}"
-        return self._client.ask(owner, path, times, questions.encode_query(question, timeout))
+        return self.client.ask(owner, path, times, questions.encode_query(question, timeout))
 
     async def _read_remote(self, owner: Destination, start: int, end: int, selection: Selection) -> OwnerPages:
         """Yields the selected rows of another node, and checks their order."""
@@ -240,7 +240,7 @@ class Peers:
     ) -> AsyncIterator[_Download]:
         method = "GET" if body is None else "POST"
         async with (
-            self._client.request(method, owner, path, query=f"&start={start}&end={end}", body=body) as response,
+            self.client.request(method, owner, path, query=f"&start={start}&end={end}", body=body) as response,
             aclosing(_receive_rows(owner, response, row_json.decode_rows)) as pages,
         ):
             yield _Download(response, pages)

@@ -163,6 +163,8 @@ class NodeServer:
             return
         response.headers[encoding.DELETIONS_HEADER] = "1"
         response.headers[encoding.WINDOWS_HEADER] = "1"
+        if self._shards is not None:
+            response.headers[encoding.NODE_HEADER] = str(self._shards.node_id)
         has_columns = False
         with suppress(InvalidInput):  # the answer says that the ticket is invalid
             has_columns = self._shards is not None and self._shards.has_columns(_get_ticket(request))

@@ -464,7 +464,7 @@ class Grant(_message.Message):
     def __init__(self, privilege: _Optional[str] = ...) -> None: ...
 
 class Liveness(_message.Message):
-    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd", "load")
+    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd", "load", "problems")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -486,6 +486,7 @@ class Liveness(_message.Message):
     CLOCK_REPORT_FIELD_NUMBER: _ClassVar[int]
     OTHER_ETCD_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
+    PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     instance: int
     since: int
     version: str
@@ -507,7 +508,26 @@ class Liveness(_message.Message):
     clock_report: ClockReport
     other_etcd: OtherEtcdReport
     load: NodeLoad
-    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ...) -> None: ...
+    problems: _containers.RepeatedCompositeFieldContainer[NodeProblem]
+    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ...) -> None: ...
+
+class NodeProblem(_message.Message):
+    __slots__ = ("kind", "detail", "since", "until", "fails_clients", "node_ids", "database_ids")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    DETAIL_FIELD_NUMBER: _ClassVar[int]
+    SINCE_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_FIELD_NUMBER: _ClassVar[int]
+    FAILS_CLIENTS_FIELD_NUMBER: _ClassVar[int]
+    NODE_IDS_FIELD_NUMBER: _ClassVar[int]
+    DATABASE_IDS_FIELD_NUMBER: _ClassVar[int]
+    kind: str
+    detail: str
+    since: int
+    until: int
+    fails_clients: bool
+    node_ids: _containers.RepeatedScalarFieldContainer[int]
+    database_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, kind: _Optional[str] = ..., detail: _Optional[str] = ..., since: _Optional[int] = ..., until: _Optional[int] = ..., fails_clients: bool = ..., node_ids: _Optional[_Iterable[int]] = ..., database_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class NodeLoad(_message.Message):
     __slots__ = ("points_written_per_second", "points_read_per_second", "refused_fraction", "waits_for", "refused_database_ids")

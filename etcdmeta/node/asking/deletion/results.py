@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -13,6 +13,7 @@ from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
+from etcdmeta.quoting import quote_arguments
 
 _MAX_NAMED_SHARDS = 5
 
@@ -37,12 +38,33 @@ class DeletionResult:
 
     ``remaining`` is empty if the values have left the files of all nodes. A dry run lists the files that may have
     selected values besides the counted ones, such as those of an earlier deletion that are not erased yet.
+
+    ``refuses_writes_until`` is None, unless selected points have versions that are ahead of the clock. The deletion
+    then also refuses new writes of the selected series and times, until this time in nanoseconds since 1970.
+    ``warning`` says that in a sentence, with the way around it.
     """
 
     series: int
     values: int
     shards: int
     remaining: tuple[RemainingFiles, ...] = ()
+    refuses_writes_until: int | None = None
+    warning: str = ""
+
+
+def warn_of_refused_writes(until: int, *, policies: Iterable[str], covers_future: bool, is_dry_run: bool) -> str:
+    """``policies``: each as ``DB.POLICY``. ``covers_future``: whether new points can fall into the deletion's range."""
+    effect = "would refuse" if is_dry_run else "refuses"
+    text = (
+        f"some selected points have versions that are ahead of the clock, so the deletion {effect} writes of the "
+        f"selected series and times until {format_time(until)}"
+    )
+    if not covers_future:
+        return f"{text}; write such points after that time, or with greater versions"
+    if is_dry_run:
+        return f"{text}; to keep taking new points, end it at the present, as with WHERE time < now()"
+    commands = (f"`etcdmeta group truncate {quote_arguments(policy, options='--at now')}`" for policy in policies)
+    return f"{text}; to take new points, begin new shards: {', '.join(commands)}"
 
 
 class _Reason(NamedTuple):

@@ -22,14 +22,14 @@ from etcdmeta.errors import (
     Unavailable,
 )
 from etcdmeta.model.moves import find_live_shard
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.routing import Route
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.asking.deletion.request import DeletionRequest
-from etcdmeta.node.asking.deletion.results import DeletionResult, NodeFiles, RemainingFiles
+from etcdmeta.node.asking.deletion.results import DeletionResult, NodeFiles, RemainingFiles, warn_of_refused_writes
 from etcdmeta.node.asking.deletion.survey import NodeFindings, Survey, require_able_nodes
 from etcdmeta.node.asking.parallel import map_in_parallel
-from etcdmeta.node.asking.versions import Versions
+from etcdmeta.node.asking.versions import MAX_LEAD, Versions
 from etcdmeta.node.data.tombstones import Tombstone, make_tombstone
 from etcdmeta.node.owner.extent import Extent, join_series
 from etcdmeta.node.times import NodeTimes
@@ -123,7 +123,21 @@ class Deletion:
         for policy in request.find_policies(snapshot):
             shards = await run_in_thread(request.find_shards, snapshot, policy)
             await map_in_parallel(partial(add_target, policy.name), [each.shard.id for each in shards])
-        return DeletionResult(series=len(total.series), values=total.values, shards=len(self._targets))
+        result = DeletionResult(series=len(total.series), values=total.values, shards=len(self._targets))
+        return self._add_warning(result)
+
+    def _add_warning(self, result: DeletionResult) -> DeletionResult:
+        """A tombstone has the greatest version of the selected rows, and refuses all writes up to that."""
+        request, now = self._request, self._versions.reserve(1)
+        ahead = [target for target in self._targets if target.tombstone.version > now + MAX_LEAD]
+        if not ahead:
+            return result
+        until = max(target.tombstone.version for target in ahead)
+        policies = sorted({format_policy(request.database, target.policy) for target in ahead})
+        warning = warn_of_refused_writes(
+            until, policies=policies, covers_future=request.end > now, is_dry_run=request.dry_run
+        )
+        return replace(result, refuses_writes_until=until, warning=warning)
 
     # --- Writing
 

@@ -1,0 +1,70 @@
+"""`NodeProblems`: collects what a node cannot do. The heartbeat publishes it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Iterator
+
+from etcdmeta.model.entities import NodeProblem, NodeProblemKind
+from etcdmeta.model.node_problems import select_reported
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.node_problems import ReportedProblem
+from etcdmeta.store import MetaStore
+from etcdmeta.supervision import Supervisor
+
+log = logging.getLogger("etcdmeta.agent")
+
+_MAX_DETAIL_LENGTH = 300
+
+ProblemSource = Callable[[], Iterable[NodeProblem]]
+"""Returns the problems of now, without ``since``. It runs in the heartbeat's thread, and must not wait."""
+
+
+class NodeProblems:
+    """Asks its sources each time, so no problem needs to be withdrawn. Each kind has one source.
+
+    ``supervisor``: that of the agent's tasks.
+    """
+
+    def __init__(self, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
+        self._sources: tuple[ProblemSource, ...] = ()
+        self._began_at: dict[str, int] = {}
+
+    def add_source(self, source: ProblemSource) -> None:
+        self._sources = (*self._sources, source)
+
+    def make_report(self, store: MetaStore, node_id: int) -> tuple[NodeProblem, ...]:
+        """For the next liveness record. Logs the problems that have begun or ended. For one thread only."""
+        found = [*self._ask_sources(), *find_failing_work([self._supervisor, store.internal.supervisor])]
+        snapshot = store.latest()
+        self._note_changes(snapshot, node_id, found, store.internal.clock.now())
+        return select_reported(snapshot, node_id, map(self._complete, found))
+
+    def _ask_sources(self) -> Iterator[NodeProblem]:
+        for source in self._sources:
+            try:
+                yield from source()
+            except Exception as error:  # noqa: BLE001 - the node must stay live, and report this, too
+                self._supervisor.note_failure("looking for the node's problems", error)
+
+    def _note_changes(self, snapshot: Snapshot, node_id: int, found: list[NodeProblem], now: int) -> None:
+        for kind in sorted(self._began_at.keys() - {problem.kind for problem in found}):
+            log.info("the problem %s of node %d has ended", kind, node_id)
+            del self._began_at[kind]
+        for problem in found:
+            if problem.kind not in self._began_at:
+                self._began_at[problem.kind] = now
+                log.warning("%s", ReportedProblem.of(snapshot, {node_id: self._complete(problem)}).describe())
+
+    def _complete(self, problem: NodeProblem) -> NodeProblem:
+        # Text that cannot be encoded, or too much of it, would keep the heartbeat from writing its record.
+        detail = "".join(letter if letter.isprintable() else " " for letter in problem.detail[:_MAX_DETAIL_LENGTH])
+        return problem.model_copy(update={"detail": detail, "since": self._began_at[problem.kind]})
+
+
+def find_failing_work(supervisors: Iterable[Supervisor]) -> Iterator[NodeProblem]:
+    failing = sorted(work for supervisor in supervisors for work in supervisor.list_failing())
+    if failing:
+        detail = ", ".join(f"{work.name} ({work.cause})" for work in failing)
+        yield NodeProblem(kind=NodeProblemKind.WORK_FAILS, detail=detail)

@@ -1,0 +1,46 @@
+"""Which of its problems a node reports ("What a liveness record reports" in schemas/README.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final
+
+from etcdmeta.model.cluster_size import ClusterSize
+from etcdmeta.model.entities import NodeProblem
+from etcdmeta.model.snapshot import Snapshot
+
+MAX_NAMED_IDS: Final = 5
+"""Of the nodes or databases in one problem, so that a liveness record stays small."""
+
+
+def choose_ids(ids: Iterable[int]) -> tuple[int, ...]:
+    """The lowest ones, so that the choice seldom changes, and is the same on all nodes."""
+    return tuple(sorted(ids)[:MAX_NAMED_IDS])
+
+
+def list_problems(snapshot: Snapshot, node_id: int) -> tuple[NodeProblem, ...]:
+    """What the node reports. Empty if its agent does not run."""
+    liveness = snapshot.liveness(node_id)
+    return () if liveness is None else liveness.problems
+
+
+def select_reported(snapshot: Snapshot, node_id: int, found: Iterable[NodeProblem]) -> tuple[NodeProblem, ...]:
+    """In a large cluster, a node leaves a problem to others if enough of them have reported it before."""
+    enough = ClusterSize.of(snapshot).max_speakers
+    if enough is None:
+        return tuple(found)
+    own_kinds = {problem.kind for problem in list_problems(snapshot, node_id)}
+
+    def is_needed(problem: NodeProblem) -> bool:
+        reporters = (other for other in snapshot.tables.live_node_ids if _reports_too(snapshot, other, problem))
+        return problem.kind in own_kinds or len(list(islice(reporters, enough))) < enough
+
+    return tuple(filter(is_needed, found))
+
+
+def _reports_too(snapshot: Snapshot, node_id: int, problem: NodeProblem) -> bool:
+    return any(
+        theirs.kind == problem.kind and theirs.node_ids == problem.node_ids and theirs.until >= problem.until
+        for theirs in list_problems(snapshot, node_id)
+    )

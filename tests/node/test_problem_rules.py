@@ -1,0 +1,229 @@
+"""When a node reports a problem and when it stops, on a clock that the test moves."""
+
+import asyncio
+import threading
+import time
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from etcdmeta import errors, supervision
+from etcdmeta.clock import replace_clock
+from etcdmeta.model.cluster_size import MAX_NODES_OF_SMALL_CLUSTER, WITNESSES
+from etcdmeta.model.durations import DAY
+from etcdmeta.model.entities import Liveness, NodeProblem, NodeProblemKind
+from etcdmeta.model.liveness_reports import Urgency, urgency_of_change
+from etcdmeta.model.node_problems import select_reported
+from etcdmeta.node.asking import check_threads
+from etcdmeta.node.asking.check_threads import CheckThreads
+from etcdmeta.node.failing_requests import FailingRequests
+from etcdmeta.node.issued_versions import IssuedVersions
+from etcdmeta.node.times import DEFAULT_TIMES
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
+from etcdmeta.supervision import Supervisor
+from tests.model.snapshots import SnapshotBuilder
+from tests.rigs.waiting import TIMEOUT
+
+WRITES = NodeProblemKind.WRITES_FAIL
+AWAY = errors.Unavailable("away")
+
+
+@pytest.fixture
+def clock():
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    with replace_clock(clock):
+        yield clock
+
+
+# --- Requests
+
+
+def each(seconds, first, last):
+    return range(first, last + 1, seconds)
+
+
+@pytest.mark.parametrize(
+    ("failures", "successes", "reported"),
+    [
+        pytest.param(each(1, 0, 14), (), (), id="a short fault"),
+        pytest.param((0, 20), (), (), id="two failures"),
+        pytest.param(each(1, 0, 40), each(1, 41, 300), each(1, 15, 42), id="ends with the fault"),
+        pytest.param(each(1, 0, 40), (), each(1, 15, 130), id="the clients give up"),
+        pytest.param(each(10, 0, 60), each(1, 0, 300), each(1, 20, 80), id="one client among others"),
+        pytest.param(each(70, 0, 210), (), each(1, 140, 300), id="a client that seldom comes"),
+        pytest.param(each(40, 0, 300), each(1, 0, 300), (), id="now and then"),
+    ],
+)
+def test_in_which_seconds_writes_keep_failing(meta_store, clock, failures, successes, reported):
+    requests, found = FailingRequests(lambda: meta_store, lambda: True, DEFAULT_TIMES.lasting_problem), []
+    for clock.now in range(320):
+        if clock.now in failures:
+            requests.note_error(WRITES, "db", AWAY)
+        if clock.now in successes:
+            requests.note_success(WRITES, "db")
+        found += [clock.now for _ in requests.find_problems()]
+    assert found == list(reported)
+
+
+def not_acknowledged(*causes):
+    return errors.NotAcknowledged.from_failures([([1], cause) for cause in causes], len(causes))
+
+
+@pytest.mark.parametrize(
+    ("error", "is_live", "detail"),
+    [
+        (not_acknowledged(errors.PointsRefused("expired"), AWAY), True, "away"),
+        (KeyError("s3cret"), True, "KeyError"),
+        (errors.ConcurrentDeletion("ahead", value=time.time_ns() + DAY), True, "ahead"),
+        (errors.ConcurrentDeletion("overlaps", value=time.time_ns()), True, None),
+        (not_acknowledged(errors.NodeBusy("busy")), True, None),
+        (errors.PointsRefused("invalid"), True, None),
+        (errors.DatabaseNotFound("typo"), True, None),
+        (errors.QueryTimedOut("too large"), True, None),
+        (AWAY, False, None),
+    ],
+    ids=lambda value: type(value).__name__ if isinstance(value, Exception) else None,
+)
+def test_which_errors_count(meta_store, clock, error, is_live, detail):
+    requests = FailingRequests(lambda: meta_store, lambda: is_live, DEFAULT_TIMES.lasting_problem)
+    for clock.now in range(20):
+        requests.note_error(WRITES, "db", error)
+    assert [problem.detail for problem in requests.find_problems()] == ([detail] if detail else [])
+
+
+# --- Background work
+
+
+def test_work_is_listed_while_it_keeps_failing_and_logged_once(clock, caplog):
+    supervisor, pauses, listed = Supervisor(), [], []
+
+    def pause(seconds):
+        pauses.append(seconds)
+        listed.append(bool(supervisor.list_failing()))
+        clock.now += seconds
+
+    supervisor.run("working", Mock(side_effect=[*6 * [KeyError()], SystemExit(), None]), pause)
+    assert (pauses, listed) == ([0.5, 1, 2, 4, 8, 10, 10], [False, False, *5 * [True]])
+    assert [message.rpartition(" ")[2] for message in caplog.messages] == ["KeyError", "SystemExit"]
+    clock.now += supervision.CALM_SECONDS
+    assert not supervisor.list_failing()
+    assert supervisor.note_failure("working", KeyError()) == 1
+
+
+# --- Checks of writes
+
+
+def test_a_database_recovers_although_its_old_checks_never_return(clock):
+    released = threading.Event()
+
+    async def scenario():
+        threads, hang = CheckThreads(DEFAULT_TIMES), lambda: released.wait(TIMEOUT)
+        stuck = [asyncio.create_task(threads.run(1, hang)) for _ in range(check_threads.THREADS_PER_DATABASE)]
+        await asyncio.sleep(0)
+        await threads.run(2, lambda: None)
+        clock.now = DEFAULT_TIMES.hang
+        with pytest.raises(errors.Unavailable, match="64 calls for this database have not returned"):
+            await threads.run(1, lambda: None)
+        clock.now = DEFAULT_TIMES.lasting_problem
+        assert [problem.database_ids for problem in threads.find_problems()] == [(1,)]
+        await threads.run(1, lambda: None)
+        assert not list(threads.find_problems())
+        released.set()
+        await asyncio.gather(*stuck)
+
+    asyncio.run(scenario())
+
+
+def test_a_database_gets_a_thread_although_many_others_hang(monkeypatch):
+    monkeypatch.setattr(check_threads, "_MAX_THREADS", 10)
+    released = threading.Event()
+
+    async def scenario():
+        threads, hang = CheckThreads(DEFAULT_TIMES), lambda: released.wait(TIMEOUT)
+        calls = [asyncio.create_task(threads.run(database, hang)) for database in (1, 2) for _ in range(20)]
+        await asyncio.sleep(0)
+        await threads.run(3, lambda: None)
+        released.set()
+        return await asyncio.gather(*calls, return_exceptions=True)
+
+    assert asyncio.run(scenario()).count(None) == 14
+
+
+# --- The file of versions
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "",
+        "[]",
+        '{"databases": 1}',
+        '{"databases": {"1": null}}',
+        '{"databases": {"1": 1e999}}',
+        '{"databases": {"1": 1e30}}',
+    ],
+)
+def test_a_damaged_file_of_versions_is_ignored(meta_store, tmp_path, content):
+    meta_store.add_node("db-1:8088")
+    meta_store.create_database("db")
+    (tmp_path / "versions.json").write_text(content)
+    assert not list(IssuedVersions(meta_store, tmp_path / "versions.json", time.time_ns).find_problems())
+
+
+def test_versions_are_saved_without_a_stop(meta_store, tmp_path):
+    meta_store.add_node("db-1:8088")
+    database, path = meta_store.create_database("db"), tmp_path / "versions.json"
+    ahead = time.time_ns() + DAY
+
+    async def write():
+        issued = IssuedVersions(meta_store, path, lambda: ahead)
+        for name in ("db", "unknown"):
+            issued.note(name, ahead)
+        saving = asyncio.create_task(issued.keep_saving(0.001))
+        async with asyncio.timeout(TIMEOUT):
+            while not path.exists() and not saving.done():
+                await asyncio.wait([saving], timeout=0.001)
+        assert not list(issued.find_problems())
+
+    asyncio.run(write())
+    (problem,) = IssuedVersions(meta_store, path, time.time_ns).find_problems()
+    assert problem.database_ids == (database.id,)
+
+
+# --- Large clusters
+
+UNREACHABLE = NodeProblem(kind="unreachable", node_ids=(7,))
+
+
+def make_record(node_id, *problems):
+    return Liveness(node_id=node_id, instance=1, since=1, problems=problems)
+
+
+def count_reports(nodes, find_problem):
+    """All nodes notice a problem, and report in turn."""
+    builder, reports = SnapshotBuilder(), 0
+    for node_id in range(1, nodes + 1):
+        builder.put(keys.liveness(node_id), encode_record(make_record(node_id)))
+    for node_id in [*range(nodes, 0, -1)] * 2:
+        problems = select_reported(builder.build(), node_id, [find_problem(node_id)])
+        builder.put(keys.liveness(node_id), encode_record(make_record(node_id, *problems)))
+        reports += len(problems)
+    return reports // 2
+
+
+def test_in_a_large_cluster_few_nodes_report_the_same_problem():
+    small, large = MAX_NODES_OF_SMALL_CLUSTER, 2 * MAX_NODES_OF_SMALL_CLUSTER
+    assert count_reports(small, lambda _: UNREACHABLE) == small
+    assert count_reports(large, lambda _: UNREACHABLE) == WITNESSES
+    assert count_reports(large, lambda node_id: UNREACHABLE.model_copy(update={"node_ids": (node_id,)})) == large
+    later_on_n1 = lambda node_id: NodeProblem(kind="versions-ahead", until=1 + (node_id == 1))  # noqa: E731
+    assert count_reports(large, later_on_n1) == WITNESSES + 1
+
+
+def test_a_report_waits_for_its_turn():
+    one, other = (NodeProblem(kind="writes-fail", detail=detail, fails_clients=True) for detail in "ab")
+    assert urgency_of_change(make_record(1), make_record(1, one)) is Urgency.SOON
+    assert urgency_of_change(make_record(1, one), make_record(1)) is Urgency.SOON
+    assert urgency_of_change(make_record(1, one), make_record(1, other)) is Urgency.ROUTINE
