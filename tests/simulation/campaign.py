@@ -16,7 +16,6 @@ from etcdmeta.node.data import column_digests, pages
 from etcdmeta.node.repair import fetching
 from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.times import NodeTimes
-from etcdmeta.report.health_check import collect_health
 from etcdmeta.report.verdicts import TroubleKind
 from tests.points_campaign.checker import find_unsettled
 from tests.points_campaign.clients import DATABASE, Outcome
@@ -38,6 +37,7 @@ from tests.simulation.digests import QUIET_SECONDS, use_small_windows
 from tests.simulation.events import make_events
 from tests.simulation.faults import Faults
 from tests.simulation.invariants import find_unfinished
+from tests.simulation.lasting_faults import ask_health
 from tests.simulation.listings import GROUP_DURATION, Listing
 from tests.simulation.load import Load
 from tests.simulation.moments import Moments
@@ -65,13 +65,14 @@ _SHORT_TIMES = {
     "file_search": 3.0,
     "raise_start_count": 3.0,
     "size_period": 3.0,
+    "lasting_problem": 4.0,
+    "problem_look": 2.0,
 }
 """Most seeds have these, so that an owner can be marked and return many times in one run."""
 _LARGE_SIZES = (21, 50, 1000, 1000)
 _PATIENCE_SECONDS = 300.0
 _SHORT_PATIENCE_SECONDS = 100.0
 _CENSUS_SECONDS = 10.0
-_ETCD_QUOTA_BYTES = 2 << 30
 
 
 class Campaign:
@@ -227,13 +228,15 @@ class Campaign:
         reasons += [f"shard {injury.shard_id} has not healed" for injury in self.checker.list_open_injuries()]
         reasons += [*self._pushes.find_overdue().values(), *self._removals.find_unlisted()]
         reasons += [reason for node in self._nodes for reason in find_unfinished(node)]
-        return reasons or self.checker.find_remains() or self._ask_health() or self._find_refusing_clients()
+        return reasons or self.checker.find_remains() or self._ask_health_and_clients()
 
-    def _ask_health(self):
-        _, troubles = collect_health(self.stage.store, are_agents=False, timeout=5, quota=_ETCD_QUOTA_BYTES)
-        # A node counts as flapping for a long time after its last restart.
-        lasting = [trouble for trouble in troubles if trouble.counts and trouble.kind is not TroubleKind.FLAPPING]
-        return [f"health says: {trouble.words}" for trouble in lasting]
+    def _ask_health_and_clients(self):
+        """A report of failing requests ends soon only if others succeed, so it does not keep the clients away."""
+        troubles = ask_health(self.stage.store)
+        reasons = [f"health says: {trouble.words}" for trouble in troubles]
+        if all(trouble.kind is TroubleKind.NODE_PROBLEM for trouble in troubles):
+            reasons += self._find_refusing_clients()
+        return reasons
 
     def _find_refusing_clients(self):
         reasons = []

@@ -84,18 +84,21 @@ class Load:
         self.write_beside(copy, dice, **options)
 
     def write_beside(self, copy, dice, client=None, **options):
-        """Writes to that shard, beside one of its points."""
+        """Writes to that shard, beside one of its points. Returns False if that has failed."""
         neighbours = sorted(point for point in self._checker.list_required(copy.shard_id) if point.startswith("cpu,"))
-        if neighbours:
-            neighbour = parse_point(dice.choice(neighbours))
-            point = self._make_point(neighbour.host, neighbour.time)
-            self._write(client or dice.choice(self._clients), [point], **options)
+        if not neighbours:
+            return True
+        neighbour = parse_point(dice.choice(neighbours))
+        point = self._make_point(neighbour.host, neighbour.time)
+        return self._write(client or dice.choice(self._clients), [point], **options)
 
     def read_from(self, copy, dice, client=None):
-        """Reads the times of that shard."""
-        if times := [key.time for node in self._stage.nodes for key in node.copy(copy.shard_id).rows]:
-            selection = Selection(start=min(times), end=max(times) + 1)
-            self._checker.check_selection(client or dice.choice(self._clients), selection)
+        """Reads the times of that shard. Returns False if that has failed."""
+        times = [key.time for node in self._stage.nodes for key in node.copy(copy.shard_id).rows]
+        if not times:
+            return True
+        selection = Selection(start=min(times), end=max(times) + 1)
+        return self._checker.check_selection(client or dice.choice(self._clients), selection).outcome is Outcome.OK
 
     def write_late(self, scans, dice):
         """Writes beside an earlier point: mostly into a window that a node is just reading for its digest."""

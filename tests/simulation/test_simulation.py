@@ -20,6 +20,7 @@ PLANTED_IN_CI = [
     ("no-min-copies", "burst", "min_copies"),
     ("mark-any-attempt", "gate-races", "a write of another attempt"),
     ("short-search", "read truncate", "a search .* lacks"),
+    ("unreported-failures", "lasting", "health has said OK"),
 ]
 
 

@@ -30,6 +30,7 @@ LANES = {
     "small-writers": 4,
     "late-writes": 2,
     "read": 3,
+    "lasting": 1,
     **dict.fromkeys(RACES, 0),
 }
 """The longest rest between two events, in seconds."""
@@ -59,6 +60,7 @@ THEMES = {
     "versions": Theme("clock delete drain"),
     "leftovers": Theme("move verify damage", "drop push owners"),
     "salvages": Theme("burst damage small-deletions", "salvage damage tombstone export"),
+    "verdicts": Theme("lasting"),
 }
 
 
