@@ -80,7 +80,7 @@ def list_(
     is how full the disk with its shards is, or ? if that is unknown. Above the low watermark (85 %, "> low"), a node
     gets new shards only if no other can take them. Above the high one (90 %, "> high"), plan rebalance moves shards
     away from it. SIZE is the sum of its copies. WRITTEN/S and READ/S are the points per second of its clients. "(busy)"
-    means that it refuses writes because of too much load, and "(problem)" that node show has something else to say.
+    means that it refuses writes because of too much load. node show explains "(problem)".
 
     If a terminal cannot show all nodes of a large cluster, it shows every node in trouble, the worst first, and counts
     the others; -o wide lists all.
