@@ -433,9 +433,12 @@ def _repeat(samples: dict[str, str], minutes: int) -> dict[str, str]:
 
 
 @pytest.fixture(autouse=True)
-def _nodes_are_not_new(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a node that stops in its first seconds is joining, not down."""
+def _age_does_not_matter(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The screens must not depend on how long a test has run."""
+    # Otherwise a node that stops in its first seconds is joining, not down.
     monkeypatch.setattr(health, "JOINING_TIMEOUT", 0)
+    # A test starts only the services that it needs, and after a while the nodes would report the others.
+    monkeypatch.setattr("etcdmeta.agent.agent.NEEDED_SERVICES", ())
 
 
 @pytest.fixture

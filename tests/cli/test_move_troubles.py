@@ -16,7 +16,7 @@ from etcdmeta.report.plan_review import describe_short_downtimes, describe_stall
 from tests.cli.sites import (
     TIMEOUT,
     OperatedSite,
-    _nodes_are_not_new,
+    _age_does_not_matter,
     any_site,
     secured,
     secured_etcd,
@@ -25,7 +25,7 @@ from tests.cli.sites import (
 from tests.sizes import soak
 from tests.store.worlds import wait_until
 
-__all__ = ["_nodes_are_not_new", "any_site", "secured", "secured_etcd", "site"]
+__all__ = ["_age_does_not_matter", "any_site", "secured", "secured_etcd", "site"]
 
 
 def owners(site: OperatedSite, shard_id: int = 1) -> set[int]:

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.alerts.promtool import assert_alerts, scrape
-from tests.cli.sites import TIMEOUT, _nodes_are_not_new, site  # noqa: F401
+from tests.cli.sites import TIMEOUT, _age_does_not_matter, site  # noqa: F401
 
 
 @pytest.mark.long

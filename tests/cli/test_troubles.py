@@ -38,7 +38,7 @@ from tests.cli.sites import (
     TIMEOUT,
     OperatedSite,
     SecuredSite,
-    _nodes_are_not_new,
+    _age_does_not_matter,
     any_site,
     miss_writes,
     secure,
@@ -51,7 +51,7 @@ from tests.docs.test_pages import page
 from tests.sizes import soak
 from tests.store.worlds import wait_until
 
-__all__ = ["_nodes_are_not_new", "any_site", "secure", "secured", "secured_etcd", "site"]
+__all__ = ["_age_does_not_matter", "any_site", "secure", "secured", "secured_etcd", "site"]
 
 pytestmark = pytest.mark.xdist_group("troubles")  # The tests share a secured etcd.
 

@@ -19,6 +19,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.store.committer import EtcdCommitter
 from etcdmeta.store.operations import Operation, Outcome, new_operation_id
+from etcdmeta.supervision import Supervisor
 from tests.store.worlds import NOW, new_deadline
 
 if TYPE_CHECKING:
@@ -91,6 +92,7 @@ class ManualCache:
         self._cluster = cluster
         self._snapshot = snapshot
         self.waiters: Any = self
+        self.supervisor = Supervisor()
 
     def snapshot(self) -> Snapshot:
         return self._snapshot

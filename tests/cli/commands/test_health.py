@@ -263,6 +263,7 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
         "aboveHighWatermark": [],
         "clockOffsets": [],
         "busy": [],
+        "problems": [],
     }
     table = etcd_cli("health")
     assert table.lines[0].startswith("OK         cluster ")

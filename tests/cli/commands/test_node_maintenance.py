@@ -18,7 +18,7 @@ from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.services.stuck import find_stuck_copies
 from etcdmeta.testing.stores import serve_agent
 from tests.alerts.promtool import assert_alerts
-from tests.cli.sites import TIMEOUT, _nodes_are_not_new, miss_writes, site  # noqa: F401
+from tests.cli.sites import TIMEOUT, _age_does_not_matter, miss_writes, site  # noqa: F401
 from tests.docs.test_pages import page
 from tests.late import late_watch
 from tests.sizes import soak

@@ -27,7 +27,7 @@ KEYS = [
     "lag", "cacheAgeSeconds", "agentAddress", "instance", "flapping", "interruptions", "schemaVersion", "downSince",
     "databaseProblem", "usesGate", "maintenanceUntil", "maintenanceReason", "damagedShards", "storageProblems",
     "weight", "diskUsedPercent", "diskLevel", "diskUsedBytes", "diskFreeBytes", "diskDatabaseBytes", "sizeBytes",
-    "minSizeBytes", "pointsWrittenPerSecond", "pointsReadPerSecond", "refusedFraction", "busy",
+    "minSizeBytes", "pointsWrittenPerSecond", "pointsReadPerSecond", "refusedFraction", "busy", "problems",
 ]  # fmt: skip
 
 
