@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator
 
 from etcdmeta.model.entities import NodeProblem, NodeProblemKind
-from etcdmeta.model.node_problems import select_reported
+from etcdmeta.model.node_problems import CAUSES_OF_FAILURES, select_reported
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.node_problems import ReportedProblem
 from etcdmeta.store import MetaStore
@@ -33,6 +33,10 @@ class NodeProblems:
 
     def add_source(self, source: ProblemSource) -> None:
         self._sources = (*self._sources, source)
+
+    def can_requests_hang(self) -> bool:
+        """As of the latest report. Any thread may call this."""
+        return any(kind in self._began_at for kind in CAUSES_OF_FAILURES)
 
     def make_report(self, store: MetaStore, node_id: int) -> tuple[NodeProblem, ...]:
         """For the next liveness record. Logs the problems that have begun or ended. For one thread only."""

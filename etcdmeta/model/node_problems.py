@@ -7,11 +7,13 @@ from itertools import islice
 from typing import Final
 
 from etcdmeta.model.cluster_size import ClusterSize
-from etcdmeta.model.entities import NodeProblem
+from etcdmeta.model.entities import NodeProblem, NodeProblemKind
 from etcdmeta.model.snapshot import Snapshot
 
 MAX_NAMED_IDS: Final = 5
 """Of the nodes or databases in one problem, so that a liveness record stays small."""
+CAUSES_OF_FAILURES: Final = (NodeProblemKind.UNREACHABLE, NodeProblemKind.CHECK_HANGS)
+"""The problems that can let the requests of clients wait in vain."""
 
 
 def choose_ids(ids: Iterable[int]) -> tuple[int, ...]:

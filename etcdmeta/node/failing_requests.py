@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -12,6 +14,8 @@ from etcdmeta.model.entities import NodeProblem, NodeProblemKind
 from etcdmeta.model.node_problems import choose_ids
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.asking.versions import MAX_LEAD
+from etcdmeta.node.asking.write_check import comes_from_check
+from etcdmeta.replication.write import SPARE_ETCD_RULE
 from etcdmeta.store import MetaStore
 from etcdmeta.supervision import describe_error
 
@@ -21,10 +25,12 @@ _NOT_OUR_FAULT = (
     errors.NotFound,
     errors.AccessRefused,
     errors.QueriesUnsupported,
-    errors.QueryTimedOut,  # The client chooses both the query and its time.
     errors.StoreClosed,
     errors.NodeBusy,  # The load of the node shows it.
 )
+_IMPATIENCE = (errors.QueryTimedOut, asyncio.CancelledError)
+"""The client chooses both its request and how long it waits. So these count only while the node knows a cause."""
+_DELIBERATE_REFUSALS = (errors.Refused, errors.LimitReached)
 
 
 class _Subject(NamedTuple):
@@ -42,13 +48,17 @@ class _Failures:
     last_at: float
     cause: str = ""
     count: int = 0
+    counted_at: float = -math.inf
     longest_gap: float = 0.0
     has_success_since: bool = False
 
-    def add(self, now: float, cause: str) -> None:
+    def add(self, now: float, cause: str, lasting: float) -> None:
+        """A short fault counts once, however many requests it hits."""
         self.longest_gap = max(self.longest_gap, now - self.last_at)
         self.last_at, self.cause, self.has_success_since = now, cause, False
-        self.count += 1
+        if now - self.counted_at >= lasting / _LASTING_FAILURES:
+            self.count += 1
+            self.counted_at = now
 
     def is_lasting(self, lasting: float) -> bool:
         return self.count >= _LASTING_FAILURES and self.last_at - self.first_at >= lasting
@@ -65,11 +75,22 @@ class _Failures:
 
 
 class FailingRequests:
-    """Any thread may use it. ``lasting``: see `AgentTimes.lasting_problem`. ``is_live``: whether this node is."""
+    """Any thread may use it. ``lasting``: see `AgentTimes.lasting_problem`.
 
-    def __init__(self, get_store: Callable[[], MetaStore], is_live: Callable[[], bool], lasting: float) -> None:
+    ``is_live``: whether this node is. ``is_hindered``: whether it has found a problem that lets requests wait in vain.
+    """
+
+    def __init__(
+        self,
+        get_store: Callable[[], MetaStore],
+        lasting: float,
+        *,
+        is_live: Callable[[], bool],
+        is_hindered: Callable[[], bool],
+    ) -> None:
         self._get_store = get_store
         self._is_live = is_live
+        self._is_hindered = is_hindered
         self._lasting = lasting
         self._lock = threading.Lock()
         self._failures: dict[_Subject, _Failures] = {}
@@ -80,7 +101,7 @@ class FailingRequests:
                 if (failures := self._failures.get(_find_subject(snapshot, kind, database))) is not None:
                     failures.has_success_since = True
 
-    def note_error(self, kind: NodeProblemKind, database: str, error: Exception) -> None:
+    def note_error(self, kind: NodeProblemKind, database: str, error: BaseException) -> None:
         snapshot = self._find_snapshot()
         cause = None if snapshot is None else next(filter(self._counts, _list_causes(error)), None)
         if snapshot is None or cause is None:
@@ -94,7 +115,7 @@ class FailingRequests:
                 return
             if failures is None or failures.is_over(now, self._lasting):
                 failures = _Failures(first_at=now, last_at=now)
-            failures.add(now, describe_error(cause))
+            failures.add(now, _describe(cause), self._lasting)
             self._failures[subject] = failures
 
     def find_problems(self) -> Iterator[NodeProblem]:
@@ -113,14 +134,28 @@ class FailingRequests:
         except errors.EtcdMetaError:  # The node is starting or stopping.
             return None
 
-    def _counts(self, cause: Exception) -> bool:
+    def _counts(self, cause: BaseException) -> bool:
+        if isinstance(cause, _IMPATIENCE):
+            return self._is_hindered()
+        if isinstance(cause, _DELIBERATE_REFUSALS) and comes_from_check(cause):
+            return False
+        if isinstance(cause, errors.Unavailable) and cause.rule == SPARE_ETCD_RULE:
+            return False  # The write spans too much time, and its next try gets further.
         if isinstance(cause, errors.ConcurrentDeletion) and isinstance(cause.value, int):
             # The next try of a write that has only overlapped a deletion succeeds.
             return cause.value > self._get_store().internal.clock.now() + MAX_LEAD
         return not isinstance(cause, _NOT_OUR_FAULT)
 
 
-def _list_causes(error: Exception) -> list[Exception]:
+def _describe(cause: BaseException) -> str:
+    if isinstance(cause, asyncio.CancelledError):
+        return "clients give up waiting"
+    if comes_from_check(cause):
+        return f"check_write has raised {type(cause).__name__}"
+    return describe_error(cause)
+
+
+def _list_causes(error: BaseException) -> list[BaseException]:
     return [cause for _, cause in error.failures] if isinstance(error, errors.NotAcknowledged) else [error]
 
 
@@ -131,7 +166,7 @@ def _find_subject(snapshot: Snapshot, kind: NodeProblemKind, name: str) -> _Subj
         return _Subject(kind, 0)
 
 
-def _lacks_owner(snapshot: Snapshot, cause: Exception) -> bool:
+def _lacks_owner(snapshot: Snapshot, cause: BaseException) -> bool:
     """Whether the error is about a shard of which the metadata says that no owner can do the work."""
     if not isinstance(cause, errors.ShardUnavailable) or not isinstance(cause.value, int):
         return False

@@ -5,6 +5,7 @@ A request counts at the node that its client has called, and not at the owners. 
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import aclosing, contextmanager, suppress
@@ -213,7 +214,7 @@ class NodeMetrics:
         problem = NodeProblemKind.WRITES_FAIL if kind is RequestKind.WRITE else NodeProblemKind.READS_FAIL
         try:
             yield
-        except Exception as error:
+        except (Exception, asyncio.CancelledError) as error:
             if isinstance(error, errors.EtcdMetaError):
                 self._count_refusal(kind, error, database)
             self._failing.note_error(problem, database, error)

@@ -203,7 +203,12 @@ class DatabaseNode(Agent):
         self._has_started = asyncio.Event()
         self._intake = Intake()
         self._load_meter = LoadMeter(times.load_window)
-        failing = FailingRequests(lambda: self.store, lambda: self.fence() is not None, times.lasting_problem)
+        failing = FailingRequests(
+            lambda: self.store,
+            times.lasting_problem,
+            is_live=lambda: self.fence() is not None,
+            is_hindered=self._problems.can_requests_hang,
+        )
         self._problems.add_source(failing.find_problems)
         self._node_metrics = NodeMetrics(self._metrics.registry, self._load_meter, failing, lambda: self.store)
 
@@ -268,8 +273,9 @@ class DatabaseNode(Agent):
         """
         serving = self._require_serving()
         options = WriteOptions(database, policy, min_copies, timeout)
+        listed = list(points)  # An error of the caller's iterator is no failure of the node.
         with self._node_metrics.writing(database):
-            serving.calls.call(serving.writer.write_points(list(points), options))
+            serving.calls.call(serving.writer.write_points(listed, options))
 
     async def write_async(
         self,
@@ -283,8 +289,9 @@ class DatabaseNode(Agent):
         """`write` for asyncio. If the task is cancelled, none of its points are acknowledged."""
         serving = self._require_serving()
         options = WriteOptions(database, policy, min_copies, timeout)
+        listed = list(points)
         with self._node_metrics.writing(database):
-            await serving.calls.call_async(serving.writer.write_points(list(points), options))
+            await serving.calls.call_async(serving.writer.write_points(listed, options))
 
     def write_columns(
         self,

@@ -32,6 +32,7 @@ from etcdmeta.store import MetaStore
 DEFAULT_WRITE_TIMEOUT_SECONDS = 10.0
 MAX_ETCD_CALLS = 100
 """Of one write. That is enough to create or to mark some thousand shards."""
+SPARE_ETCD_RULE = "one write must not keep etcd busy"
 _MAX_CALL_SECONDS = 30.0
 MAX_WAIT_SHARE = 0.7
 """A write is refused at once if it would spend more of its timeout behind other writes."""
@@ -437,7 +438,7 @@ def _too_many_calls() -> EtcdMetaError:
     return errors.Unavailable(
         f"the write has asked etcd {MAX_ETCD_CALLS} times, for new shard groups or to mark owners",
         value=MAX_ETCD_CALLS,
-        rule="one write must not keep etcd busy",
+        rule=SPARE_ETCD_RULE,
         remedy="check the precision of the times; if they are right, write the remaining points again",
     )
 

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 
 from etcdmeta.model.entities import NodeProblem, NodeProblemKind
 from etcdmeta.model.names import list_some, name_nodes, quote_name
-from etcdmeta.model.node_problems import list_problems
+from etcdmeta.model.node_problems import CAUSES_OF_FAILURES, MAX_NAMED_IDS, list_problems
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.items import Id, Item, OptionalTime
 from etcdmeta.report.text import format_time_to_second
 
 _MAX_GROUPS_OF_KIND = 3
-_CAUSES_OF_FAILURES = (NodeProblemKind.UNREACHABLE, NodeProblemKind.CHECK_HANGS)
 
 
 class NodeProblemItem(Item):
@@ -62,7 +62,7 @@ class ReportedProblem:
     @property
     def can_fail_clients(self) -> bool:
         """Whether it can be the cause if the clients of a reporter keep failing."""
-        return self.problem.fails_clients or self.problem.kind in _CAUSES_OF_FAILURES
+        return self.problem.fails_clients or self.problem.kind in CAUSES_OF_FAILURES
 
     def describe(self) -> str:
         """One phrase with the cause."""
@@ -104,14 +104,21 @@ class ReportedProblem:
             case NodeProblemKind.WORK_FAILS:
                 return f"Read the error in the log of {reporters}. If it lasts, restart the node."
             case NodeProblemKind.VERSIONS_AHEAD:
-                return (
-                    "A clock was ahead. Send ignored overwrites again after that time. Until then, end each deletion "
-                    "at the present, as with WHERE time < now(). If one refuses new points already, begin new "
-                    "shards: `etcdmeta group truncate --at now`."
-                )
+                return self._describe_step_for_versions()
             case NodeProblemKind.NO_SERVICES:
                 return 'Start an agent with --services all, or in Python with services=("all",).'
         return f"Read the log of {reporters}."
+
+    def _describe_step_for_versions(self) -> str:
+        step = (
+            "A clock was ahead. Send ignored overwrites again after that time. Until then, end each deletion at the "
+            "present, as with WHERE time < now()."
+        )
+        names = (quote_name(name) for name in self.databases[:MAX_NAMED_IDS])
+        commands = [f"`etcdmeta group truncate {quote_arguments(name, options='--at now')}`" for name in names]
+        if not commands:
+            return step
+        return f"{step} If one refuses new points already, begin new shards: {', '.join(commands)}."
 
     def _name_databases(self) -> str:
         if not self.databases:

@@ -172,17 +172,23 @@ def test_all_work_starts_again_and_is_reported_while_it_keeps_failing(rig, monke
 def test_each_task_outlasts_an_error_at_the_place_where_it_waits(rig):
     nodes = start_with_everything(rig)
 
-    def interrupt_tasks():
+    tasks = set()
+
+    def interrupt_further_tasks():
         supervised = [task for task in asyncio.all_tasks() if Supervisor.run_async.__code__ in list_codes_of_task(task)]
         waiting = [task for task in supervised if task._fut_waiter is not None and not task._fut_waiter.done()]
         sleeping = [task for task in waiting if list_codes_of_task(task)[-1].co_name in ("sleep", "wait")]
-        for task in sleeping:
+        for task in set(sleeping) - tasks:
             task._fut_waiter.set_exception(KeyError("once"))
-        return sleeping
+            tasks.add(task)
 
-    tasks = [task for node in nodes for task in call_on_loop(node, interrupt_tasks)]
+    def has_interrupted_many():
+        for node in nodes:
+            call_on_loop(node, interrupt_further_tasks)
+        return len(tasks) >= 40
+
+    wait_until(has_interrupted_many, lambda: len(tasks))
     check_that_shards_move(rig)
-    assert len(tasks) > 30
     ended = [task.result() for task in tasks if task.done()]
     assert len(ended) <= len(nodes)  # Only the probe /caught-up has an end.
 

@@ -24,7 +24,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.supervision import Supervisor
 from tests.model.snapshots import SnapshotBuilder
-from tests.rigs.waiting import TIMEOUT
+from tests.rigs.waiting import TIMEOUT, wait_until
 
 WRITES = NodeProblemKind.WRITES_FAIL
 AWAY = errors.Unavailable("away")
@@ -40,6 +40,12 @@ def clock():
 # --- Requests
 
 
+def make_requests(store, *, is_live=True, is_hindered=False):
+    return FailingRequests(
+        lambda: store, DEFAULT_TIMES.lasting_problem, is_live=lambda: is_live, is_hindered=lambda: is_hindered
+    )
+
+
 def each(seconds, first, last):
     return range(first, last + 1, seconds)
 
@@ -49,6 +55,7 @@ def each(seconds, first, last):
     [
         pytest.param(each(1, 0, 14), (), (), id="a short fault"),
         pytest.param((0, 20), (), (), id="two failures"),
+        pytest.param((0, 1, 2, 25, 26), each(1, 0, 300), (), id="two short faults"),
         pytest.param(each(1, 0, 40), each(1, 41, 300), each(1, 15, 42), id="ends with the fault"),
         pytest.param(each(1, 0, 40), (), each(1, 15, 130), id="the clients give up"),
         pytest.param(each(10, 0, 60), each(1, 0, 300), each(1, 20, 80), id="one client among others"),
@@ -57,7 +64,7 @@ def each(seconds, first, last):
     ],
 )
 def test_in_which_seconds_writes_keep_failing(meta_store, clock, failures, successes, reported):
-    requests, found = FailingRequests(lambda: meta_store, lambda: True, DEFAULT_TIMES.lasting_problem), []
+    requests, found = make_requests(meta_store), []
     for clock.now in range(320):
         if clock.now in failures:
             requests.note_error(WRITES, "db", AWAY)
@@ -72,22 +79,25 @@ def not_acknowledged(*causes):
 
 
 @pytest.mark.parametrize(
-    ("error", "is_live", "detail"),
+    ("error", "circumstances", "detail"),
     [
-        (not_acknowledged(errors.PointsRefused("expired"), AWAY), True, "away"),
-        (KeyError("s3cret"), True, "KeyError"),
-        (errors.ConcurrentDeletion("ahead", value=time.time_ns() + DAY), True, "ahead"),
-        (errors.ConcurrentDeletion("overlaps", value=time.time_ns()), True, None),
-        (not_acknowledged(errors.NodeBusy("busy")), True, None),
-        (errors.PointsRefused("invalid"), True, None),
-        (errors.DatabaseNotFound("typo"), True, None),
-        (errors.QueryTimedOut("too large"), True, None),
-        (AWAY, False, None),
+        (not_acknowledged(errors.PointsRefused("expired"), AWAY), {}, "away"),
+        (KeyError("s3cret"), {}, "KeyError"),
+        (errors.ConcurrentDeletion("ahead", value=time.time_ns() + DAY), {}, "ahead"),
+        (errors.ConcurrentDeletion("overlaps", value=time.time_ns()), {}, None),
+        (not_acknowledged(errors.NodeBusy("busy")), {}, None),
+        (errors.PointsRefused("invalid"), {}, None),
+        (errors.DatabaseNotFound("typo"), {}, None),
+        (errors.QueryTimedOut("too large"), {}, None),
+        (errors.QueryTimedOut("waits for n2"), {"is_hindered": True}, "waits for n2"),
+        (asyncio.CancelledError(), {}, None),
+        (asyncio.CancelledError(), {"is_hindered": True}, "clients give up waiting"),
+        (AWAY, {"is_live": False}, None),
     ],
-    ids=lambda value: type(value).__name__ if isinstance(value, Exception) else None,
+    ids=lambda value: type(value).__name__ if isinstance(value, BaseException) else None,
 )
-def test_which_errors_count(meta_store, clock, error, is_live, detail):
-    requests = FailingRequests(lambda: meta_store, lambda: is_live, DEFAULT_TIMES.lasting_problem)
+def test_which_errors_count(meta_store, clock, error, circumstances, detail):
+    requests = make_requests(meta_store, **circumstances)
     for clock.now in range(20):
         requests.note_error(WRITES, "db", error)
     assert [problem.detail for problem in requests.find_problems()] == ([detail] if detail else [])
@@ -136,19 +146,25 @@ def test_a_database_recovers_although_its_old_checks_never_return(clock):
     asyncio.run(scenario())
 
 
-def test_a_database_gets_a_thread_although_many_others_hang(monkeypatch):
+def test_a_database_gets_threads_although_many_others_hang(monkeypatch, clock):
     monkeypatch.setattr(check_threads, "_MAX_THREADS", 10)
-    released = threading.Event()
+    released, began = threading.Event(), []
+
+    def hang():
+        began.append(True)
+        released.wait(TIMEOUT)
 
     async def scenario():
-        threads, hang = CheckThreads(DEFAULT_TIMES), lambda: released.wait(TIMEOUT)
+        threads = CheckThreads(DEFAULT_TIMES)
         calls = [asyncio.create_task(threads.run(database, hang)) for database in (1, 2) for _ in range(20)]
         await asyncio.sleep(0)
-        await threads.run(3, lambda: None)
+        await asyncio.gather(*(threads.run(3, lambda: None) for _ in range(20)))
+        wait_until(lambda: len(began) == 14, lambda: began)
         released.set()
-        return await asyncio.gather(*calls, return_exceptions=True)
+        await asyncio.gather(*calls)
 
-    assert asyncio.run(scenario()).count(None) == 14
+    asyncio.run(scenario())
+    assert len(began) == 40
 
 
 # --- The file of versions

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import socket
 import threading
 import time
 from contextlib import contextmanager, suppress
@@ -15,11 +16,10 @@ from aiohttp import TCPConnector
 
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.agent.times import AgentTimes
-from etcdmeta.errors import ConcurrentDeletion, EtcdMetaError, NotAcknowledged
+from etcdmeta.errors import ConcurrentDeletion, EtcdMetaError, LimitReached, NotAcknowledged, Unavailable
 from etcdmeta.model.durations import DAY, MINUTE
 from etcdmeta.model.times import format_time
 from etcdmeta.node import DataPoint, Selection
-from etcdmeta.node.asking import check_threads
 from etcdmeta.node.wire import client
 from etcdmeta.reference.front import make_routes
 from etcdmeta.report.cluster_health import count_nodes
@@ -130,6 +130,23 @@ def test_a_name_that_only_its_own_machine_knows(rig, names, leads_to):
 
 
 @pytest.mark.long
+def test_clients_that_give_up_waiting_for_a_silent_node(rig, names):
+    rig.start_nodes(2)
+    shard = rig.create_shard(replicas=1, points=1)
+    (owner,), (asker,) = shard.owners, shard.others
+
+    def ask_impatiently():
+        with suppress(TimeoutError):
+            asyncio.run(asyncio.wait_for(asker.write_async(shard.database, make_points(1)), 0.1))
+        asker.list_series(shard.database, timeout=0.1)
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        names[owner.config.host] = f"127.0.0.1:{silent.getsockname()[1]}"
+        with repeating(rig, ask_impatiently):
+            wait_for_screen(rig, "health", 10, "it is silent", "clients give up waiting", "reads keep failing")
+
+
+@pytest.mark.long
 def test_a_node_that_is_down_gets_no_second_report(rig):
     rig.start_nodes(2)
     shard = rig.create_shard(replicas=1)
@@ -158,6 +175,36 @@ def test_reads_keep_failing_although_all_owners_are_active(rig):
         wait_for_screen(rig, "node list", 0, "live (problem)")
         node.storage.before.clear()
         wait_for_screen(rig, "health", 0)
+
+
+@pytest.mark.long
+def test_a_callers_mistakes_and_deliberate_refusals_do_not_count(rig, monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.asking.writing.MAX_NEW_GROUPS", 0)
+
+    def check(_node, database, _rows):
+        if database == over_quota:
+            raise LimitReached("over quota")
+        if database == failing:
+            raise Unavailable("postgres://u:s3cret@registry is down")
+
+    def broken_points():
+        yield from make_points(1)
+        raise KeyError
+
+    (node,) = rig.start_nodes(1, check_write=check)
+    over_quota, careless, backfilled, failing = (rig.create_database(1) for _ in range(4))
+    node.store.read_consistent()
+
+    def write_to_each():
+        with suppress(KeyError):
+            node.write(careless, broken_points())
+        for database, points in {over_quota: 2000, backfilled: 2000, failing: 1}.items():
+            with pytest.raises(NotAcknowledged):
+                node.write(database, make_points(points))
+
+    with repeating(rig, write_to_each):
+        screen = wait_for_screen(rig, "health", 10, f"(database {failing}): check_write has raised Unavailable")
+    assert "s3cret" not in screen
 
 
 # --- A check that hangs
@@ -191,7 +238,7 @@ def test_a_check_that_hangs_for_one_database_spares_the_others(rig, caplog):
             cause = f"check_write hangs on n1 (database {hanging})"
             wait_for_screen(rig, "health", 10, cause, "give that a timeout")
             node.write(other, make_points(1), timeout=TIMEOUT)
-            assert count_threads_of_checks() < 2 * check_threads.THREADS_PER_DATABASE
+            assert count_threads_of_checks() < 200
             assert cause in caplog.messages
     finally:
         released.set()
@@ -241,9 +288,8 @@ def test_versions_that_are_ahead_are_reported_also_after_a_restart(rig):
     rig.make_successor(node).start()
     problem = wait_for_problems(rig, "versions-ahead")["versions-ahead"]
     assert 0 < problem.until - version <= MINUTE
-    wait_for_screen(
-        rig, "health", 0, f"versions of points are ahead until {format_time(problem.until)} (database {database})"
-    )
+    warning = f"versions of points are ahead until {format_time(problem.until)} (database {database})"
+    wait_for_screen(rig, "health", 0, warning, f"etcdmeta group truncate {database} --at now")
     assert rig.run("check --any-version").code == 0
     with all_clocks_ahead():
         wait_for_problems(rig)

@@ -90,7 +90,7 @@ class MemberWatchdog:
         self._is_idle = True
         self._wakeups: SimpleQueue[None] = SimpleQueue()
         self._first_call = threading.Lock()
-        self._thread = threading.Thread(target=self._run, name="etcdmeta-watchdog", daemon=True)
+        self._thread: threading.Thread | None = None
 
     @contextmanager
     def observing(self, endpoint: str) -> Iterator[None]:
@@ -113,13 +113,15 @@ class MemberWatchdog:
     def join(self) -> None:
         """Waits for the thread. To be called after the transport was closed."""
         self._wakeups.put(None)
-        if self._thread.is_alive():
+        if self._thread is not None and self._thread.is_alive():
             self._thread.join(_JOIN_TIMEOUT_SECONDS)
 
     def _wake(self) -> None:
         self._is_idle = False
         self._wakeups.put(None)
         if self._first_call.acquire(blocking=False):
+            # Since Python 3.13, a thread whose start has failed cannot be started again.
+            self._thread = threading.Thread(target=self._run, name="etcdmeta-watchdog", daemon=True)
             try:
                 uninterrupted(self._thread.start)()
             except RuntimeError as error:  # The call can do without the thread, and the next one tries again.

@@ -34,15 +34,13 @@ class _Calls:
         """When each has begun, the oldest first."""
         self.waiting = 0
         self.returned_at = -math.inf
-        self.places = asyncio.Semaphore(THREADS_PER_DATABASE)
-        self._further_places = 0
+        self.turn = asyncio.Lock()
+        """Only the first of the waiting calls waits for `may_have_room`."""
+        self.may_have_room = asyncio.Event()
 
-    def add_places(self, hang: float) -> None:
+    def count_further_threads(self, hang: float) -> int:
         age = clock.monotonic() - next(iter(self.running.values()), clock.monotonic())
-        due = _FURTHER_THREADS_PER_DOUBLING * math.log2(age / hang) if 0 < hang < age else 0
-        while self._further_places + 1 <= due:
-            self._further_places += 1
-            self.places.release()
+        return int(_FURTHER_THREADS_PER_DOUBLING * math.log2(age / hang)) if 0 < hang < age else 0
 
     def do_all_hang(self, hang: float) -> bool:
         newest = next(reversed(self.running.values()), math.inf)
@@ -76,31 +74,29 @@ class CheckThreads:
         calls = self._by_database[database_id]
         calls.waiting += 1
         try:
-            await self._take_place(calls)
-            call = self._start(calls, check)
+            await self._wait_for_room(calls)
+            call = self._threads.run(check)
+            calls.running[call] = clock.monotonic()
+            self._running += 1
             call.add_done_callback(partial(self._on_return, database_id))
         finally:
             calls.waiting -= 1
             self._forget_if_idle(database_id)
         await asyncio.shield(call)
 
-    async def _take_place(self, calls: _Calls) -> None:
-        calls.add_places(self._times.hang)
-        if calls.places.locked() and calls.do_all_hang(self._times.hang):
+    async def _wait_for_room(self, calls: _Calls) -> None:
+        if self._has_room(calls):
+            calls.may_have_room.set()  # Time, or another database, may have made it.
+        elif calls.do_all_hang(self._times.hang):
             raise _make_refusal(len(calls.running))
-        await calls.places.acquire()
+        async with calls.turn:
+            while not self._has_room(calls):
+                calls.may_have_room.clear()
+                await calls.may_have_room.wait()
 
-    def _start(self, calls: _Calls, check: Callable[[], None]) -> asyncio.Future[None]:
-        try:
-            if self._running >= _MAX_THREADS and len(calls.running) >= _SURE_THREADS_PER_DATABASE:
-                raise _make_refusal(len(calls.running))
-            call = self._threads.run(check)
-        except BaseException:
-            calls.places.release()
-            raise
-        calls.running[call] = clock.monotonic()
-        self._running += 1
-        return call
+    def _has_room(self, calls: _Calls) -> bool:
+        share = THREADS_PER_DATABASE if self._running < _MAX_THREADS else _SURE_THREADS_PER_DATABASE
+        return len(calls.running) < share + calls.count_further_threads(self._times.hang)
 
     def _on_return(self, database_id: int, call: asyncio.Future[None]) -> None:
         call.exception()  # Otherwise asyncio would log an error for which no write waits any more.
@@ -108,7 +104,7 @@ class CheckThreads:
         del calls.running[call]
         self._running -= 1
         calls.returned_at = clock.monotonic()
-        calls.places.release()
+        calls.may_have_room.set()
         self._forget_if_idle(database_id)
 
     def _forget_if_idle(self, database_id: int) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
+from weakref import WeakSet
 
 import pyarrow as pa
 
@@ -20,6 +21,13 @@ PATIENCE_SECONDS = 0.1
 """How long joined writes wait for their common check, before their halves are checked beside it."""
 MAX_SEARCH_SECONDS = 3.0
 """After this time, each undecided write is checked alone. Only that tells a slow check from several that block."""
+
+_ERRORS_OF_CHECKS: WeakSet[BaseException] = WeakSet()
+
+
+def comes_from_check(error: BaseException) -> bool:
+    """Whether the program's check has raised this error of etcdmeta, whose text can therefore be anything."""
+    return error in _ERRORS_OF_CHECKS
 
 
 class WriteChecker:
@@ -51,7 +59,11 @@ class WriteChecker:
     def _call(self, make_rows: Callable[[], pa.RecordBatch], options: WriteOptions) -> None:
         if rows := make_rows():
             self._require_policy(options)
-            run_callback("check_write", self._check, options.database, rows)
+            try:
+                run_callback("check_write", self._check, options.database, rows)
+            except EtcdMetaError as error:
+                _ERRORS_OF_CHECKS.add(error)
+                raise
 
     def _require_policy(self, options: WriteOptions) -> None:
         """Brings a new database into the cache. Clients would discard their points if the check did not find it."""

@@ -35,7 +35,7 @@ from etcdmeta.node.tables.wide import TableLayout
 from etcdmeta.node.wire.deletion_peers import RowsDeleted
 from etcdmeta.replication.groups import GROUPS_PER_COMMIT, find_retention_start
 from etcdmeta.replication.sends import check_positive
-from etcdmeta.replication.write import MAX_ETCD_CALLS, MAX_WAIT_SHARE
+from etcdmeta.replication.write import MAX_ETCD_CALLS, MAX_WAIT_SHARE, SPARE_ETCD_RULE
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import Threads, run_in_thread
 
@@ -308,7 +308,7 @@ def _too_many_groups(count: int) -> EtcdMetaError:
     return Unavailable(
         f"the write has created {count:,} shard groups, and needs more",
         value=count,
-        rule="one write must not keep etcd busy",
+        rule=SPARE_ETCD_RULE,
         remedy="check the precision of the times; if they are right, write the remaining points again, or split the "
         f"write by time into parts that span at most {MAX_NEW_GROUPS:,} shard groups",
     )
