@@ -18,7 +18,7 @@ from etcdmeta.model.names import name_nodes
 from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.busy_nodes import BusyNodeItem, list_busy_nodes
 from etcdmeta.report.disks import find_filling_disks
-from etcdmeta.report.node_problems import NodeProblemItem, make_problem_items
+from etcdmeta.report.node_problems import NodeProblemItem, make_all_problem_items
 from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_of_unchecked_databases
 
 if TYPE_CHECKING:
@@ -183,5 +183,5 @@ def count_nodes(snapshot: Snapshot, now: int) -> NodeCounts:
         clocks,
         busy=find_busy_nodes(snapshot),
         busy_items=tuple(list_busy_nodes(snapshot)),
-        problems=tuple(item for node in snapshot.nodes() for item in make_problem_items(snapshot, node.id)),
+        problems=make_all_problem_items(snapshot),
     )

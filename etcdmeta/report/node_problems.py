@@ -80,7 +80,7 @@ class ReportedProblem:
                 return f"background work keeps failing on {reporters}: {problem.detail}"
             case NodeProblemKind.VERSIONS_AHEAD:
                 until = format_time_to_second(problem.until)
-                return f"versions of points are ahead until {until}{self._name_databases()}: overwrites can be ignored"
+                return f"versions of points are ahead until {until}{self._name_databases()}: overwrites may not apply"
             case NodeProblemKind.NO_SERVICES:
                 return f"no agent runs these services, so old data is not deleted: {problem.detail}"
         return f"{reporters}: {problem.kind}: {problem.detail}"
@@ -111,14 +111,14 @@ class ReportedProblem:
 
     def _describe_step_for_versions(self) -> str:
         step = (
-            "A clock was ahead. Send ignored overwrites again after that time. Until then, end each deletion at the "
-            "present, as with WHERE time < now()."
+            f"A clock was ahead. Send overwrites again after {format_time_to_second(self.problem.until)}. Until then, "
+            "end each deletion at the present, as with WHERE time < now()."
         )
         names = (quote_name(name) for name in self.databases[:MAX_NAMED_IDS])
         commands = [f"`etcdmeta group truncate {quote_arguments(name, options='--at now')}`" for name in names]
         if not commands:
             return step
-        return f"{step} If one refuses new points already, begin new shards: {', '.join(commands)}."
+        return f"{step} If a deletion already refuses new points, begin new shards: {', '.join(commands)}."
 
     def _name_databases(self) -> str:
         if not self.databases:
@@ -150,7 +150,7 @@ def find_problems_of_node(snapshot: Snapshot, node_id: int) -> list[ReportedProb
     """What the node reports, and which other nodes cannot reach it."""
     own = [ReportedProblem.of(snapshot, {node_id: problem}) for problem in list_problems(snapshot, node_id)]
     of_others = (reported for reported in find_reported_problems(snapshot) if node_id in reported.problem.node_ids)
-    return [*select_shown(of_others), *own]
+    return [*select_shown(of_others), *sorted(own, key=lambda reported: reported.problem.fails_clients)]
 
 
 def find_problems_of_shard(snapshot: Snapshot, database: str, owner_ids: Collection[int]) -> list[ReportedProblem]:
@@ -162,6 +162,10 @@ def find_problems_of_shard(snapshot: Snapshot, database: str, owner_ids: Collect
         return database in reported.databases or not set(reported.problem.node_ids).isdisjoint(owner_ids)
 
     return list(select_shown(filter(concerns_shard, find_reported_problems(snapshot))))
+
+
+def make_all_problem_items(snapshot: Snapshot) -> tuple[NodeProblemItem, ...]:
+    return tuple(item for node in snapshot.nodes() for item in make_problem_items(snapshot, node.id))
 
 
 def make_problem_items(snapshot: Snapshot, node_id: int) -> list[NodeProblemItem]:

@@ -17,6 +17,7 @@ from etcdmeta.records.codec import parse_group
 from etcdmeta.report.hold_notices import summarise_hold
 from etcdmeta.report.items import Id, Item, OptionalText, OptionalTime, Time
 from etcdmeta.report.listing import JsonObject, LazyItems, Listing
+from etcdmeta.report.node_problems import make_all_problem_items
 from etcdmeta.report.shard_overview import overview_json
 from etcdmeta.report.shard_status import StatusView
 from etcdmeta.report.text import format_owner_words
@@ -135,13 +136,15 @@ def make_status_listing(view: StatusView, statuses: Sequence[ShardStatus] | None
     owners = cache(lambda: {s.shard_id: s.owners for s in (view.statuses.outlines() if statuses is None else statuses)})
     hold = summarise_hold(view.snapshot) if view.snapshot.is_held or view.snapshot.tables.file_reports else {}
     alarms = {"etcdAlarms": list(view.alarms)} if view.alarms else {}
+    problems = [item.to_dict() for item in make_all_problem_items(view.snapshot)]
+    of_nodes = {"nodeProblems": problems} if problems else {}
     of_all = size_json(view.statuses.total_size()) | overview_json(view) if statuses is None else {}
     return Listing(
         ShardStatusItem,
         LazyItems(partial(make_status_item, view.snapshot), shown),
         name=lambda item: str(item.shard_id),
         csv_cells={"owners": lambda item: ",".join(map(format_owner_words, owners()[item.shard_id]))},
-        summary=summary_json(view.summary) | of_all | hold | alarms,
+        summary=summary_json(view.summary) | of_all | hold | alarms | of_nodes,
         warnings=view.warnings,
         make_dicts=partial(_make_status_dicts, view) if statuses is None else None,
     )

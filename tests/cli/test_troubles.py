@@ -116,6 +116,7 @@ def test_failing_requests(secured: SecuredSite) -> None:
     items = secured.run("etcdmeta health -o json").json["summary"]["nodes"]["problems"]
     assert [(item["nodeIds"], item["databases"]) for item in items] == [(["2"], []), ([], ["metrics"])]
     assert secured.run("etcdmeta node show 1 -o json").items[0]["problems"] == items
+    assert secured.run("etcdmeta shard status -o json").json["summary"]["nodeProblems"] == items
     with secured.store.changes(timeout=TIMEOUT) as changes:
         problems.clear()
         assert any(describe_change(change).endswith(": its problems have ended") for change in changes)

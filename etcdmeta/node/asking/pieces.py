@@ -99,7 +99,10 @@ class Piece:
         if not given_versions.null_count:
             return refusal
         # Clients discard points after `PointsRefused`, but these get other versions when they are written again.
-        remedy = "write them again; they are stored once the node's clock has passed that time"
+        remedy = (
+            "write them again; they are stored once the node's clock has passed that time; "
+            "if that is far ahead, see `etcdmeta health`"
+        )
         return ConcurrentDeletion(refusal.message, value=refusal.value, rule=refusal.rule, remedy=remedy)
 
     def take_without_group(self, policy: PolicyView, end: int) -> list[pa.RecordBatch]:

@@ -60,7 +60,7 @@ def warn_of_refused_writes(until: int, *, policies: Iterable[str], covers_future
         f"selected series and times until {format_time(until)}"
     )
     if not covers_future:
-        return f"{text}; write such points after that time, or with greater versions"
+        return f"{text}; write such points after that time"
     if is_dry_run:
         return f"{text}; to keep taking new points, end it at the present, as with WHERE time < now()"
     commands = (f"`etcdmeta group truncate {quote_arguments(policy, options='--at now')}`" for policy in policies)
