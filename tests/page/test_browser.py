@@ -16,7 +16,7 @@ from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.copies.copying import Copying, CopyJob
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.embedded import Cluster
-from etcdmeta.model.entities import CopyProgress, NodeLoad, StorageProblemKind
+from etcdmeta.model.entities import CopyProgress, NodeLoad, NodeProblem, StorageProblemKind
 from etcdmeta.model.times import format_time
 from etcdmeta.store import MetaStore
 from etcdmeta.store.operations import ACTING_FOR
@@ -83,6 +83,24 @@ def test_the_map_shows_proportions_and_can_be_narrowed(page, serve, nodes, etcd_
     page.wait_for("#map", "0 of 6 ok")
     page.find("#scope button").click()
     page.wait_for("#map", "66 of 132 ok")
+
+
+def test_a_node_reports_problems(page, serve, etcd_store, tmp_path):
+    agent = serve(data_dir=tmp_path, host="db-1:8088", ttl=SECONDS, times=AgentTimes(problem_look=0.05))
+    etcd_store.add_node("db-2:8088")
+    create_groups(etcd_store, "metrics", 1)
+    problems = [
+        NodeProblem(kind="unreachable", detail="db-2:8088 (the name cannot be resolved)", node_ids=(2,)),
+        NodeProblem(kind="writes-fail", detail="<b>no owner</b> answers", database_ids=(1,), fails_clients=True),
+    ]
+    agent._problems.add_source(problems.copy)
+    page.open(agent)
+    page.wait_for("#verdict", "DEGRADED n1 cannot reach n2 at db-2:8088")
+    page.wait_for("#n1[data-state=failed]", "writes keep failing on n1 (database metrics): <b>no owner</b> answers")
+    page.wait_for("#advice", "either end may be at fault")
+    page.check_layout("problems")
+    problems.clear()
+    page.wait_for("#verdict", "OK")
 
 
 def test_sizes_rates_and_damage(page, serve, etcd_store, tmp_path, monkeypatch):
