@@ -620,7 +620,7 @@ class NodeProblemKind(StrEnum):
     WRITES_FAIL = "writes-fail"
     """The writes of its clients keep failing."""
     READS_FAIL = "reads-fail"
-    """Their reads or queries do."""
+    """The reads or queries of its clients keep failing."""
     UNREACHABLE = "unreachable"
     """It gets no answer from another live node. Either of them may be at fault."""
     CHECK_HANGS = "check-hangs"

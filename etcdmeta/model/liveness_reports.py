@@ -55,7 +55,7 @@ def urgency_of_change(stored: Liveness, new: Liveness) -> Urgency:
 
 
 def has_other_problems(stored: Liveness, new: Liveness) -> bool:
-    """The latest error of failing requests does not count, because it can change with each of them."""
+    """Whether the problems differ. This ignores the latest error of failing requests, which can change with each."""
 
     def summarise(record: Liveness) -> list[NodeProblem]:
         return [each.model_copy(update={"detail": ""}) if each.fails_clients else each for each in record.problems]

@@ -273,7 +273,7 @@ class DatabaseNode(Agent):
         """
         serving = self._require_serving()
         options = WriteOptions(database, policy, min_copies, timeout)
-        listed = list(points)  # An error of the caller's iterator is no failure of the node.
+        listed = list(points)  # If the caller's iterator raises an error, that must not count as a failed write.
         with self._node_metrics.writing(database):
             serving.calls.call(serving.writer.write_points(listed, options))
 

@@ -35,11 +35,11 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.verification_results import last_verified
 from etcdmeta.quoting import quote_text
-from etcdmeta.report.advice import without_repeats
+from etcdmeta.report.advice import Advice, without_repeats
 from etcdmeta.report.data_loss_advice import is_served_only_damaged
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.listing import Listing
-from etcdmeta.report.node_problems import find_problems_of_shard
+from etcdmeta.report.node_problems import ReportedProblem, find_problems_of_shard
 from etcdmeta.report.plan_troubles import find_plan_troubles
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.shard_advice import advise_on_shard
@@ -180,21 +180,17 @@ def explain_shard(
     ``plans`` are the shard's moves in active plans; ``now`` is in nanoseconds.
     """
     nodes = {node.id: node for node in snapshot.nodes(include_removed=True)}
-    advice = advise_on_shard(snapshot, status, plans, now)
-    if plans and status.health is not Health.UNKNOWN:
-        advice[:0] = [found.advice for found in find_plan_troubles(snapshot, now) if status.shard_id in found.shard_ids]
     shard = snapshot.shard(status.shard_id)
     findings = [] if status.is_deleted else find_findings(snapshot, shard.id)
     blocked = [] if status.is_deleted else find_blocked_hand_overs(snapshot, shard.id)
     owner_ids = {owner.node_id for owner in status.owners}
-    is_in_use = status.health is not Health.UNKNOWN and not status.is_deleted
-    problems = find_problems_of_shard(snapshot, status.database, owner_ids) if is_in_use else []
-    advice[:0] = without_repeats(reported.advise() for reported in problems)
-    if status.health is not Health.UNKNOWN:
-        # A problem of verification usually follows from the shard's health, and then passes with it.
-        lasting = [finding for finding in findings if finding.withheld_rows or status.health is Health.OK]
-        # Until the shard is healthy, leftover files may be its best copy, so nobody is invited to discard them.
-        advice += advise_on_checks(shard.id, lasting, blocked if status.health is Health.OK else ())
+    problems = _find_node_problems(snapshot, status)
+    advice = [
+        *without_repeats(reported.advise() for reported in problems),
+        *(_advise_on_plans(snapshot, status, now) if plans else ()),
+        *advise_on_shard(snapshot, status, plans, now),
+        *_advise_on_lasting_findings(status, findings, blocked),
+    ]
 
     def explain_owner(node_id: int, state: str, waits_for: Sequence[str] = ()) -> OwnerExplanationItem:
         return OwnerExplanationItem(
@@ -243,6 +239,31 @@ def explain_shard(
             *map(describe_blocked_hand_over, blocked),
         ],
     )
+
+
+def _find_node_problems(snapshot: Snapshot, status: ShardStatus) -> list[ReportedProblem]:
+    if status.health is Health.UNKNOWN or status.is_deleted:
+        return []
+    return find_problems_of_shard(snapshot, status.database, {owner.node_id for owner in status.owners})
+
+
+def _advise_on_plans(snapshot: Snapshot, status: ShardStatus, now: int) -> list[Advice]:
+    if status.health is Health.UNKNOWN:
+        return []
+    return [found.advice for found in find_plan_troubles(snapshot, now) if status.shard_id in found.shard_ids]
+
+
+def _advise_on_lasting_findings(
+    status: ShardStatus, findings: Sequence[ShardFindingItem], blocked: Sequence[BlockedHandOverItem]
+) -> Iterable[Advice]:
+    if status.health is Health.UNKNOWN:
+        return []
+    if status.health is Health.OK:
+        return advise_on_checks(status.shard_id, findings, blocked)
+    # A problem of verification usually follows from the shard's health, and then passes with it.
+    lasting = [finding for finding in findings if finding.withheld_rows]
+    # Until the shard is healthy, leftover files may be its best copy, so nobody is invited to discard them.
+    return advise_on_checks(status.shard_id, lasting, ())
 
 
 def _describe_shard(status: ShardStatus) -> str:

@@ -238,7 +238,7 @@ def test_a_check_that_hangs_for_one_database_spares_the_others(rig, caplog):
             cause = f"check_write hangs on n1 (database {hanging})"
             wait_for_screen(rig, "health", 10, cause, "give that a timeout")
             node.write(other, make_points(1), timeout=TIMEOUT)
-            assert count_threads_of_checks() < 200
+            assert count_threads_of_checks() < 128
             assert cause in caplog.messages
     finally:
         released.set()
