@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 import time
 import traceback
@@ -15,6 +14,7 @@ from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.records.transaction import Compare, Put, Read, Transaction
 from tests.consensus.agents import Agents, run_agents
+from tests.rigs.frames import find_current_frames
 from tests.store.worlds import running_threads, wait_until
 
 if TYPE_CHECKING:
@@ -197,7 +197,7 @@ def one_agent() -> Iterator[Agents]:
 
 def stacks() -> str:
     """The stacks of all threads, to analyse a hanging test from its log."""
-    frames = sys._current_frames()
+    frames = find_current_frames()
     return "\n".join(
         f"{thread.name}:\n" + "".join(traceback.format_stack(frames[thread.ident])[-8:])
         for thread in threading.enumerate()

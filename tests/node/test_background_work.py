@@ -1,7 +1,6 @@
 """No long-lived task or thread of a store, an agent or a node ends unseen."""
 
 import asyncio
-import sys
 import threading
 from collections import Counter
 from itertools import islice
@@ -19,6 +18,7 @@ from etcdmeta.model.node_problems import list_problems
 from etcdmeta.node import Job
 from etcdmeta.supervision import LASTING_FAILURES, Supervisor
 from etcdmeta.testing.proxy import Proxy
+from tests.rigs.frames import find_current_frames
 from tests.rigs.nodes import NodeRig, make_points, times
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import TIMEOUT, wait_until
@@ -103,13 +103,13 @@ def find_unsupervised(stacks):
 
 
 def test_each_thread_and_task_of_an_idle_node_is_supervised(rig):
-    earlier = set(sys._current_frames())
+    earlier = set(find_current_frames())
     nodes = start_with_everything(rig)
     wait_for_leadership(nodes[1])
     rig.create_shard(replicas=2, points=1)
 
     def look():
-        frames = [frame for thread, frame in sys._current_frames().items() if thread not in earlier]
+        frames = [frame for thread, frame in find_current_frames().items() if thread not in earlier]
         stacks = list(map(list_codes_of_thread, frames))
         for node in nodes:
             stacks += call_on_loop(node, lambda: list(map(list_codes_of_task, asyncio.all_tasks())))
