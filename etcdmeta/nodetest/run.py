@@ -106,6 +106,7 @@ def _play(stage: Stage, scenario: Scenario, result: RuleResult) -> RuleResult:
     stage.begin_scenario(scenario.name)
     started_at = time.monotonic()
     try:
+        stage.require_time_left()  # A scenario that never has to wait would not notice the end of the time.
         scenario.play(stage)
     except RuleBroken as broken:
         problem = broken.problem if broken.points else f"{broken.problem} ({_list_ids(stage)})"

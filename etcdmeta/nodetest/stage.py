@@ -111,14 +111,17 @@ class Stage:
         """Of the whole test. It is never 0, so that it is a valid timeout."""
         return max(self._deadline - time.monotonic(), _POLL_SECONDS)
 
+    def require_time_left(self) -> None:
+        if time.monotonic() > self._deadline:
+            raise WaitTimedOut("the time for the test is over")
+
     def _pause(self) -> None:
         for machine in self._expected_to_run:
             for process in machine.processes:
                 if not process.is_running:
                     ending = f"{process.log.stem} has ended with the exit code {process.exit_code}"
                     raise RuleBroken(f"{ending}; its last output: {process.last_output()}")
-        if time.monotonic() > self._deadline:
-            raise WaitTimedOut("the time for the test is over")
+        self.require_time_left()
         time.sleep(_POLL_SECONDS)
 
     # --- Requests
