@@ -139,7 +139,8 @@ def _did_not_start(broken: RuleBroken, folder: Path) -> ConfigurationInvalid:
 
 
 def _too_slow(stage: Stage, timeout: float) -> WaitTimedOut:
-    step = stage.steps[-1] if stage.steps else "start the nodes"
+    first_step = "start the nodes" if stage.first_scenario_at is None else "begin a rule"
+    step = stage.steps[-1] if stage.steps else first_step
     return WaitTimedOut(
         f"the test did not end within {timeout:.0f} s; its last step: {step}",
         value=timeout,
