@@ -27,6 +27,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── QueryNotFound
     │   ├── SubscriptionNotFound
     │   ├── RecordNotFound
+    │   ├── JobNotFound
     │   ├── PlanNotFound
     │   ├── ImportNotFound
     │   └── UserNotFound
@@ -258,6 +259,10 @@ class UserNotFound(NotFound):
 
 class RecordNotFound(NotFound):
     """The database, or the cluster, has no custom record with this name."""
+
+
+class JobNotFound(NotFound):
+    """No job with this name is known in the cluster."""
 
 
 class PlanNotFound(NotFound):

@@ -54,6 +54,7 @@ FLAT_TABLES: dict[RecordKind, str] = {
     RecordKind.FILE_REPORT: "file_reports",
     RecordKind.VERIFICATION: "verifications",
     RecordKind.LEFTOVERS: "leftovers",
+    RecordKind.JOB: "jobs",
     RecordKind.LIVENESS: "liveness",
 }
 """Kinds that have a table in `Tables`, with its name. Its keys are the ids or names in the records' keys."""

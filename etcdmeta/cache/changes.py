@@ -31,6 +31,7 @@ ChangeKind = Literal[
     "subscription",
     "custom record",
     "import",
+    "job",
 ]
 """The kinds of records in `MetaStore.changes`. A shard and its owners are part of a "group". A later release can add
 kinds."""

@@ -650,6 +650,20 @@ class NodeProblem(FrozenModel):
     database_ids: tuple[int, ...] = ()
 
 
+class JobReport(FrozenModel):
+    """A job that a node's program has added.
+
+    - ``can_run``: the node would take the job if it had no leader.
+    - ``gave_up_at``: when it has last resigned because of failures. 0 again after a success, or a restart.
+    - ``overdue_since``: the start of a run on this node that may hang, 0 if there is none.
+    """
+
+    name: str
+    can_run: bool = False
+    gave_up_at: int = 0
+    overdue_since: int = 0
+
+
 class Liveness(Record):
     """A node's liveness record. It exists under an etcd lease while the node's agent runs.
 
@@ -672,6 +686,7 @@ class Liveness(Record):
     - ``other_etcd``: None if the agent knows of no other etcd that runs the cluster.
     - ``load``: None if the node does not report it.
     - ``problems``: at most one of each kind. The node stays live.
+    - ``reports_jobs``: False for an older release, whose ``jobs`` are unknown.
     """
 
     node_id: Id
@@ -697,6 +712,8 @@ class Liveness(Record):
     other_etcd: OtherEtcdReport | None = None
     load: NodeLoad | None = None
     problems: tuple[NodeProblem, ...] = ()
+    reports_jobs: bool = False
+    jobs: tuple[JobReport, ...] = ()
 
     def has_same_problems(self, other: "Liveness") -> bool:
         """Whether both records say the same about the database and the storage."""

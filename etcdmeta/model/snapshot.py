@@ -62,6 +62,7 @@ from etcdmeta.model.entities import (
     User,
 )
 from etcdmeta.model.files_after_restore_record import FileReport
+from etcdmeta.model.jobs import JobRecord
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.names import format_policy, is_same_address, quote_name
 from etcdmeta.model.owner_counts import OwnerCounts, PolicyKey
@@ -711,6 +712,16 @@ class Snapshot:
         row = self.tables.leftovers.get(node_id)
         report = None if row is None else self.decode(Leftovers, row, node_id)
         return report if report and self.cluster and report.epoch == self.cluster.epoch else None
+
+    # --- Jobs
+
+    def job_record(self, name: str) -> JobRecord:
+        """Whether an operator has paused a job. Any name has an answer. Raises `RecordUnreadable`."""
+        row = self.tables.jobs.get(name)
+        if row is None:
+            self.require_readable(f"job {name}", "job", name)
+            return JobRecord(name=name)
+        return self.decode(JobRecord, row, name)
 
     # --- Sizes
 

@@ -185,6 +185,7 @@ class Tables(_Table):
     size_pages: PersistentMap[int, tuple[int, ...]] = EMPTY_MAP
     custom: PersistentMap[int, PersistentMap[str, Row]] = EMPTY_MAP
     custom_usage: CustomUsage = CustomUsage()
+    jobs: PersistentMap[str, Row] = EMPTY_MAP
 
     def policy(self, database_id: int, policy_id: int) -> PolicyTable | None:
         """The table of a retention policy. None if the record of the policy or of its database does not exist."""

@@ -30,6 +30,7 @@ from etcdmeta.model.entities import (
     FrozenModel,
     Grant,
     Import,
+    JobReport,
     Liveness,
     Node,
     NodeLoad,
@@ -46,6 +47,7 @@ from etcdmeta.model.entities import (
     User,
 )
 from etcdmeta.model.files_after_restore_record import FileReport
+from etcdmeta.model.jobs import JobRecord, JobRuns
 from etcdmeta.model.lazy_group import with_lazy_shards
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.names import text_from_bytes, text_to_bytes
@@ -107,6 +109,7 @@ _FORMATS: dict[type[Record], _Format] = {
     Verification: _Format(RecordKind.VERIFICATION, pb.Verification, ("node_id",)),
     Leftovers: _Format(RecordKind.LEFTOVERS, pb.Leftovers, ("node_id",)),
     SizeReport: _Format(RecordKind.SIZES, pb.SizeReport, ("node_id", "page")),
+    JobRecord: _Format(RecordKind.JOB, pb.Job, ("name",)),
     Liveness: _Format(RecordKind.LIVENESS, pb.Liveness, ("node_id",)),
     CopyProgress: _Format(RecordKind.PROGRESS, pb.Progress, ("database_id", "policy_id", "shard_id", "node_id")),
 }
@@ -226,6 +229,7 @@ _PARTS: dict[type[Message], type[FrozenModel]] = {
     pb.ClockReport: ClockReport,
     pb.DiskUsage: DiskUsage,
     pb.EpochStart: EpochStart,
+    pb.JobReport: JobReport,
     pb.NodeLoad: NodeLoad,
     pb.NodeProblem: NodeProblem,
     pb.OtherEtcdReport: OtherEtcdReport,
@@ -378,6 +382,17 @@ def encode_id_counter(highest: int) -> bytes:
 
 def encode_secret(bcrypt_hash: bytes) -> bytes:
     return pb.Secret(bcrypt_hash=bcrypt_hash).SerializeToString()
+
+
+def encode_job_runs(runs: JobRuns) -> bytes:
+    message = parse_message(pb.JobRuns, runs.stored)
+    set_fields(message, JobRuns, vars(runs))
+    return encode_message(message)
+
+
+def decode_job_runs(value: bytes) -> JobRuns:
+    """Raises ValueError."""
+    return JobRuns(stored=value, **_read_fields(parse_message(pb.JobRuns, value), JobRuns))
 
 
 def parse_message(message: type[M], value: bytes) -> M:

@@ -142,6 +142,10 @@ def sizes_range(node_id: int) -> tuple[bytes, bytes]:
     return b"state/sizes/%016x/" % node_id, b"state/sizes/%016x0" % node_id
 
 
+def job(name: str) -> bytes:
+    return b"state/job/" + encode_name(name)
+
+
 def user(user_id: int) -> bytes:
     return b"state/user/%016x" % user_id
 
@@ -283,6 +287,16 @@ def leader(service: str) -> bytes:
     return b"lead/" + service.encode()
 
 
+def job_lock_name(name: str) -> str:
+    """For `leader`. The prefix keeps a job's lock apart from that of a service which a later release adds."""
+    return f"job/{name}"
+
+
+def job_runs(name: str) -> bytes:
+    """What the leaders of a job pass on. The restores of older releases refuse any new prefix, but not ``grace/``."""
+    return b"grace/job/" + name.encode()
+
+
 def named_lease(name: str) -> bytes:
     """Exists, under a lease, while the named lease has a holder."""
     return b"lease/" + encode_name(name)
@@ -336,6 +350,7 @@ class RecordKind(StrEnum):
     VERIFICATION = "verification"
     LEFTOVERS = "leftovers"
     SIZES = "sizes"
+    JOB = "job"
     LIVENESS = "liveness"
     PROGRESS = "progress"
     OTHER = "other"
@@ -380,6 +395,7 @@ _LAYOUTS = {
     RecordKind.VERIFICATION: b"state/verification/%016x",
     RecordKind.LEFTOVERS: b"state/leftovers/%016x",
     RecordKind.SIZES: b"state/sizes/%016x/%016x",
+    RecordKind.JOB: b"state/job/%b",
     RecordKind.LIVENESS: b"state/live/%016x",
     RecordKind.PROGRESS: b"state/progress/%016x/%016x/%016x/%016x",
 }

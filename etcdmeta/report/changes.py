@@ -7,6 +7,7 @@ from typing import Any
 from etcdmeta.cache.changes import Change, display_name
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import CopyProgress, Liveness, Node, Record, Shard, ShardGroup, ShardOwner
+from etcdmeta.model.jobs import JobRecord
 from etcdmeta.model.liveness_reports import has_other_problems
 from etcdmeta.model.names import format_size, mask_destination
 from etcdmeta.model.times import format_time
@@ -75,6 +76,8 @@ def describe_change(change: Change) -> str:
             return f"copy of {change.where}: ended"
         case "custom record", _, _:  # Its value must not reach a log.
             return f"{subject} {change.action}"
+        case "job", _, JobRecord():
+            return f"{subject} {'paused' if after.paused_at else 'resumed'}"
         case _, Record(), Record():
             return f"{subject}: {_describe_field_changes(before, after)}"
         case _:

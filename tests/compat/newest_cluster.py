@@ -11,6 +11,7 @@ from etcdmeta.commands.damage import AcceptDamage, CountStart, RaiseStartCount, 
 from etcdmeta.commands.deletion import BeginDeletion
 from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
 from etcdmeta.commands.hold import ReportFiles, ReportMerge
+from etcdmeta.commands.job import PauseJob, ResumeJob
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
 from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
@@ -21,6 +22,7 @@ from etcdmeta.model.custom_records import CLUSTER_SCOPE, CustomRecord
 from etcdmeta.model.entities import (
     ClockReport,
     DiskUsage,
+    JobReport,
     Liveness,
     NodeLoad,
     NodeProblem,
@@ -57,6 +59,8 @@ def fill_newest_cluster(store):
     store.propose(plan_decommission(store.snapshot(), [3]))
     store.execute(SetGateUse(node_id=1, uses_gate=True))
     store.execute(StartMaintenance(node_id=1, duration="1h", reason="new kernel"))
+    store.execute(ResumeJob(name="means"))
+    store.execute(PauseJob(name="means", reason="it needs too much memory"))
     store.execute(BeginDeletion(database="sharded", policy="", series=1, values=40, shards=6))
     _restore(store)
     _verify_shards(store)
@@ -136,6 +140,8 @@ def _describe_agent(node_id):
             waits_for=(2,),
             refused_database_ids=(1,),
         ),
+        reports_jobs=True,
+        jobs=(JobReport(name="means", can_run=True, gave_up_at=NOW, overdue_since=NOW),),
         problems=(
             NodeProblem(
                 kind="writes-fail",

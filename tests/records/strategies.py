@@ -17,6 +17,7 @@ from etcdmeta.model.entities import (
     Grant,
     Import,
     ImportState,
+    JobReport,
     Liveness,
     Node,
     NodeLoad,
@@ -33,6 +34,7 @@ from etcdmeta.model.entities import (
     User,
 )
 from etcdmeta.model.files_after_restore_record import FileReport, MergeState
+from etcdmeta.model.jobs import JobRecord
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.names import text_from_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
@@ -249,6 +251,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         shards=st.lists(ids, max_size=3).map(tuple),
         sizes=st.lists(ids, max_size=3).map(tuple),
     ),
+    JobRecord: st.builds(JobRecord, name=words, paused_at=times, reason=words, resumed_at=times),
     Liveness: st.builds(
         Liveness,
         node_id=ids,
@@ -261,6 +264,8 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         agent_address=words,
         metrics_address=_optional(words),
         database_unchecked=st.booleans(),
+        reports_jobs=st.booleans(),
+        jobs=st.lists(st.builds(JobReport, name=words, can_run=st.booleans(), gave_up_at=times), max_size=3).map(tuple),
         load=_optional(
             st.builds(
                 NodeLoad,

@@ -51,6 +51,7 @@ TABLE: list[tuple[bytes, bytes, RecordRef]] = [
     (keys.plan_moves(A, B), b"state/plan/" + HEX_A + b"/moves/" + HEX_B, (RecordKind.PLAN_MOVES, (A, B))),
     (keys.file_report(A), b"state/files/" + HEX_A, (RecordKind.FILE_REPORT, (A,))),
     (keys.verification(A), b"state/verification/" + HEX_A, (RecordKind.VERIFICATION, (A,))),
+    (keys.job("a.b"), b"state/job/=a%2Eb", (RecordKind.JOB, ("a.b",))),
     (keys.leftovers(A), b"state/leftovers/" + HEX_A, (RecordKind.LEFTOVERS, (A,))),
     (keys.sizes(A, B), b"state/sizes/" + HEX_A + b"/" + HEX_B, (RecordKind.SIZES, (A, B))),
     (keys.import_(A), b"state/import/" + HEX_A, (RecordKind.IMPORT, (A,))),

@@ -31,6 +31,7 @@ from etcdmeta.commands.group_maintenance import (
 )
 from etcdmeta.commands.hold import HoldCluster, ReleaseCluster, ReleaseFiles, ReportFiles, ReportMerge, RequestMerge
 from etcdmeta.commands.imports import AbortImport
+from etcdmeta.commands.job import PauseJob, ResumeJob
 from etcdmeta.commands.join import JoinNode
 from etcdmeta.commands.leftovers import (
     DeleteLeftovers,
@@ -336,6 +337,8 @@ def _commands(shard: int, other: int, source: int, target: int, another: int, le
         DiscardShardFiles(shard_id=911, node_id=1, epoch=1),
         StartMaintenance(node_id=8, duration="1h"),
         EndMaintenance(node_id=8),
+        PauseJob(name="means"),
+        ResumeJob(name="means"),
         SetGateUse(node_id=8, uses_gate=True),
         SetOwnerStatus(shard_id=shard, node_id=target, status=OwnerStatus.ACTIVE),
         SetOwnerStatus(shard_id=other, node_id=leaving, status=OwnerStatus.ACTIVE),

@@ -445,6 +445,44 @@ class CustomRecord(_message.Message):
     import_id: int
     def __init__(self, text: _Optional[bytes] = ..., version: _Optional[int] = ..., import_id: _Optional[int] = ...) -> None: ...
 
+class Job(_message.Message):
+    __slots__ = ("paused_at", "reason", "resumed_at")
+    PAUSED_AT_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    RESUMED_AT_FIELD_NUMBER: _ClassVar[int]
+    paused_at: int
+    reason: str
+    resumed_at: int
+    def __init__(self, paused_at: _Optional[int] = ..., reason: _Optional[str] = ..., resumed_at: _Optional[int] = ...) -> None: ...
+
+class JobRuns(_message.Message):
+    __slots__ = ("election", "node_id", "interval", "running_since", "next_run_at", "succeeded_at", "failures", "failed_node", "error", "unended_runs", "unended_node", "resumed_at")
+    ELECTION_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    INTERVAL_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_SINCE_FIELD_NUMBER: _ClassVar[int]
+    NEXT_RUN_AT_FIELD_NUMBER: _ClassVar[int]
+    SUCCEEDED_AT_FIELD_NUMBER: _ClassVar[int]
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
+    FAILED_NODE_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    UNENDED_RUNS_FIELD_NUMBER: _ClassVar[int]
+    UNENDED_NODE_FIELD_NUMBER: _ClassVar[int]
+    RESUMED_AT_FIELD_NUMBER: _ClassVar[int]
+    election: int
+    node_id: int
+    interval: int
+    running_since: int
+    next_run_at: int
+    succeeded_at: int
+    failures: int
+    failed_node: int
+    error: str
+    unended_runs: int
+    unended_node: int
+    resumed_at: int
+    def __init__(self, election: _Optional[int] = ..., node_id: _Optional[int] = ..., interval: _Optional[int] = ..., running_since: _Optional[int] = ..., next_run_at: _Optional[int] = ..., succeeded_at: _Optional[int] = ..., failures: _Optional[int] = ..., failed_node: _Optional[int] = ..., error: _Optional[str] = ..., unended_runs: _Optional[int] = ..., unended_node: _Optional[int] = ..., resumed_at: _Optional[int] = ...) -> None: ...
+
 class Subscription(_message.Message):
     __slots__ = ("name", "mode", "destinations", "place")
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -464,7 +502,7 @@ class Grant(_message.Message):
     def __init__(self, privilege: _Optional[str] = ...) -> None: ...
 
 class Liveness(_message.Message):
-    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd", "load", "problems")
+    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd", "load", "problems", "reports_jobs", "jobs")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -487,6 +525,8 @@ class Liveness(_message.Message):
     OTHER_ETCD_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    REPORTS_JOBS_FIELD_NUMBER: _ClassVar[int]
+    JOBS_FIELD_NUMBER: _ClassVar[int]
     instance: int
     since: int
     version: str
@@ -509,7 +549,21 @@ class Liveness(_message.Message):
     other_etcd: OtherEtcdReport
     load: NodeLoad
     problems: _containers.RepeatedCompositeFieldContainer[NodeProblem]
-    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ...) -> None: ...
+    reports_jobs: bool
+    jobs: _containers.RepeatedCompositeFieldContainer[JobReport]
+    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ..., reports_jobs: bool = ..., jobs: _Optional[_Iterable[_Union[JobReport, _Mapping]]] = ...) -> None: ...
+
+class JobReport(_message.Message):
+    __slots__ = ("name", "can_run", "gave_up_at", "overdue_since")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    CAN_RUN_FIELD_NUMBER: _ClassVar[int]
+    GAVE_UP_AT_FIELD_NUMBER: _ClassVar[int]
+    OVERDUE_SINCE_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    can_run: bool
+    gave_up_at: int
+    overdue_since: int
+    def __init__(self, name: _Optional[str] = ..., can_run: bool = ..., gave_up_at: _Optional[int] = ..., overdue_since: _Optional[int] = ...) -> None: ...
 
 class NodeProblem(_message.Message):
     __slots__ = ("kind", "detail", "since", "until", "fails_clients", "node_ids", "database_ids")

@@ -1,0 +1,83 @@
+"""Commands that pause and resume a builder's job. They need no running node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import ClassVar
+
+from etcdmeta.commands.base import (
+    Command,
+    CommandContext,
+    PreparedTransaction,
+    TransactionBuilder,
+    check_reason,
+    unchanged,
+)
+from etcdmeta.model.job_nodes import describe_older_nodes, find_older_nodes
+from etcdmeta.model.jobs import JobRecord, check_name
+from etcdmeta.model.names import name_nodes
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.records import keys
+
+
+class PauseJob(Command):
+    """Keeps a job from running, and tells a run in progress to stop. If it is paused, only a new reason changes it.
+
+    Compares: ``mod(job/E)``.
+    Writes: ``job/E``.
+    Result: ``name``.
+    Errors: `InvalidName`, `InvalidInput` (reason), `RecordUnreadable`.
+    """
+
+    NAME: ClassVar[str] = "pause job"
+
+    name: str
+    reason: str = ""
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        record = _find_record(context.snapshot, self.name)
+        reason = check_reason(self.reason) or record.reason
+        result, notices = {"name": self.name}, list(_warn_of_other_releases(context.snapshot))
+        if record.paused_at and reason == record.reason:
+            return unchanged(f"the job {self.name} is paused", result, notices)
+        paused_at = record.paused_at or context.now
+        builder = TransactionBuilder().update(keys.job(self.name), record, paused_at=paused_at, reason=reason)
+        summary = f"paused the job {self.name}"
+        return builder.build(f"{summary}: {reason}" if reason else summary, result, notices=notices)
+
+
+class ResumeJob(Command):
+    """Lets a paused job run again. Paused or not, a job that waits after failures or crashes then runs at once.
+
+    Compares: ``mod(job/E)``.
+    Writes: ``job/E``.
+    Result: ``name``.
+    Errors: `InvalidName`, `RecordUnreadable`.
+    """
+
+    NAME: ClassVar[str] = "resume job"
+
+    name: str
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        record = _find_record(context.snapshot, self.name)
+        resumed_at = max(context.now, record.resumed_at + 1)
+        builder = TransactionBuilder()
+        builder.update(keys.job(self.name), record, paused_at=0, reason="", resumed_at=resumed_at)
+        if record.paused_at:
+            return builder.build(f"resumed the job {self.name}", {"name": self.name})
+        summary = f"the job {self.name} was not paused; if it waits after failures or crashes, it runs now"
+        return builder.build(summary, {"name": self.name})
+
+
+def _find_record(snapshot: Snapshot, name: str) -> JobRecord:
+    check_name(name)
+    return snapshot.job_record(name)
+
+
+def _warn_of_other_releases(snapshot: Snapshot) -> Iterator[str]:
+    if older := find_older_nodes(snapshot):
+        yield f"{describe_older_nodes(older)}; stop or upgrade each of these that has the job"
+    silent = [node.id for node in snapshot.nodes() if node.reports_liveness and snapshot.liveness(node.id) is None]
+    if silent:
+        yield f"down, and able to obey only if started with release 0.6.0 or later: {name_nodes(silent)}"
