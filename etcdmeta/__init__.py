@@ -15,8 +15,9 @@ from etcdmeta.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from etcdmeta import errors
-    from etcdmeta.agent.agent import Agent
+    from etcdmeta.agent.agent import Agent, AgentJobRun
     from etcdmeta.agent.config import AgentConfig
+    from etcdmeta.agent.jobs import Job
     from etcdmeta.cache.changes import Change, Lagged
     from etcdmeta.cache.ownership import OwnershipChange
     from etcdmeta.model.custom_records import CustomRecord
@@ -38,12 +39,14 @@ _finder.install()
 __all__ = [
     "Agent",
     "AgentConfig",
+    "AgentJobRun",
     "AsyncMetaStore",
     "Change",
     "CustomRecord",
     "Duration",
     "Freshness",
     "HistoryEntry",
+    "Job",
     "Lagged",
     "MetaStore",
     "MissingGroup",
@@ -67,12 +70,14 @@ __all__ = [
 _MODULES = {
     "Agent": "etcdmeta.agent.agent",
     "AgentConfig": "etcdmeta.agent.config",
+    "AgentJobRun": "etcdmeta.agent.agent",
     "AsyncMetaStore": "etcdmeta.store.async_store",
     "Change": "etcdmeta.cache.changes",
     "CustomRecord": "etcdmeta.model.custom_records",
     "Duration": "etcdmeta.model.durations",
     "Freshness": "etcdmeta.store",
     "HistoryEntry": "etcdmeta.store",
+    "Job": "etcdmeta.agent.jobs",
     "Lagged": "etcdmeta.cache.changes",
     "MetaStore": "etcdmeta.store",
     "MissingGroup": "etcdmeta.model.routing",

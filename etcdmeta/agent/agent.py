@@ -17,8 +17,9 @@ import random
 import ssl
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -41,6 +42,7 @@ from etcdmeta.agent.http.body import with_decompression
 from etcdmeta.agent.http.query import InfluxApi
 from etcdmeta.agent.http.server import HttpServer, discovery_route, monitoring_routes
 from etcdmeta.agent.incidents import IncidentFiles
+from etcdmeta.agent.jobs import Job, check_jobs
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.membership import NodeMembership, is_retryable
 from etcdmeta.agent.metrics import AgentMetrics
@@ -63,13 +65,21 @@ from etcdmeta.agent.targets import ScrapeTargets
 from etcdmeta.agent.times import DEFAULT_TIMES, AgentTimes
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.cache.config import FollowerConfig
-from etcdmeta.errors import Defect, EtcdMetaError, NodeAlreadyRunning, StoreClosed, Unavailable, WaitTimedOut
+from etcdmeta.errors import (
+    ConfigurationInvalid,
+    Defect,
+    EtcdMetaError,
+    NodeAlreadyRunning,
+    StoreClosed,
+    Unavailable,
+    WaitTimedOut,
+)
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.clocks import is_clock_suspect
 from etcdmeta.model.entities import NodeLoad, StorageProblem, StorageProblemKind
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.seconds import check_optional_seconds
-from etcdmeta.services.base import ClusterService
+from etcdmeta.services.jobs import JobService, JobSettings
 from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.supervision import Supervisor
@@ -88,6 +98,22 @@ steps run at the same time."""
 REVOKE_TIMEOUT_SECONDS = 1.5
 CLOSE_TIMEOUT_SECONDS = 1.2
 _LONGEST_JOIN_IN_ATTEMPTS = 12
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentJobRun:
+    """What the function of a `Job` gets for one run."""
+
+    node: Agent
+    fence: Fence
+    """Pass it to each change of the metadata. Once the node has lost the job, such a change raises `Fenced`."""
+    now: int
+    """The cluster's time at the start of the run, in nanoseconds since 1970."""
+    stopping: threading.Event
+    """Is set when the node stops, must hand the job over or may have lost it, and when the job is paused.
+
+    A long run should return then. If it has found this set, it does not count as a success.
+    """
 
 
 class Agent:
@@ -116,12 +142,23 @@ class Agent:
         config: AgentConfig,
         *,
         routes: Callable[[Agent, Authenticator], list[web.RouteDef]] | None = None,
+        jobs: Iterable[Job] = (),
         times: AgentTimes = DEFAULT_TIMES,
     ) -> None:
         """``routes``: returns more routes for the HTTP port, such as `etcdmeta.page.page_routes`.
 
-        ``times`` is for etcdmeta's own tests.
+        ``jobs``: each `Job` runs on one of the nodes that have it, whichever services they run. The agent must belong
+        to a node. ``times`` is for etcdmeta's own tests.
         """
+        self._own_jobs = check_jobs(jobs)
+        if self._own_jobs and config.data_dir is None:
+            raise ConfigurationInvalid(
+                "an agent without a node cannot have jobs",
+                value=self._own_jobs[0].name,
+                rule="jobs are shown with their nodes, and handed over between them",
+                remedy="give AgentConfig a host and a data_dir",
+            )
+        self._job_services: Sequence[JobService] = ()
         self.config = config
         self._times = times
         self._routes = routes
@@ -549,6 +586,7 @@ class Agent:
                 self._keep_running("checking the database", monitor.run)
                 await monitor.wait_for_first_check()
             await self._start_disk_monitor()
+            self._job_services = self._make_job_services()
             heartbeat = self._info.heartbeat = Heartbeat(
                 store,
                 node_id,
@@ -568,6 +606,7 @@ class Agent:
                 load=self._measure_load,
                 problems=partial(self._problems.make_report, store, node_id),
                 problem_interval=self._times.problem_look,
+                jobs=lambda: tuple(job.make_report() for job in self._job_services),
             )
             heartbeat.start()
             self._keep_running("staying a member", partial(self._stay_member, membership))
@@ -587,14 +626,52 @@ class Agent:
 
     def _start_services(self) -> None:
         names = self._service_names if self._sources.etcd else ()
-        if services := [*(SERVICE_CLASSES[name]() for name in names), *self._make_jobs()]:
+        if services := [*(SERVICE_CLASSES[name]() for name in names), *self._job_services]:
             runner = ServiceRunner(self.store, services, holder=f"agent {self.address}", node_id=self.node_id)
             self._info.services = runner
             runner.start()
 
-    def _make_jobs(self) -> list[ClusterService]:
-        """Only a subclass that reads and writes points has a builder's jobs."""
-        return []
+    def _make_job_services(self) -> list[JobService]:
+        if self._own_jobs and not self._sources.etcd:
+            names = ", ".join(job.name for job in self._own_jobs)
+            log.warning(
+                "this node delegates to agents, so a node that is connected to etcd must run the jobs %s", names
+            )
+        return [
+            JobService(
+                self.store,
+                self.node_id,
+                JobSettings(
+                    name=job.name,
+                    interval=job.interval,
+                    from_last_success=job.from_last_success,
+                    takeover_wait=self._times.job_takeover,
+                    patience=self._times.job_patience,
+                ),
+                partial(self._prepare_run, job),
+                self._find_obstacle_to_jobs,
+            )
+            for job in self._own_jobs
+        ]
+
+    def _prepare_run(self, job: Job, fence: Fence, stopping: threading.Event) -> Callable[[], object]:
+        return partial(job.function, self._make_run(job, fence, stopping))
+
+    def _make_run(self, _job: Job, fence: Fence, stopping: threading.Event) -> AgentJobRun:
+        return AgentJobRun(node=self, fence=fence, now=self.now(), stopping=stopping)
+
+    def _find_obstacle_to_jobs(self) -> str:
+        if not self._sources.etcd:
+            return "it delegates to agents; start a node that has the job with the --endpoints of etcd"
+        if self._info.services is None:
+            return "it is starting or stopping"
+        if self.fence() is None:
+            return "it is not live"
+        snapshot = self._info.snapshot()
+        if snapshot is not None and snapshot.is_held:
+            # Reads can lack points now, and a result from them would replace the right one.
+            return "the cluster is held after a restore; see `etcdmeta cluster files`"
+        return ""
 
     async def _stop_services(self) -> None:
         runner, self._info.services = self._info.services, None

@@ -26,6 +26,8 @@ class CatchUpProbe:
 
     It never turns back, because the nodes that miss writes under load would otherwise all lose their clients at once.
     It does not wait for a copy that needs another node or an operator, because that node may start only after this one.
+    That is a copy without a live and intact source, on a storage with a problem, in a cluster that refuses changes, or
+    in a database without the gate. It is also one that keeps failing, and each one while none makes progress.
     """
 
     def __init__(self, info: AgentInfo, times: AgentTimes) -> None:

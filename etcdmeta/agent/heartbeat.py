@@ -48,6 +48,7 @@ from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import (
     NEVER_CURRENT,
     DiskUsage,
+    JobReport,
     Liveness,
     NodeLoad,
     NodeProblem,
@@ -117,6 +118,7 @@ class Heartbeat:
         load: Callable[[], NodeLoad | None] = lambda: None,
         problems: Callable[[], tuple[NodeProblem, ...]] = tuple,
         problem_interval: float = math.inf,
+        jobs: Callable[[], tuple[JobReport, ...]] = tuple,
     ) -> None:
         """Arguments:
 
@@ -134,6 +136,7 @@ class Heartbeat:
         - ``load``: returns the node's recent work, at each renewal of the lease. Each new result costs a write.
         - ``problems``: the same for what the node cannot do. With a long TTL, the heartbeat still asks for them every
           ``problem_interval`` seconds, and reports a new or ended one as often.
+        - ``jobs``: like ``problems``, for the jobs of the node's program.
 
         Raises `ConfigurationInvalid` if ``ttl`` is out of range.
         """
@@ -179,6 +182,7 @@ class Heartbeat:
         self._load = load
         self._problems = problems
         self._problem_interval = problem_interval
+        self._jobs = jobs
 
         self._live_since = 0  # nanoseconds since 1970; 0 while this process does not hold the key
         self._schedule = ReportSchedule()
@@ -439,7 +443,7 @@ class Heartbeat:
         if urgency is Urgency.AT_ONCE:
             return Pace()
         pause = self._ttl / 2
-        if has_other_problems(stored, record):
+        if has_other_problems(stored, record) or stored.jobs != record.jobs:
             pause = min(pause, self._problem_interval)
         is_clock_old = bool(stored.clock) and now >= self._schedule.reported_at + MAX_UPDATE_INTERVAL_SECONDS
         if record.clock:  # Few nodes have one in their records, so they need no turns.
@@ -529,6 +533,8 @@ class Heartbeat:
             other_etcd=self._other_etcd(),
             load=self._load(),
             problems=self._problems(),
+            reports_jobs=True,
+            jobs=self._jobs(),
         )
 
     def _reports_time(self) -> bool:

@@ -274,7 +274,10 @@ def _job_metrics(jobs: Sequence[pb.ServiceStatus]) -> Iterator[Metric]:
     yield gauge("job_success_timestamp_seconds", text, by_name(lambda job: job.pass_ended / 1e9), "name")
     yield counter("job_runs", "Successful runs at this node.", by_name(lambda job: job.passes), "name")
     yield counter("job_failures", "Failed runs and elections at this node.", by_name(lambda job: job.failures), "name")
-    text = "Failed runs in a row at the leader, except those that etcd explains."
+    text = "At the leader: failed runs in a row on any node, except those that etcd explains."
     yield gauge("job_failing", text, by_name(lambda job: job.failures_in_a_row), "name")
     text = "1: the current run has lasted longer than a minute, and than the interval."
     yield gauge("job_overdue", text, by_name(lambda job: job.overdue), "name")
+    text = "At the leader: runs in a row that never ended, on any node."
+    yield gauge("job_unended_runs", text, by_name(lambda job: job.unended_runs), "name")
+    yield gauge("job_paused", "1: an operator has paused the job.", by_name(lambda job: job.paused), "name")

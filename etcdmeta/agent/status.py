@@ -183,5 +183,7 @@ def _service_to_wire(status: ServiceStatus) -> pb.ServiceStatus:
         waits_for_etcd=status.waits_for_etcd,
         obstacle=status.obstacle,
         overdue=status.is_overdue,
+        paused=status.is_paused,
+        unended_runs=status.unended_runs,
         notes=[pb.ServiceStatus.Note(text=note.text, things=note.things) for note in status.notes],
     )

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from etcdmeta.model.clock_vote import TOLERANCE
+from etcdmeta.model.durations import SECOND
+
 
 @dataclass(frozen=True, kw_only=True)
 class AgentTimes:
@@ -38,6 +41,12 @@ class AgentTimes:
 
     catch_up_stall: float = 300.0
     """How long ``/caught-up`` waits while none of the node's copies makes progress."""
+
+    job_takeover: float = 2 * TOLERANCE / SECOND
+    """The time from an election to the first run. Two clocks that both agree with the cluster's can differ by this."""
+
+    job_patience: float = 60.0
+    """A run is overdue when it has lasted longer than this, and longer than its interval."""
 
 
 DEFAULT_TIMES = AgentTimes()

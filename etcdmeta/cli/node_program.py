@@ -15,6 +15,7 @@ from aiohttp import web
 
 from etcdmeta.agent import AgentConfig
 from etcdmeta.agent.datadir import find_agent_directory
+from etcdmeta.agent.jobs import check_jobs
 from etcdmeta.agent.process import run as run_process
 from etcdmeta.cli.commands.agent import AgentOptions, complete_options, configure_agent, logging_to_stderr
 from etcdmeta.cli.main import Program, main
@@ -26,7 +27,7 @@ from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, 
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.node import DatabaseNode, Job
 from etcdmeta.node.allocator import share_memory_between_threads
-from etcdmeta.node.node import WriteCheck, check_jobs
+from etcdmeta.node.node import WriteCheck
 from etcdmeta.node.storage.base import AnyStorage, ColumnStorage
 from etcdmeta.quoting import quote_word
 

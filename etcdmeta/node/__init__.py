@@ -7,6 +7,7 @@ The subpackages are layers. From the bottom: `data`, `tables`, `storage`, `owner
 `repair`. The module `node` joins them. `point_backups` saves reads in files, and `restore` writes them back.
 """
 
+from etcdmeta.agent.jobs import Job
 from etcdmeta.node import arrow_import  # noqa: F401 - it must be the first to import pyarrow
 from etcdmeta.node.asking.deletion.results import DeletionResult, RemainingFiles
 from etcdmeta.node.data.batches import ROW_SCHEMA
@@ -15,7 +16,7 @@ from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.rows import DataPoint, KeyedPoint, Row, RowKey
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.node.data.series_keys import split_series_keys
-from etcdmeta.node.node import DatabaseNode, Job, JobRun
+from etcdmeta.node.node import DatabaseNode, JobRun
 from etcdmeta.node.point_backups import check_points, restore_points, save_points
 from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
 from etcdmeta.node.tables.wide import TableLayout

@@ -6,20 +6,20 @@ import asyncio
 import inspect
 import logging
 import threading
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, aclosing, closing, contextmanager, suppress
 from dataclasses import dataclass
-from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple, Self
 
 import pyarrow as pa
 from aiohttp import web
 
-from etcdmeta.agent.agent import Agent
+from etcdmeta.agent.agent import Agent, AgentJobRun
 from etcdmeta.agent.config import DEFAULT_SERVICES, AgentConfig, parse_host_port
 from etcdmeta.agent.disk_monitor import WatchedDisk
-from etcdmeta.agent.job_rules import check_job_function, check_job_name, parse_job_interval
+from etcdmeta.agent.jobs import Job
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS, DEFAULT_MAX_COPIES, DROP_INTERVAL_SECONDS
@@ -73,8 +73,6 @@ from etcdmeta.replication import Destination, Gate
 from etcdmeta.replication.gate import find_note
 from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
-from etcdmeta.services.base import ClusterService
-from etcdmeta.services.jobs import JobService
 from etcdmeta.store import Fence
 from etcdmeta.store.async_store import AsyncMetaStore
 from etcdmeta.threads import run_in_thread
@@ -102,37 +100,12 @@ WriteCheck = Callable[["DatabaseNode", str, pa.RecordBatch], None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JobRun:
-    """What the function of a `Job` gets for one run."""
+class JobRun(AgentJobRun):
+    """What the function of a `Job` gets for one run in a `DatabaseNode`."""
 
     node: DatabaseNode
-    fence: Fence
-    """Pass it to each change of the metadata. Once the node has lost the job, such a change raises `Fenced`."""
     version: int
     """Give it to each point that the run writes. Later runs have greater ones, so a late write replaces nothing."""
-    now: int
-    """The cluster's time at the start of the run, in nanoseconds since 1970."""
-    stopping: threading.Event
-    """Is set when the node stops, or may have lost the job. A long run should return then."""
-
-
-class Job:
-    """A function that one live node of the cluster calls regularly. ``etcdmeta help jobs`` has the rules.
-
-    - ``name``: nodes that have a job of the same name elect one of them to run it.
-    - ``interval``: the pause between two runs: seconds, a text such as ``"1m"``, or a timedelta.
-    - ``function``: runs in a thread, and may block or be ``async``. If it returns a text, ``agent status`` shows that.
-
-    Raises `InvalidName`, `InvalidDuration` and `InvalidInput`.
-    """
-
-    def __init__(self, name: str, interval: float | str | timedelta, function: Callable[[JobRun], object]) -> None:
-        check_job_name(name)
-        self.name = name
-        self.interval = parse_job_interval(name, interval)
-        """In seconds."""
-        check_job_function(name, function)
-        self.function = function
 
 
 class DatabaseNode(Agent):
@@ -182,8 +155,8 @@ class DatabaseNode(Agent):
         _check_arguments(config, storage, grace)
         check_period(verify_every)
         _check_write_check(check_write)
-        self._own_jobs = check_jobs(jobs)
-        super().__init__(config, routes=page_routes, times=times)
+        super().__init__(config, routes=page_routes, jobs=jobs, times=times)
+        self._job_versions = defaultdict[str, Versions](lambda: Versions(self._clock.version_time))
         if default_services and not config.services:
             self._service_names = DEFAULT_SERVICES
         self._storage = storage
@@ -741,24 +714,6 @@ class DatabaseNode(Agent):
 
         self._parts.push_async_callback(stop_jobs)
 
-    def _make_jobs(self) -> list[ClusterService]:
-        if self._own_jobs and not self._sources.etcd:
-            names = ", ".join(job.name for job in self._own_jobs)
-            log.warning(
-                "this node delegates to agents, so a node that is connected to etcd must run the jobs %s", names
-            )
-        return [
-            JobService(
-                job.name,
-                job.interval,
-                partial(self._prepare_run, job, Versions(self._clock.version_time)),
-                find_obstacle=self._find_obstacle_to_jobs,
-                takeover_wait=self._times.job_takeover,
-                patience=self._times.job_patience,
-            )
-            for job in self._own_jobs
-        ]
-
     def _start_services(self) -> None:
         """With jobs, the elections begin only when the node can read and write."""
         start = super()._start_services
@@ -773,22 +728,9 @@ class DatabaseNode(Agent):
         else:
             start()
 
-    def _prepare_run(
-        self, job: Job, versions: Versions, fence: Fence, stopping: threading.Event
-    ) -> Callable[[], object]:
-        run = JobRun(node=self, fence=fence, version=versions.reserve(1), now=self.now(), stopping=stopping)
-        return partial(job.function, run)
-
-    def _find_obstacle_to_jobs(self) -> str:
-        if not self._sources.etcd:
-            return "it delegates to agents; start a node that has the job with the --endpoints of etcd"
-        if self.fence() is None:
-            return "it is not live"
-        snapshot = self._info.snapshot()
-        if snapshot is not None and snapshot.is_held:
-            # Reads can lack points now, and a result from them would replace the right one.
-            return "the cluster is held after a restore; see `etcdmeta cluster files`"
-        return ""
+    def _make_run(self, job: Job, fence: Fence, stopping: threading.Event) -> JobRun:
+        version = self._job_versions[job.name].reserve(1)
+        return JobRun(node=self, fence=fence, version=version, now=self.now(), stopping=stopping)
 
     def _measure_load(self) -> NodeLoad:
         return self._load_meter.measure()
@@ -846,28 +788,6 @@ async def _next_page(pages: Pages) -> Batch | None:
 def _iterate_rows(page: Batch) -> Iterator[Row]:
     for part in PageBudget.AS_ROWS.split(page):
         yield from to_rows(part)
-
-
-def check_jobs(jobs: object) -> tuple[Job, ...]:
-    """Raises `ConfigurationInvalid`."""
-    listed = tuple(jobs) if isinstance(jobs, Iterable) else None
-    if listed is None or not all(isinstance(job, Job) for job in listed):
-        raise ConfigurationInvalid(
-            "invalid value for jobs",
-            value=type(jobs).__name__,
-            rule="it is a list of Job objects",
-            remedy="pass jobs=[Job(name, interval, function)]",
-        )
-    names = [job.name for job in listed]
-    for name in names:
-        if names.count(name) > 1:
-            raise ConfigurationInvalid(
-                f"two jobs have the name {name!r}",
-                value=name,
-                rule="the name identifies a job in the cluster",
-                remedy="rename one of them",
-            )
-    return listed
 
 
 def _check_write_check(check_write: object) -> None:

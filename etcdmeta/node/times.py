@@ -8,8 +8,6 @@ from dataclasses import dataclass
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.model.backoff import backoff_delay
-from etcdmeta.model.clock_vote import TOLERANCE
-from etcdmeta.model.durations import SECOND
 from etcdmeta.replication.sends import DEFAULT_SEND_TIMEOUT_SECONDS
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 
@@ -72,14 +70,6 @@ class NodeTimes(CopyTimes, AgentTimes):
 
     load_window: float = 30.0
     """The reported load is the mean of this time. It spans several batches of a client that sends every 10 s."""
-
-    # --- A builder's jobs
-
-    job_takeover: float = 2 * TOLERANCE / SECOND
-    """The time from an election to the first run. Two clocks that both agree with the cluster's can differ by this."""
-
-    job_patience: float = 60.0
-    """A run is overdue when it has lasted longer than this, and longer than its interval."""
 
     # --- The start and the shutdown
 

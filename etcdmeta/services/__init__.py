@@ -2,5 +2,5 @@
 
 `base` defines the interface, `runner` runs services, and `election` ensures that only one process does. Each service
 has a module with its name: `ledger`, `downtime`, `plans`, `precreation`, `repair`, `retention` and `stuck`. `applier`
-and `scheduler` carry out plans.
+and `scheduler` carry out plans. `jobs` runs a builder's function in the same way.
 """

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from etcdmeta.errors import Fenced
+from etcdmeta.model.jobs import JobRuns
 from etcdmeta.services.clock import agreed_time
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
@@ -28,6 +29,10 @@ class ServiceNote(NamedTuple):
     text: str
     things: int = 1
     is_outdated: Callable[[], bool] | None = None
+
+
+class PassInterrupted(Exception):
+    """A pass has ended early on request, so it has neither succeeded nor failed. The process stays the leader."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +89,29 @@ class ClusterService(ABC):
 
         Errors of `etcdmeta.errors` end the pass. The runner reports them and tries again later.
         """
+
+    def find_wait(self, context: PassContext) -> float:  # noqa: ARG002 - some overrides use it
+        """Seconds until the leader asks again. With 0, it makes a pass. Raises `Fenced` to resign.
+
+        The snapshot need not be current yet. The runner asks again when it is.
+        """
+        return 0.0
+
+    def end_leadership(self) -> None:
+        """Is called before the leader lock is released, also if it was lost, or never held."""
+        return
+
+    def should_stand_back(self) -> bool:
+        """Whether other processes should get the first chance if there is no leader. Any thread may call this."""
+        return False
+
+    def find_runs(self) -> JobRuns | None:
+        """What the leader of a job knows about its runs in the whole cluster. Any thread may call this."""
+        return None
+
+    def is_paused(self) -> bool:
+        """Whether an operator has paused it. Any thread may call this."""
+        return False
 
     def find_obstacle(self) -> str:
         """Why this process must not lead now. Empty if it may. Any thread may call this."""

@@ -23,7 +23,8 @@ from etcdmeta.errors import EtcdMetaError, Fenced, NoSpace, StoreClosed
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.returning import find_longest_return, find_returning_nodes
-from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
+from etcdmeta.records import keys
+from etcdmeta.services.base import ClusterService, PassContext, PassInterrupted, ServiceNote
 from etcdmeta.services.election import READ_TIMEOUT_SECONDS, LeaderLock, LeaderRecord, read_leaders
 from etcdmeta.services.failures import is_etcd_well, points_to_etcd, refuses_all_changes
 from etcdmeta.services.vacancies import Vacancy, find_wave
@@ -35,6 +36,8 @@ log = logging.getLogger(__name__)
 MAX_RETRY_DELAY_SECONDS = 10.0
 STOP_TIMEOUT_SECONDS = 3.0
 _RETURN_CHECK_SECONDS = 0.2
+_STAND_BACK_TTLS = 1.5
+"""The others look three times meanwhile. Then a process competes all the same, because they may be unable to."""
 
 
 @dataclass
@@ -56,6 +59,8 @@ class ServiceStatus:
       trouble of the whole cluster explains do not count: see `etcdmeta.services.failures`.
     - ``waits_for_etcd``: whether the last pass, or the election, failed because etcd is away or full.
     - ``obstacle``: why this process does not compete. ``is_overdue``: whether the current pass may hang.
+
+    For a job, ``failures_in_a_row`` includes those at earlier leaders, and so does ``unended_runs``: see `JobRuns`.
     """
 
     name: str
@@ -78,6 +83,8 @@ class ServiceStatus:
     is_job: bool = False
     obstacle: str = ""
     is_overdue: bool = False
+    is_paused: bool = False
+    unended_runs: int = 0
 
 
 @dataclass
@@ -107,6 +114,13 @@ class _Worker:
 
     def show_leader(self, leader: LeaderRecord | None) -> None:
         self.status.leader, self.status.since = ("", 0) if leader is None else (leader.name, leader.since)
+
+    def resign(self) -> None:
+        self.status.leads = False
+        try:
+            self.service.end_leadership()
+        finally:
+            self.lock.release()
 
     def forget_failures(self) -> None:
         self.failed_tries = self.timed_out_passes = 0
@@ -142,8 +156,8 @@ class ServiceRunner:
         self._workers = []
         lease_of_jobs = Lease(store.strategy, math.ceil(ttl))
         for service in services:
-            if service.is_job:  # The prefix keeps its lock apart from that of a service which a later release adds.
-                lock = LeaderLock(store, f"job/{service.name}", holder=holder, shared_lease=lease_of_jobs)
+            if service.is_job:
+                lock = LeaderLock(store, keys.job_lock_name(service.name), holder=holder, shared_lease=lease_of_jobs)
             else:
                 lock = LeaderLock(store, service.name, holder=holder, ttl=ttl)
             status = ServiceStatus(service.name, service.interval, is_job=service.is_job)
@@ -219,10 +233,13 @@ class ServiceRunner:
                 continue
             vacancy = worker.vacancy = worker.vacancy or Vacancy(found_at=now)
             vacancy.slowest_read = max(vacancy.slowest_read, now - asked_at)
-            if now >= vacancy.turn_at(wave):
+            turn_at = vacancy.turn_at(wave)
+            if worker.service.should_stand_back():
+                turn_at += _STAND_BACK_TTLS * self._ttl
+            if now >= turn_at:
                 self._compete(worker)
             else:
-                next_turn = min(next_turn, vacancy.turn_at(wave))
+                next_turn = min(next_turn, turn_at)
         return next_turn
 
     def _compete(self, worker: _Worker) -> None:
@@ -261,8 +278,7 @@ class ServiceRunner:
             self._record_defect(status, error)
             raise
         finally:
-            status.leads = False
-            worker.lock.release()
+            worker.resign()
 
     def _record_defect(self, status: ServiceStatus, error: Exception) -> None:
         status.failures += 1
@@ -289,19 +305,22 @@ class ServiceRunner:
             if not self._try_to_lead(worker):
                 worker.forget_failures()
                 return 0.0
-            self._store.read_consistent()
-            self._wait_for_returning_nodes()
             context = PassContext(
                 self._store, service.name, worker.lock.fence, self._stopping, self._clock, self._node_id
             )
+            if seconds := self._find_wait(service, context):
+                if status.waits_for_etcd:  # The next pass, which would show that etcd is back, may be a day away.
+                    worker.forget_failures()
+                return seconds
             status.pass_began, has_begun = self._clock.now(), True
             if not service.interval:  # this pass does not end while all is well
                 status.failures_in_a_row, status.waits_for_etcd, status.last_error = 0, False, None
             did = service.run(context)
+        except PassInterrupted:
+            return 0.0
         except Fenced as lost:
-            status.leads = False
             worker.forget_failures()
-            worker.lock.release()  # Its lease may still be valid, if somebody has deleted the key.
+            worker.resign()  # Its lease may still be valid, if somebody has deleted the key.
             log.log(logging.INFO if self._stopping.is_set() else logging.WARNING, "%s: %s", worker.title, lost.message)
             return 0.0
         except StoreClosed:
@@ -316,7 +335,15 @@ class ServiceRunner:
             status.did, status.did_at = did, status.pass_ended
             # A service seldom has something to say, but a job may after each run.
             log.log(logging.DEBUG if service.is_job else logging.INFO, "%s: %s", worker.title, did)
-        return service.interval
+        return 0.0 if service.is_job else service.interval  # A job keeps its own schedule, in `find_wait`.
+
+    def _find_wait(self, service: ClusterService, context: PassContext) -> float:
+        """Returns 0 if a pass can begin, with a snapshot that is current. Only a pass that is due costs a read."""
+        if seconds := service.find_wait(context):
+            return seconds
+        self._store.read_consistent()
+        self._wait_for_returning_nodes()
+        return service.find_wait(context)
 
     def _try_to_lead(self, worker: _Worker) -> bool:
         """Whether this process is or becomes the leader. Raises the errors of `LeaderLock.try_acquire`."""
@@ -358,9 +385,6 @@ class ServiceRunner:
         status.failures_in_a_row = 0 if is_explained else status.failures_in_a_row + 1
         status.waits_for_etcd = waits_for_etcd
         status.failures += 1
-        if service.is_job and not waits_for_etcd:
-            # A run may be expensive, so the pauses grow up to the interval. Only one node retries: it needs no jitter.
-            return backoff_delay(worker.failed_tries, 1.0, first=2.0, maximum=service.interval)
         maximum = min(MAX_RETRY_DELAY_SECONDS, service.interval or MAX_RETRY_DELAY_SECONDS)
         return backoff_delay(worker.failed_tries, random.random(), first=2.0, maximum=maximum)
 
@@ -391,6 +415,11 @@ def _current_status(worker: _Worker) -> ServiceStatus:
     if not status.leads and (lost_at := worker.lock.lost_at):
         status.leader, status.since = "", lost_at
     status.obstacle, status.is_overdue = worker.service.find_obstacle(), worker.service.is_overdue()
+    status.is_paused = worker.service.is_paused()
+    if status.leads and (runs := worker.service.find_runs()):
+        status.unended_runs = runs.unended_runs
+        if not status.waits_for_etcd:
+            status.failures_in_a_row = max(status.failures_in_a_row, runs.failures)
     progress = worker.service.describe_progress() if status.leads else ""
     if progress:
         status.did, status.did_at = progress, 0

@@ -552,7 +552,7 @@ class StatusResponse(_message.Message):
     def __init__(self, version: _Optional[str] = ..., cluster: _Optional[str] = ..., cluster_id: _Optional[int] = ..., node_id: _Optional[int] = ..., host: _Optional[str] = ..., address: _Optional[str] = ..., position: _Optional[bytes] = ..., revision: _Optional[int] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., etcd_endpoints: _Optional[_Iterable[str]] = ..., agents: _Optional[_Iterable[str]] = ..., streams: _Optional[int] = ..., requests: _Optional[int] = ..., quarantined: _Optional[int] = ..., started: _Optional[int] = ..., problem: _Optional[str] = ..., participates: bool = ..., counters: _Optional[_Mapping[str, int]] = ..., services: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ..., live_revision: _Optional[int] = ..., etcd_alarms: _Optional[_Iterable[str]] = ..., jobs: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ...) -> None: ...
 
 class ServiceStatus(_message.Message):
-    __slots__ = ("name", "leads", "leader", "since", "every", "passes", "failures", "pass_began", "pass_ended", "did", "did_at", "problem", "problem_at", "failing", "notes", "failures_in_a_row", "waits_for_etcd", "obstacle", "overdue")
+    __slots__ = ("name", "leads", "leader", "since", "every", "passes", "failures", "pass_began", "pass_ended", "did", "did_at", "problem", "problem_at", "failing", "notes", "failures_in_a_row", "waits_for_etcd", "obstacle", "overdue", "paused", "unended_runs")
     class Note(_message.Message):
         __slots__ = ("text", "things")
         TEXT_FIELD_NUMBER: _ClassVar[int]
@@ -579,6 +579,8 @@ class ServiceStatus(_message.Message):
     WAITS_FOR_ETCD_FIELD_NUMBER: _ClassVar[int]
     OBSTACLE_FIELD_NUMBER: _ClassVar[int]
     OVERDUE_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    UNENDED_RUNS_FIELD_NUMBER: _ClassVar[int]
     name: str
     leads: bool
     leader: str
@@ -598,4 +600,6 @@ class ServiceStatus(_message.Message):
     waits_for_etcd: bool
     obstacle: str
     overdue: bool
-    def __init__(self, name: _Optional[str] = ..., leads: bool = ..., leader: _Optional[str] = ..., since: _Optional[int] = ..., every: _Optional[float] = ..., passes: _Optional[int] = ..., failures: _Optional[int] = ..., pass_began: _Optional[int] = ..., pass_ended: _Optional[int] = ..., did: _Optional[str] = ..., did_at: _Optional[int] = ..., problem: _Optional[str] = ..., problem_at: _Optional[int] = ..., failing: bool = ..., notes: _Optional[_Iterable[_Union[ServiceStatus.Note, _Mapping]]] = ..., failures_in_a_row: _Optional[int] = ..., waits_for_etcd: bool = ..., obstacle: _Optional[str] = ..., overdue: bool = ...) -> None: ...
+    paused: bool
+    unended_runs: int
+    def __init__(self, name: _Optional[str] = ..., leads: bool = ..., leader: _Optional[str] = ..., since: _Optional[int] = ..., every: _Optional[float] = ..., passes: _Optional[int] = ..., failures: _Optional[int] = ..., pass_began: _Optional[int] = ..., pass_ended: _Optional[int] = ..., did: _Optional[str] = ..., did_at: _Optional[int] = ..., problem: _Optional[str] = ..., problem_at: _Optional[int] = ..., failing: bool = ..., notes: _Optional[_Iterable[_Union[ServiceStatus.Note, _Mapping]]] = ..., failures_in_a_row: _Optional[int] = ..., waits_for_etcd: bool = ..., obstacle: _Optional[str] = ..., overdue: bool = ..., paused: bool = ..., unended_runs: _Optional[int] = ...) -> None: ...
