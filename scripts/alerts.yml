@@ -278,16 +278,19 @@ groups:
         annotations:
           summary: "no node runs the job {{ $labels.name }}"
           description: "It needs a live node that has the job and is connected to etcd. See `etcdmeta agent status`."
+      # A failing job moves from node to node, and has no leader for some seconds in between.
       - alert: EtcdmetaJobFails
         expr: >-
-          max by (job, name) (etcdmeta_job_failing) >= 5
+          (max by (job, name) (max_over_time(etcdmeta_job_failing[2m])) >= 5
+          or max by (job, name) (max_over_time(etcdmeta_job_unended_runs[2m])) >= 2)
+          unless on (job, name) etcdmeta_job_paused == 1
           unless on (job) (job:etcdmeta_unsettled or etcdmeta_read_only == 1)
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "the job {{ $labels.name }} keeps failing"
-          description: "`etcdmeta agent status` shows the error and the node, whose log has the traceback."
+          description: "`etcdmeta job list` shows the error or the crash, and the node, whose log has more."
       - alert: EtcdmetaJobOverdue
         expr: max by (job, name) (etcdmeta_job_overdue) == 1 unless on (job) job:etcdmeta_unsettled
         for: 15m

@@ -12,6 +12,7 @@ from etcdmeta.admin.hints import names_cluster
 
 if TYPE_CHECKING:
     from etcdmeta.admin.hold import kept_files, merge, prepare_file_release, prepare_release
+    from etcdmeta.admin.jobs import list_jobs, prepare_job_pause, prepare_job_resume
     from etcdmeta.admin.leftovers import leftover_files, prepare_file_deletion
     from etcdmeta.admin.maintenance import end_maintenance, ok_to_stop, start_maintenance
     from etcdmeta.admin.nodes import (
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from etcdmeta.admin.status import HealthReport, explain_shard, export_document, health, shard_status
     from etcdmeta.admin.verification import verify_shards
     from etcdmeta.model.plans import PlanLimits
+    from etcdmeta.report.jobs import ClusterJobItem
     from etcdmeta.report.plan_progress import PlanProgress
     from etcdmeta.report.plan_transfer import PlanTransfer
     from etcdmeta.report.shard_status import ShardFilter
@@ -48,6 +50,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AgentTls",
+    "ClusterJobItem",
     "Difference",
     "HealthReport",
     "MissedDeletions",
@@ -70,6 +73,7 @@ __all__ = [
     "health",
     "kept_files",
     "leftover_files",
+    "list_jobs",
     "merge",
     "merge_after_damage",
     "ok_to_stop",
@@ -80,6 +84,8 @@ __all__ = [
     "prepare_file_deletion",
     "prepare_file_release",
     "prepare_first_owners",
+    "prepare_job_pause",
+    "prepare_job_resume",
     "prepare_owner_removal",
     "prepare_owner_status",
     "prepare_recovery",
@@ -99,6 +105,7 @@ __all__ = [
 # Imported when they are first used, so that a command loads only its own operation.
 _MODULES = {
     "AgentTls": "admin.operator",
+    "ClusterJobItem": "report.jobs",
     "Difference": "report.verification",
     "MissedDeletions": "report.verification",
     "HealthReport": "admin.status",
@@ -121,6 +128,7 @@ _MODULES = {
     "health": "admin.status",
     "kept_files": "admin.hold",
     "leftover_files": "admin.leftovers",
+    "list_jobs": "admin.jobs",
     "merge": "admin.hold",
     "merge_after_damage": "admin.shards",
     "ok_to_stop": "admin.maintenance",
@@ -131,6 +139,8 @@ _MODULES = {
     "prepare_file_deletion": "admin.leftovers",
     "prepare_file_release": "admin.hold",
     "prepare_first_owners": "admin.shards",
+    "prepare_job_pause": "admin.jobs",
+    "prepare_job_resume": "admin.jobs",
     "prepare_owner_removal": "admin.shards",
     "prepare_owner_status": "admin.shards",
     "prepare_recovery": "admin.recovery",

@@ -71,6 +71,7 @@ _RUNNING: Final = (
         ("cluster", "recover", "cluster_hold"),
     ),
     TopLevelCommand("agent", "The agent that runs beside each database node.", ("agent", "agent_status")),
+    TopLevelCommand("job", "Jobs that the nodes' program runs regularly: list, pause."),
     TopLevelCommand("check", "Health for monitoring systems: one line, exit codes 0–3."),
     TopLevelCommand("watch", "Print changes to the metadata as they happen."),
 )
@@ -120,6 +121,9 @@ COMMAND_SUGGESTIONS: Final[Mapping[str, str]] = MappingProxyType(
         "shard replace": "node replace",
         "shard kill": "shard cancel",
         "agent list": "agent status",
+        "job status": "job list",
+        "job stop": "job pause",
+        "job suspend": "job pause",
         "db delete": "db drop",
         "record get": "record show",
         "record create": "record set",
@@ -156,6 +160,7 @@ _NOUNS: Final = {
     "node": "nodes?|servers",
     "plan": "plans?",
     "agent": "agents?",
+    "job": "jobs?",
     "cluster": "cluster",
     "config": "config",
 }

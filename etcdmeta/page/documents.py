@@ -32,6 +32,7 @@ from etcdmeta.report.health_check import find_snapshot_warnings
 from etcdmeta.report.health_listing import EtcdMemberItem, make_member_item
 from etcdmeta.report.history import make_history_listing
 from etcdmeta.report.items import Id, Item, Time
+from etcdmeta.report.jobs import find_job_troubles, read_jobs
 from etcdmeta.report.listing import Listing, SnapshotInfo, make_envelope
 from etcdmeta.report.nodes import make_node_listing
 from etcdmeta.report.plan_view import describe_plan, make_plan_listing
@@ -103,7 +104,7 @@ class Document:
 def read_state(store: MetaStore, flags: Mapping[str, str], of_etcd: Sequence[Trouble] = ()) -> dict[str, Document]:
     """Return the documents that are small in any cluster, all from one snapshot. Does not need etcd.
 
-    ``of_etcd``: what was wrong with etcd's members when they were last asked.
+    ``of_etcd``: what was wrong with etcd's members, and with the jobs, when etcd was last asked.
     """
     snapshot = store.snapshot()
     view = evaluate_current_shards(store, snapshot, ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
@@ -176,6 +177,13 @@ def read_members(store: MetaStore, *, are_agents: bool) -> tuple[dict[str, Docum
     warnings = [*find_member_warnings(members, are_agents=are_agents), *found.unchecked]
     listing = Listing(EtcdMemberItem, items, summary=summary, warnings=warnings)
     return {"members": Document.of(listing, SnapshotInfo.of(store.latest(), found.cache.age))}, of_etcd
+
+
+def read_job_troubles(store: MetaStore) -> list[Trouble]:
+    """Those of `etcdmeta health`. While etcd is away, they are unknown, and the page says why."""
+    if store.freshness().state is not FollowerState.LIVE:
+        return []
+    return list(find_job_troubles(read_jobs(store, store.latest(), time.monotonic() + ENDPOINT_TIMEOUT_SECONDS)))
 
 
 def read_history(store: MetaStore) -> dict[str, Document]:

@@ -24,6 +24,7 @@ from etcdmeta.page.documents import (
     read_disks,
     read_explanation,
     read_history,
+    read_job_troubles,
     read_map,
     read_members,
     read_sizes,
@@ -164,9 +165,10 @@ class _Api:
         self._streams = 0
 
     def _read_members(self) -> dict[str, Document]:
-        """Also keeps what is wrong with them, for the verdict of the summary."""
+        """Also keeps what is wrong with them and with the jobs, for the summary, which must not wait for etcd."""
         are_agents = self._agent.client_endpoints.startswith(("agent://", "agents://"))
-        documents, self._etcd_troubles = read_members(self._agent.store, are_agents=are_agents)
+        documents, of_members = read_members(self._agent.store, are_agents=are_agents)
+        self._etcd_troubles = [*of_members, *read_job_troubles(self._agent.store)]
         return documents
 
     def _flags(self) -> dict[str, str]:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
 
 from pydantic import BeforeValidator, Field, PlainSerializer
 
+from etcdmeta.model.jobs import SUSPICIOUS_UNENDED_RUNS
 from etcdmeta.model.names import MAX_NAMED, list_some
 from etcdmeta.model.times import format_time
 from etcdmeta.quoting import quote_text
@@ -114,10 +115,23 @@ class JobItem(ServiceItem):
 
     - ``obstacle``: why this node cannot run the job now.
     - ``overdue``: whether a run on this node has lasted longer than a minute, and than the interval.
+    - ``paused``: whether this node knows of a pause, which an earlier release does not.
+    - ``unendedRuns``: the runs in a row that never ended. Like ``failuresInARow``, it includes those at earlier
+      leaders, and is 0 unless this node is the leader.
     """
 
     obstacle: OptionalText
     overdue: bool
+    paused: bool = False
+    unended_runs: int = 0
+
+    def describe_wait(self) -> str:
+        """Why the leader does not run the job as usual, unless its own last run says that. Empty if it does."""
+        if self.paused:
+            return "paused"
+        if self.unended_runs >= SUSPICIOUS_UNENDED_RUNS:
+            return "crashing"
+        return "failing" if self.failures_in_a_row and not self.failing else ""
 
 
 class ServiceNoteItem(Item):
@@ -396,7 +410,7 @@ def find_service_warnings(agents: Sequence[AgentItem]) -> list[str]:
 
 
 def find_job_warnings(agents: Sequence[AgentItem]) -> list[str]:
-    """Return warnings about jobs that wait for etcd, have no leader, fail, or may hang."""
+    """Return warnings about jobs that wait for etcd, have no leader, fail, may hang, or are paused."""
     warnings, clusters = [], group_by_cluster(agents)
     for cluster, members in clusters.items():
         rows = make_job_rows(members)
@@ -405,6 +419,12 @@ def find_job_warnings(agents: Sequence[AgentItem]) -> list[str]:
         texts = [_describe_waiting(waiting)] if waiting else []
         texts += [_describe_unattended_job(row.name, members) for row in others if not row.leader]
         texts += [_describe_job_failure(row) for row in others if row.troubles]
+        texts += [
+            f"the job {job.name} is {job.describe_wait()}; see `etcdmeta job list`"
+            for agent in members
+            for job in agent.jobs
+            if job.leads and job.describe_wait()
+        ]
         # A run can also hang on a node that has lost the job. That node cannot take the job again until it ends.
         texts += [_describe_overdue_run(agent, job) for agent in members for job in agent.jobs if job.overdue]
         warnings += [f"cluster {cluster}: {text}" if len(clusters) > 1 else text for text in texts]
@@ -425,8 +445,8 @@ def _describe_job_failure(row: ServiceRow) -> str:
     if count < 2:
         return _describe_failures([row])[0]
     return (
-        f"the job {row.name} has failed {count} times in a row on {trouble.agent}, whose log has the traceback: "
-        f"{quote_text(trouble.reason)}"
+        f"the job {row.name} has failed {count} times in a row, last on {trouble.agent}, whose log has the "
+        f"traceback: {quote_text(trouble.reason)}"
     )
 
 

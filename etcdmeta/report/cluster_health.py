@@ -24,6 +24,7 @@ from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_o
 if TYPE_CHECKING:
     from etcdmeta.model.entities import DiskUsage, NodeLoad, StorageProblem
     from etcdmeta.model.snapshot import Snapshot
+    from etcdmeta.report.verdicts import Trouble
     from etcdmeta.store import Freshness, MemberStatus
 
 MAX_CACHE_AGE_SECONDS = 30.0
@@ -87,6 +88,7 @@ class ClusterHealth:
     - ``damaged_copies``: number of owners that are damaged.
     - ``shard_troubles``: the result of `count_shard_troubles`, on which the alerts about shards rest, too.
     - ``plan_troubles``: what is wrong with running plans, such as ``plan 1 is blocked``.
+    - ``job_troubles``: the result of `find_job_troubles`, which needs more than the snapshot.
     """
 
     members: Mapping[str, MemberStatus | EtcdMetaError]
@@ -101,6 +103,7 @@ class ClusterHealth:
     damaged_copies: int = 0
     shard_troubles: Mapping[str, int] = field(default_factory=dict)
     plan_troubles: Sequence[str] = ()
+    job_troubles: Sequence[Trouble] = ()
 
     @property
     def answering(self) -> list[MemberStatus]:

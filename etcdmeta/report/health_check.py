@@ -41,6 +41,7 @@ def collect_health(
     ``any_version``: do not warn about etcd releases with known defects. ``lenient``: see `tolerate`.
     Raises `AccessRefused` and `SchemaTooNew`, because nothing can be judged then.
     """
+    from etcdmeta.report.jobs import find_job_troubles, read_jobs
     from etcdmeta.report.record_space import find_record_warnings
 
     deadline = time.monotonic() + timeout
@@ -64,6 +65,7 @@ def collect_health(
     if snapshot is not None:
         found = _add_counts(found, snapshot, now)
         if cache.state is FollowerState.LIVE:
+            found = replace(found, job_troubles=list(find_job_troubles(read_jobs(store, snapshot, deadline))))
             newest = max([cache.revision, *(member.revision for member in found.answering)])
             of_history = find_compaction_warnings(store, newest, deadline)
             of_records = find_record_warnings(store, found.answering, quota, deadline)

@@ -25,7 +25,7 @@ from etcdmeta.quoting import QUOTED_TEXT, quote_word
 COMMAND_NAMES = (
     "health", "check", "watch", "history", "query", "export", "import", "backup", "restore", "demo", "cluster",
     "node", "agent", "db", "rp", "group", "shard", "plan", "cq", "sub", "user", "etcd", "help", "config", "version",
-    "completion", "record",
+    "completion", "record", "job",
 )  # fmt: skip
 _CLUSTER_FLAGS = ("config", "context", "endpoints", "cluster")
 _TLS_FLAGS = ("cacert", "cert", "key")

@@ -222,6 +222,10 @@ def _node_problems(facts: Facts) -> Iterator[Trouble]:
         yield Trouble(TroubleKind.NODE_PROBLEM, severity, reported.describe(), _just(reported.advise()), screens)
 
 
+def _jobs(facts: Facts) -> Iterable[Trouble]:
+    return facts.health.job_troubles if facts.health else ()
+
+
 def _clocks(facts: Facts) -> Iterator[Trouble]:
     """Only a warning: the nodes keep working, and scripts rely on the exit code of such a cluster."""
     for words in describe_clocks(facts.health.nodes.clock_offsets) if facts.health else ():
@@ -367,6 +371,7 @@ _FINDERS = (
     _node_problems,
     _copies,
     _plans,
+    _jobs,
     _idle_nodes,
     _underused_nodes,
     _warnings,

@@ -30,6 +30,7 @@ class TroubleKind(Enum):
     FLAPPING = auto()
     BUSY = auto()
     NODE_PROBLEM = auto()  # what a live node reports that it cannot do
+    JOB = auto()  # of a builder
     CLOCK = auto()
     OTHER_ETCD = auto()
     STORAGE = auto()

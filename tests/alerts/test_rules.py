@@ -118,7 +118,11 @@ CASES = {
         ["job_has_leader name=x: 0; job_has_leader name=y: 1"],
         ["job_has_leader: 0; job_has_leader instance=b: 1", "job_has_leader: 0; held: 1"],
     ),
-    "JobFails": (6, ["job_failing: 5"], ["job_failing: 4", "job_failing: 5; read_only: 1"]),
+    "JobFails": (
+        6,
+        ["job_failing: 5", "job_failing: 5 5 0 5 0 5 5", "job_unended_runs: 2"],
+        ["job_failing: 4", "job_failing: 5; read_only: 1", "job_unended_runs: 1", "job_failing: 5; job_paused: 1"],
+    ),
     "JobOverdue": lasting("job_overdue", 15),
     "AgentDown": (
         15,

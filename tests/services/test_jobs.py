@@ -30,20 +30,12 @@ from etcdmeta.records import keys
 from etcdmeta.records.transaction import Delete, Transaction
 from tests.rigs.lazy_functions import forgets_await
 from tests.rigs.memory_storage import MemoryStorage
-from tests.rigs.nodes import NOW, NodeRig
+from tests.rigs.nodes import NOW
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import TIMEOUT, wait_until
-from tests.services.test_runner import count_calls, make_runner
+from tests.services.job_rig import OFTEN
+from tests.services.test_runner import count_calls
 from tests.store.worlds import new_deadline
-
-OFTEN = 0.02
-
-
-@pytest.fixture
-def rig(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
-    monkeypatch.setattr("etcdmeta.agent.agent.ServiceRunner", make_runner)
-    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=patient_times(job_takeover=0)) as rig:
-        yield rig
 
 
 def start(rig, function, interval=OFTEN, **options):
@@ -295,7 +287,7 @@ def test_any_exception_ends_only_its_run_and_counts(rig, caplog):
 
     node = start(rig, work)
     wait_until(lambda: job_of(node).failures == count)
-    warning = f"the job means has failed {count} times in a row on n1, whose log has the traceback: ValueError: no luck"
+    warning = f"means has failed {count} times in a row, last on n1, whose log has the traceback: ValueError: no luck"
     assert warning in rig.do("agent status")
     assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [TypeError, *kinds, ValueError]
     mended.set()

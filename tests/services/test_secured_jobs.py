@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from etcdmeta import admin
 from etcdmeta.agent import AgentConfig
 from etcdmeta.agent.tls import ServerTls
 from etcdmeta.consensus.etcd import tokens
@@ -92,3 +93,19 @@ def test_records_and_a_job_outlive_their_tokens_at_a_slow_etcd(site, config, tmp
         assert store.read_consistent().record("runs", "metrics").value > runs
         with pytest.raises(PermissionDenied):
             store.set_record("regions", ["us"])
+        assert [(job.name, job.state) for job in admin.list_jobs(store)] == [("count", "no leader")]
+        with pytest.raises(PermissionDenied):
+            admin.prepare_job_pause(store, "count").run()
+
+
+def test_a_reader_without_the_permissions_for_jobs_is_told_so(site, config, tmp_path):
+    with DatabaseNode(config, MemoryStorage(tmp_path / "shards"), jobs=[Job("count", "1d", print)]):
+        prefix = "/etcdmeta/prod/grace/job/"
+        site.etcd.etcdctl("role", "revoke-permission", "etcdmeta-prod-reader", "--prefix=true", prefix)
+        site.etcd.etcdctl("user", "grant-role", OPERATOR, "etcdmeta-prod-reader")
+        site.etcd.etcdctl("user", "revoke-role", OPERATOR, "etcdmeta-prod-writer")
+        with site.open_store() as store:
+            report = admin.health(store, timeout=SECONDS)
+            assert any("the runs of jobs were not checked: this user may not" in text for text in report.warnings)
+            with pytest.raises(PermissionDenied):
+                admin.list_jobs(store)

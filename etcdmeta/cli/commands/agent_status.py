@@ -265,6 +265,8 @@ def _format_service_problem(row: ServiceRow) -> str:
     parts = [shorten(reason, _MAX_SERVICE_PROBLEM_LENGTH, placeholder=" …") for reason in reasons]
     if waiting := sum(note.things for note in row.report.notes):
         parts.append(f"{waiting} waiting")
+    if isinstance(row.report, JobItem) and row.report.describe_wait():
+        parts.append(row.report.describe_wait())
     if isinstance(row.report, JobItem) and row.report.overdue:
         parts.append("overdue")
     return "; ".join(parts)

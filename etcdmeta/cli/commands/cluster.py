@@ -210,8 +210,8 @@ def make_listing(session: CliSession, snapshot: Snapshot) -> Listing[ClusterItem
 def format_role_commands(cluster: str) -> list[str]:
     """Return the etcdctl commands that create two etcd roles for a cluster.
 
-    Readers may read the metadata and its history. Writers may change everything; agents need this role, because they
-    commit the commands of their callers.
+    Readers may read the metadata, its history, and the runs of jobs. Writers may change everything; agents need this
+    role, because they commit the commands of their callers.
     """
     prefix = Keyspace(cluster).prefix.decode("ascii")
     reader, writer = (f"etcdmeta-{cluster}-{role}" for role in ("reader", "writer"))
@@ -223,6 +223,8 @@ def format_role_commands(cluster: str) -> list[str]:
         f"etcdctl role add {reader}",
         grant(reader, "read", "state/"),
         grant(reader, "read", "ledger/"),
+        grant(reader, "read", "lead/job/"),
+        grant(reader, "read", "grace/job/"),
         f"etcdctl role add {writer}",
         grant(writer, "readwrite", ""),
         f"# for each agent, and each user who changes anything: etcdctl user grant-role USER {writer}",
