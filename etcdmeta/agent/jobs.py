@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterable
 from datetime import timedelta
 from typing import Any
 
-from etcdmeta.agent.config import SERVICE_CLASSES
-from etcdmeta.errors import ConfigurationInvalid, InvalidDuration, InvalidInput, InvalidName
+from etcdmeta.errors import ConfigurationInvalid, InvalidDuration, InvalidInput
 from etcdmeta.model.durations import DAY, SECOND, Duration, parse_typed_duration
 from etcdmeta.model.jobs import check_name
 
@@ -38,7 +37,7 @@ class Job:
         *,
         from_last_success: bool = False,
     ) -> None:
-        _check_job_name(name)
+        check_name(name)
         self.name = name
         self.interval = _parse_job_interval(name, interval)
         """In seconds."""
@@ -74,18 +73,6 @@ def check_jobs(jobs: object) -> tuple[Job, ...]:
                 remedy="rename one of them",
             )
     return listed
-
-
-def _check_job_name(name: str) -> None:
-    """Raises `InvalidName`."""
-    check_name(name)
-    if name.lower() in SERVICE_CLASSES:
-        raise InvalidName(
-            f"a job cannot have the name {name!r}",
-            value=name,
-            rule=f"these are the services of the cluster: {', '.join(SERVICE_CLASSES)}",
-            remedy=f"choose another name, such as my-{name}",
-        )
 
 
 def _parse_job_interval(name: str, interval: object) -> float:

@@ -14,7 +14,7 @@ from etcdmeta.model.snapshot import Snapshot
 FAILURES_BEFORE_RESIGNING: Final = 3
 """Fewer may have a passing cause, and an election takes seconds."""
 REST_AFTER_RESIGNING: Final = MINUTE
-"""A node resigns at most once in this time, so that a job which fails everywhere does not keep all nodes electing."""
+"""A node resigns at most once in this time. A job that has failed on all nodes moves on at most once in it, too."""
 
 
 class JobHolder(NamedTuple):
@@ -75,7 +75,10 @@ class Candidacy(NamedTuple):
         """Whether the job keeps failing, last on this node, and another one should try it."""
         if runs.failures < FAILURES_BEFORE_RESIGNING or runs.failed_node != self.node_id:
             return False
-        return any(other.gave_up_at <= self.now - REST_AFTER_RESIGNING for other in self._list_successors())
+        times = [other.gave_up_at for other in self._list_successors()]
+        if not all(times):  # One of them has not tried it yet.
+            return True
+        return bool(times) and max(times) <= self.now - REST_AFTER_RESIGNING
 
     def _is_about_to_stop(self) -> bool:
         return is_about_to_stop(self.snapshot, self.node_id, self.now)

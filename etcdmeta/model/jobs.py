@@ -14,6 +14,7 @@ from etcdmeta.model.durations import DAY, SECOND
 from etcdmeta.model.entities import FrozenModel, Id, Record
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,39}")
+_SERVICE_NAMES: Final = ("downtime", "ledger", "plans", "precreation", "repair", "retention", "stuck")
 _FIRST_PAUSE_AFTER_FAILURE: Final = 2 * SECOND
 _FIRST_PAUSE_AFTER_CRASHES: Final = 90 * SECOND
 _LONGEST_PAUSE_AFTER_CRASHES: Final = DAY
@@ -31,6 +32,13 @@ def check_name(name: object) -> None:
             value=name,
             rule="it has 1 to 40 ASCII letters, digits, '_', '.' and '-', and begins with a letter or a digit",
             remedy="choose a name such as minute-means",
+        )
+    if name.lower() in _SERVICE_NAMES:
+        raise InvalidName(
+            f"a job cannot have the name {name!r}",
+            value=name,
+            rule=f"these are services of the cluster, not jobs: {', '.join(_SERVICE_NAMES)}",
+            remedy=f"choose another name, such as my-{name}",
         )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
 import time
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
@@ -17,7 +18,7 @@ from etcdmeta.errors import Fenced, NoSpace, Unavailable
 from etcdmeta.model.jobs import JobRuns
 from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_job_runs, encode_job_runs
-from etcdmeta.records.transaction import Compare, Put, RawKeyValue, Transaction
+from etcdmeta.records.transaction import Compare, Put, RawKeyValue, Read, Transaction, TxnResult
 from etcdmeta.services.election import READ_TIMEOUT_SECONDS, decode_leader
 from etcdmeta.store import Fence, MetaStore
 
@@ -76,7 +77,10 @@ def _decode(name: str, kv: RawKeyValue) -> JobRuns:
 
 
 class RunsWriter:
-    """Stores the runs of one job for as long as ``fence`` holds. The methods raise `Fenced` and `Unavailable`."""
+    """Stores the runs of one job for as long as ``fence`` holds. The methods raise `Fenced` and `Unavailable`.
+
+    Only `clear_running` may be called by another thread than that of the job.
+    """
 
     def __init__(self, store: MetaStore, name: str, fence: Fence) -> None:
         self.fence = fence
@@ -84,6 +88,8 @@ class RunsWriter:
         """What etcd has. None if that is unknown."""
         self._store = store
         self._name = name
+        self._writing = threading.RLock()
+        self._mod_revision = 0
         self._routine_save_at = -math.inf
         self._no_space_until = -math.inf
 
@@ -95,27 +101,44 @@ class RunsWriter:
 
     def save(self, runs: JobRuns, timeout: float = READ_TIMEOUT_SECONDS) -> None:
         """Does nothing if etcd has them already, or is full. A full etcd elects no successor, so the job may go on."""
-        if runs == self.saved or time.monotonic() < self._no_space_until:
-            return
-        self.saved = None
-        try:
-            self._write(runs, timeout)
-        except NoSpace as error:
-            log.warning("cannot store the runs of the job %s: %s", self._name, error.message)
-            self._no_space_until = time.monotonic() + SAVE_PERIOD_SECONDS
-        else:
-            self.saved = runs
+        with self._writing:
+            if runs == self.saved or time.monotonic() < self._no_space_until:
+                return
+            self.saved = None
+            try:
+                self._write(runs, timeout)
+            except NoSpace as error:
+                log.warning("cannot store the runs of the job %s: %s", self._name, error.message)
+                self._no_space_until = time.monotonic() + SAVE_PERIOD_SECONDS
+            else:
+                self.saved = runs
+
+    def clear_running(self, timeout: float) -> None:
+        """Keeps the successor from counting the current run as one that has never ended."""
+        with self._writing:
+            if self.saved is not None:
+                self.save(self.saved.model_copy(update={"running_since": 0}), timeout)
 
     def _write(self, runs: JobRuns, timeout: float) -> None:
-        absolute = self._store.keyspace.absolute
-        transaction = Transaction(
-            (Compare.create_revision(absolute(self.fence.key), self.fence.create_revision),),
-            (Put(absolute(keys.job_runs(self._name)), encode_job_runs(runs)),),
-        )
+        """Compares the key, too, so that an earlier write without an answer cannot land behind this one."""
+        deadline, absolute = time.monotonic() + timeout, self._store.keyspace.absolute
+        key, lock_key = absolute(keys.job_runs(self._name)), absolute(self.fence.key)
+        holds_lock = Compare.create_revision(lock_key, self.fence.create_revision)
+        while True:
+            compares = holds_lock, Compare.mod_revision(key, self._mod_revision)
+            transaction = Transaction(compares, (Put(key, encode_job_runs(runs)),), (Read(lock_key), Read(key)))
+            result = self._transact(transaction, deadline)
+            if result.succeeded:
+                self._mod_revision = result.header.revision
+                return
+            locks, found = result.reads
+            if not any(lock.create_revision == self.fence.create_revision for lock in locks):
+                raise Fenced(f"this node no longer holds the job {self._name}")
+            self._mod_revision = max((kv.mod_revision for kv in found), default=0)
+
+    def _transact(self, transaction: Transaction, deadline: float) -> TxnResult:
         try:
-            result = self._store.strategy.transact(transaction, deadline=time.monotonic() + timeout)
+            return self._store.strategy.transact(transaction, deadline=deadline)
         except Ambiguous as lost:
             unconfirmed = Unavailable(f"etcd did not confirm the runs of the job {self._name}: {lost}")
             raise lost.refusal or unconfirmed from lost
-        if not result.succeeded:
-            raise Fenced(f"this node no longer holds the job {self._name}")

@@ -14,7 +14,6 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NoReturn
 
 from etcdmeta.errors import EtcdMetaError, Fenced, Unavailable
 from etcdmeta.model import jobs
@@ -120,6 +119,15 @@ class JobService(ClusterService):
     def should_stand_back(self) -> bool:
         return self._view_candidates().has_better_node()
 
+    def interrupt(self) -> None:
+        """A run may outlast the node's shutdown. That is not a crash, or a rolling restart would raise an alarm."""
+        if (writer := self._writer) is None:
+            return
+        try:
+            writer.clear_running(_LAST_SAVE_SECONDS)
+        except EtcdMetaError as error:
+            log.info("the next leader of %s may take this stop for a crash: %s", self.name, error.message)
+
     def make_report(self) -> JobReport:
         """For the node's liveness record."""
         run = self._current_run
@@ -193,15 +201,19 @@ class JobService(ClusterService):
         self._save()
 
     def _resign_if_needed(self) -> None:
-        if self._must_make_way():
-            self._resign("it is drained or in maintenance")
-        if time.monotonic() >= self._may_resign_at and self._view_candidates().must_give_up(self._runs):
-            self._gave_up_at = self._now()
-            self._resign(f"the job has failed {self._runs.failures} times in a row")
-
-    def _resign(self, reason: str) -> NoReturn:
+        if time.monotonic() < self._may_resign_at:
+            return
+        candidacy = self._view_candidates()
+        must_give_up = candidacy.must_give_up(self._runs)
+        if not must_give_up and not candidacy.must_make_way():
+            return
         self._may_resign_at = time.monotonic() + REST_AFTER_RESIGNING / SECOND
-        raise Fenced(f"this node leaves the job to another one, because {reason}")
+        if not is_etcd_well(self._store):  # A full etcd would elect nobody, not even this node again.
+            return
+        if must_give_up:
+            self._gave_up_at = candidacy.now
+            raise Fenced(f"this node resigns, because the job has failed {self._runs.failures} times in a row")
+        raise Fenced("this node resigns, because it is drained or in maintenance")
 
     def _schedule(self, runs: JobRuns) -> None:
         """From here on the monotonic clock measures the wait, so that no change of the time affects it."""
@@ -239,6 +251,8 @@ class JobService(ClusterService):
             call = self._prepare_run(fence, stopping)
             if self._has_lost(context, fence) or not is_still_held(self._store, fence):
                 raise self._make_loss()
+            if self.is_paused():
+                raise PassInterrupted
         except BaseException:
             self._clear_running()
             raise

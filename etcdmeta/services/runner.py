@@ -96,6 +96,8 @@ class _Worker:
     """In a row, whatever their cause."""
     timed_out_passes: int = 0
     """Passes in a row that began with an answer of etcd, and ended without one."""
+    has_pass_failed: bool = False
+    """Whether the last error came from a pass, and not from the steps before one."""
     thread: threading.Thread | None = None
     """Runs while this process competes for the service or leads it. Only this thread changes the status meanwhile."""
     vacancy: Vacancy | None = None
@@ -301,6 +303,7 @@ class ServiceRunner:
     def _try_pass(self, worker: _Worker) -> float:
         """Make a pass if this process is or becomes the leader. Returns the seconds until the next call."""
         service, status, has_begun = worker.service, worker.status, False
+        earlier_pass_began = status.pass_began
         try:
             if not self._try_to_lead(worker):
                 worker.forget_failures()
@@ -309,7 +312,8 @@ class ServiceRunner:
                 self._store, service.name, worker.lock.fence, self._stopping, self._clock, self._node_id
             )
             if seconds := self._find_wait(service, context):
-                if status.waits_for_etcd:  # The next pass, which would show that etcd is back, may be a day away.
+                # The next pass, which would show that such an error has ended, may be a day away.
+                if status.waits_for_etcd or not worker.has_pass_failed:
                     worker.forget_failures()
                 return seconds
             status.pass_began, has_begun = self._clock.now(), True
@@ -317,6 +321,7 @@ class ServiceRunner:
                 status.failures_in_a_row, status.waits_for_etcd, status.last_error = 0, False, None
             did = service.run(context)
         except PassInterrupted:
+            status.pass_began = earlier_pass_began  # The screens take a pass without an outcome for one that runs.
             return 0.0
         except Fenced as lost:
             worker.forget_failures()
@@ -375,6 +380,7 @@ class ServiceRunner:
         """Returns the seconds until the next try. ``has_begun``: whether the error came from the service's pass."""
         service, status = worker.service, worker.status
         worker.failed_tries += 1
+        worker.has_pass_failed = has_begun
         worker.timed_out_passes = worker.timed_out_passes + 1 if has_begun and points_to_etcd(error) else 0
         waits_for_etcd = self._is_caused_by_etcd(worker, error)
         status.notes = _current_notes(status)

@@ -5,6 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, SECOND
+from etcdmeta.model.entities import JobReport
+from etcdmeta.model.job_nodes import Candidacy
 from etcdmeta.model.jobs import JobRuns, after_election, after_end, after_failure, after_resumption, after_success
 
 NOW = 1_795_392_000 * SECOND
@@ -78,3 +80,23 @@ def test_the_pauses_after_failures_grow_up_to_the_interval():
 @pytest.mark.parametrize(("trouble", "wait"), [({}, HOUR), ({"failures": 20}, 0), ({"unended_runs": 5}, 0)])
 def test_a_resumption_ends_only_a_wait_after_trouble(trouble, wait):
     assert after_resumption(JobRuns(next_run_at=NOW + HOUR, **trouble), NOW, 1).next_run_at == NOW + wait
+
+
+@pytest.mark.parametrize(
+    ("failures", "others_gave_up_at", "resigns"),
+    [
+        (2, [0], False),
+        (3, [], False),
+        (3, [0], True),
+        (9, [NOW, 0], True),
+        (9, [NOW - HOUR, NOW - SECOND], False),
+        (9, [NOW - HOUR, NOW - MINUTE], True),
+    ],
+)
+def test_a_failing_job_moves_at_once_only_to_a_node_that_has_not_tried(
+    monkeypatch, failures, others_gave_up_at, resigns
+):
+    others = [JobReport(name="means", gave_up_at=time) for time in others_gave_up_at]
+    monkeypatch.setattr(Candidacy, "_list_successors", lambda _: others)
+    candidacy = Candidacy(snapshot=None, name="means", node_id=1, gave_up_at=0, now=NOW)
+    assert candidacy.must_give_up(JobRuns(failures=failures, failed_node=1)) == resigns
