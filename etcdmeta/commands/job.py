@@ -66,7 +66,7 @@ class ResumeJob(Command):
         builder.update(keys.job(self.name), record, paused_at=0, reason="", resumed_at=resumed_at)
         if record.paused_at:
             return builder.build(f"resumed the job {self.name}", {"name": self.name})
-        summary = f"the job {self.name} was not paused; if it waits after failures or crashes, it runs now"
+        summary = f"the job {self.name} was not paused; ended any wait after failures or crashes"
         return builder.build(summary, {"name": self.name})
 
 
@@ -80,4 +80,4 @@ def _warn_of_other_releases(snapshot: Snapshot) -> Iterator[str]:
         yield f"{describe_older_nodes(older)}; stop or upgrade each of these that has the job"
     silent = [node.id for node in snapshot.nodes() if node.reports_liveness and snapshot.liveness(node.id) is None]
     if silent:
-        yield f"down, and able to obey only if started with release 0.6.0 or later: {name_nodes(silent)}"
+        yield f"down: {name_nodes(silent)}; a node that starts with a release before 0.6.0 will not obey the pause"

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from etcdmeta.errors import EtcdMetaError, PermissionDenied
+from etcdmeta.errors import EtcdMetaError, PermissionDenied, RecordUnreadable
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.health import Health, format_seconds
 from etcdmeta.model.job_nodes import JobHolder, describe_older_nodes, find_older_nodes, list_holders, list_liveness
@@ -51,6 +51,7 @@ class ClusterJobItem(Item, kind="JobList", plural="jobs"):
     - ``leader``: such as ``n2``. ``nodeIds``: the running nodes that have the job, except those of an earlier release.
     - ``problems``: what needs attention, in words.
     - ``overdueSince``: the start of a run that has lasted longer than a minute, and than the interval.
+    - ``running``: whether a run is in progress, in any state.
     - ``nextRun``: null during a run, and while the job is paused or has no leader.
     - ``failuresInARow``: the runs that have raised an error since the last success. ``error``, ``failedNodeId``: of the
       latest one.
@@ -69,6 +70,7 @@ class ClusterJobItem(Item, kind="JobList", plural="jobs"):
     overdue_since: OptionalTime
     interval: GoDuration | None = None
     interval_ns: int | None = None
+    running: bool | None = None
     last_success: OptionalTime = None
     next_run: OptionalTime = None
     failures_in_a_row: int | None = None
@@ -79,13 +81,14 @@ class ClusterJobItem(Item, kind="JobList", plural="jobs"):
 
 @dataclass(frozen=True, slots=True)
 class JobFacts:
-    """``runs``: None if they are unknown. ``leader``: empty for none, or if the runs cannot be read."""
+    """``runs``: None if they are unknown. ``leader``: empty for none, or if that is unknown, too."""
 
     record: JobRecord
     holders: Sequence[JobHolder]
     leader: str
     runs: JobRuns | None
-    is_led_by_older_node: bool
+    is_led_by_older_node: bool = False
+    is_record_unreadable: bool = False
 
     @property
     def name(self) -> str:
@@ -110,28 +113,45 @@ class JobFacts:
             return JobState.FAILING
         if not self.leader:
             return JobState.NO_LEADER
-        return JobState.RUNNING if self.runs.running_since else JobState.WAITING
+        return JobState.RUNNING if self.is_running else JobState.WAITING
+
+    @property
+    def is_running(self) -> bool:
+        return self.runs is not None and bool(self.runs.running_since)
 
     @property
     def next_run_at(self) -> int:
-        if self.runs is None or self.runs.running_since or self.record.paused_at or not self.leader:
+        if self.runs is None or self.is_running or self.record.paused_at or not self.leader:
             return 0
         return self.runs.next_run_at
 
+    @property
+    def may_be_obsolete(self) -> bool:
+        """Whether only a node that is down may have it. Crashes still count until a resumption, as a likely cause."""
+        if self.holders or self.leader or self.runs is None or self.record.paused_at:
+            return False
+        return self.state is not JobState.CRASHING or self.record.resumed_at != self.runs.resumed_at
+
     def describe_problems(self) -> Iterator[str]:
         """Each phrase continues "the job NAME"."""
+        if self.is_record_unreadable:
+            yield "does not run, because the record of its pause cannot be decoded"
         if self.record.paused_at:
             reason = f": {quote_text(self.record.reason)}" if self.record.reason else ""
             yield f"has been paused since {format_time_to_second(self.record.paused_at)}{reason}"
         if self.record.paused_at and self.is_led_by_older_node:
             yield f"still runs on {self.leader}, whose earlier release cannot obey the pause"
+        if self.record.paused_at and self.is_running:
+            yield f"still has a run in progress on {self.leader}"
         for holder in self.overdue:
             began = format_time_to_second(holder.report.overdue_since)
             yield f"may hang: its run on n{holder.node_id} began at {began}, and has not ended"
         runs = self.runs or JobRuns()
         if runs.unended_runs >= SUSPICIOUS_UNENDED_RUNS:
-            count = f"{runs.unended_runs} runs in a row never ended"
-            yield f"may crash its process: {count}, the last on n{runs.unended_node}"
+            yield (
+                f"may crash its nodes: {runs.unended_runs} runs in a row never ended, because a node died meanwhile, "
+                f"last n{runs.unended_node}"
+            )
         if runs.failures:
             count = "once," if runs.failures == 1 else f"{runs.failures} times in a row, last"
             yield f"has failed {count} on n{runs.failed_node}: {quote_text(runs.error)}"
@@ -141,10 +161,12 @@ class JobFacts:
         if self.overdue:
             nodes = name_nodes(holder.node_id for holder in self.overdue)
             yield Advice(remark=f"If the run of {self.name} hangs, restart {nodes}.")
-        if self.state is JobState.PAUSED:
+        if self.state is JobState.PAUSED and self.is_led_by_older_node:
+            yield Advice(remark=f"To stop {self.name}, stop or upgrade {self.leader}.")
+        elif self.state is JobState.PAUSED:
             yield Advice(resume, "when it may run again")
         elif self.state is JobState.CRASHING:
-            yield Advice(f"etcdmeta job pause {self.name}", "before it ends a further node")
+            yield Advice(f"etcdmeta job pause {self.name}", "if it is the cause")
         elif self.state is JobState.FAILING:
             yield Advice(resume, "tries again now; the node's log has the cause")
 
@@ -195,30 +217,35 @@ def _is_silent(snapshot: Snapshot, node_id: int) -> bool:
 
 
 def _collect_facts(snapshot: Snapshot, name: str, holders: Sequence[JobHolder], stored: StoredJobs | None) -> JobFacts:
-    record = snapshot.job_record(name)
+    try:
+        record = snapshot.job_record(name)
+    except RecordUnreadable:
+        return JobFacts(JobRecord(name=name), holders, leader="", runs=None, is_record_unreadable=True)
     if stored is None:
-        return JobFacts(record, holders, leader="", runs=None, is_led_by_older_node=False)
+        return JobFacts(record, holders, leader="", runs=None)
     runs, lock = stored.runs.get(name, JobRuns()), stored.locks.get(name)
     if lock is None:
-        return JobFacts(record, holders, "", count_unended_run(runs), is_led_by_older_node=False)
+        return JobFacts(record, holders, "", count_unended_run(runs))
     if lock.election == runs.election:
-        return JobFacts(record, holders, f"n{runs.node_id}", runs, is_led_by_older_node=False)
+        return JobFacts(record, holders, f"n{runs.node_id}", runs)
     # This leader has not stored anything yet, or never will.
     node = next((each for each in list_liveness(snapshot) if lock.holder == f"agent {each.agent_address}"), None)
     leader = lock.holder if node is None else f"n{node.node_id}"
     if node is not None and not node.reports_jobs:
         return JobFacts(record, holders, leader, runs=None, is_led_by_older_node=True)
-    return JobFacts(record, holders, leader, count_unended_run(runs), is_led_by_older_node=False)
+    return JobFacts(record, holders, leader, count_unended_run(runs))
 
 
 def find_job_troubles(found: ClusterJobs) -> Iterator[Trouble]:
     """Only warnings: no point is at risk, and scripts rely on the exit code of such a cluster."""
-    troubled = [job for job in found.jobs if any(job.describe_problems())]
+    troubled = [job for job in found.jobs if any(job.describe_problems()) and not job.may_be_obsolete]
     for job in troubled[:_MAX_JOBS_IN_HEALTH]:
         for problem in job.describe_problems():
             yield Trouble(TroubleKind.JOB, Health.OK, f"the job {job.name} {problem}", job.advise)
     if more := troubled[_MAX_JOBS_IN_HEALTH:]:
         yield Trouble(TroubleKind.JOB, Health.OK, f"further jobs need attention: {len(more)}; see `etcdmeta job list`")
+    if found.older_nodes and any(job.record.paused_at for job in found.jobs):
+        yield Trouble(TroubleKind.JOB, Health.OK, describe_older_nodes(found.older_nodes))
     if found.jobs and found.unread is not None:
         yield Trouble(TroubleKind.JOB, Health.OK, describe_unread(found.unread))
 
@@ -227,7 +254,7 @@ def make_job_item(job: JobFacts) -> ClusterJobItem:
     runs = job.runs
     problems = list(job.describe_problems())
     if runs is not None and 0 < runs.unended_runs < SUSPICIOUS_UNENDED_RUNS:
-        problems.append(f"has lost its leader n{runs.unended_node} while it was running")
+        problems.append(f"was running on n{runs.unended_node} when that node died")
     item = ClusterJobItem(
         name=job.name,
         state=job.state,
@@ -244,6 +271,7 @@ def make_job_item(job: JobFacts) -> ClusterJobItem:
         item,
         interval=Duration(runs.interval) if runs.interval else None,
         interval_ns=runs.interval or None,
+        running=job.is_running,
         last_success=runs.succeeded_at,
         next_run=job.next_run_at,
         failures_in_a_row=runs.failures,
@@ -255,7 +283,7 @@ def make_job_item(job: JobFacts) -> ClusterJobItem:
 
 def make_job_listing(found: ClusterJobs, now: int) -> Listing[ClusterJobItem]:
     def format_leader(item: ClusterJobItem) -> str:
-        return item.leader or ("none" if found.unread is None else "?")
+        return item.leader or ("?" if item.failures_in_a_row is None else "none")
 
     def format_last_success(item: ClusterJobItem) -> str:
         if item.failures_in_a_row is None:
@@ -263,6 +291,8 @@ def make_job_listing(found: ClusterJobs, now: int) -> Listing[ClusterJobItem]:
         return "-" if item.last_success is None else f"{format_seconds((now - item.last_success) / SECOND)} ago"
 
     def format_next_run(item: ClusterJobItem) -> str:
+        if item.running:
+            return "now"
         if item.next_run is None:
             return "?" if item.state == JobState.UNKNOWN else "-"
         return f"in {format_seconds((item.next_run - now) / SECOND)}"

@@ -1,6 +1,5 @@
 """What the tests of jobs that move between nodes share."""
 
-import json
 import time
 
 from etcdmeta import admin
@@ -48,4 +47,4 @@ class JobRig(NodeRig):
 
     def health_warnings(self):
         """Those about jobs."""
-        return [text for text in json.loads(self.run("health -q -o json").text)["warnings"] if "job" in text]
+        return [text for text in admin.health(self.store, timeout=TIMEOUT).warnings if "job" in text]

@@ -1,7 +1,6 @@
 """Jobs that remember their runs, move between nodes and obey an operator, on a real etcd."""
 
 import itertools
-import json
 import queue
 import threading
 import time
@@ -10,12 +9,17 @@ import pytest
 
 from etcdmeta import Agent, AgentConfig, AgentJobRun, Job, MetaStore, admin
 from etcdmeta.commands.cluster import SetReadOnly
-from etcdmeta.errors import ConfigurationInvalid, InvalidInput, NoSpace, Unavailable
+from etcdmeta.commands.job import PauseJob
+from etcdmeta.consensus.base import Ambiguous
+from etcdmeta.errors import ConfigurationInvalid, Fenced, InvalidInput, NoSpace, Unavailable
 from etcdmeta.model.durations import DAY, HOUR, MINUTE
+from etcdmeta.model.jobs import JobRuns
 from etcdmeta.page.documents import read_job_troubles
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Put, Transaction
-from etcdmeta.services.job_runs import RunsWriter
+from etcdmeta.services.election import LeaderLock
+from etcdmeta.services.job_runs import RunsWriter, read_runs
+from etcdmeta.store.ledger import encode_generation
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import TIMEOUT, wait_until
 from tests.services.job_rig import OFTEN, QUICK_TIMES
@@ -55,10 +59,10 @@ def test_a_job_is_paused_and_resumed_while_all_nodes_are_down(rig, monkeypatch):
 
     answer = rig.do("job pause means --reason 'too much memory'")
     assert "paused the job means: too much memory" in answer
-    assert "able to obey only if started with release 0.6.0 or later: n1" in answer
+    assert "down: n1; a node that starts with a release before 0.6.0 will not obey" in answer
     assert "nothing changed" in rig.do("job pause means")
-    (item,) = json.loads(rig.do("job list -o json"))["items"]
-    assert (item["state"], item["reason"], item["unendedRuns"]) == ("paused", "too much memory", 0)
+    item = rig.find_job()
+    assert (item.state, item.reason, item.unended_runs) == ("paused", "too much memory", 0)
 
     runs.clear()
     node = restart(rig, node, job)
@@ -79,7 +83,8 @@ def test_a_pause_stops_a_run_which_is_then_repeated(rig):
     node = rig.start(Job("means", "1d", lambda run: (runs.put(run), run.stopping.wait()), from_last_success=True))
     runs.get(timeout=TIMEOUT)
     admin.prepare_job_pause(rig.store, "means").run()
-    wait_until(lambda: node._job_services[0]._current_run is None)
+    rig.wait_for_job(lambda job: not job.running)
+    wait_until(lambda: not job_of(node).pass_began)
     admin.prepare_job_resume(rig.store, "means").run()
     assert not runs.get(timeout=TIMEOUT).stopping.is_set()
     assert (rig.find_job().last_success, job_of(node).passes, job_of(node).failures) == (None, 0, 0)
@@ -98,6 +103,7 @@ def test_a_run_that_has_not_noticed_its_signal_is_a_success(rig):
     assert began.wait(TIMEOUT)
     rig.do("job pause means")
     wait_until(lambda: job_of(node).paused)
+    assert "still has a run in progress on n1" in rig.do("job list")
     may_end.set()
     rig.wait_for_job(lambda job: job.last_success)
 
@@ -105,7 +111,7 @@ def test_a_run_that_has_not_noticed_its_signal_is_a_success(rig):
 @pytest.mark.long
 def test_an_unknown_name_changes_nothing_unless_it_is_forced(rig):
     node = rig.start(Job("means", "1d", print))
-    for line, code in (("pause maens means", 3), ("resume maens", 3), ("pause 'a b' --force", 2)):
+    for line, code in (("pause maens means", 3), ("resume maens", 3), ("pause plans --force", 2)):
         assert rig.run(f"job {line}").code == code
     assert "these are known: means" in rig.run("job pause maens").text
     assert "nothing was written" in rig.do("job pause means --dry-run")
@@ -120,9 +126,44 @@ def test_an_unknown_name_changes_nothing_unless_it_is_forced(rig):
 def test_a_job_that_was_removed_from_the_program_leaves_the_list(rig):
     node = rig.start(Job("means", OFTEN, fail))
     rig.wait_for_job(lambda job: job.state == "failing")
-    restart(rig, node, Job("other", "1d", print))
+    node = restart(rig, node, Job("other", "1d", print))
     wait_until(lambda: [job.name for job in admin.list_jobs(rig.store)] == ["other"])
+    node.stop(TIMEOUT)
     assert not rig.health_warnings()
+    rig.change_runs(unended_runs=2)
+    assert rig.health_warnings()
+    rig.do("job resume means")
+    assert not rig.health_warnings()
+
+
+@pytest.mark.long
+def test_a_pause_just_before_the_call_keeps_the_run_from_beginning(rig, monkeypatch):
+    runs = []
+    node = rig.make_node(jobs=[Job("means", "1d", runs.append)])
+    make_run = node._make_run
+    monkeypatch.setattr(node, "_make_run", lambda *a: (node.store.execute(PauseJob(name="means")), make_run(*a))[1])
+    node.start()
+    rig.wait_for_job(lambda job: job.paused_at)
+    wait_for_two_looks(node, monkeypatch)
+    assert not runs
+
+
+@pytest.mark.long
+def test_an_unreadable_pause_stops_only_its_job_until_it_is_repaired(rig):
+    def put_record(value):
+        put = Put(rig.store.keyspace.absolute(keys.job("means")), value)
+        generation = Put(rig.store.keyspace.absolute(keys.GENERATION), encode_generation(len(value), []))
+        rig.store.strategy.transact(Transaction((), (put, generation)), deadline=new_deadline())
+
+    node = rig.start(Job("means", "1d", print))
+    rig.wait_for_job(lambda job: job.last_success)
+    put_record(b"\xff\xff")
+    wait_until(lambda: job_of(node).failing)
+    assert "means unknown ?" in rig.do("job list")
+    assert rig.run("health").code == 10
+    assert rig.health_warnings()[0].startswith("the job means does not run")
+    put_record(b"")
+    wait_until(lambda: not job_of(node).failing)
 
 
 @pytest.mark.long
@@ -186,6 +227,28 @@ def test_a_job_goes_on_while_etcd_is_full(rig, monkeypatch):
 
 
 @pytest.mark.long
+def test_neither_a_late_write_nor_a_former_leader_replaces_the_runs(rig, monkeypatch):
+    lock, strategy, late = LeaderLock(rig.store, "job/means", ttl=TIMEOUT), rig.store.strategy, []
+    assert lock.try_acquire(0)
+    writer = RunsWriter(rig.store, "means", lock.fence())
+
+    def hold_back(transaction, **_):
+        late.append(transaction)
+        raise Ambiguous("no answer")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(strategy, "transact", hold_back)
+        with pytest.raises(Unavailable):
+            writer.save(JobRuns(running_since=1))
+    writer.save(JobRuns(succeeded_at=2))
+    strategy.transact(*late, deadline=new_deadline())
+    lock.release()
+    with pytest.raises(Fenced):
+        writer.save(JobRuns(succeeded_at=3))
+    assert read_runs(rig.store, "means").succeeded_at == 2
+
+
+@pytest.mark.long
 def test_damaged_runs_are_replaced(rig):
     put = Put(rig.store.keyspace.absolute(keys.job_runs("means")), b"\xff\xff")
     rig.store.strategy.transact(Transaction((), (put,)), deadline=new_deadline())
@@ -243,6 +306,20 @@ def test_a_leader_keeps_a_failing_job_that_no_other_node_can_take(rig):
 
 
 @pytest.mark.long
+def test_a_leader_does_not_resign_while_etcd_could_elect_nobody(rig, monkeypatch):
+    monkeypatch.setattr("etcdmeta.services.jobs.is_etcd_well", lambda store: False)
+    runs = []
+    job = Job("means", OFTEN, lambda run: (runs.append(run), fail(run)))
+    first = rig.start(job)
+    wait_until(lambda: runs)
+    second = rig.start(job)
+    first.store.wait_for(lambda now: now.revision >= rig.store.latest().liveness(second.node_id).mod_revision)
+    count = len(runs)
+    wait_until(lambda: len(runs) > count + 10)
+    assert len({run.fence for run in runs}) == 1
+
+
+@pytest.mark.long
 def test_the_pause_after_failures_passes_to_the_successor_until_a_resumption(rig, monkeypatch):
     rig.change_runs(failures=15, next_run_at=0)
     first = rig.start(Job("means", "1d", fail))
@@ -272,6 +349,20 @@ def test_a_node_that_is_about_to_stop_hands_its_job_over(rig, command):
 
     second.stop(TIMEOUT)
     assert runs.get(timeout=TIMEOUT).node is first, "it is better than none"
+
+
+@pytest.mark.long
+def test_a_run_that_outlasts_an_orderly_stop_is_not_a_crash(rig):
+    began, may_end = threading.Event(), threading.Event()
+    node = rig.start(Job("means", "1d", lambda run: (began.set(), may_end.wait(2 * TIMEOUT))))
+    assert began.wait(TIMEOUT)
+    node.end()
+    try:
+        rig.wait_for_job(lambda job: not job.running)
+        expire_lease(rig)
+        assert rig.find_job().unended_runs == 0
+    finally:
+        may_end.set()
 
 
 # --- health

@@ -60,8 +60,9 @@ def test_a_job_that_ends_its_process_spares_the_third_node(rig, servers, interva
     for node_id in (1, 2):
         servers.start(interval)
         servers.bury(node_id)
-    assert rig.health_warnings() == ["the job means may crash its process: 2 runs in a row never ended, the last on n2"]
-    assert "etcdmeta job pause means" in rig.run("health").text
+    (warning,) = rig.health_warnings()
+    assert warning.startswith("the job means may crash its nodes: 2 runs in a row never ended")
+    assert all("etcdmeta job pause means" in rig.run(screen).text for screen in ("health", "job list"))
 
     rig.change_runs(unended_runs=5)  # The first wait of a minute could end while a busy machine looks at it.
     servers.start(interval)
@@ -83,4 +84,4 @@ def test_crashes_between_which_a_run_has_ended_cost_no_wait(rig, servers):
         servers.bury(node_id, kill=True)
         assert rig.find_job().unended_runs == 1
     assert not rig.health_warnings()
-    assert "has lost its leader n3 while it was running" in rig.do("job list")
+    assert "was running on n3 when that node died" in rig.do("job list")

@@ -10,6 +10,7 @@ from datetime import timedelta
 import pytest
 
 from etcdmeta.agent import AgentConfig
+from etcdmeta.agent.config import SERVICE_CLASSES
 from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.commands.hold import HoldCluster, ReleaseCluster
 from etcdmeta.errors import (
@@ -116,7 +117,6 @@ def test_a_run_can_use_its_node_from_the_start_to_the_shutdown(rig, monkeypatch)
 
     original = DatabaseNode._start_serving
     monkeypatch.setattr(DatabaseNode, "_start_serving", start_serving)
-    monkeypatch.setattr("etcdmeta.agent.agent.REVOKE_TIMEOUT_SECONDS", TIMEOUT)
     node = start(rig, work, "1d")
     assert began.wait(TIMEOUT)
     node.stop(TIMEOUT)
@@ -325,7 +325,7 @@ def test_forms_of_the_interval():
 
 
 def test_invalid_jobs_are_refused(tmp_path):
-    for name in ("retention", "repair", "Plans", "", "a/b", "a b", "a\n", "-a", "a" * 41, None):
+    for name in (*SERVICE_CLASSES, "Plans", "", "a/b", "a b", "a\n", "-a", "a" * 41, None):
         with pytest.raises(InvalidName):
             Job(name, 1, print)
     for interval in (0, -1, math.nan, math.inf, MINUTE, True, None, "60", "INF", "soon", timedelta(0)):

@@ -10,12 +10,14 @@ import typer
 
 from etcdmeta.admin.jobs import prepare_job_pause, prepare_job_resume
 from etcdmeta.admin.prepared import PreparedChange
+from etcdmeta.cli.display.next_steps import next_lines
 from etcdmeta.cli.runtime.app import DRY_RUN, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.report.jobs import ClusterJobItem, make_job_listing, read_jobs
+from etcdmeta.report.jobs import ClusterJobItem, ClusterJobs, find_job_troubles, make_job_listing, read_jobs
 from etcdmeta.report.listing import Listing
+from etcdmeta.report.verdicts import list_steps
 
 app = command_group("job")
 
@@ -26,7 +28,10 @@ Names = Annotated[list[str], typer.Argument(metavar="NAME", help="Names of jobs.
 def list_(session: CliSession) -> None:
     """List the jobs with their leaders and their last runs."""
     snapshot, info = session.read_snapshot()
-    session.output.print_listing(_read_listing(session, snapshot), info)
+    found, output = _read(session, snapshot), session.output
+    output.print_listing(make_job_listing(found, time.time_ns()), info)
+    if output.is_table and not session.quiet and (advice := list_steps(list(find_job_troubles(found)))):
+        output.print_lines(["", *next_lines(advice, output.render_options())])
 
 
 @subcommand(app, "pause", DRY_RUN)
@@ -49,12 +54,11 @@ def resume(session: CliSession, names: Names) -> None:
 
 def _run(session: CliSession, change: PreparedChange, names: list[str]) -> None:
     def show(snapshot: Snapshot) -> Listing[ClusterJobItem]:
-        listing = _read_listing(session, snapshot)
+        listing = make_job_listing(_read(session, snapshot), time.time_ns())
         return replace(listing, items=[item for item in listing.items if item.name in names])
 
     execute(session, *change.commands, show=show)
 
 
-def _read_listing(session: CliSession, snapshot: Snapshot) -> Listing[ClusterJobItem]:
-    deadline = time.monotonic() + session.remaining_seconds(CONNECT_SECONDS)
-    return make_job_listing(read_jobs(session.store(), snapshot, deadline), time.time_ns())
+def _read(session: CliSession, snapshot: Snapshot) -> ClusterJobs:
+    return read_jobs(session.store(), snapshot, time.monotonic() + session.remaining_seconds(CONNECT_SECONDS))
