@@ -7,6 +7,7 @@ from urllib.request import urlopen
 
 import pytest
 
+from etcdmeta.commands.job import ResumeJob
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.errors import NotAcknowledged, PointsRefused, Unavailable
 from etcdmeta.model.durations import DAY, HOUR, MINUTE
@@ -213,6 +214,7 @@ def test_every_mean_is_right_after_one_leader_is_killed_and_the_next_is_paused(
         expire_lease(etcd_store, killed)
         paused = wait_for_output(others, "pausing")
         expire_lease(etcd_store, paused)
+        etcd_store.execute(ResumeJob(name="means"))  # After two runs that never ended, the third node would wait.
 
         (third,) = (node for node in others if node is not paused)
         send(third, {12: 201, 15: 7})
