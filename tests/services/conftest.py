@@ -29,6 +29,7 @@ def rig(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
     monkeypatch.setattr("etcdmeta.services.jobs._LOOK_SECONDS", 0.05)
     monkeypatch.setattr("etcdmeta.services.jobs._LAST_SAVE_SECONDS", TIMEOUT)
     monkeypatch.setattr("etcdmeta.agent.agent.REVOKE_TIMEOUT_SECONDS", TIMEOUT)
+    monkeypatch.setattr("etcdmeta.services.failures._PROBE_TIMEOUT_SECONDS", TIMEOUT)
     # On a busy machine, the better node may need longer than the others would stand back.
     monkeypatch.setattr("etcdmeta.services.runner._STAND_BACK_TTLS", 100 * TIMEOUT)
     with JobRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=patient_times(**QUICK_TIMES)) as rig:
