@@ -56,24 +56,10 @@ def describe_change(change: Change) -> str:
             policy = display_name((RecordKind.POLICY, (after.database_id, after.policy_id)), change.snapshot)
             period = format_period(after.start, after.end)
             return f"shard group {after.id} created: {_format_shards(after)} ({policy}, {period})"
-        case "liveness", _, Liveness(database_problem=problem) if problem:
-            return f"the database of node {change.where} is down: {problem}"
-        case "liveness", Liveness(database_problem=problem), Liveness() if problem:
-            return f"the database of node {change.where} is back"
-        case "liveness", _, Liveness() if news := _describe_storage_changes(before, after):
-            return f"node {change.where}{' is live' * (before is None)}: {news}"
-        case "liveness", Liveness(), Liveness() if has_other_problems(before, after):
-            problems = (ReportedProblem.of(change.snapshot, {after.node_id: each}) for each in after.problems)
-            news = "; ".join(each.describe() for each in problems)
-            return f"node {change.where}: {news or 'its problems have ended'}"
         case "liveness", _, _:
-            return f"node {change.where} {_LIVENESS_VERBS[change.action]}"
-        case "progress", CopyProgress(missing_bytes=missing), CopyProgress(missing_bytes=0) if missing:
-            return f"copy of {change.where}: has disk space again"
-        case "progress", _, CopyProgress():
-            return f"copy of {change.where}: {_format_progress(after)}"
+            return _describe_liveness_change(change, before, after)
         case "progress", _, _:
-            return f"copy of {change.where}: ended"
+            return f"copy of {change.where}: {_describe_progress_change(before, after)}"
         case "custom record", _, _:  # Its value must not reach a log.
             return f"{subject} {change.action}"
         case "job", _, JobRecord():
@@ -82,6 +68,32 @@ def describe_change(change: Change) -> str:
             return f"{subject}: {_describe_field_changes(before, after)}"
         case _:
             return f"{subject} {change.action}"
+
+
+def _describe_liveness_change(change: Change, before: Record | None, after: Record | None) -> str:
+    match before, after:
+        case _, Liveness(database_problem=problem) if problem:
+            return f"the database of node {change.where} is down: {problem}"
+        case Liveness(database_problem=problem), Liveness() if problem:
+            return f"the database of node {change.where} is back"
+        case _, Liveness() if news := _describe_storage_changes(before, after):
+            return f"node {change.where}{' is live' * (before is None)}: {news}"
+        case Liveness(), Liveness() if has_other_problems(before, after):
+            problems = (ReportedProblem.of(change.snapshot, {after.node_id: each}) for each in after.problems)
+            news = "; ".join(each.describe() for each in problems)
+            return f"node {change.where}: {news or 'its problems have ended'}"
+        case _:
+            return f"node {change.where} {_LIVENESS_VERBS[change.action]}"
+
+
+def _describe_progress_change(before: Record | None, after: Record | None) -> str:
+    match before, after:
+        case CopyProgress(missing_bytes=missing), CopyProgress(missing_bytes=0) if missing:
+            return "has disk space again"
+        case _, CopyProgress():
+            return _format_progress(after)
+        case _:
+            return "ended"
 
 
 def _describe_storage_changes(before: object, after: Liveness) -> str:

@@ -120,7 +120,7 @@ class RunsWriter:
                 self.save(self.saved.model_copy(update={"running_since": 0}), timeout)
 
     def _write(self, runs: JobRuns, timeout: float) -> None:
-        """Compares the key, too, so that an earlier write without an answer cannot land behind this one."""
+        """Writes the key. It is compared, too, so that an earlier write without an answer cannot replace this one."""
         deadline, absolute = time.monotonic() + timeout, self._store.keyspace.absolute
         key, lock_key = absolute(keys.job_runs(self._name)), absolute(self.fence.key)
         holds_lock = Compare.create_revision(lock_key, self.fence.create_revision)

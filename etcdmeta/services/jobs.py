@@ -120,7 +120,7 @@ class JobService(ClusterService):
         return self._view_candidates().has_better_node()
 
     def interrupt(self) -> None:
-        """A run may outlast the node's shutdown. That is not a crash, or a rolling restart would raise an alarm."""
+        """Stores that the node stops in order. Otherwise a run that outlasts the shutdown would count as a crash."""
         if (writer := self._writer) is None:
             return
         try:
@@ -216,7 +216,7 @@ class JobService(ClusterService):
         raise Fenced("this node resigns, because it is drained or in maintenance")
 
     def _schedule(self, runs: JobRuns) -> None:
-        """From here on the monotonic clock measures the wait, so that no change of the time affects it."""
+        """Sets when the next run is due. The monotonic clock measures the wait, so no change of the time affects it."""
         self._runs = runs
         self._due_at = max(self._first_run_at, time.monotonic() + (runs.next_run_at - self._now()) / SECOND)
 
@@ -265,7 +265,7 @@ class JobService(ClusterService):
             self._store_end()
 
     def _call(self, call: Callable[[], object], context: PassContext, fence: Fence, stopping: StopSignal) -> str:
-        """Raises the error for the runner: the lock is lost, etcd is in trouble, or the job itself has failed."""
+        """Calls the function. An error says that the lock is lost, etcd is in trouble, or the job has failed."""
         try:
             did = call_to_end(call)
         except BaseException as error:  # noqa: BLE001 - also SystemExit, which would end the thread silently
@@ -292,7 +292,7 @@ class JobService(ClusterService):
         return EtcdMetaError(describe_error(error))
 
     def _store_beginning(self) -> None:
-        """No run begins before etcd knows of it, because it may end this process."""
+        """Stores that a run begins. That comes before the run, because the run may end this process."""
         self._runs = self._runs.model_copy(update={"running_since": self._now()})
         saved = self._require_writer().saved
         if not (self._is_frequent and saved is not None and saved.running_since):

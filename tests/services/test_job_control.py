@@ -9,7 +9,7 @@ import pytest
 
 from etcdmeta import Agent, AgentConfig, AgentJobRun, Job, MetaStore, admin
 from etcdmeta.commands.cluster import SetReadOnly
-from etcdmeta.commands.job import PauseJob
+from etcdmeta.commands.job import PauseJob, ResumeJob
 from etcdmeta.consensus.base import Ambiguous
 from etcdmeta.errors import ConfigurationInvalid, Fenced, InvalidInput, NoSpace, Unavailable
 from etcdmeta.model.durations import DAY, HOUR, MINUTE
@@ -17,6 +17,7 @@ from etcdmeta.model.jobs import JobRuns
 from etcdmeta.page.documents import read_job_troubles
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Put, Transaction
+from etcdmeta.report.changes import describe_change
 from etcdmeta.services.election import LeaderLock
 from etcdmeta.services.job_runs import RunsWriter, read_runs
 from etcdmeta.store.ledger import encode_generation
@@ -164,6 +165,14 @@ def test_an_unreadable_pause_stops_only_its_job_until_it_is_repaired(rig):
     assert rig.health_warnings()[0].startswith("the job means does not run")
     put_record(b"")
     wait_until(lambda: not job_of(node).failing)
+
+
+def test_watchers_see_a_pause_and_its_end(rig):
+    with rig.store.changes(since=rig.store.snapshot(), timeout=TIMEOUT) as changes:
+        rig.store.execute(PauseJob(name="means"))
+        rig.store.execute(ResumeJob(name="means"))
+        lines = list(map(describe_change, itertools.islice(changes, 2)))
+    assert lines == ["job means paused", "job means resumed"]
 
 
 @pytest.mark.long
