@@ -32,11 +32,11 @@ class _Waiter:
 
 @dataclass(slots=True)
 class _Queue:
-    """The waiters of one shard, the oldest first. ``follows_background``: the last turn was for the background."""
+    """The waiters of one shard, the oldest first. ``last_purpose``: that of the shard's last turn."""
 
     of_clients: dict[_Waiter, None] = field(default_factory=dict)
     of_background: dict[_Waiter, None] = field(default_factory=dict)
-    follows_background: bool = False
+    last_purpose: Purpose | None = None
 
     def line_for(self, purpose: Purpose) -> dict[_Waiter, None]:
         return self.of_background if purpose is Purpose.BACKGROUND else self.of_clients
@@ -45,7 +45,11 @@ class _Queue:
         first_client = list(itertools.islice(self.of_clients, 1))
         if not are_writes_waiting:
             return [*first_client, *self.of_background]
-        if first_client and self.follows_background:  # otherwise several copies could keep a shard from storing
+        if self.last_purpose is not Purpose.WRITE:
+            # A scan may take most of a second, and several in a row would get the node marked.
+            writes = (waiter for waiter in self.of_clients if waiter.purpose is Purpose.WRITE)
+            first_client = list(itertools.islice(writes, 1)) or first_client
+        if first_client and self.last_purpose is Purpose.BACKGROUND:  # otherwise copies could keep a shard from storing
             return first_client
         return [*first_client, *(waiter for waiter in self.of_background if waiter.is_due)]
 
@@ -53,8 +57,9 @@ class _Queue:
 class Turns:
     """Gives turns to at most ``limit`` calls at a time, and to one for each shard. Belongs to one event loop.
 
-    Calls run in the order of their arrival. But while any write waits, a background call lets all others go first for
-    a limited time. Then it goes before them, so that it makes progress under any load.
+    Calls run in the order of their arrival. But a write waits for only one read of its shard. And while any write
+    waits, a background call lets all others go first for a limited time. Then it goes before them, so that it makes
+    progress under any load.
 
     The shard None stands for the calls that concern the whole storage.
     """
@@ -87,7 +92,7 @@ class Turns:
     def end(self, shard_id: int | None) -> None:
         purpose = self._running.pop(shard_id)
         if (queue := self._queues.get(shard_id)) is not None:
-            queue.follows_background = purpose is Purpose.BACKGROUND
+            queue.last_purpose = purpose
         self._give_turns()
 
     def refuse(self, find_refusal: Callable[[int | None], EtcdMetaError | None]) -> None:
