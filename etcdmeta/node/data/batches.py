@@ -160,13 +160,23 @@ def drop_unused_names(batch: Batch) -> Batch:
     return batch
 
 
+def copy_rows(batch: Batch) -> Batch:
+    """For a slice that is kept. It would hold the memory of the whole batch."""
+    return drop_unused_names(pa.concat_batches([batch]))
+
+
 def _drop_unused(column: pa.DictionaryArray) -> pa.DictionaryArray:
     if len(column.dictionary) <= min(1, len(column)) or is_surely_minimal(column):
         return column
-    used = column.indices.dictionary_encode()
-    if len(used.dictionary) == len(column.dictionary):
+    if len(column.dictionary) > len(column):
+        used = column.indices.dictionary_encode()
+        return pa.DictionaryArray.from_arrays(used.indices, column.dictionary.take(used.dictionary), safe=False)
+    # For many rows, marking the names takes a fraction of the time that hashing their numbers would.
+    is_used = mark_places(column.indices, len(column.dictionary))
+    if not is_used.false_count:
         return column
-    return pa.DictionaryArray.from_arrays(used.indices, column.dictionary.take(used.dictionary), safe=False)
+    numbers = pc.subtract(pc.cumulative_sum(is_used.cast(pa.int32())), pa.scalar(1, pa.int32()))
+    return pa.DictionaryArray.from_arrays(numbers.take(column.indices), column.dictionary.filter(is_used), safe=False)
 
 
 def is_surely_minimal(column: pa.DictionaryArray) -> bool:
@@ -249,6 +259,13 @@ def time_range(batch: Batch) -> tuple[int, int]:
     return extremes["min"], extremes["max"]
 
 
+def keep_times(batch: Batch, start: int, end: int) -> Batch:
+    """Returns the rows with ``start <= time < end``, of a batch in any order."""
+    times = batch["time"]
+    is_inside = pc.and_(pc.greater_equal(times, int64(start)), pc.less_equal(times, int64(end - 1)))
+    return batch.filter(is_inside) if is_inside.false_count else batch
+
+
 def find_misplaced_time(batch: Batch, after: RowKey, end: int) -> int | None:
     """The time of a row that is outside of the range, or does not follow its predecessor. None if there is none."""
     if not batch:
@@ -258,7 +275,7 @@ def find_misplaced_time(batch: Batch, after: RowKey, end: int) -> int | None:
         return first.time
     if last.time >= end:
         return last.time
-    follows = _follows_predecessor(batch["time"], rank_series_and_field(batch))
+    follows = follows_predecessor(batch["time"], rank_series_and_field(batch))
     if follows.false_count:
         return key_at(batch, pc.index(follows, FALSE).as_py() + 1).time
     return None
@@ -269,7 +286,7 @@ def rank_series_and_field(batch: Batch) -> pa.Array:
     return pc.add(pc.multiply(rank_names(batch["series"]), int64(len(fields.dictionary))), rank_names(fields))
 
 
-def _follows_predecessor(major: pa.Array, minor: pa.Array) -> pa.BooleanArray:
+def follows_predecessor(major: pa.Array, minor: pa.Array) -> pa.BooleanArray:
     """For each row but the first, whether its two numbers are greater than those of the row before it."""
     later, earlier = major[1:], major[:-1]
     return pc.if_else(pc.equal(later, earlier), pc.greater(minor[1:], minor[:-1]), pc.greater(later, earlier))
@@ -280,7 +297,7 @@ def keep_newest(batch: Batch) -> Batch:
     if len(batch) <= 1:
         return batch
     times, names = batch["time"], rank_series_and_field(batch)
-    if not _follows_predecessor(times, names).false_count:
+    if not follows_predecessor(times, names).false_count:
         return batch
     return sort_and_reduce(batch, times, names)
 
@@ -301,7 +318,7 @@ def sort_and_reduce(batch: Batch, major: pa.Array, minor: pa.Array) -> Batch:
     """Like `keep_newest`, in the order of two numbers that together stand for the key of each row."""
     columns = [major, minor, batch["version"], batch["value"], batch["checked"]]
     order = pc.sort_indices(pa.RecordBatch.from_arrays(columns, names=_SORT_KEYS), options=_SORT_OPTIONS)
-    follows = _follows_predecessor(major.take(order), minor.take(order))
+    follows = follows_predecessor(major.take(order), minor.take(order))
     if follows.false_count:
         is_last_of_key = pa.concat_arrays([follows, pa.repeat(TRUE, 1)])
         order = order.filter(is_last_of_key)
