@@ -641,8 +641,11 @@ class DatabaseNode(Agent):
 
         self._start_jobs(gate, RowTransfer(store, node_id, shards, peers, self._times, gate.has_missed_a_start))
         parts.callback(self._keep_running("looking for lost files", shards.watch_files).cancel)
-        saver = DigestSaver(store, node_id, shards, partial(self._is_writing, gate), self._clock.now, self._times)
+        is_writing = partial(self._is_writing, gate)
+        saver = DigestSaver(store, node_id, shards, is_writing, self._clock.now, self._times)
         parts.callback(self._keep_running("saving the digests of shards", saver.run).cancel)
+        if shards.compactions.is_wanted:
+            parts.callback(self._keep_running("compacting shards", partial(shards.compactions.run, is_writing)).cancel)
 
         async def send(to: Destination, parts: Sequence[RoutedRows]) -> None:
             with self._load_meter.waiting_for(to.node_id):

@@ -10,6 +10,7 @@ from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError, RecordUnreadable
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.node.data.windows import Windows
+from etcdmeta.node.storage.rests import rest_for_writes
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.store import MetaStore
@@ -17,7 +18,6 @@ from etcdmeta.threads import run_in_thread
 
 MIN_SHARD_BYTES = 1_000_000
 """All rows of a smaller shard are compared in a moment, and its digests would take much memory for its size."""
-_CHECK_SECONDS = 0.02
 
 
 class DigestSaver:
@@ -131,19 +131,8 @@ class DigestSaver:
         return False
 
     async def _rest(self, worked_seconds: float, *, is_repeated: bool) -> None:
-        """Work that can come again without end gets the long rest. Other work must keep up with the writes.
-
-        So it gets a short one. Only time without a write counts for that, or a busy node would become slower.
-        """
-        worked_seconds = min(worked_seconds, self._times.hang)  # A longer step has mostly waited.
-        long_rest = worked_seconds * self._times.rest_per_work
+        """Work that can come again without end gets the long rest. Other work must keep up with the writes."""
         if is_repeated:
-            await asyncio.sleep(long_rest)
-            return
-        until = clock.monotonic() + long_rest
-        left = worked_seconds * self._times.yield_per_work
-        while left > 0 and clock.monotonic() < until:
-            pause = min(left, _CHECK_SECONDS)
-            await asyncio.sleep(pause)
-            if not self._is_writing():
-                left -= pause
+            await asyncio.sleep(min(worked_seconds, self._times.hang) * self._times.rest_per_work)
+        else:
+            await rest_for_writes(worked_seconds, self._is_writing, self._times)

@@ -212,6 +212,15 @@ class ColumnStorage(BaseStorage):
         files, because `shards` does not show that one of them is missing.
         """
 
+    def take_compaction_step(self, shard_id: int) -> bool:  # noqa: ARG002 - overrides use it
+        """Do a short part of the work that makes the shard smaller or quicker to read. Return whether more is due.
+
+        It must change no row. The node repeats the call in the background until it returns False, and begins again
+        after a start, a write or an erasure, and from time to time. Writes wait for each call, and any other call may
+        come between two. The node leaves out a shard that is damaged, or has deleted rows that are not erased yet.
+        """
+        return False
+
     def row_storage(self, shard_id: int) -> ShardStorage | None:  # noqa: ARG002 - overrides use it
         """Return the storage that has this shard as rows, if it is from before you changed to columns.
 

@@ -215,6 +215,7 @@ class CheckedShard:
             self.form().merge(rows)
         state = self.state
         state.merges += 1
+        state.changes += 1
         state.stored_bytes += rows.get_total_buffer_size()
         oldest, newest = time_range(rows)
         has_readable_row = any(MIN_TIME <= time < MAX_TIME for time in (oldest, newest))
@@ -232,8 +233,27 @@ class CheckedShard:
     def erase(self, rows: Batch) -> bool:
         """See `RowShard.erase`."""
         self.catalog.digests.forget_windows(self.id, rows)
+        self.state.changes += 1
         with self.freeing_space(), self.noticing_damage():
             return self.form().erase(rows)
+
+    # --- Work in the background that changes no row
+
+    def is_settled(self) -> bool:
+        """Returns whether the shard has rows, and these need neither healing nor an erasure."""
+        if self.has_failed or self.known.salvage is not None or self.catalog.rescued.has(self.id):
+            return False
+        if not self.catalog.recorded.has(self.id):  # It may have been dropped, and a call could create it again.
+            return False
+        # Only the last call of an erasure makes it durable, and a storage may remove no row before that call.
+        return self.tombstones().is_erased
+
+    def take_compaction_step(self) -> bool:
+        """See `ColumnStorage.take_compaction_step`."""
+        if not self.is_settled() or not isinstance(form := self.form(), ColumnShard):
+            return False
+        with self.noticing_damage():
+            return run_callback("take_compaction_step", form.storage.take_compaction_step, self.id) is True
 
     # --- Reading rows. Without a ``limit`` of rows, a page is as large as the shard's budget allows.
 

@@ -36,7 +36,7 @@ class DigestScan:
 
     def begin(self) -> bool:
         """Returns whether steps may follow."""
-        if self._may_scan():
+        if self._shard.is_settled():
             self._known = self._shard.catalog.digests.begin(self._shard.id, self._windows)
             self._known.scanned = None
         return self._known is not None
@@ -46,7 +46,7 @@ class DigestScan:
         known = self._known
         if known is None or known is not self._shard.catalog.digests.find(self._shard.id):
             return False
-        if not self._may_scan():
+        if not self._shard.is_settled():
             return False
         due = self._find_due(known)
         if not due:
@@ -63,15 +63,6 @@ class DigestScan:
         else:
             self._end_windows(known, due)
         return True
-
-    def _may_scan(self) -> bool:
-        shard = self._shard
-        if shard.has_failed or shard.known.salvage is not None or shard.catalog.rescued.has(shard.id):
-            return False
-        if not shard.catalog.recorded.has(shard.id):  # It may have been dropped, and a scan would create it again.
-            return False
-        # Only the last call of an erasure makes it durable, and a storage may remove no row before that call.
-        return shard.tombstones().is_erased
 
     def _find_due(self, known: ShardDigests) -> range:
         """Returns the next consecutive windows that are due."""

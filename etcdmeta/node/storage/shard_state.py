@@ -66,8 +66,10 @@ class ShardState:
     """How often rows were found in a wrong place. It never falls, because a reader may still have such rows."""
     merges: int = 0
     """How often this process has stored rows."""
+    changes: int = 0
+    """How often it has stored or erased rows."""
     stored_bytes: int = 0
-    """What those rows took in memory."""
+    """What the stored rows took in memory."""
     newest_time: int = MIN_TIME
     """The greatest time of those rows."""
     stored_at: float = -math.inf

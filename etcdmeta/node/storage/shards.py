@@ -38,6 +38,7 @@ from etcdmeta.node.storage.base import AnyStorage, ColumnStorage
 from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
+from etcdmeta.node.storage.compactions import LocalCompactions
 from etcdmeta.node.storage.deletions import LocalDeletions
 from etcdmeta.node.storage.digests import LocalDigests
 from etcdmeta.node.storage.full_disk import ProblemReports
@@ -95,6 +96,7 @@ class LocalShards:
         self.queries = QueryCalls(storage, self._calls, times)
         self.deletions = LocalDeletions(self._catalog, self._calls, times, supervisor or Supervisor())
         self.digests = LocalDigests(self._catalog, self._calls)
+        self.compactions = LocalCompactions(self._catalog, self._calls, times)
         self.sizes = LocalSizes(self._catalog, require_disk, times)
         self._last_stored_at = -math.inf
 

@@ -1,0 +1,86 @@
+"""`LocalCompactions`: lets the storage compact its shards in the background, one short step at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from etcdmeta import clock
+from etcdmeta.errors import EtcdMetaError
+from etcdmeta.node.storage.base import ColumnStorage
+from etcdmeta.node.storage.calls import StorageCalls
+from etcdmeta.node.storage.catalog import ShardCatalog
+from etcdmeta.node.storage.checked import CheckedShard
+from etcdmeta.node.storage.hangs import Call
+from etcdmeta.node.storage.rests import rest_for_writes
+from etcdmeta.node.storage.turns import Purpose
+from etcdmeta.node.times import NodeTimes
+
+_IDLE_SHARDS_PER_ROUND = 20
+"""So many are asked again although their rows have not changed. They may have lacked room, or have lost an index."""
+
+
+class LocalCompactions:
+    """Works on one shard at a time."""
+
+    def __init__(self, catalog: ShardCatalog, calls: StorageCalls, times: NodeTimes) -> None:
+        self._catalog = catalog
+        self._calls = calls
+        self._times = times
+        self._finished_at: dict[int, int] = {}
+        """The shards that had nothing left to do, with their count of changes then, in the order of asking."""
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether the storage has the method."""
+        method = getattr(type(self._catalog.storage), "take_compaction_step", None)
+        return isinstance(self._catalog.storage, ColumnStorage) and method is not ColumnStorage.take_compaction_step
+
+    async def run(self, is_writing: Callable[[], bool]) -> None:
+        """Runs until it is cancelled. Errors of the storage are in the log, and a later round tries again."""
+        is_unfinished = False
+        while True:
+            if not is_unfinished:
+                await asyncio.sleep(self._times.file_search)
+            is_unfinished = False
+            with suppress(EtcdMetaError):
+                is_unfinished = await self._run_round(is_writing)
+
+    async def _run_round(self, is_writing: Callable[[], bool]) -> bool:
+        """Returns whether a shard has used up its time.
+
+        Each shard with writes has its own time. All others share one, so that many old shards cannot hold those up.
+        """
+        due = await self._calls.run(Call("shards", None, Purpose.BACKGROUND, ends_at_hang=True), self._find_due)
+        written = [shard_id for shard_id in due if self._catalog.peek(shard_id).merges]
+        unwritten = [shard_id for shard_id in due if not self._catalog.peek(shard_id).merges]
+        is_unfinished = False
+        for sharing in [*([shard_id] for shard_id in written), unwritten]:
+            deadline = clock.monotonic() + self._times.file_search
+            for shard_id in sharing:
+                if await self._compact(shard_id, deadline, is_writing):
+                    is_unfinished = True
+                    break
+        return is_unfinished
+
+    def _find_due(self) -> list[int]:
+        """Blocks. Returns the newest shard first."""
+        changes = {shard_id: self._catalog.peek(shard_id).changes for shard_id in self._catalog.recorded.list_ids()}
+        unchanged = [shard_id for shard_id, count in self._finished_at.items() if changes.get(shard_id) == count]
+        self._finished_at = {shard_id: changes[shard_id] for shard_id in unchanged[_IDLE_SHARDS_PER_ROUND:]}
+        return sorted(changes.keys() - self._finished_at.keys(), reverse=True)
+
+    async def _compact(self, shard_id: int, deadline: float, is_writing: Callable[[], bool]) -> bool:
+        """Returns whether it has stopped at the deadline."""
+        shard = CheckedShard(self._catalog, shard_id)
+        call = Call("take_compaction_step", shard_id, Purpose.BACKGROUND, ends_at_hang=True)
+        changes, began = shard.known.changes, clock.monotonic()
+        with suppress(EtcdMetaError):
+            while await self._calls.run(call, shard.take_compaction_step):
+                await rest_for_writes(clock.monotonic() - began, is_writing, self._times)
+                began = clock.monotonic()
+                if began > deadline:
+                    return True
+        self._finished_at[shard_id] = changes
+        return False
