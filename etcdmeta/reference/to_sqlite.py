@@ -7,14 +7,10 @@ deleted, because earlier releases would bring those back.
 
 from __future__ import annotations
 
-import argparse
 import os
 import shutil
-import sqlite3
-import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,17 +18,24 @@ import pyarrow.compute as pc
 
 from etcdmeta.agent.disk_space import read_space
 from etcdmeta.durable_files import sync_folder
-from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, NodeAlreadyRunning, Refused, ShardDamaged
+from etcdmeta.errors import Refused
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.batches import Batch, int64, last_key, to_checked_rows
 from etcdmeta.node.data.pages import MAX_PAGE_ROWS, PageBudget
 from etcdmeta.node.data.rows import FIRST_KEY
+from etcdmeta.reference.conversion import (
+    HEAL_FIRST,
+    Conversion,
+    explaining_damage,
+    give_to_owner_of,
+    lock_shards,
+    report,
+)
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.parquet.scanning import Scanner
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.storage import Storage
-from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.markers import MarkerFolder
 
 _PROGRESS_SECONDS = 5
@@ -42,7 +45,6 @@ _NUMBER_BYTES = 40
 _MAX_INLINE_BYTES = 1000
 """A longer row takes a further page, which may stay nearly empty."""
 _PAGE_USE = 0.8
-_HEAL_FIRST = "start the node with this release until `etcdmeta health` shows no damage, then stop it and try again"
 
 
 class _ShardSize(NamedTuple):
@@ -52,31 +54,20 @@ class _ShardSize(NamedTuple):
 
 def convert(data_dir: Path) -> int:
     """Returns the number of converted shards. Raises `EtcdMetaError`, OSError and `sqlite3.Error`."""
-    folder = data_dir / "shards"
-    if not folder.is_dir():
-        raise ConfigurationInvalid(f"{data_dir} has no folder named shards", remedy="pass the node's --data-dir")
-    with closing(_lock_gate(folder)):
-        _give_to_owner_of(folder, folder / "gate.lock")
+    with lock_shards(data_dir) as folder:
         _refuse_after_deletion(folder)
         if salvaged := MarkerFolder(folder / "gate.salvage").list_ids():
-            raise Refused(f"the salvage of shard {min(salvaged)} is not finished", remedy=_HEAL_FIRST)
+            raise Refused(f"the salvage of shard {min(salvaged)} is not finished", remedy=HEAL_FIRST)
         storage = ParquetStorage(folder)
         for shard_id in storage.parquet_shards():  # an interrupted run may have left a large file
             shutil.rmtree(storage.temporary_path(shard_id), ignore_errors=True)
         sizes = {shard_id: _check_shard(storage, shard_id) for shard_id in sorted(storage.parquet_shards())}
         _require_space(folder, sum(size.sqlite_bytes for size in sizes.values()))
         for number, (shard_id, size) in enumerate(sizes.items(), 1):
-            _report(f"shard {shard_id} ({number} of {len(sizes)}): converting {pluralize(size.rows, 'value')}")
-            with _explaining_damage(shard_id):
+            report(f"shard {shard_id} ({number} of {len(sizes)}): converting {pluralize(size.rows, 'value')}")
+            with explaining_damage(shard_id):
                 _convert_shard(storage, shard_id, size)
         return len(sizes)
-
-
-def _lock_gate(folder: Path) -> GateFile:
-    try:
-        return GateFile(folder / "gate")
-    except NodeAlreadyRunning:
-        raise NodeAlreadyRunning(f"a node or another conversion is running on {folder}", remedy="stop it") from None
 
 
 def _refuse_after_deletion(folder: Path) -> None:
@@ -86,15 +77,6 @@ def _refuse_after_deletion(folder: Path) -> None:
             "deletion, because earlier releases would bring the points back",
             remedy="stay on this release until the shards in gate.tombstones have expired or are dropped",
         )
-
-
-@contextmanager
-def _explaining_damage(shard_id: int) -> Iterator[None]:
-    try:
-        yield
-    except ShardDamaged as error:
-        remedy = f"{_HEAL_FIRST}. `etcdmeta shard verify {shard_id}` makes the node notice the damage"
-        raise ShardDamaged(f"shard {shard_id} is damaged: {error.message}", remedy=remedy) from error
 
 
 def _read_pages(storage: ParquetStorage, shard_id: int) -> Iterator[Batch]:
@@ -107,9 +89,9 @@ def _read_pages(storage: ParquetStorage, shard_id: int) -> Iterator[Batch]:
 
 
 def _check_shard(storage: ParquetStorage, shard_id: int) -> _ShardSize:
-    _report(f"shard {shard_id}: checking")
+    report(f"shard {shard_id}: checking")
     rows, sqlite_bytes = 0, 2 * _PAGE_BYTES
-    with _explaining_damage(shard_id):
+    with explaining_damage(shard_id):
         for page in _read_pages(storage, shard_id):
             rows += len(page)
             sqlite_bytes += _estimate_sqlite_bytes(page)
@@ -152,9 +134,9 @@ def _build_sqlite_file(storage: ParquetStorage, shard_id: int, size: _ShardSize)
     scratch = Storage(storage.temporary_path(shard_id))
     built, target = _sqlite_path(scratch.folder, shard_id), _sqlite_path(storage.folder, shard_id)
     try:
-        _give_to_owner_of(storage.shard_path(shard_id), scratch.folder)
+        give_to_owner_of(storage.shard_path(shard_id), scratch.folder)
         scratch.create(shard_id)
-        _give_to_owner_of(storage.shard_path(shard_id), built)
+        give_to_owner_of(storage.shard_path(shard_id), built)
         _copy_rows(storage, scratch, shard_id, size)
         target.with_suffix(".sqlite-journal").unlink(missing_ok=True)  # SQLite would apply that of a deleted file
         built.replace(target)
@@ -169,7 +151,7 @@ def _copy_rows(source: ParquetStorage, target: Storage, shard_id: int, size: _Sh
             target.merge(shard_id, to_checked_rows(part))
         copied += len(page)
         if time.monotonic() - reported_at >= _PROGRESS_SECONDS:
-            _report(f"shard {shard_id}: {copied:,} of {size.rows:,} values")
+            report(f"shard {shard_id}: {copied:,} of {size.rows:,} values")
             reported_at = time.monotonic()
 
 
@@ -177,35 +159,9 @@ def _sqlite_path(folder: Path, shard_id: int) -> Path:
     return folder / f"{shard_id}.sqlite"
 
 
-def _give_to_owner_of(model: Path, path: Path) -> None:
-    """An operator may run this with sudo, and the node must be able to write its files afterwards."""
-    owner = model.stat()
-    if os.geteuid() == 0 and owner.st_uid != 0:
-        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
-
-
-def _report(text: str) -> None:
-    sys.stderr.write(f"{text}\n")
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     """Returns the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m etcdmeta.reference.to_sqlite", description=__doc__)
-    parser.add_argument("data_dir", metavar="DATA_DIR", type=Path, help="the node's --data-dir")
-    data_dir = parser.parse_args(arguments).data_dir
-    try:
-        count = convert(data_dir)
-    except EtcdMetaError as error:
-        _report(f"error: {error}")
-        return 1
-    except (OSError, sqlite3.Error) as error:
-        _report(f"error: {error}\nNothing is lost. Remove the cause, and run this again before you start the node.")
-        return 1
-    except KeyboardInterrupt:
-        _report("Interrupted. Nothing is lost. Run this again before you start the node.")
-        return 130
-    sys.stdout.write(f"Converted shards: {count}. {data_dir} has no Parquet shards now.\n")
-    return 0
+    return Conversion("etcdmeta.reference.to_sqlite", __doc__, convert, removed="Parquet shards").run(arguments)
 
 
 if __name__ == "__main__":

@@ -12,6 +12,9 @@ from tests.damage import faults
 SHARD_FILES = ("parquet", "list", "sqlite")
 """One of a shard's Parquet files, the list of these files, and the only file of a SQLite shard."""
 
+BLOCK_FILES = ("block", "index", "unfinished block")
+"""One file of a block, the index of a block, and a file of a block that is being made."""
+
 Image = dict[str, bytes]
 """The files of a shard at one moment, by their names."""
 

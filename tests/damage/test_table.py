@@ -9,23 +9,30 @@ starts again as after an upgrade, and so heals into Parquet files.
 
 In the cells of tombstones, the victim has not erased the last deletion yet, so only its tombstone hides these points.
 
+In the cells of blocks, the victim has tiny files. Only a file of a finished block has rows that its damage can cost.
+
 In the cells of saved digests, each of the two nodes misses a late point in turn, and must get it by catching up.
 """
 
 import json
+import os
+from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
 import pytest
 
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.node import Selection
 from etcdmeta.node.storage.tombstone_file import TombstoneFile
 from etcdmeta.reference.parquet import ParquetStorage
+from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults, shard_faults
 from tests.damage.checked_shards import CheckedShard, time_of
 from tests.damage.faults import FAULTS, OLDER_VERSION
 from tests.damage.reference_node import ReferenceNode
-from tests.damage.shard_faults import SHARD_FILES
+from tests.damage.shard_faults import BLOCK_FILES, SHARD_FILES
 from tests.rigs.digests import MIN_SHARD_BYTES, QUIET_SECONDS, wait_for_digests
 from tests.rigs.waiting import wait_until
 from tests.sizes import soak
@@ -34,7 +41,7 @@ pytestmark = pytest.mark.long
 
 TOMBSTONE_FILES = ("tombstones", "erased")
 DIGEST_FILES = ("digests", "lock")
-FILES = (*SHARD_FILES, *TOMBSTONE_FILES, *DIGEST_FILES, "gate", "identity", "cache")
+FILES = (*SHARD_FILES, *BLOCK_FILES, *TOMBSTONE_FILES, *DIGEST_FILES, "gate", "identity", "cache")
 
 
 class Cell(NamedTuple):
@@ -52,7 +59,7 @@ class Cell(NamedTuple):
         return self.is_in_shard or self.file == "gate"
 
     def __str__(self):
-        return f"{self.file}-{self.fault.replace(' ', '_')}-{'running' if self.is_running else 'stopped'}"
+        return f"{self.file}-{self.fault}-{'running' if self.is_running else 'stopped'}".replace(" ", "_")
 
 
 CELLS = [Cell(file, fault, is_running) for file in FILES for fault in FAULTS for is_running in (False, True)]
@@ -61,6 +68,9 @@ CELLS = [cell for cell in CELLS if (cell.file, cell.fault) != ("lock", "read err
 CELLS_OF_CI = {
     # These have each fault and each file. The two files of tombstones count as one, and so do those for digests.
     Cell("parquet", "block of zeros", is_running=False),
+    Cell("block", "changed byte", is_running=True),
+    Cell("index", OLDER_VERSION, is_running=False),
+    Cell("unfinished block", "changed byte", is_running=True),
     Cell("list", "emptied", is_running=True),
     Cell("sqlite", "changed byte", is_running=True),
     Cell("tombstones", OLDER_VERSION, is_running=False),
@@ -76,6 +86,9 @@ def test_cell(cell, cluster, rng, monkeypatch):
     if cell.file in DIGEST_FILES:
         monkeypatch.setattr(MIN_SHARD_BYTES, 0)
         DigestTrial(cell, cluster, rng).run()
+        return
+    if cell.file in BLOCK_FILES:
+        BlockTrial(cell, cluster, rng).run()
         return
     kind = TombstoneTrial if cell.file in TOMBSTONE_FILES else Trial
     kind(cell, cluster, rng).run()
@@ -297,3 +310,70 @@ class DigestTrial:
 
     def wait_for_digests(self, *nodes):
         wait_for_digests([node.database.storage.folder for node in nodes], self.shard.id, len(self.POINTS))
+
+
+class SmallFiles(ParquetStorage):
+    """Sixteen points nearly fill a file. It can hold a block back that it has begun."""
+
+    file_bytes = 4500
+    is_holding = False
+
+    def take_compaction_step(self, shard_id):
+        if self.is_holding and self.list_unfinished(shard_id):
+            return False
+        return super().take_compaction_step(shard_id)
+
+    def list_unfinished(self, shard_id):
+        return sorted(self.temporary_path(shard_id).rglob("*.parquet*"))
+
+
+class BlockTrial:
+    """The fault hits one of `BLOCK_FILES`. These never change, so an older version is another file's content."""
+
+    def __init__(self, cell, cluster, rng):
+        cluster.times = replace(cluster.times, file_search=0.05)
+        self.cell, self.rng = cell, rng
+        self.victim, self.other = ReferenceNode(cluster, SmallFiles), ReferenceNode(cluster)
+        self.shard = CheckedShard(cluster, "blocks")
+
+    def run(self):
+        victim, shard = self.victim, self.shard
+        victim.database.storage.is_holding = self.cell.file == "unfinished block"
+        shard.write_parts(victim, range(0, 8 * 16, 16))
+        wait_until(self.list_targets)
+        if not self.cell.is_running:
+            victim.stop()
+        path = self.rng.choice(self.list_targets())
+        faults.inflict(self.cell.fault, path, self.rng, older=self.other.file(shard).read_bytes())
+        victim.database.storage.is_holding = False
+        if not self.cell.is_running:
+            victim.start()
+        for node in (victim, self.other):
+            selected = node.database.read(shard.database, selection=Selection(tags={"host": "a"}))
+            assert {tuple(row.key): row.value for row in selected} == shard.acknowledged
+        shard.check_reads()
+        shard.write(victim, [1000])
+        wait_until(lambda: not os.path.lexists(path) or self.cell.file == "unfinished block")
+        shard.wait_until_complete_on(victim, self.other)
+        if self.cell.file != "block":  # A new copy arrives in one file.
+            wait_until(self.list_blocks)
+        shard.check_reads()
+        shard.check_disks()
+        assert ("damaged" in shard.explain()) == (self.cell.file == "block"), shard.explain()
+
+    def list_blocks(self):
+        with suppress(ShardDamaged):  # It may be healing.
+            listed = ShardFolder(self.victim.path(self.shard), self.shard.id).file_list
+            return [block for block in listed.blocks if len(block.files) > 1]
+        return []
+
+    def list_targets(self):
+        if self.cell.file == "unfinished block":
+            return self.victim.database.storage.list_unfinished(self.shard.id)
+        blocks = self.list_blocks()
+        if self.cell.file == "index":
+            names = [block.index for block in blocks]
+        else:
+            names = [file.name for block in blocks for file in block.files]
+        paths = [self.victim.path(self.shard) / name for name in names]
+        return paths if all(path.exists() for path in paths) else []  # They get their names after the list has them.

@@ -111,5 +111,5 @@ def test_a_gate_reads_the_example_of_its_file(tmp_path):
 
 
 def test_the_storage_reads_the_example_of_its_list():
-    listed = decode_list(7, find_example("etcdmeta parquet 1").encode())
-    assert (listed.next_number, len(listed.files)) == (14, 2)
+    listed = decode_list(7, find_example("etcdmeta parquet 2").encode())
+    assert (listed.next_number, len(listed.loose), [len(block.files) for block in listed.blocks]) == (16, 1, [2])

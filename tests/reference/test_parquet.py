@@ -73,6 +73,15 @@ def listed_files(storage):
     return ShardFolder(storage.shard_path(SHARD), SHARD).files
 
 
+def listed_blocks(storage):
+    return ShardFolder(storage.shard_path(SHARD), SHARD).file_list.blocks
+
+
+def compact(storage, steps=10_000):
+    """Does the work that a node has the storage do in the background. Returns whether more is due."""
+    return all(storage.take_compaction_step(SHARD) for _ in range(steps))
+
+
 def contents(folder):
     return {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}
 

@@ -72,8 +72,12 @@ def find_secrets(storage):
     texts = set()
     columns = ["series", "field", "value"]
     for path in storage.folder.rglob("*.parquet*"):
-        for column in pq.ParquetFile(path, read_dictionary=columns).read(columns).columns:
-            texts.update(text for chunk in column.chunks for text in chunk.dictionary.to_pylist())
+        first_group = pq.read_metadata(path).row_group(0).to_dict()["columns"]
+        dictionaries = [each["path_in_schema"] for each in first_group if each["has_dictionary_page"]]
+        for column in pq.ParquetFile(path, read_dictionary=dictionaries).read(columns).columns:
+            texts.update(text for chunk in column.chunks for text in chunk.dictionary_encode().dictionary.to_pylist())
+    for path in storage.folder.rglob("*.block-index"):
+        texts.update(pq.read_table(path)["value"].to_pylist())
     return {text for text in texts if "secret" in text}
 
 

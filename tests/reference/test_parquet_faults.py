@@ -68,7 +68,8 @@ def assert_damaged(storage, match=None):
 
 def assert_no_garbage(storage):
     names = {path.name for path in storage.shard_path(SHARD).iterdir()}
-    assert names == {"files.list", *(file.name for file in listed_files(storage))}
+    listed = ShardFolder(storage.shard_path(SHARD), SHARD).file_list
+    assert names == {"files.list", *listed.names, *listed.indexes}
 
 
 @pytest.mark.parametrize("fault", FILE_FAULTS)
@@ -169,7 +170,7 @@ def test_a_shard_of_both_kinds_is_damaged_and_all_rows_are_recovered(storage):
 
 
 def test_a_later_format_is_refused_but_is_not_damage(storage):
-    body = b"etcdmeta parquet 2\n"
+    body = b"etcdmeta parquet 3\n"
     list_path(storage).write_bytes(body + b"crc32 %08x\n" % zlib.crc32(body))
     with pytest.raises(ShardUnavailable, match="run the release that wrote it") as raised:
         read(storage)

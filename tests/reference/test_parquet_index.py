@@ -1,40 +1,42 @@
-"""With its index, `ParquetStorage` gives the answers of a plain scan, and reads only where the selected series are."""
+"""With its blocks and indexes, `ParquetStorage` answers like a plain scan, and reads only the selected series."""
 
-import gc
 import tempfile
 from contextlib import contextmanager
 from dataclasses import replace
 from random import Random
 from unittest.mock import patch
 
-import pyarrow as pa
 import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.model.routing import series_key
+from etcdmeta.model.routing import series_key, split_series_key
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Selection
-from etcdmeta.node.data.batches import from_rows
+from etcdmeta.node.data.batches import from_rows, to_checked_rows
 from etcdmeta.node.data.listings import make_listing
 from etcdmeta.node.data.rows import FIRST_KEY, key_before
 from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.parquet import (
     ParquetStorage,
+    block_building,
+    block_index,
+    block_plans,
     compaction,
     data_file,
-    key_table,
     querying,
     scanning,
-    selecting,
-    series_index,
+    searching,
+    slicing,
 )
 from etcdmeta.reference.parquet.data_file import COMPACTED, DataFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from tests.reference.test_parquet import (
     SHARD,
+    compact,
     data_files,
+    listed_blocks,
     make_storage,
     no_fsync,  # noqa: F401 - a fixture
     read,
@@ -71,9 +73,9 @@ def find_edges(storage, query, *edges):
 # --- Against a plain scan
 
 
-def draw_rows(rng):
-    """Most writes cover little time, so that some files overlap and others do not."""
-    start, duration = rng.randint(0, 15), rng.choice([0, 1, 2, 10])
+def draw_rows(rng, now):
+    """Most writes cover little time, so that some files overlap and others do not. A third of them is late."""
+    start, duration = rng.choice([now, now, rng.randint(0, 15)]), rng.choice([0, 1, 2, 10])
     return [
         row(
             time=start + rng.randint(0, duration),
@@ -83,7 +85,7 @@ def draw_rows(rng):
             is_checked=version > 1,
             value=f'"{rng.choice(["1", "2", "x" * 200])}"',
         )
-        for _ in range(rng.choice([1, 5, 30]))
+        for _ in range(rng.choice([1, 5, 30, 30]))
     ]
 
 
@@ -148,29 +150,34 @@ def erase(storage, rows):
 @given(seed=st.integers())
 def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
     rng = Random(seed)
-    file_bytes = rng.choice([400, 3000, 20_000, 1_000_000])
+    file_bytes = rng.choice([400, 1500, 3000, 6000])
     with (
         tempfile.TemporaryDirectory() as folder,
         patch.object(compaction, "COMPACTED", SMALL_GROUPS),
         patch.object(data_file, "_TINY_BYTES", rng.choice([0, 2500])),
-        patch.object(key_table, "_FEW_KEYS", rng.choice([0, 3])),
+        patch.object(block_building, "COMPACTED", SMALL_GROUPS),
+        patch.object(block_plans, "_FILES_PER_BLOCK", rng.choice([3, 6, 16])),
+        patch.object(block_index, "_GROUP_TERMS", rng.choice([5, 1024])),
+        patch.object(block_index, "_BOUND_CHARACTERS", rng.choice([1, 100])),
         patch.object(scanning, "_SEARCH_SECONDS", rng.choice([0, 1000])),
-        patch.object(series_index, "_FULL_AT_FILES", rng.choice([0, 6, 6])),
-        patch.object(series_index, "_IDLE_SECONDS", rng.choice([0, 1000, 1000])),
-        patch.object(selecting, "_FEW_RUNS", rng.choice([0, 3, 100])),
+        patch.object(searching, "_FEW_KEYS", rng.choice([0, 3, 100])),
+        patch.object(slicing, "_SLICES_PER_PASS", rng.choice([2, 8])),
     ):
         storage, model = make_storage(folder, file_bytes), {}
-        for _ in range(15):
-            query, scanned, written = draw_query(rng), read(storage), draw_rows(rng)
+        for now in range(12):
+            query, scanned, written = draw_query(rng), read(storage), draw_rows(rng, now)
             assert scanned == sorted(model.values())
             expected = [each for each in scanned if is_selected(each, query)]
             assert (
                 select(storage, query.selection, key_before(query.start), query.end, rng.choice([7, 100])) == expected
             )
+            first = storage.scan(SHARD, key_before(query.start), query.end, 1)
+            assert to_checked_rows(first) == [each for each in scanned if query.start <= each.time < query.end][:1]
             check_lists(storage, query, expected)
             check_edges(storage, query, expected)
             with storage.open_rows(query, COLUMNS) as batches:
                 write(storage, written)
+                compact(storage, steps=rng.choice([0, 3, 100, 100]))
                 assert_same_values(batches, expected)
             for each in written:
                 model[each.key] = max(each, model.get(each.key, each))
@@ -178,6 +185,8 @@ def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
                 erase(storage, [model.pop(each.key) for each in expected])
             if rng.random() < 0.15:
                 storage = make_storage(folder, file_bytes)
+        assert not compact(storage), "the compaction never ends"
+        assert read(storage) == sorted(model.values())
 
 
 # --- What is read
@@ -185,27 +194,30 @@ def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
 
 @pytest.fixture
 def storage(tmp_path):
-    """Has three files for the times 0 to 3, 4 to 7 and 8 to 11, with a row group for each host. The last lacks b."""
-    storage = make_storage(tmp_path)
+    """Has three blocks for the times 0 to 3, 4 to 7 and 8 to 11, with a row group for each host. The last lacks b."""
+    storage = make_storage(tmp_path, 600)
     files = [
         from_rows([row(start + time, f"cpu,host={host}") for host in hosts for time in range(4)])
         for start, hosts in ((0, "abc"), (4, "bc"), (8, "ac"))
     ]
     ShardFolder(storage.shard_path(SHARD), SHARD).add(files, SMALL_GROUPS)
-    assert count(storage, make_query(Selection("cpu"))) == 28
+    assert not compact(storage)
+    assert len(listed_blocks(storage)) == 3
     return storage
 
 
 @contextmanager
 def noting_loads():
-    """Yields a list, which gets the first time and the row groups of each file that is read. None is the whole file."""
-    loads, load = [], ShardFolder.load
+    """Yields a list, which gets the first time and the row groups each time that times are decoded."""
+    loads, read_columns = [], DataFile.read_columns
 
-    def note(folder, file, groups=None):
-        loads.append((file.first_time, groups))
-        return load(folder, file, groups)
+    def note(file, groups, columns):
+        table = read_columns(file, groups, columns)
+        if "time" in columns:
+            loads.append((min(table["time"].to_pylist()), list(groups)))
+        return table
 
-    with patch.object(ShardFolder, "load", note):
+    with patch.object(DataFile, "read_columns", note):
         yield loads
 
 
@@ -219,8 +231,9 @@ def test_a_selection_reads_only_the_row_groups_of_its_series(storage):
 def test_a_list_reads_only_files_at_the_edge_of_its_range(storage):
     with noting_loads() as loads:
         assert len(list_series(storage, make_query())) == 3
+        assert list_series(storage, make_query(HOST_B), "fields") == ["v"]
         assert list_series(storage, make_query(start=7), "tag.host") == ["a", "b", "c"]
-    assert loads == [(4, [0])]
+    assert loads == [(4, [0, 1])]
 
 
 def test_the_last_value_needs_only_the_newest_file_of_its_series(storage):
@@ -242,8 +255,7 @@ def test_a_key_counts_once_where_two_files_touch(storage):
     assert count(storage) == 29
 
 
-def test_a_file_without_room_in_the_index_is_selected_all_the_same(storage, monkeypatch):
-    monkeypatch.setattr(series_index.SeriesIndex, "find", lambda *_: None)
+def test_a_file_without_an_index_is_selected_all_the_same(storage):
     write(storage, [row(20, f"cpu,host={host}", field) for host in "ab" for field in "vw"])
     assert select(storage, replace(HOST_B, fields="w")) == [row(20, "cpu,host=b", "w")]
     assert list_series(storage, make_query(HOST_B), "tag.host") == ["b"]
@@ -270,8 +282,6 @@ def test_damage_in_a_skipped_row_group_is_left_to_a_scan(storage):
     assert len(select(storage, HOST_B)) == 8
     with pytest.raises(ShardDamaged):
         read(storage)
-    with pytest.raises(ShardDamaged):
-        list_series(ParquetStorage(storage.folder), make_query(HOST_B))
 
 
 def test_a_list_does_not_bypass_the_scan_of_a_subclass(storage):
@@ -282,21 +292,26 @@ def test_a_list_does_not_bypass_the_scan_of_a_subclass(storage):
     assert list_series(Renaming(storage.folder), make_query(rows=[row(0, "mem")])) == [("mem", "v")]
 
 
-def test_a_full_index_gives_up_only_idle_entries(tmp_path, monkeypatch):
-    storage = make_storage(tmp_path, 5000)
-    files = [from_rows([row(time)]) for time in range(20)]
-    ShardFolder(storage.shard_path(SHARD), SHARD).add(files, SMALL_GROUPS)
+ODD_TEXTS = st.text("ab,= \\", max_size=3)
 
-    def find_unindexed(start):
-        count(storage, make_query(HOST_B, start))
-        with noting_loads() as loads:
-            count(storage, make_query(HOST_B, start))
-        return {time for time, _ in loads}
 
-    monkeypatch.setattr(series_index, "monotonic", lambda: 0)
-    assert {18, 19} <= find_unindexed(start=0) <= set(range(3, 20))
-    monkeypatch.setattr(series_index, "monotonic", lambda: 1000)
-    assert find_unindexed(start=18) == set()
+@pytest.mark.long
+@settings(max_examples=examples(100))
+@given(st.lists(st.tuples(ODD_TEXTS.filter(bool), st.dictionaries(ODD_TEXTS.filter(bool), ODD_TEXTS)), min_size=1))
+def test_an_index_finds_each_series_that_a_filter_finds_however_odd_its_key(series):
+    rows = sorted({row(0, series_key(measurement, tags).decode()) for measurement, tags in series})
+    selections = [Selection(measurement) for measurement, _ in series]
+    for _, tags in (*series, *(split_series_key(each.series) for each in rows)):
+        selections += [Selection(tags={name: value}) for name, value in tags.items() if name]
+    with tempfile.TemporaryDirectory() as folder, patch.object(block_building, "is_large", lambda *_: True):
+        storage = make_storage(folder)
+        ShardFolder(storage.shard_path(SHARD), SHARD).add([from_rows(rows)], COMPACTED._replace(group_rows=1))
+        names = ["measurements", "tags", *(f"tag.{name}" for each in selections[-1:] for name in each.tags)]
+        plain_lists = [list_series(storage, make_query(), only) for only in names]
+        assert not compact(storage)
+        assert [list_series(storage, make_query(), only) for only in names] == plain_lists
+        for selection in selections[-10:]:
+            assert select(storage, selection) == to_checked_rows(selection.filter(from_rows(rows)))
 
 
 @pytest.mark.long
@@ -308,14 +323,3 @@ def test_long_files_are_not_read_again_for_each_short_one_among_them(tmp_path):
     with noting_loads() as loads:
         assert count(make_storage(tmp_path, first.memory_bytes)) == 319
     assert [time for time, _ in loads].count(0) < len(short)
-
-
-@pytest.mark.long
-def test_the_index_stays_small_while_series_come_and_go(tmp_path):
-    storage = make_storage(tmp_path, 20_000)
-    for time in range(40):
-        write(storage, [row(time, f"pod,name={time}-{number},pad={'x' * 2000}") for number in range(10)])
-    gc.collect()
-    before = pa.total_allocated_bytes()
-    assert len(list_series(storage, make_query(), "tag.name")) == 400
-    assert pa.total_allocated_bytes() - before < 300_000

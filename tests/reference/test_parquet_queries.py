@@ -91,7 +91,7 @@ def test_they_notice_damage_in_what_they_read_even_after_an_answer(storage, faul
     assert count(storage, make_query(CPU)) == len(select(storage, CPU)) == 8
     path = data_files(storage)[3]
     inflict(fault, path, rng)
-    # After a restart, any selection reads the whole file for the index.
+    # Any selection reads the whole of a file that has no index.
     for reader, selection in ((storage, CPU), (ParquetStorage(storage.folder), Selection("mem"))):
         with pytest.raises(ShardDamaged, match=path.name):
             count(reader, make_query(selection))

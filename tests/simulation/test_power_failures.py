@@ -1,17 +1,33 @@
 """What a node relies on survives a power failure of the simulated disk."""
 
 import errno
+import itertools
 import os
 import threading
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from etcdmeta.agent.datadir import DataDirectory, find_identity
+from etcdmeta.reference.parquet import block_plans, compaction
 from etcdmeta.replication import Gate
 from etcdmeta.replication.markers import MarkerFolder
+from tests.reference.test_parquet import compact, listed_blocks, make_storage, read
+from tests.reference.test_parquet_blocks import (
+    FILE_BYTES,
+    ONE_HOST,
+    TIMES_PER_FILE,
+    make_fleet,
+    of_one_host,
+    stage_a_file,
+    write_in_files,
+)
+from tests.reference.test_parquet_erasure import erase, find_secrets, keys_of
+from tests.reference.test_parquet_faults import assert_no_garbage, before_file_operations, list_path
+from tests.reference.test_parquet_queries import select
 from tests.rigs.memory_storage import MemoryStorage
 from tests.simulation.world.disk import Disk
+from tests.simulation.world.scheduler import scheduler
 
 
 @pytest.fixture
@@ -105,3 +121,68 @@ def test_a_storage_that_cannot_sync_its_existing_folder_starts_with_a_warning(di
     disk.on_sync = Mock(side_effect=OSError(errno.EIO, "Input/output error"))
     MemoryStorage(disk.folder / "shards")
     assert f"cannot sync {disk.folder}: Input/output error" in caplog.text
+
+
+# --- Blocks of the reference storage
+
+
+def sync_everything(disk):
+    """The kernel may do that at any time."""
+    for path in (disk.folder, *disk.folder.rglob("*")):
+        descriptor = os.open(path, os.O_RDONLY)
+        os.fsync(descriptor)
+        os.close(descriptor)
+
+
+def list_power_failures(disk, work):
+    """Returns what is left of the disk, for a failure before each file operation of ``work``, and after the last one.
+
+    Each file or folder with unsynced changes loses them alone, and all do so together.
+    """
+    images = []
+
+    def fail():
+        root, lost = disk._find_inode(disk.folder), []
+        images.append(disk._find_survivor(root, disk.folder, 1, lost))
+        for place in range(len(lost)):
+            draws = iter(float(number != place) for number in itertools.count())
+            with patch.object(scheduler, "dice", Mock(random=draws.__next__)):
+                images.append(disk._find_survivor(root, disk.folder, 1, []))
+
+    with before_file_operations(fail):
+        work()
+    fail()
+    return list({repr(image): image for image in images}.values())
+
+
+@pytest.mark.long
+def test_a_power_failure_at_any_step_of_a_compaction_loses_no_row(disk, monkeypatch):
+    monkeypatch.setattr(block_plans, "_FILES_PER_BLOCK", 2)
+    storage, rows = make_storage(disk.folder / "shards", FILE_BYTES), make_fleet(range(3 * TIMES_PER_FILE))
+    write_in_files(storage, rows)
+    images = list_power_failures(disk, lambda: compact(storage))
+    assert sorted(len(block.files) for block in listed_blocks(storage)) == [1, 2]
+    for number, image in enumerate(images):
+        disk.put_back(image)
+        restarted = make_storage(storage.folder, FILE_BYTES)
+        assert read(restarted) == rows
+        if list(storage.folder.rglob("*index")):  # Release 0.5.0 must refuse the shard.
+            assert "parquet 2" in list_path(restarted).read_text()
+        if number % 3 == 0:
+            assert not compact(restarted)
+            assert select(restarted, ONE_HOST) == of_one_host(rows)
+            assert_no_garbage(restarted)
+
+
+@pytest.mark.parametrize("is_given_up", [False, True])
+def test_an_unfinished_block_does_not_bring_erased_values_back(disk, is_given_up):
+    storage = make_storage(disk.folder / "shards", FILE_BYTES)
+    write_in_files(storage, make_fleet(range(6 * TIMES_PER_FILE), secret_host=0))
+    stage_a_file(storage)
+    sync_everything(disk)
+    if is_given_up:
+        with patch.object(compaction, "read_space", lambda _: Mock(free_bytes=0)):
+            assert not compact(storage)
+    erase(storage, keys_of([each for each in read(storage) if "secret" in each.series]))
+    disk.lose_unsynced(loss=1)
+    assert not find_secrets(storage)

@@ -1,13 +1,15 @@
 """`ParquetStorage` keeps each shard as a folder of immutable Parquet files.
 
 In reading order: `storage` has the class. `shard_folder` changes the files of one shard so that a crash loses nothing.
-`file_list` and `data_file` are the two formats. `scanning` merges files for a reader, and `compaction` merges them on
-the disk; both use `sorting`. `overwritten` finds the files that are mostly obsolete. `erasing` takes deleted rows
-out of the files.
+`file_list`, `data_file` and `block_index` are the formats, and `checked_file` gives the last two their checksums.
 
-`series_index` keeps a `file_index` of each file that was read, and a `key_table` for many of those. With it,
-`selecting` reads the selected rows of a file, and `listing` lists series. `searching` does without it. `querying` reads
-the rows of a query, while `pins` keeps its files on the disk.
+A write adds a file. `compaction` merges small files during later writes, and `overwritten` finds those that are mostly
+obsolete. In the background, `block_building` merges large files into *blocks*, in which the rows of a series lie
+together. `block_plans` says which, and `block_merging` streams their rows. `erasing` takes deleted rows out.
+
+`scanning` reads in the order of times, with `slicing`, `sorting` and `first_row`. `selecting` asks the indexes where a
+selection may have rows, and `searching` finds them there. `listing` lists series. `querying` reads the rows of a query,
+while `pins` keeps its files on the disk. `time_shares` estimates how the rows are spread over time.
 """
 
 from etcdmeta.reference.parquet.storage import ParquetStorage

@@ -1,14 +1,14 @@
-"""Merges files, so that a shard has few of them, and a scan needs few at a time. One step needs bounded memory.
+"""Merges files during writes, so that a shard has few of them, and a scan needs few at a time. Blocks come later.
 
-All sizes are those of rows in memory, which decide how long a step takes. A compacted file is sorted by series. That
-compresses better, and puts a series into few of its row groups.
+One step needs bounded memory. All sizes are those of rows in memory, which decide how long a step takes. A compacted
+file is sorted by series. That compresses better, and puts a series into few of its row groups.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
 from operator import attrgetter
@@ -34,8 +34,8 @@ _claims: list[int] = []
 _claims_lock = threading.Lock()
 
 
-class _IntactFiles(NamedTuple):
-    """The files without known damage, in the order of the list."""
+class _Files(NamedTuple):
+    """The files that a write may replace."""
 
     small: list[ListedFile]
     large: list[ListedFile]
@@ -52,36 +52,38 @@ class Compactor:
         self._overwritten = OverwrittenRows()
         self._files_without_overlap: list[ListedFile] = []
 
-    def compact(self, folder: ShardFolder, known_damage: Collection[str], new_files: int) -> None:
-        """Does the steps that go with a write of ``new_files`` files."""
-        files = self._find_intact(folder, known_damage)
+    def compact(self, folder: ShardFolder, untouched: Collection[str], new_files: int) -> None:
+        """Does the steps that go with a write of ``new_files`` files. It leaves the files that ``untouched`` names."""
+        files = self._find_files(folder, untouched)
         if merged := self._merge(folder, files):
             new_files += len(merged)
-            files = self._find_intact(folder, known_damage)
+            files = self._find_files(folder, untouched)
         for _ in range(_PURGES_PER_FILE * new_files):
             if self._purge(folder, files.large):
-                files = self._find_intact(folder, known_damage)
+                files = self._find_files(folder, untouched)
 
-    def _find_intact(self, folder: ShardFolder, known_damage: Collection[str]) -> _IntactFiles:
-        files = _IntactFiles(small=[], large=[])
-        large_bytes = self._file_bytes // 3
-        for file in folder.files:
-            if file.name not in known_damage:
-                (files.large if file.memory_bytes >= large_bytes else files.small).append(file)
+    def _find_files(self, folder: ShardFolder, untouched: Collection[str]) -> _Files:
+        files = _Files(small=[], large=[])
+        listed = folder.file_list
+        # A file that is a block by itself has only got an index.
+        indexed = (file for block in listed.blocks if len(block.files) == 1 for file in block.files)
+        for file in (*indexed, *listed.loose):
+            if file.name not in untouched:
+                (files.large if is_large(file, self._file_bytes) else files.small).append(file)
         return files
 
-    def _merge(self, folder: ShardFolder, files: _IntactFiles) -> list[ListedFile]:
+    def _merge(self, folder: ShardFolder, files: _Files) -> list[ListedFile]:
         """Does the first merge that is due and for which the disk has room. Returns the new files.
 
         A merge that does not fit must not hold up smaller ones, or the files of small writes would fill the disk.
         """
         for chosen in filter(None, self._propose_merges(files)):
-            with _claim_room(folder.path, _ROOM_FACTOR * sum(file.disk_bytes for file in chosen)) as has_room:
+            with claim_room(folder.path, chosen) as has_room:
                 if has_room:
                     return folder.add(_merge_files(folder, chosen, self._file_bytes), COMPACTED, replaced=chosen)
         return []
 
-    def _propose_merges(self, files: _IntactFiles) -> Iterator[list[ListedFile]]:
+    def _propose_merges(self, files: _Files) -> Iterator[list[ListedFile]]:
         """The files of each possible step, the most useful one first. A step that is not due has none."""
         small = sorted(files.small, key=attrgetter("first_time"))
         yield _fill_file(small, self._file_bytes)
@@ -102,16 +104,22 @@ class Compactor:
         due = self._overwritten.find_purge(folder, large, self._file_bytes)
         if due is None:
             return False
-        with _claim_room(folder.path, _ROOM_FACTOR * due.file.disk_bytes) as has_room:
+        with claim_room(folder.path, [due.file]) as has_room:
             if has_room:
                 rows = sort_newest([read_remaining_rows(folder, due)], BY_SERIES)
                 folder.add([rows] if rows else [], COMPACTED, replaced=[due.file])
             return has_room
 
 
+def is_large(file: ListedFile, file_bytes: int) -> bool:
+    """Writes merge the others, until they fill a file."""
+    return file.memory_bytes >= file_bytes // 3
+
+
 @contextmanager
-def _claim_room(path: Path, needed_bytes: int) -> Iterator[bool]:
-    """Yields whether the disk has that much room beside the other claims."""
+def claim_room(path: Path, replaced: Iterable[ListedFile], factor: int = _ROOM_FACTOR) -> Iterator[bool]:
+    """Yields whether the disk has room for merging these files, beside the other claims."""
+    needed_bytes = factor * sum(file.disk_bytes for file in replaced)
     disk = read_space(path)
     with _claims_lock:
         has_room = disk is None or disk.free_bytes >= sum(_claims) + needed_bytes

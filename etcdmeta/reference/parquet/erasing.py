@@ -81,8 +81,9 @@ def _replace_file(folder: ShardFolder, file: ListedFile, keys: pa.RecordBatch) -
     kept = [_drop_rows(rows, keys[first:end]) for rows in batches]
     if sum(map(len, kept)) == sum(map(len, batches)):
         return [file]
-    rows = join_batches(kept)
-    return folder.add([rows] if rows else [], COMPACTED, replaced=[file])
+    if rows := join_batches(kept):
+        return [folder.rewrite(file, rows, COMPACTED)]
+    return folder.add([], COMPACTED, replaced=[file])
 
 
 def _drop_rows(rows: Batch, keys: pa.RecordBatch) -> Batch:

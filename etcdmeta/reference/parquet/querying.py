@@ -1,33 +1,46 @@
 """The rows of a query, straight from a shard's files: each key once, in any order, and in bounded memory.
 
-No file has a key twice. So a row whose time is in no other file needs neither sorting nor its version. The others wait
-until all files with their time are read. Where those would be too many, a scan merges them.
+No block has a key twice, and a loose file counts as a block here. So a row whose time is in no other block needs
+neither sorting nor its version. The others wait until all blocks with their time are read, and a row of those joins
+them only if it has the key of one. Where too many would wait, a scan merges them.
 """
 
 from __future__ import annotations
 
 import threading
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from concurrent.futures import CancelledError
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from operator import attrgetter
-from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from etcdmeta.model.times import MIN_TIME
-from etcdmeta.node.data.batches import ROW_SCHEMA, Batch, drop_unused_names, int64, last_key, time_range, to_batch
+from etcdmeta.node.data.batches import (
+    KEY_COLUMNS,
+    ROW_SCHEMA,
+    Batch,
+    drop_unused_names,
+    int64,
+    join_batches,
+    keep_times,
+    last_key,
+    match_keys,
+    time_range,
+    to_batch,
+)
 from etcdmeta.node.data.queries import Edge, ShardQuery
 from etcdmeta.node.data.rows import RowKey, key_before
-from etcdmeta.reference.parquet.file_list import ListedFile, select_files
+from etcdmeta.node.data.windows import TimeRange
+from etcdmeta.reference.parquet.file_list import Block, ListedFile, select_files
 from etcdmeta.reference.parquet.scanning import Scanner
 from etcdmeta.reference.parquet.selecting import SelectedFiles
 from etcdmeta.reference.parquet.sorting import BY_TIME, sort_newest
+from etcdmeta.reference.parquet.time_shares import estimate_bytes_from
 
 _PAGE_ROWS = 131_072
-_MAX_UNCROWDED_FILES = 3
+_MAX_WAITING_FILES = 3
 _MERGES_PER_FILE = 20
 """Rows wait until they have the size of a full file divided by this, because each merge has a fixed cost."""
 
@@ -35,20 +48,12 @@ _crowded_scan = threading.Lock()
 """Where many files share a time, a scan briefly needs the memory of several. So queries take turns there."""
 
 
-class _Span(NamedTuple):
-    """The times with ``start <= time < end``."""
-
-    start: int
-    end: int
-    is_crowded: bool
-
-
 class QueryReader:
     """Reads for one query. The folder's files must be pinned."""
 
     def __init__(self, selected: SelectedFiles, query: ShardQuery, file_bytes: int) -> None:
         self._selected = selected
-        self._files = select_files(selected.folder.files, query.start, query.end - 1)
+        self._blocks = select_files(selected.folder.file_list.list_as_blocks(), query.start, query.end - 1)
         self._query = query
         self._file_bytes = file_bytes
 
@@ -61,47 +66,64 @@ class QueryReader:
                 yield from self._read_range(columns, time, time + 1)
 
     def _find_first_time(self) -> int | None:
-        found, end = None, self._query.end
-        for file in sorted(self._files, key=attrgetter("first_time")):
-            if file.first_time < end and (rows := self._read_file(file, (), self._query.start, end)):
-                found, _ = time_range(rows)
-                end = found
+        found, start, end = None, self._query.start, self._query.end
+        for block in sorted(self._blocks, key=attrgetter("first_time")):
+            for file in self._selected.find_files(block, start, end - 1):
+                if file.first_time < end and (rows := self._read_file(file, (), start, end)):
+                    found, _ = time_range(rows)
+                    end = found
         return found
 
     def _find_last_time(self) -> int | None:
-        found, start = None, self._query.start
-        for file in sorted(self._files, key=attrgetter("last_time"), reverse=True):
-            if file.last_time >= start and (rows := self._read_file(file, (), start, self._query.end)):
-                _, found = time_range(rows)
-                start = found + 1
+        found, start, end = None, self._query.start, self._query.end
+        for block in sorted(self._blocks, key=attrgetter("last_time"), reverse=True):
+            for file in self._selected.find_files(block, start, end - 1):
+                if file.last_time >= start and (rows := self._read_file(file, (), start, end)):
+                    _, found = time_range(rows)
+                    start = found + 1
         return found
 
     def _read_range(self, columns: Sequence[str], start: int, end: int) -> Iterator[pa.RecordBatch]:
-        for span in _split_at_crowds(self._files, start, end, _MAX_UNCROWDED_FILES * self._file_bytes):
-            batches = self._scan(span) if span.is_crowded else self._read_in_turn(span, columns)
-            for rows in filter(None, batches):
-                yield rows.select(columns)
+        for rows in filter(None, self._read_or_scan(columns, start, end)):
+            yield rows.select(columns)
 
-    def _read_in_turn(self, span: _Span, columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        files = sorted(select_files(self._files, span.start, span.end - 1), key=attrgetter("first_time"))
-        next_times = [*(file.first_time for file in files), span.end][1:]
+    def _read_or_scan(self, columns: Sequence[str], start: int, end: int) -> Iterator[pa.RecordBatch]:
+        while start < end and (crowd := (yield from self._read_in_turn(columns, start, end))):
+            yield from self._scan(crowd)
+            start = crowd.end
+
+    def _read_in_turn(
+        self, columns: Sequence[str], start: int, end: int
+    ) -> Generator[pa.RecordBatch, None, TimeRange | None]:
+        """Stops before times for which too many rows would wait, and returns those."""
+        blocks = sorted(select_files(self._blocks, start, end - 1), key=_find_turn)
+        # These are the first times of the blocks that are still unread, before each block and after the last.
+        unread_times = list(accumulate(reversed([block.first_time for block in blocks]), min, initial=end))[::-1]
         waiting = _WaitingRows()
-        for file, next_time in zip(files, next_times, strict=True):
-            is_alone = waiting.last_time < file.first_time and min(file.last_time, span.end - 1) < next_time
-            if is_alone:
-                yield self._read_file(file, columns, span.start, span.end)
-            elif rows := self._read_file(file, ROW_SCHEMA.names, span.start, span.end):
-                is_shared = waiting.add(rows, next_time)
-                yield rows.select(columns).filter(pc.invert(is_shared))
+        for block, (unread_time, next_time) in zip(blocks, pairwise(unread_times), strict=True):
+            files = self._selected.find_files(block, start, end - 1)
+            shared_bytes = estimate_bytes_from(files, next_time) - estimate_bytes_from(files, end)
+            if waiting.nbytes + shared_bytes > _MAX_WAITING_FILES * self._file_bytes:
+                yield waiting.take_before(unread_time)
+                return TimeRange(max(start, unread_time), min(end, max(waiting.last_time, block.last_time) + 1))
+            is_alone = waiting.last_time < block.first_time and min(block.last_time, end - 1) < next_time
+            for file in files:
+                if is_alone:
+                    yield self._read_file(file, columns, start, end)
+                elif rows := self._read_file(file, ROW_SCHEMA.names, start, end):
+                    is_shared = waiting.add(rows, next_time)
+                    yield rows.select(columns).filter(pc.invert(is_shared))
+            waiting.end_block()
             if waiting.nbytes > self._file_bytes // _MERGES_PER_FILE:
                 yield waiting.take_before(next_time)
-        yield waiting.take_before(span.end)
+        yield waiting.take_before(end)
+        return None
 
     def _read_file(self, file: ListedFile, columns: Sequence[str], start: int, end: int) -> pa.RecordBatch:
         raise_if_ended(self._query)
         return self._selected.read_between(file, columns, start, end)
 
-    def _scan(self, span: _Span) -> Iterator[Batch]:
+    def _scan(self, span: TimeRange) -> Iterator[Batch]:
         scanner = Scanner(self._file_bytes)  # The storage's own scanner has windows of a later list of files.
         after = key_before(span.start)
         while True:
@@ -118,27 +140,43 @@ class QueryReader:
                 return
 
 
+def _find_turn(block: Block) -> int:
+    """A large block follows the files that overlap it, such as one of late points. So only their rows have to wait."""
+    return block.first_time if len(block.files) == 1 else block.last_time
+
+
 class _WaitingRows:
-    """The rows whose keys may be in several files. The files come in the order of their first times."""
+    """The rows whose keys may be in several blocks."""
 
     def __init__(self) -> None:
         self.last_time = MIN_TIME - 1
         self.nbytes = 0
         self._batches: list[Batch] = []
-        self._times = pa.array([], pa.int64())
-        """Those of the rows that the next file may also have."""
+        self._added: list[Batch] = []
+        """Those of the block that is being read. Its other rows cannot have their keys."""
 
     def add(self, rows: pa.RecordBatch, next_time: int) -> pa.BooleanArray:
-        """Returns for each row of a file whether it must wait. No later file begins before ``next_time``."""
-        times = rows["time"]
-        is_shared = pc.or_(pc.is_in(times, value_set=self._times), pc.greater_equal(times, int64(next_time)))
+        """Returns for each row of a file whether it must wait. No later block begins before ``next_time``."""
+        is_shared = pc.or_(self._find_known_keys(rows), pc.greater_equal(rows["time"], int64(next_time)))
         if shared := rows.filter(is_shared):
-            self._batches.append(drop_unused_names(to_batch(shared)))
-            self.nbytes += self._batches[-1].get_total_buffer_size()
+            self._added.append(drop_unused_names(to_batch(shared)))
+            self.nbytes += self._added[-1].get_total_buffer_size()
             self.last_time = max(self.last_time, pc.max(shared["time"]).as_py())
-            times = pa.concat_arrays([self._times, shared["time"]])
-            self._times = times.filter(pc.greater_equal(times, int64(next_time)))
         return is_shared
+
+    def end_block(self) -> None:
+        self._batches += self._added
+        self._added = []
+
+    def _find_known_keys(self, rows: pa.RecordBatch) -> pa.BooleanArray:
+        # Times are quicker to compare than whole keys, and mostly leave few rows.
+        first_time, last_time = time_range(rows)
+        rivals = join_batches([keep_times(batch, first_time, last_time + 1) for batch in self._batches])
+        is_known = pc.is_in(rows["time"], value_set=rivals["time"].unique())
+        if not is_known.true_count:
+            return is_known
+        matches = match_keys(rows.select(KEY_COLUMNS).filter(is_known), rivals)
+        return pc.replace_with_mask(is_known, is_known, matches.is_valid())
 
     def take_before(self, time: int) -> Batch:
         """Returns the newest row of each key."""
@@ -161,23 +199,3 @@ class _WaitingRows:
 def raise_if_ended(query: ShardQuery) -> None:
     if query.ended.is_set():
         raise CancelledError("nobody waits for the answer to the query any more")
-
-
-def _split_at_crowds(files: Iterable[ListedFile], start: int, end: int, max_bytes: int) -> list[_Span]:
-    """A time is crowded if the files that cover it have more than so many bytes."""
-    changes = Counter[int]()
-    for file in select_files(files, start, end - 1):
-        size = min(file.memory_bytes, max_bytes)  # One file alone is no crowd.
-        changes[max(file.first_time, start)] += size
-        changes[min(file.last_time + 1, end)] -= size
-    spans: list[_Span] = []
-    covering_bytes = 0
-    for time, next_time in pairwise(sorted(changes)):
-        covering_bytes += changes[time]
-        # Each span decodes its files again, so a crowd does not end in each short gap.
-        limit = max_bytes // 2 if spans and spans[-1].is_crowded else max_bytes
-        span = _Span(time, next_time, is_crowded=covering_bytes > limit)
-        if spans and spans[-1].is_crowded == span.is_crowded:
-            span = span._replace(start=spans.pop().start)
-        spans.append(span)
-    return spans

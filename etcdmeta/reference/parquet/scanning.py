@@ -1,12 +1,14 @@
 """Reads a shard in the order of its keys, in bounded memory, however its files overlap.
 
 A file has more rows than a page, and in another order. So a scan merges a *window*: all rows between two keys. The next
-pages come from the same window.
+pages come from the same window. Of a block, a window takes one slice of time.
 """
 
 from __future__ import annotations
 
+import heapq
 import threading
+from collections.abc import Mapping
 from dataclasses import dataclass
 from operator import attrgetter
 from time import monotonic
@@ -17,17 +19,27 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node.data.batches import NO_ROWS, Batch, count_until, drop_unused_names, int64, last_key
-from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
+from etcdmeta.node.data.batches import (
+    NO_ROWS,
+    Batch,
+    copy_rows,
+    count_until,
+    drop_unused_names,
+    int64,
+    last_key,
+    time_range,
+)
+from etcdmeta.node.data.rows import RowKey, key_before
 from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.reference.parquet.data_file import measure_memory
-from etcdmeta.reference.parquet.file_list import ListedFile, select_files
+from etcdmeta.reference.parquet.file_list import Block, ListedFile, select_files
+from etcdmeta.reference.parquet.first_row import FirstRows
 from etcdmeta.reference.parquet.selecting import AllFiles
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
+from etcdmeta.reference.parquet.slicing import Slicer
 from etcdmeta.reference.parquet.sorting import BY_TIME, sort_newest
 
 _MAX_WINDOWS = 32
-_MAX_FIRST_ROW_BYTES = 2000
 _CACHED_FILES = 5
 """The windows of all shards together take as much memory as so many full files."""
 _SEARCH_SECONDS = 0.05
@@ -45,19 +57,20 @@ class _Window:
     files: list[ListedFile]
     rows: Batch
     rest: Batch
-    """Later rows that were read along with these. With them, the next window need not decode ``finished`` again."""
-    finished: frozenset[ListedFile]
+    """Later rows that were read along with these. With them, the next window continues at ``unread_from``."""
+    unread_from: Mapping[Block, int]
 
     def is_valid_from(self, time: int, folder: ShardFolder) -> bool:
         """Changes before that time do not matter. A copy that catches up stores rows just behind its own scan."""
         return select_files(self.files, time, self.last.time) == select_files(folder.files, time, self.last.time)
 
 
-class _FirstRow(NamedTuple):
-    """The first row of a shard, and the files that begin at its time."""
+class _Unread(NamedTuple):
+    """The rows of a block from ``time`` on. ``number`` orders those with the same time."""
 
-    row: Batch
-    files: list[ListedFile]
+    time: int
+    number: int
+    block: Block
 
 
 class Scanner:
@@ -67,27 +80,15 @@ class Scanner:
         self._file_bytes = file_bytes
         self._windows: list[_Window] = []
         """The one that was used last is at the end."""
-        self._first_rows: dict[int, _FirstRow] = {}
+        self._first_rows = FirstRows()
+        self._slicer = Slicer(file_bytes)
         self._lock = threading.Lock()
 
     def scan(self, folder: ShardFolder, after: RowKey, end: int, limit: int) -> Batch:
         """See `ColumnStorage.scan`."""
-        if (after, end, limit) == (FIRST_KEY, MAX_TIME, 1):
-            return self._find_first_row(folder)
+        if limit == 1 and after == key_before(after.time):
+            return self._first_rows.find(folder, after.time, end)
         return self.scan_selected(AllFiles(folder), after, end, limit)
-
-    def _find_first_row(self, folder: ShardFolder) -> Batch:
-        """The node asks for it after each query, to notice an emptied shard. That must not decode whole files."""
-        first_time = min((file.first_time for file in folder.files), default=MAX_TIME)
-        files = select_files(folder.files, first_time, first_time)
-        known = self._first_rows.get(folder.shard_id)
-        if known is not None and known.files == files:
-            folder.check(files[0])
-            return known.row
-        row = _copy(self.scan_selected(AllFiles(folder), FIRST_KEY, MAX_TIME, 1))
-        if row and row.nbytes <= _MAX_FIRST_ROW_BYTES:
-            self._first_rows[folder.shard_id] = _FirstRow(row, files)
-        return row
 
     def scan_selected(self, selected: AllFiles, after: RowKey, end: int, limit: int) -> Batch | RowKey:
         """See `ColumnStorage.scan_selected`. The result is never a key if everything is selected."""
@@ -115,13 +116,14 @@ class Scanner:
             previous = self._find_window(selected, after)
         if previous:
             self._forget_predecessor(previous)
-        window = _WindowReader(selected, after, previous, self._file_bytes).read(end, limit)
+        window = _WindowReader(selected, self._slicer, after, previous, self._file_bytes).read(end, limit)
         if window.rows or window.last.time < end:
             self._keep(window)
         return window
 
     def forget(self, shard_id: int) -> None:
-        self._first_rows.pop(shard_id, None)
+        self._first_rows.forget(shard_id)
+        self._slicer.forget(shard_id)
         with self._lock:
             self._windows = [window for window in self._windows if window.shard_id != shard_id]
 
@@ -163,16 +165,19 @@ class Scanner:
 class _WindowReader:
     """Collects the rows of one window, file by file. Whenever they become too many, the window ends earlier."""
 
-    def __init__(self, selected: AllFiles, after: RowKey, previous: _Window | None, file_bytes: int) -> None:
+    def __init__(
+        self, selected: AllFiles, slicer: Slicer, after: RowKey, previous: _Window | None, file_bytes: int
+    ) -> None:
+        self._slicer = slicer
         self._selected = selected
         self._folder = selected.folder
         self._deadline = monotonic() + _SEARCH_SECONDS
         self._after = after
         self._last = key_before(MAX_TIME + 1)
         self._file_bytes = file_bytes
-        self._parts: list[Batch] = [_copy(previous.rest)] if previous and previous.rest else []
+        self._parts: list[Batch] = [copy_rows(previous.rest)] if previous and previous.rest else []
         self._bytes = sum(map(measure_memory, self._parts))
-        self._finished = set(previous.finished if previous else ())
+        self._unread_from = dict(previous.unread_from if previous else {})
         self._has_dropped_rows = False
 
     def read(self, end: int, limit: int) -> _Window:
@@ -180,33 +185,32 @@ class _WindowReader:
         self._collect(end, limit)
         rows = self._take_sorted_rows()
         count = count_until(rows, self._last)
-        files = select_files(self._folder.files, self._after.time, self._last.time)
-        rest, finished = rows[count:], frozenset(self._finished.intersection(files))
+        rest = rows[count:]
+        unread_from = {block: time for block, time in self._unread_from.items() if block.last_time >= self._last.time}
         if self._has_dropped_rows:
-            rest, finished = NO_ROWS, frozenset()
+            rest, unread_from = NO_ROWS, {}
         return _Window(
             shard_id=self._folder.shard_id,
             selection=self._selected.selection,
             after=self._after,
             last=self._last,
-            files=files,
+            files=select_files(self._folder.files, self._after.time, self._last.time),
             rows=rows[:count],
             rest=rest,
-            finished=finished,
+            unread_from=unread_from,
         )
 
     def _collect(self, end: int, limit: int) -> None:
-        files = select_files(self._folder.files, self._after.time, MAX_TIME)
-        for file in sorted(files, key=attrgetter("first_time")):
-            if file in self._finished:
+        blocks = select_files(self._folder.file_list.list_as_blocks(), self._after.time, MAX_TIME)
+        queue = [_Unread(self._unread_from.get(each, each.first_time), n, each) for n, each in enumerate(blocks)]
+        heapq.heapify(queue)
+        while queue and (unread := heapq.heappop(queue)).time <= self._last.time:
+            if unread.time > unread.block.last_time:
                 continue
-            if file.first_time > self._last.time:
+            if self._can_end_before(unread.time, end, limit) or not self._try_to_add(unread):
+                self._last = min(self._last, key_before(unread.time))
                 break
-            if self._can_end_before(file.first_time, end, limit) or not self._try_to_add(file):
-                self._last = key_before(file.first_time)
-                break
-            if self._bytes > 3 * self._file_bytes:
-                self._shrink()
+            heapq.heappush(queue, unread._replace(time=self._unread_from[unread.block]))
 
     def _can_end_before(self, time: int, end: int, limit: int) -> bool:
         if time >= end or self._has_page_before(time, limit):
@@ -225,30 +229,34 @@ class _WindowReader:
     def _count_before(self, time: int) -> int:
         return sum(pc.less(part["time"], int64(time)).true_count for part in self._parts)
 
-    def _try_to_add(self, file: ListedFile) -> bool:
-        """False if the file is damaged, but rows precede it. The scan that continues behind those gets the error."""
+    def _try_to_add(self, unread: _Unread) -> bool:
+        """False if a file is damaged, but rows precede it. The scan that continues behind those gets the error."""
         try:
-            batches = self._selected.read(file)
+            part = self._slicer.read(self._selected, unread.block, max(unread.time, self._after.time))
+            for rows in part.batches:
+                self._add(rows)
         except ShardDamaged:
-            if self._count_before(file.first_time):
+            if self._count_before(unread.time):
                 return False
             raise
-        is_inside = self._after <= key_before(file.first_time) and file.last_time < self._last.time
-        if not is_inside:
-            batches = [part for part in map(self._trim, batches) if part]
-        self._bytes += sum(map(measure_memory, batches))
-        self._parts += batches
-        self._finished.add(file)
+        self._unread_from[unread.block] = part.end
         return True
 
-    def _trim(self, rows: Batch) -> Batch:
-        is_inside = pc.and_not(_is_after(rows, self._after), _is_after(rows, self._last))
-        return drop_unused_names(rows.filter(is_inside))
+    def _add(self, rows: Batch) -> None:
+        first_time, last_time = time_range(rows)
+        if key_before(first_time) < self._after or last_time >= self._last.time:
+            is_inside = pc.and_not(_is_after(rows, self._after), _is_after(rows, self._last))
+            rows = drop_unused_names(rows.filter(is_inside))
+        if rows:
+            self._bytes += measure_memory(rows)
+            self._parts.append(rows)
+        if self._bytes > 3 * self._file_bytes:
+            self._shrink()
 
     def _shrink(self) -> None:
         rows = self._take_sorted_rows()
         while len(rows) > 1 and measure_memory(rows) > 2 * self._file_bytes:
-            rows = _copy(rows[: len(rows) // 2])
+            rows = copy_rows(rows[: len(rows) // 2])
             self._has_dropped_rows = True
             self._last = last_key(rows)
         self._parts, self._bytes = [rows], measure_memory(rows)
@@ -259,15 +267,10 @@ class _WindowReader:
 
 
 def _check_files(folder: ShardFolder, after: RowKey, last: RowKey) -> None:
-    """A window saves the decoding, but it must not hide damage from a verification."""
+    """A window saves the decoding, but it must not hide damage from a verification. That passes each file's start."""
     for file in select_files(folder.files, after.time, last.time):
-        if key_before(file.first_time) < last:
+        if after <= key_before(file.first_time) < last:
             folder.check(file)
-
-
-def _copy(rows: Batch) -> Batch:
-    """A slice would keep the whole batch in memory."""
-    return drop_unused_names(pa.concat_batches([rows]))
 
 
 def _is_after(rows: Batch, key: RowKey) -> pa.BooleanArray:

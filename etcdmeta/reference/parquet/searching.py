@@ -1,4 +1,4 @@
-"""Finds the selected rows of a file without an index, by the names in the file itself."""
+"""`Searcher`: finds the selected rows in some row groups of a file, by the names in these."""
 
 from __future__ import annotations
 
@@ -11,36 +11,74 @@ from etcdmeta.node.data.batches import NO_ROWS, TRUE, drop_unused_names, join_ba
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.reference.parquet.data_file import DataFile
 
-
-def search_file(file: DataFile, selection: Selection, columns: Sequence[str]) -> pa.RecordBatch:
-    """Returns at least these columns. Of a row group without a selected series, it decodes only the keys."""
-    masks = {group: mask for group, mask in enumerate(_match_groups(file, selection)) if mask.true_count}
-    if not masks:
-        return NO_ROWS
-    needs_fields = selection.fields is not None or "series" in columns
-    table = file.read_columns(list(masks), sorted({*columns, "field"}) if needs_fields else columns)
-    is_selected = pa.concat_arrays(masks.values())
-    if selection.fields is not None:
-        is_selected = pc.and_(is_selected, match_fields(selection, table["field"].combine_chunks()))
-    if not is_selected.false_count:
-        return join_batches(table.to_batches())
-    # A column that loses names also loses the file's "not null", and only batches with equal schemas can be joined.
-    table = pa.table(table.columns, names=table.column_names)
-    batches = table.filter(is_selected).to_batches()
-    return join_batches(list(map(drop_unused_names, batches)) if "series" in columns else batches)
+_FEW_KEYS = 100
+"""Up to this number, to look keys up takes less time than to prepare the patterns that match them."""
+_MAX_REMEMBERED_KEYS = 10_000
 
 
-def match_fields(selection: Selection, column: pa.DictionaryArray) -> pa.BooleanArray:
-    is_wanted = selection.match_fields(column.dictionary)
-    if is_wanted.true_count == 1:  # To compare numbers is several times faster than to look them up.
-        return pc.equal(column.indices, pc.index(is_wanted, TRUE).cast(pa.int32()))
-    return is_wanted.take(column.indices)
+class Searcher:
+    """Serves one selection. It remembers which keys that matches, because block after block has much the same ones."""
+
+    def __init__(self, selection: Selection) -> None:
+        self._selection = selection
+        self._is_about_series = selection.measurement is not None or selection.tags or selection.series is not None
+        self._matches: dict[str, bool] = {}
+
+    def search(self, file: DataFile, groups: Sequence[int], columns: Sequence[str]) -> pa.RecordBatch:
+        """Returns at least these columns. Of a row group without a selected series, it decodes only the keys."""
+        needs_fields = self._selection.fields is not None or "series" in columns
+        names = sorted({*columns, "field"} if needs_fields else columns)
+        if self._is_about_series:
+            table, is_selected = self._read_selected_groups(file, groups, names)
+        else:
+            table = file.read_columns(groups, names)
+            is_selected = pa.repeat(TRUE, len(table))
+        if table and self._selection.fields is not None:
+            is_selected = pc.and_(is_selected, self._match_fields(table["field"].combine_chunks()))
+        if is_selected.false_count:
+            table = table.filter(is_selected)
+        # A column that loses names also loses the file's "not null", and only batches with equal schemas can be joined.
+        batches = pa.table(table.columns, names=table.column_names).to_batches()
+        if "series" in columns:
+            batches = [drop_unused_names(rows) if _has_many_keys(rows) else rows for rows in batches]
+        return join_batches(batches)
+
+    def _read_selected_groups(
+        self, file: DataFile, groups: Sequence[int], columns: Sequence[str]
+    ) -> tuple[pa.Table, pa.BooleanArray]:
+        """Returns the row groups with a selected series, and for each of their rows whether it has one."""
+        series = file.read_columns(groups, ["series"])["series"]
+        matches = self._match_series(pa.concat_arrays([part.dictionary for part in series.chunks]))
+        if not matches.true_count:
+            return pa.table(NO_ROWS), matches[:0]
+        is_selected = pa.concat_arrays(spread_over_rows(matches, series.chunks))
+        kept: dict[int, slice] = {}
+        start = 0
+        for group in groups:
+            rows = slice(start, start + file.count_rows(group))
+            if is_selected[rows].true_count:
+                kept[group] = rows
+            start = rows.stop
+        table = file.read_columns(list(kept), [name for name in columns if name != "series"])
+        if "series" in columns:  # With many series, the keys take longer to decode than all the rest.
+            parts = [part for rows in kept.values() for part in series[rows].chunks]
+            table = table.append_column("series", pa.chunked_array(parts))
+        return table, pa.concat_arrays([is_selected[rows] for rows in kept.values()])
+
+    def _match_series(self, keys: pa.StringArray) -> pa.BooleanArray:
+        if len(keys) > _FEW_KEYS or len(self._matches) > _MAX_REMEMBERED_KEYS:
+            return self._selection.match_series(keys)
+        texts = keys.to_pylist()
+        if new := [text for text in texts if text not in self._matches]:
+            self._matches.update(zip(new, self._selection.match_series(new).to_pylist(), strict=True))
+        return pa.array([self._matches[text] for text in texts], pa.bool_())
+
+    def _match_fields(self, column: pa.DictionaryArray) -> pa.BooleanArray:
+        is_wanted = self._selection.match_fields(column.dictionary)
+        if is_wanted.true_count == 1:  # To compare numbers is several times faster than to look them up.
+            return pc.equal(column.indices, pc.index(is_wanted, TRUE).cast(pa.int32()))
+        return is_wanted.take(column.indices)
 
 
-def _match_groups(file: DataFile, selection: Selection) -> list[pa.BooleanArray]:
-    """For each row of each row group, whether its series is selected."""
-    if selection.measurement is None and not selection.tags and selection.series is None:
-        return [pa.repeat(TRUE, rows) for rows in file.count_group_rows()]
-    columns = [file.read_columns([group], ["series"])["series"].combine_chunks() for group in file.row_groups]
-    matches = selection.match_series(pa.concat_arrays([column.dictionary for column in columns]))
-    return spread_over_rows(matches, columns)
+def _has_many_keys(rows: pa.RecordBatch) -> bool:
+    return len(rows["series"].dictionary) > _FEW_KEYS

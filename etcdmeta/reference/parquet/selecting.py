@@ -1,45 +1,26 @@
-"""Reads the selected rows of files. It reads and checks only the row groups that have such rows."""
+"""Reads the selected rows of a shard's files. Of a block, it reads only the row groups that the index names."""
 
 from __future__ import annotations
 
-from array import array
-from collections.abc import Sequence
-from dataclasses import dataclass
-from itertools import accumulate
-from weakref import WeakKeyDictionary
+from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
-from etcdmeta.node.data.batches import (
-    NAMES,
-    NO_ROWS,
-    ROW_SCHEMA,
-    Batch,
-    int64,
-    join_batches,
-    mark_places,
-    to_batch,
-)
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.node.data.batches import ROW_SCHEMA, Batch, keep_times, to_batch
 from etcdmeta.node.data.selection import EVERYTHING, Selection
-from etcdmeta.reference.parquet.file_index import FileIndex, Run
-from etcdmeta.reference.parquet.file_list import ListedFile
-from etcdmeta.reference.parquet.key_table import KeyTable
-from etcdmeta.reference.parquet.searching import match_fields, search_file
-from etcdmeta.reference.parquet.series_index import SeriesIndex
+from etcdmeta.reference.parquet.block_index import BlockIndex, list_conditions
+from etcdmeta.reference.parquet.checked_file import FooterCache
+from etcdmeta.reference.parquet.data_file import GROUP_BYTES
+from etcdmeta.reference.parquet.file_list import Block, ListedFile, select_files
+from etcdmeta.reference.parquet.searching import Searcher
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 
-_NO_MATCHES = pa.array([], pa.bool_())
-_FEW_RUNS = 100
-"""Up to this number, Python goes through the runs in less time than Arrow goes through their row groups."""
+T = TypeVar("T")
 
-
-@dataclass(frozen=True)
-class SelectedRuns:
-    """``runs`` says for each run of a file whether it has a selected row."""
-
-    index: FileIndex
-    runs: pa.BooleanArray
+_FOOTERS = FooterCache(200)
+"""A file never changes, and its footer is checked each time. So all shards and storages can share these."""
 
 
 class AllFiles:
@@ -50,111 +31,80 @@ class AllFiles:
     def __init__(self, folder: ShardFolder) -> None:
         self.folder = folder
 
+    def find_files(self, block: Block, first_time: int, last_time: int) -> list[ListedFile]:
+        """Returns the block's files that may have a selected row in this range, which includes both times."""
+        return select_files(block.files, first_time, last_time)
+
+    def estimate_bytes(self, files: Sequence[ListedFile]) -> int:
+        """Returns about the most memory that the selected rows in a result of `find_files` can take."""
+        return sum(file.memory_bytes for file in files)
+
+    def check(self, file: ListedFile) -> None:
+        """Raises `ShardDamaged` if `read` would, and decodes nothing."""
+        self.folder.check(file)
+
     def read(self, file: ListedFile) -> list[Batch]:
         """Whole rows, in the order of the file."""
         return self.folder.read(file)
 
 
 class SelectedFiles(AllFiles):
-    """A shard's files as if they had only the selected rows. Serves one call of the storage."""
+    """A shard's files as if they had only the selected rows. Serves one call of the storage.
 
-    def __init__(self, folder: ShardFolder, selection: Selection, index: SeriesIndex) -> None:
+    It adds to ``bad_indexes`` the names of those that it cannot read, and searches the files of their blocks instead.
+    """
+
+    def __init__(self, folder: ShardFolder, selection: Selection, bad_indexes: set[str]) -> None:
         super().__init__(folder)
         self.selection = selection
-        self._index = index
-        self._matches = WeakKeyDictionary[KeyTable, pa.BooleanArray]()
-        """Whether each key is selected. A long read must not keep the tables that the index has evicted."""
+        self._bad_indexes = bad_indexes
+        self._searcher = Searcher(selection)
+        self._conditions = list_conditions(selection)
+        self._groups: dict[ListedFile, list[int]] = {}
+        """Of the files whose index was asked, the row groups that may have a selected row."""
+
+    def read_index(self, block: Block, read: Callable[[BlockIndex], T]) -> T | None:
+        """Returns None if the block has no index that can be read."""
+        if not block.index or block.index in self._bad_indexes:
+            return None
+        try:
+            with self.folder.open_index(block, _FOOTERS) as index:
+                return read(index)
+        except ShardDamaged:
+            self._bad_indexes.add(block.index)
+            return None
+
+    def find_files(self, block: Block, first_time: int, last_time: int) -> list[ListedFile]:
+        files = super().find_files(block, first_time, last_time)
+        if files and self._conditions and files[0] not in self._groups:
+            found = self.read_index(
+                block, lambda index: index.find_groups(self._conditions, self.selection.measurement)
+            )
+            if found is not None:
+                self._groups |= {file: found.get(place, []) for place, file in enumerate(block.files)}
+        return [file for file in files if self._groups.get(file) != []]
+
+    def estimate_bytes(self, files: Sequence[ListedFile]) -> int:
+        return sum(map(self._estimate_file, files))
+
+    def _estimate_file(self, file: ListedFile) -> int:
+        groups = self._groups.get(file)
+        return file.memory_bytes if groups is None else min(file.memory_bytes, len(groups) * GROUP_BYTES)
+
+    def check(self, file: ListedFile) -> None:
+        """Only a scan of everything looks for a way around damage, which this would speed up."""
 
     def read(self, file: ListedFile) -> list[Batch]:
-        rows = self._read_columns(file, ROW_SCHEMA.names)
+        rows = self._search(file, ROW_SCHEMA.names)
         return [to_batch(rows)] if rows else []
 
     def read_between(self, file: ListedFile, columns: Sequence[str], start: int, end: int) -> pa.RecordBatch:
         """These columns and the times. The values may be a dictionary, and dictionaries may have unused entries."""
-        rows = self._read_columns(file, sorted({"time", *columns}))
-        if file.first_time < start:
-            rows = rows.filter(pc.greater_equal(rows["time"], int64(start)))
-        if file.last_time >= end:
-            rows = rows.filter(pc.less(rows["time"], int64(end)))
-        return rows
+        rows = self._search(file, sorted({"time", *columns}))
+        is_inside = start <= file.first_time and file.last_time < end
+        return rows if is_inside else keep_times(rows, start, end)
 
-    def find_index(self, file: ListedFile) -> FileIndex | None:
-        return self._index.find(self.folder, file)
-
-    def find_runs(self, index: FileIndex) -> SelectedRuns | None:
-        """None if the file has no selected row."""
-        matches = self._match(index.keys)
-        if not matches[index.key_range].true_count:
-            return None
-        runs = matches.take(index.series)
-        if runs.true_count and self.selection.fields is not None:
-            runs = index.keep_runs_with_fields(runs, self.selection.match_fields(index.keys.fields))
-        return SelectedRuns(index, runs) if runs.true_count else None
-
-    def claim_series(self, found: SelectedRuns) -> pa.BooleanArray:
-        """Returns for each key of the file's table whether it is in these runs. Later calls may leave those out."""
-        matches = self._match(found.index.keys)
-        is_claimed = mark_places(found.index.series.filter(found.runs), len(matches))
-        self._matches[found.index.keys] = pc.and_not(matches, is_claimed)
-        return is_claimed
-
-    def _match(self, keys: KeyTable) -> pa.BooleanArray:
-        matches = self._matches.get(keys, _NO_MATCHES)
-        if len(matches) < len(keys):
-            matches = self._matches[keys] = pa.concat_arrays([matches, keys.match(self.selection, len(matches))])
-        return matches
-
-    def _read_columns(self, file: ListedFile, columns: Sequence[str]) -> pa.RecordBatch:
-        needs_names = self.selection != EVERYTHING or "series" in columns
-        index = self.find_index(file) if needs_names else None
-        if index is None:
-            return search_file(self.folder.load(file), self.selection, columns)
-        found = self.find_runs(index)
-        if found is None:
-            return NO_ROWS
-        read = self._cut_out_runs if found.runs.true_count <= _FEW_RUNS else self._filter_groups
-        return read(file, found, columns)
-
-    def _cut_out_runs(self, file: ListedFile, found: SelectedRuns, columns: Sequence[str]) -> pa.RecordBatch:
-        runs = found.index.list_runs(found.runs)
-        groups = sorted({run.group for run in runs})
-        table = self._decode(file, groups, columns)
-        group_starts = accumulate((found.index.group_rows[group] for group in groups), initial=0)
-        start_of = dict(zip(groups, group_starts, strict=False))
-        parts = [table.slice(start_of[run.group] + run.start, run.length) for run in runs]
-        rows = join_batches(pa.concat_tables(parts).to_batches())
-        if "series" in columns:
-            rows = rows.append_column("series", _make_series_column(runs, found.index.keys))
-        if self.selection.fields is not None:
-            rows = rows.filter(match_fields(self.selection, rows["field"]))
-        return rows
-
-    def _filter_groups(self, file: ListedFile, found: SelectedRuns, columns: Sequence[str]) -> pa.RecordBatch:
-        groups = found.index.groups.filter(found.runs).unique().to_pylist()
-        table = self._decode(file, groups, columns)
-        is_selected = is_in_run = found.index.mark_rows(found.runs, groups)
-        if self.selection.fields is not None:
-            is_selected = pc.and_(is_in_run, match_fields(self.selection, table["field"].combine_chunks()))
-        table = table.select([name for name in columns if name != "series"])
-        rows = join_batches(table.filter(is_selected).to_batches())
-        if "series" in columns:
-            series = found.index.make_series_column(found.runs)
-            rows = rows.append_column("series", series.filter(is_selected.filter(is_in_run)))
-        return rows
-
-    def _decode(self, file: ListedFile, groups: Sequence[int], columns: Sequence[str]) -> pa.Table:
-        """Leaves out the series. The index has them, and they can take longer to decode than all the rest."""
-        names = set(columns) - {"series"}
-        if self.selection.fields is not None:
-            names.add("field")
-        return self.folder.load(file, groups).read_columns(groups, sorted(names))
-
-
-def _make_series_column(runs: Sequence[Run], keys: KeyTable) -> pa.DictionaryArray:
-    places: dict[int, int] = {}
-    indices = array("i")
-    for run in runs:
-        place = places.setdefault(run.series, len(places))
-        indices += array("i", [place]) * run.length
-    dictionary = pa.array(list(map(keys.get_key, places)), pa.string())
-    return pa.DictionaryArray.from_buffers(NAMES, len(indices), [None, pa.py_buffer(indices)], dictionary)
+    def _search(self, file: ListedFile, columns: Sequence[str]) -> pa.RecordBatch:
+        groups = self._groups.get(file)
+        with self.folder.open_file(file, _FOOTERS) as opened:
+            return self._searcher.search(opened, opened.row_groups if groups is None else groups, columns)

@@ -7,6 +7,8 @@ never matches an incomplete file, and each file that the list lacks can be expla
 - with ``.old``, a compaction or an erasure has replaced it while a query needed it,
 - with a number that the list has passed, and with all listed files there, it was replaced,
 - otherwise an older list was put back, which is damage.
+
+An index has no rows, so its loss is no damage. It gets its final name at once, and is garbage unless the list has it.
 """
 
 from __future__ import annotations
@@ -16,14 +18,22 @@ import os
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import Batch, join_batches
-from etcdmeta.reference.parquet.data_file import DataFile, EncodedFile, FileStyle, encode_file, noticing_damage
+from etcdmeta.reference.parquet.block_index import BlockIndex
+from etcdmeta.reference.parquet.checked_file import CheckedBytes, FooterCache, noticing_damage
+from etcdmeta.reference.parquet.data_file import DataFile, FileStyle, encode_file
 from etcdmeta.reference.parquet.file_list import (
+    DATA_SUFFIX,
     EMPTY_LIST,
+    FORMAT_WITH_BLOCKS,
+    FORMAT_WITHOUT_BLOCKS,
+    INDEX_SUFFIX,
     LIST_NAME,
+    Block,
     FileList,
     FileName,
     ListedFile,
@@ -38,10 +48,25 @@ _SUFFIXES = (_NEW, "", _OLD)
 """A file gets its names in this order. A query that tries them in the same order finds it even while it is renamed."""
 
 
+class StagedFile(NamedTuple):
+    """A durable file outside of the shard's folder. It gets another number when it is listed."""
+
+    path: Path
+    checksum: int
+    listed: ListedFile
+
+
+class StagedBlock(NamedTuple):
+    """The files of a new block, in their order."""
+
+    files: Sequence[StagedFile]
+    encoded_index: CheckedBytes
+
+
 class ShardFolder:
     """Serves one call of the storage, so that each call sees what is on the disk. Raises `ShardDamaged` and OSError.
 
-    Only `clean_up` and `add` change files. The others may overlap a change if their files are pinned.
+    Only the methods from `clean_up` on change files. The others may overlap a change if their files are pinned.
     ``expected`` is the `file_list` of an earlier call. It only saves time.
     """
 
@@ -57,7 +82,8 @@ class ShardFolder:
         present = _list_names(path, shard_id)
         with noticing_damage(shard_id, f"its file {LIST_NAME}"):
             self._list = decode_list(shard_id, (path / LIST_NAME).read_bytes(), expected)
-        self._unlisted = present - self._list.names - {LIST_NAME}
+        self.missing_indexes = self._list.indexes - present
+        self._unlisted = present - self._list.names - self._list.indexes - {LIST_NAME}
         absent = self._list.names - present
         self._unrenamed = {name for name in absent if name + _NEW in present}
         # A write may have added files since the folder was listed.
@@ -82,20 +108,28 @@ class ShardFolder:
         if file not in self._checked:
             self.load(file)
 
-    def load(self, file: ListedFile, groups: Sequence[int] | None = None) -> DataFile:
-        """Reads and checks all bytes, or those of some row groups. The result holds no file descriptor."""
+    def load(self, file: ListedFile) -> DataFile:
+        """Reads and checks all bytes. The result holds no file descriptor."""
+        with self.open_file(file) as loaded:
+            loaded.check()
+        self._checked.add(file)
+        return loaded
+
+    @contextmanager
+    def open_file(self, file: ListedFile, footers: FooterCache | None = None) -> Iterator[DataFile]:
+        """For reading only some row groups."""
         try:
             with noticing_damage(self.shard_id, f"its file {file.name}"), self._open(file.name) as opened:
-                loaded = DataFile(self.shard_id, file.name, opened)
-                if groups is None:
-                    loaded.check()
-                    self._checked.add(file)
-                else:
-                    loaded.check_groups(groups)
+                yield DataFile(self.shard_id, file.name, opened, footers)
         except ShardDamaged:
             self.damaged.add(file.name)
             raise
-        return loaded
+
+    @contextmanager
+    def open_index(self, block: Block, footers: FooterCache) -> Iterator[BlockIndex]:
+        """Its `ShardDamaged` concerns only the index. No pin keeps it, because a reader can do without."""
+        with noticing_damage(self.shard_id, f"its file {block.index}"), open(self._prefix + block.index, "rb") as file:
+            yield BlockIndex(self.shard_id, block.index, file, footers)
 
     def check_sizes(self) -> None:
         """Finds files that are missing or were cut, without reading any."""
@@ -126,9 +160,9 @@ class ShardFolder:
         return self._prefix + (file.name + _NEW if file.name in self._unrenamed else file.name)
 
     def clean_up(self) -> None:
-        """Finishes or undoes a change that was interrupted, and deletes unpinned old files. Call it before `add`."""
+        """Finishes or undoes a change that was interrupted, and deletes unpinned old files. Call it before a change."""
         self._delete_old_files()
-        replaced = []
+        replaced = [name for name in self._unlisted if FileName.parse(name, INDEX_SUFFIX)]
         for name in filter(_is_data_file, self._unlisted):
             if not name.endswith(_NEW):
                 replaced.append(name)
@@ -147,36 +181,94 @@ class ShardFolder:
             if not is_pinned(self.path, name):
                 os.unlink(self._prefix + name + _OLD)
 
+    # --- Changes. Each is durable when it returns. After an error, open the folder again.
+
     def add(
         self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()
     ) -> list[ListedFile]:
-        """Durably adds a file for each batch, and deletes ``replaced``. Returns the new lines of the list.
+        """Adds a loose file for each batch, and deletes ``replaced``. Returns the new lines of the list."""
+        with self._undoing_on_error():
+            numbered = enumerate(batches, self._list.next_number)
+            added = [self._write_data_file(number, rows, style) for number, rows in numbered]
+            self._commit(self._list.remove(replaced).add(added), added, replaced)
+        return added
 
-        After an error, open the folder again.
-        """
-        added: list[ListedFile] = []
-        new_list = self._prefix + LIST_NAME + _NEW
-        try:
-            for number, rows in enumerate(batches, self._list.next_number):
-                added.append(self._write_data_file(number, encode_file(self.shard_id, rows, style)))
-            changed = self._list.remove(replaced).add(added)
-            _write_durably(new_list, encode_list(self.shard_id, changed))
+    def rewrite(self, file: ListedFile, rows: Batch, style: FileStyle) -> ListedFile:
+        """Replaces a file by one with some of its rows, in their order. That takes its place in its block."""
+        with self._undoing_on_error():
+            added = self._write_data_file(self._list.next_number, rows, style)
+            changed = self._list.remove([file]).add([added])
+            for block in self._list.blocks:
+                if file in block.files:
+                    changed = changed.set_block(Block(tuple(added if each == file else each for each in block.files)))
+            self._commit(changed, [added], [file])
+        return added
+
+    def add_blocks(self, blocks: Sequence[StagedBlock], replaced: Collection[ListedFile]) -> None:
+        """Moves the files of the blocks into the folder, and deletes ``replaced``."""
+        self._allow_blocks()
+        with self._undoing_on_error():
+            changed, added = self._list.remove(replaced), []
+            for block in blocks:
+                files = [self._move_in(number, file) for number, file in enumerate(block.files, changed.next_number)]
+                changed = self._write_index(changed.add(files), files, block.encoded_index)
+                added += files
+            self._commit(changed, added, replaced)
+
+    def set_index(self, block: Block, index: CheckedBytes) -> None:
+        """Gives a block a new index. A loose file becomes a block by that, so it must be sorted like one."""
+        self._allow_blocks()
+        with self._undoing_on_error():
+            self._commit(self._write_index(self._list, block.files, index))
+
+    def dissolve_blocks(self) -> None:
+        """Makes all files loose, and gives the list the format for that. The indexes are gone before it has that."""
+        with self._undoing_on_error():
+            self._commit(self._list._replace(blocks=(), loose=self.files))
             sync_folder(self.path)
-            os.replace(new_list, self._prefix + LIST_NAME)
+            self._commit(self._list._replace(format=FORMAT_WITHOUT_BLOCKS))
+
+    def _allow_blocks(self) -> None:
+        if self._list.format != FORMAT_WITH_BLOCKS:
+            with self._undoing_on_error():
+                self._commit(self._list._replace(format=FORMAT_WITH_BLOCKS))
+
+    @contextmanager
+    def _undoing_on_error(self) -> Iterator[None]:
+        try:
+            yield
         except Exception:
             # The list on the disk decides what is garbage, because a rename that fails may have happened all the same.
             with suppress(OSError, ShardDamaged):
-                Path(new_list).unlink(missing_ok=True)
+                Path(self._prefix + LIST_NAME + _NEW).unlink(missing_ok=True)
                 ShardFolder(self.path, self.shard_id).clean_up()
             raise
-        self._list = changed
-        self._finish([file.name for file in added], [file.name for file in replaced])
-        return added
 
-    def _write_data_file(self, number: int, encoded: EncodedFile) -> ListedFile:
-        name = str(FileName(number, encoded.checksum))
-        _write_durably(self._prefix + name + _NEW, encoded.content)
-        return ListedFile(name, len(encoded.content), encoded.memory_bytes, encoded.first_time, encoded.last_time)
+    def _write_data_file(self, number: int, rows: Batch, style: FileStyle) -> ListedFile:
+        encoded = encode_file(self.shard_id, rows, style)
+        file = encoded.describe(number)
+        write_durably(self._prefix + file.name + _NEW, encoded.content)
+        return file
+
+    def _move_in(self, number: int, staged: StagedFile) -> ListedFile:
+        file = staged.listed._replace(name=str(FileName(number, staged.checksum)))
+        os.replace(staged.path, self._prefix + file.name + _NEW)
+        return file
+
+    def _write_index(self, listed: FileList, files: Sequence[ListedFile], index: CheckedBytes) -> FileList:
+        """Returns the list with a block of these files."""
+        name = str(FileName(listed.next_number, index.checksum, INDEX_SUFFIX))
+        write_durably(self._prefix + name, index.content)
+        return listed.set_block(Block(tuple(files), name))._replace(next_number=listed.next_number + 1)
+
+    def _commit(self, changed: FileList, added: Iterable[ListedFile] = (), replaced: Iterable[ListedFile] = ()) -> None:
+        new_list = self._prefix + LIST_NAME + _NEW
+        write_durably(new_list, encode_list(self.shard_id, changed))
+        sync_folder(self.path)
+        os.replace(new_list, self._prefix + LIST_NAME)
+        obsolete = [*(self._list.indexes - changed.indexes), *(file.name for file in replaced)]
+        self._list = changed
+        self._finish([file.name for file in added], obsolete)
 
     def _finish(self, added: Iterable[str], obsolete: Iterable[str]) -> None:
         """A power failure may undo these steps. `clean_up` then repeats them."""
@@ -185,7 +277,7 @@ class ShardFolder:
             os.replace(self._prefix + name + _NEW, self._prefix + name)
         for name in obsolete:
             with suppress(FileNotFoundError):
-                if is_pinned(self.path, name):
+                if name.endswith(DATA_SUFFIX) and is_pinned(self.path, name):
                     os.replace(self._prefix + name, self._prefix + name + _OLD)
                 else:
                     os.unlink(self._prefix + name)
@@ -193,7 +285,7 @@ class ShardFolder:
 
 def make_empty_folder(path: Path, shard_id: int) -> None:
     path.mkdir()
-    _write_durably(f"{path}/{LIST_NAME}", encode_list(shard_id, EMPTY_LIST))
+    write_durably(f"{path}/{LIST_NAME}", encode_list(shard_id, EMPTY_LIST))
     sync_folder(path)
 
 
@@ -218,7 +310,7 @@ def _read_intact_groups(path: Path, shard_id: int) -> list[Batch]:
     with suppress(ShardDamaged), _open_data_file(path, shard_id) as file:
         for index in file.row_groups:
             with suppress(ShardDamaged):
-                batches += file.read_row_group(index)
+                batches += file.read_groups([index])
     return batches
 
 
@@ -244,7 +336,7 @@ def _open_data_file(path: Path, shard_id: int) -> Iterator[DataFile]:
         yield DataFile(shard_id, name, file)
 
 
-def _write_durably(path: str, content: bytes) -> None:
+def write_durably(path: str, content: bytes) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
     try:
         rest = memoryview(content)

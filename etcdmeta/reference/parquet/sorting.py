@@ -14,8 +14,10 @@ from etcdmeta.node.data.batches import (
     NO_ROWS,
     ROW_SCHEMA,
     Batch,
+    follows_predecessor,
     int64,
     keep_newest,
+    rank_series_and_field,
     sort_and_reduce,
     spread_over_rows,
 )
@@ -23,9 +25,11 @@ from etcdmeta.node.data.batches import (
 BY_TIME = KEY_COLUMNS
 BY_SERIES = ("series", "field", "time")
 
-_MAX_CELLS_PER_ROW = 8
-_MIN_GRID_ROWS = 1000
-"""Fewer rows are sorted before a grid is even set up."""
+_DIGIT_BITS = 12
+"""Arrow sorts numbers of up to so many bits by counting them."""
+_MIN_COUNTED_ROWS = 1024
+"""It sorts fewer by comparing them."""
+_MAX_CELL_BITS = 4 * _DIGIT_BITS
 _SAMPLED_TIMES = 10_000
 
 
@@ -63,22 +67,31 @@ def _join_dictionaries(parts: Sequence[pa.DictionaryArray]) -> pa.DictionaryArra
 def _find_order(rows: Batch, columns: Sequence[str]) -> pa.Array | None:
     """The indexes of the rows in sorted order. The dictionaries must be sorted.
 
-    Each key is a cell in the grid of all times, series and fields. Regular measurements fill most of that grid. Their
-    rows are then sorted by putting each into its cell, without any comparison. The result is None for other rows, and
-    if a key occurs twice.
+    If the times repeat, each key becomes a small number. These are sorted digit by digit, without any comparison. The
+    result is None for other rows, and if a key occurs twice.
     """
-    if len(rows) < _MIN_GRID_ROWS:
+    if len(rows) < _MIN_COUNTED_ROWS:
         return None
     sample = rows["time"][:_SAMPLED_TIMES]
     if 2 * len(sample.unique()) > len(sample):  # To number so many times would take longer than to sort them.
         return None
-    keys = {name: rows[name] for name in columns} | {"time": _join_dictionaries([rows["time"].dictionary_encode()])}
+    times = _join_dictionaries([rows["time"].dictionary_encode()])
+    keys = {"series": rows["series"], "field": rows["field"], "time": times}
     cell_count = math.prod(len(column.dictionary) for column in keys.values())
-    if cell_count > _MAX_CELLS_PER_ROW * len(rows):
+    if cell_count.bit_length() > _MAX_CELL_BITS:
         return None
-    first, *others = keys.values()
-    cells = first.indices
-    for column in others:
-        cells = pc.add(pc.multiply_checked(cells, pa.scalar(len(column.dictionary), pa.int32())), column.indices)
-    order = pc.inverse_permutation(cells, max_index=cell_count - 1).drop_null()
-    return order if len(order) == len(rows) else None
+    cells = int64(0)
+    for name in columns:
+        cells = pc.add(pc.multiply(cells, int64(len(keys[name].dictionary))), keys[name].indices)
+    order = None
+    for shift in range(0, cell_count.bit_length(), _DIGIT_BITS):
+        digits = pc.bit_wise_and(pc.shift_right(cells, int64(shift)), int64(2**_DIGIT_BITS - 1))
+        step = pc.sort_indices(digits)
+        cells = cells.take(step)
+        order = step if order is None else order.take(step)
+    return None if pc.equal(cells[1:], cells[:-1]).true_count else order
+
+
+def is_sorted_by_series(keys: pa.RecordBatch) -> bool:
+    """Returns whether the keys are in the order `BY_SERIES`, and none occurs twice."""
+    return not follows_predecessor(rank_series_and_field(keys), keys["time"]).false_count

@@ -7,9 +7,10 @@ import logging
 import os
 import re
 import shutil
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from time import monotonic
 
 import pyarrow as pa
 
@@ -24,16 +25,16 @@ from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.rows import is_intact
 from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.reference.aggregates import Aggregation
+from etcdmeta.reference.parquet.block_building import BlockBuilder, delete_staging, find_job
 from etcdmeta.reference.parquet.compaction import Compactor
 from etcdmeta.reference.parquet.data_file import FRESH
 from etcdmeta.reference.parquet.erasing import Eraser
 from etcdmeta.reference.parquet.file_list import EMPTY_LIST, FileList
-from etcdmeta.reference.parquet.listing import list_names, list_pairs
+from etcdmeta.reference.parquet.listing import list_series
 from etcdmeta.reference.parquet.pins import pin_files
 from etcdmeta.reference.parquet.querying import QueryReader
 from etcdmeta.reference.parquet.scanning import Scanner
 from etcdmeta.reference.parquet.selecting import SelectedFiles
-from etcdmeta.reference.parquet.series_index import SeriesIndex
 from etcdmeta.reference.parquet.shard_folder import ShardFolder, make_empty_folder, read_intact_rows
 from etcdmeta.reference.storage import Storage
 
@@ -41,6 +42,8 @@ log = logging.getLogger("etcdmeta.node")
 
 _FOLDER_NAME = re.compile(r"(?P<id>0|[1-9][0-9]*)(\.tmp)?")
 _RECOVERED_PAGE_ROWS = 10_000
+_QUIET_SECONDS = 25.0
+"""After so long without a write, the last files of a shard become a block, although they do not fill it."""
 
 
 class ParquetStorage(ColumnStorage):
@@ -56,12 +59,15 @@ class ParquetStorage(ColumnStorage):
         super().__init__(folder)
         self._sqlite = Storage(folder)
         self._scanner = Scanner(self.file_bytes)
-        self._file_indexes = SeriesIndex(self.file_bytes)
         self._known_damage: dict[int, set[str]] = {}
         """Files whose damage a caller was told of. Writes avoid them, because a shard's only copy must take writes."""
         self._erasers: dict[int, Eraser] = {}
         self._compactors: dict[int, Compactor] = {}
-        self._written_lists: dict[int, FileList] = {}
+        self._builders: dict[int, BlockBuilder] = {}
+        self._bad_indexes: dict[int, set[str]] = {}
+        self._last_lists: dict[int, FileList] = {}
+        self._started_at = monotonic()
+        self._written_at: dict[int, float] = {}
 
     def shard_path(self, shard_id: int) -> Path:
         """The folder with the shard's Parquet files. They may have a key several times."""
@@ -94,9 +100,10 @@ class ParquetStorage(ColumnStorage):
             folder.clean_up()
             if rows:
                 # Compaction comes first, so that damage that it finds does not fail a write that is already durable.
-                compacted = self._try_to_compact(folder, known_damage, new_files=len(starts))
+                compacted = self._try_to_compact(folder, new_files=len(starts))
                 compacted.add([rows.slice(start, FRESH.group_rows) for start in starts], FRESH)
-                self._written_lists[shard_id] = compacted.file_list
+                self._last_lists[shard_id] = compacted.file_list
+                self._written_at[shard_id] = monotonic()
 
     def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> pa.RecordBatch:
         with self._open(shard_id) as folder:
@@ -108,7 +115,7 @@ class ParquetStorage(ColumnStorage):
         if selection == EVERYTHING or _overrides(self, "scan"):
             return self.scan(shard_id, after, end, limit)
         with self._open(shard_id) as folder:
-            return self._scanner.scan_selected(SelectedFiles(folder, selection, self._file_indexes), after, end, limit)
+            return self._scanner.scan_selected(self._select(folder, selection), after, end, limit)
 
     def erase_rows(self, shard_id: int, keys: pa.RecordBatch) -> bool:
         # An error discards the collected keys, as a crash does. The node then begins again.
@@ -121,6 +128,23 @@ class ParquetStorage(ColumnStorage):
             self._erasers[shard_id] = eraser
             return must_repeat
         return self._finish_erasure(folder)
+
+    def take_compaction_step(self, shard_id: int) -> bool:
+        if not self._has_folder(shard_id):
+            return False
+        # An error discards the unfinished block, as a crash does.
+        builder = self._builders.pop(shard_id, None)
+        try:
+            with self._open(shard_id) as folder:
+                folder.require_files(self._known_damage[shard_id])
+                folder.clean_up()
+                builder = builder or self._begin_block(folder)
+                if builder is not None and builder.take_step(folder):
+                    self._builders[shard_id] = builder
+        finally:
+            if shard_id not in self._builders:
+                delete_staging(self._staging_path(shard_id))
+        return builder is not None
 
     def answer_query(self, query: ShardQuery) -> pa.Table:
         aggregation = Aggregation.decode(query.request)
@@ -140,7 +164,7 @@ class ParquetStorage(ColumnStorage):
 
         def read() -> Iterator[pa.RecordBatch]:
             with self._open_pinned(shard_id, query.selection) as selected:
-                yield from list_names(selected, query, only) if only else list_pairs(selected, query)
+                yield from list_series(selected, query, only)
 
         return pa.RecordBatchReader.from_batches(NAME_SCHEMA if only else PAIR_SCHEMA, read())
 
@@ -222,7 +246,8 @@ class ParquetStorage(ColumnStorage):
         if self._has_sqlite_file(shard_id) and self._has_folder(shard_id):
             # Release 0.3.0 does not see the folder. If it has run here, each of the two may lack rows of the other.
             raise ShardDamaged("it has both Parquet files and a SQLite file", value=shard_id)
-        folder = ShardFolder(self.shard_path(shard_id), shard_id, self._written_lists.get(shard_id, EMPTY_LIST))
+        folder = ShardFolder(self.shard_path(shard_id), shard_id, self._last_lists.get(shard_id, EMPTY_LIST))
+        self._last_lists[shard_id] = folder.file_list
         # If the shard is dropped under a query, this set is forgotten, along with what the query adds to it.
         known_damage = self._known_damage.setdefault(shard_id, set())
         try:
@@ -236,14 +261,31 @@ class ParquetStorage(ColumnStorage):
         """For a call that overlaps others."""
         with pin_files(self.shard_path(shard_id)) as pin, self._open(shard_id) as folder:
             pin.names = folder.file_list.names
-            yield SelectedFiles(folder, selection, self._file_indexes)
+            yield self._select(folder, selection)
 
-    def _try_to_compact(self, folder: ShardFolder, known_damage: Collection[str], new_files: int) -> ShardFolder:
+    def _select(self, folder: ShardFolder, selection: Selection) -> SelectedFiles:
+        return SelectedFiles(folder, selection, self._bad_indexes.setdefault(folder.shard_id, set()))
+
+    def _begin_block(self, folder: ShardFolder) -> BlockBuilder | None:
+        shard_id, staging = folder.shard_id, self._staging_path(folder.shard_id)
+        delete_staging(staging)  # A crash may have left files there.
+        is_quiet = monotonic() - self._written_at.get(shard_id, self._started_at) >= _QUIET_SECONDS
+        bad_indexes = self._bad_indexes.get(shard_id, ())
+        job = find_job(folder, self._known_damage[shard_id], bad_indexes, self.file_bytes, is_quiet=is_quiet)
+        return None if job is None else BlockBuilder(job, staging, self.file_bytes)
+
+    def _staging_path(self, shard_id: int) -> Path:
+        return self.temporary_path(shard_id) / "next-block"
+
+    def _try_to_compact(self, folder: ShardFolder, new_files: int) -> ShardFolder:
         """Returns the folder as it is afterwards."""
+        untouched = set(self._known_damage[folder.shard_id])
+        if (builder := self._builders.get(folder.shard_id)) is not None:
+            untouched.update(file.name for file in builder.files)
         if folder.shard_id not in self._compactors:
             self._compactors[folder.shard_id] = Compactor(self.file_bytes)
         try:
-            self._compactors[folder.shard_id].compact(folder, known_damage, new_files)
+            self._compactors[folder.shard_id].compact(folder, untouched, new_files)
         except (OSError, MemoryError, pa.ArrowException) as error:
             level = logging.DEBUG if is_out_of_space(error) else logging.WARNING  # the node reports a full disk
             log.log(level, "cannot compact shard %d, and its next write tries again: %r", folder.shard_id, error)
@@ -254,21 +296,22 @@ class ParquetStorage(ColumnStorage):
     def _finish_erasure(self, folder: ShardFolder) -> bool:
         """Returns whether a query still needs a file that was replaced."""
         self._scanner.forget(folder.shard_id)
-        self._file_indexes.forget(folder.shard_id)
-        temporary = self.temporary_path(folder.shard_id)
-        if os.path.lexists(temporary):
-            _delete(temporary)
-            sync_folder(self.folder)
-        sync_folder(folder.path)  # Otherwise a power failure could bring deleted files back.
+        self._builders.pop(folder.shard_id, None)  # Its unfinished block may have the erased values.
+        _delete(self.temporary_path(folder.shard_id))
+        # Otherwise a power failure could bring deleted files back, also those of a block that was given up earlier.
+        sync_folder(self.folder)
+        sync_folder(folder.path)
         return folder.has_old_files()
 
     def _forget(self, shard_id: int) -> None:
         self._scanner.forget(shard_id)
-        self._file_indexes.forget(shard_id)
+        self._builders.pop(shard_id, None)
+        self._bad_indexes.pop(shard_id, None)
         self._known_damage.pop(shard_id, None)
         self._erasers.pop(shard_id, None)
         self._compactors.pop(shard_id, None)
-        self._written_lists.pop(shard_id, None)
+        self._last_lists.pop(shard_id, None)
+        self._written_at.pop(shard_id, None)
 
     def _has_folder(self, shard_id: int) -> bool:
         return os.path.lexists(self.shard_path(shard_id))

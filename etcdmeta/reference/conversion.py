@@ -1,0 +1,80 @@
+"""What the programs share that convert the shards of a stopped reference node for an older release."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sqlite3
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, NodeAlreadyRunning, ShardDamaged
+from etcdmeta.replication.gate_file import GateFile
+
+HEAL_FIRST = "start the node with this release until `etcdmeta health` shows no damage, then stop it and try again"
+
+
+class Conversion(NamedTuple):
+    """``convert`` gets the data directory, and returns the number of converted shards. That then has no ``removed``."""
+
+    module: str
+    description: str | None
+    convert: Callable[[Path], int]
+    removed: str
+
+    def run(self, arguments: Sequence[str] | None) -> int:
+        """Returns the exit code."""
+        parser = argparse.ArgumentParser(prog=f"python -m {self.module}", description=self.description)
+        parser.add_argument("data_dir", metavar="DATA_DIR", type=Path, help="the node's --data-dir")
+        data_dir = parser.parse_args(arguments).data_dir
+        try:
+            count = self.convert(data_dir)
+        except EtcdMetaError as error:
+            report(f"error: {error}")
+            return 1
+        except (OSError, sqlite3.Error) as error:
+            report(f"error: {error}\nNothing is lost. Remove the cause, and run this again before you start the node.")
+            return 1
+        except KeyboardInterrupt:
+            report("Interrupted. Nothing is lost. Run this again before you start the node.")
+            return 130
+        sys.stdout.write(f"Converted shards: {count}. {data_dir} has no {self.removed} now.\n")
+        return 0
+
+
+@contextmanager
+def lock_shards(data_dir: Path) -> Iterator[Path]:
+    """Yields the folder of the shards, on which no node can start meanwhile."""
+    folder = data_dir / "shards"
+    if not folder.is_dir():
+        raise ConfigurationInvalid(f"{data_dir} has no folder named shards", remedy="pass the node's --data-dir")
+    try:
+        gate = GateFile(folder / "gate")
+    except NodeAlreadyRunning:
+        raise NodeAlreadyRunning(f"a node or another conversion is running on {folder}", remedy="stop it") from None
+    with closing(gate):
+        give_to_owner_of(folder, folder / "gate.lock")
+        yield folder
+
+
+@contextmanager
+def explaining_damage(shard_id: int) -> Iterator[None]:
+    try:
+        yield
+    except ShardDamaged as error:
+        remedy = f"{HEAL_FIRST}. `etcdmeta shard verify {shard_id}` makes the node notice the damage"
+        raise ShardDamaged(f"shard {shard_id} is damaged: {error.message}", remedy=remedy) from error
+
+
+def give_to_owner_of(model: Path, path: Path) -> None:
+    """An operator may run this with sudo, and the node must be able to write its files afterwards."""
+    owner = model.stat()
+    if os.geteuid() == 0 and owner.st_uid != 0:
+        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+
+
+def report(text: str) -> None:
+    sys.stderr.write(f"{text}\n")

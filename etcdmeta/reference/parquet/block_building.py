@@ -1,0 +1,160 @@
+"""`BlockBuilder`: makes the blocks and indexes of one shard, in steps between which writes and reads go on.
+
+The files of a new block grow outside of the shard's folder. They replace their inputs in one change of the list, and
+only if that still has all of these. So a crash, an erasure or a drop merely costs the work.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import shutil
+from collections.abc import Collection, Generator, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import pyarrow as pa
+
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.node.data.batches import KEY_COLUMNS, Batch, join_batches
+from etcdmeta.node.data.windows import TimeRange
+from etcdmeta.reference.parquet.block_index import IndexWriter
+from etcdmeta.reference.parquet.block_merging import BlockMerger
+from etcdmeta.reference.parquet.block_plans import Merge, propose_merges
+from etcdmeta.reference.parquet.compaction import claim_room, is_large
+from etcdmeta.reference.parquet.data_file import COMPACTED, GROUP_BYTES, DataFile, encode_file
+from etcdmeta.reference.parquet.file_list import Block, ListedFile
+from etcdmeta.reference.parquet.shard_folder import ShardFolder, StagedBlock, StagedFile, write_durably
+from etcdmeta.reference.parquet.sorting import BY_SERIES, is_sorted_by_series, sort_newest
+
+log = logging.getLogger("etcdmeta.node")
+
+_ROOM_FACTOR_TO_GO_ON = 2
+"""It is less than a job needs to begin. Otherwise its own files could end it, again and again."""
+
+
+class BlockBuilder:
+    """Does one job: a merge, or an index. Each step handles about one file."""
+
+    _folder: ShardFolder
+    """As of the current step."""
+
+    def __init__(self, job: Merge | Block, staging: Path, file_bytes: int) -> None:
+        self._inputs = list(job.inputs if isinstance(job, Merge) else [job])
+        self._staging = staging
+        self._file_bytes = file_bytes
+        self._staged_files = 0
+        self._steps = self._merge(job.times) if isinstance(job, Merge) else self._make_index()
+
+    @property
+    def files(self) -> list[ListedFile]:
+        """Its inputs. Writes should leave them, or the job would have to begin again."""
+        return [file for block in self._inputs for file in block.files]
+
+    def take_step(self, folder: ShardFolder) -> bool:
+        """Returns whether the job goes on. It ends early if an input was replaced, or if the disk lacks room."""
+        if not folder.file_list.names.issuperset(file.name for file in self.files):
+            return False
+        self._folder = folder
+        with claim_room(folder.path, self.files, _ROOM_FACTOR_TO_GO_ON) as has_room:
+            return has_room and next(self._steps, False)
+
+    def _merge(self, times: Sequence[TimeRange]) -> Iterator[bool]:
+        yield from self._sort_inputs()
+        pa.default_memory_pool().release_unused()  # Otherwise the holes that each merge leaves would add up.
+        self._staging.mkdir(parents=True)
+        blocks = []
+        for part in times:
+            block = yield from self._stage_block(part)
+            if block is not None:
+                blocks.append(block)
+        for file in (file for block in blocks for file in block.files):
+            self._load_staged(file)  # This is the last moment at which damage to it costs no row.
+        self._folder.add_blocks(blocks, replaced=self.files)
+
+    def _make_index(self) -> Iterator[bool]:
+        yield from self._sort_inputs()
+        (block,) = self._inputs
+        index = IndexWriter(self._folder.shard_id, self._file_bytes)
+        for file in block.files:
+            index.add(self._folder.load(file))
+            yield True
+        self._folder.set_index(block, index.finish())
+
+    def _sort_inputs(self) -> Iterator[bool]:
+        """Rewrites each loose file that cannot be read as a stream, such as that of one large write."""
+        for place, block in enumerate(self._inputs):
+            file, *_ = block.files
+            if file in self._folder.file_list.loose:
+                if not _can_stream(self._folder.load(file), file):
+                    rows = sort_newest(self._folder.read(file), BY_SERIES)
+                    self._inputs[place] = Block(tuple(self._folder.add([rows], COMPACTED, replaced=[file])))
+                yield True
+
+    def _stage_block(self, times: TimeRange) -> Generator[bool, None, StagedBlock | None]:
+        merger = BlockMerger(self._inputs, times, self._file_bytes)
+        index = IndexWriter(self._folder.shard_id, self._file_bytes)
+        files: list[StagedFile] = []
+        while not merger.is_done:
+            files += [self._stage_file(rows, index) for rows in merger.take_step(self._folder)]
+            yield True
+        return StagedBlock(files, index.finish()) if files else None
+
+    def _stage_file(self, rows: Batch, index: IndexWriter) -> StagedFile:
+        encoded = encode_file(self._folder.shard_id, rows, COMPACTED)
+        self._staged_files += 1
+        listed = encoded.describe(self._staged_files)
+        staged = StagedFile(self._staging / f"{listed.name}.new", encoded.checksum, listed)
+        write_durably(str(staged.path), encoded.content)
+        index.add(self._load_staged(staged))
+        return staged
+
+    def _load_staged(self, staged: StagedFile) -> DataFile:
+        """Raises OSError for its damage, because the shard is intact."""
+        with staged.path.open("rb") as file:
+            try:
+                loaded = DataFile(self._folder.shard_id, staged.listed.name, file)
+                loaded.check()
+            except ShardDamaged as error:
+                raise OSError(errno.EIO, "a file of an unfinished block is damaged", str(staged.path)) from error
+        return loaded
+
+
+def find_job(
+    folder: ShardFolder, known_damage: Collection[str], bad_indexes: Collection[str], file_bytes: int, *, is_quiet: bool
+) -> Merge | Block | None:
+    """Returns the first job for which the disk has room. Merges go first, because they would outdate an index."""
+    listed = folder.file_list
+    intact = [block for block in listed.list_as_blocks() if not any(file.name in known_damage for file in block.files)]
+    small_files = {Block((file,)) for file in listed.loose if not is_large(file, file_bytes)}
+    blocks = [block for block in intact if block not in small_files]
+    # Small files are left to the writes while those go on. A shard that has nothing else keeps the older format.
+    for merge in propose_merges(intact if is_quiet and blocks else blocks, file_bytes, is_quiet=is_quiet):
+        if _has_room(folder, merge.files):
+            return merge
+    for block in blocks:
+        is_lost = block.index in bad_indexes or block.index in folder.missing_indexes
+        if (is_lost or not block.index) and _has_room(folder, block.files):
+            if is_lost:
+                log.warning("the index %s of shard %d is damaged, and is made again", block.index, folder.shard_id)
+            return block
+    return None
+
+
+def delete_staging(staging: Path) -> None:
+    """Also deletes the folder around it, unless that has other files."""
+    with suppress(FileNotFoundError):
+        shutil.rmtree(staging)
+    with suppress(OSError):
+        staging.parent.rmdir()
+
+
+def _has_room(folder: ShardFolder, files: Sequence[ListedFile]) -> bool:
+    with claim_room(folder.path, files) as has_room:
+        return has_room
+
+
+def _can_stream(loaded: DataFile, file: ListedFile) -> bool:
+    if file.memory_bytes > 2 * GROUP_BYTES * len(loaded.row_groups):
+        return False
+    return is_sorted_by_series(join_batches(loaded.read_columns(loaded.row_groups, KEY_COLUMNS).to_batches()))

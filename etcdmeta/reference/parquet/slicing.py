@@ -1,0 +1,145 @@
+"""`Slicer`: reads a block in the order of times, although each of its files has all its times.
+
+One pass over the files cuts their rows into *slices* of time, each about as large as a full file. The slices wait in
+memory, compressed, so a scan also works on a full disk. Writes wait for a pass. So it keeps only some slices, and a
+scan needs two passes for a full block.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from etcdmeta.node.data.batches import ROW_SCHEMA, Batch, drop_unused_names, join_batches, keep_times
+from etcdmeta.node.data.selection import Selection
+from etcdmeta.reference.parquet.file_list import Block, ListedFile
+from etcdmeta.reference.parquet.selecting import AllFiles
+from etcdmeta.reference.parquet.time_shares import divide_time, estimate_bytes_from
+
+_SLICES_PER_PASS = 12
+_UNSLICED_FILES = 2
+"""Rows that take no more memory than so many full files are read at once."""
+_PASS_FILES = 6
+"""The compressed slices of one pass take at most as much memory as so many full files, unless it has only one."""
+_CACHED_FILES = 14
+"""The same for all passes together."""
+_COMPRESSION = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
+_DECOMPRESSION = pa.ipc.IpcReadOptions(use_threads=False)
+
+
+class Slice(NamedTuple):
+    """The rows of a block from some time until before ``end``, in any order. It may have earlier ones, too."""
+
+    batches: Iterable[Batch]
+    end: int
+
+
+@dataclass(eq=False)
+class _Pass:
+    """``slices`` has the compressed parts of each slice. Those lie between the ``borders``."""
+
+    shard_id: int
+    selection: Selection
+    files: Sequence[ListedFile]
+    borders: list[int]
+    slices: list[list[pa.Buffer]]
+
+    @property
+    def nbytes(self) -> int:
+        return sum(part.size for parts in self.slices for part in parts)
+
+
+class Slicer:
+    """Serves all shards of a storage, from any thread. ``file_bytes`` is the size of a full file in memory."""
+
+    def __init__(self, file_bytes: int) -> None:
+        self._file_bytes = file_bytes
+        self._passes: list[_Pass] = []
+        """The one that was used last is at the end."""
+        self._lock = threading.Lock()
+
+    def read(self, selected: AllFiles, block: Block, start: int) -> Slice:
+        """Returns the selected rows from ``start`` on, or the first ones of them."""
+        if (kept := self._take_kept(selected, block, start)) is not None:
+            return kept
+        files = selected.find_files(block, start, block.last_time)
+        if len(files) <= 1 or selected.estimate_bytes(files) <= _UNSLICED_FILES * self._file_bytes:
+            return Slice(_read_all(selected, files), block.last_time + 1)
+        for file in files:  # To find the end of damage takes many tries, which must not decode the other files.
+            selected.check(file)
+        borders = self._choose_borders(files, start, block.last_time + 1)
+        _, first_end, *_ = borders
+        first_bytes = estimate_bytes_from(files, start) - estimate_bytes_from(files, first_end)
+        if first_bytes > _SLICES_PER_PASS * self._file_bytes:  # So many rows have the same time.
+            return Slice(_read_all(selected, files), block.last_time + 1)
+        new = _Pass(selected.folder.shard_id, selected.selection, block.files, borders, [[] for _ in borders[1:]])
+        pa.default_memory_pool().release_unused()  # Otherwise the holes that earlier slices have left would add up.
+        self._fill(new, selected, files)
+        with self._lock:
+            return self._take(new, start)
+
+    def forget(self, shard_id: int) -> None:
+        with self._lock:
+            self._passes = [each for each in self._passes if each.shard_id != shard_id]
+
+    def _choose_borders(self, files: Sequence[ListedFile], start: int, end: int) -> list[int]:
+        count = math.ceil(estimate_bytes_from(files, start) / self._file_bytes)
+        # The passes that remain get the same number of slices. A slight excess does not need another one.
+        passes = max(1, round(count / _SLICES_PER_PASS))
+        return divide_time(files, start, end, count)[: math.ceil(count / passes) + 1]
+
+    def _fill(self, new: _Pass, selected: AllFiles, files: Sequence[ListedFile]) -> None:
+        for file in files:
+            rows = join_batches(selected.read(file))
+            for parts, (start, end) in zip(new.slices, pairwise(new.borders), strict=True):
+                if part := keep_times(rows, start, end):
+                    parts.append(_compress(part))
+            while len(new.slices) > 1 and new.nbytes > _PASS_FILES * self._file_bytes:
+                del new.slices[-1], new.borders[-1]
+
+    def _take_kept(self, selected: AllFiles, block: Block, start: int) -> Slice | None:
+        wanted = selected.folder.shard_id, selected.selection, block.files
+        with self._lock:
+            # Of several scans, each thus takes from its own pass.
+            for kept in sorted(self._passes, key=lambda each: each.borders[0], reverse=True):
+                is_same_block = (kept.shard_id, kept.selection, kept.files) == wanted
+                if is_same_block and kept.borders[0] <= start < kept.borders[-1]:
+                    self._passes.remove(kept)
+                    return self._take(kept, start)
+        return None
+
+    def _take(self, used: _Pass, start: int) -> Slice:
+        """Returns a slice, and keeps only the later ones. A scan that steps back has the rows in its window."""
+        index = bisect_right(used.borders, start) - 1
+        taken = Slice(map(_decompress, used.slices[index]), used.borders[index + 1])
+        del used.slices[: index + 1], used.borders[: index + 1]
+        if used.slices:
+            self._passes.append(used)
+        while sum(each.nbytes for each in self._passes) > _CACHED_FILES * self._file_bytes:
+            del self._passes[0]
+        return taken
+
+
+def _read_all(selected: AllFiles, files: Sequence[ListedFile]) -> Iterator[Batch]:
+    for file in files:
+        yield from selected.read(file)
+
+
+def _compress(rows: Batch) -> pa.Buffer:
+    if len(rows["series"].dictionary) > len(rows):
+        rows = drop_unused_names(rows)
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, ROW_SCHEMA, options=_COMPRESSION) as writer:
+        writer.write_batch(rows)
+    return sink.getvalue()
+
+
+def _decompress(part: pa.Buffer) -> Batch:
+    return pa.ipc.open_stream(part, options=_DECOMPRESSION).read_next_batch()

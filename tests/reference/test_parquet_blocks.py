@@ -1,0 +1,412 @@
+"""The blocks of `ParquetStorage`: when it makes them, what reading them costs, and what can happen meanwhile."""
+
+import logging
+import os
+import shutil
+from contextlib import contextmanager, suppress
+from itertools import groupby, pairwise, zip_longest
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import duckdb
+import polars
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node import Selection
+from etcdmeta.node.data.batches import to_checked_rows
+from etcdmeta.node.data.rows import FIRST_KEY, key_before
+from etcdmeta.reference import without_blocks
+from etcdmeta.reference.parquet import ParquetStorage, block_building, block_plans, compaction, querying, slicing
+from etcdmeta.reference.parquet.checked_file import CheckedFile
+from etcdmeta.reference.parquet.data_file import COMPACTED
+from etcdmeta.reference.parquet.file_list import Block, ListedFile, select_files
+from etcdmeta.reference.parquet.time_shares import estimate_bytes_from
+from tests.damage.faults import inflict
+from tests.reference.test_parquet import (
+    SHARD,
+    compact,
+    contents,
+    data_files,
+    listed_blocks,
+    listed_files,
+    make_storage,
+    no_fsync,  # noqa: F401 - a fixture
+    pages,
+    read,
+    row,
+    write,
+)
+from tests.reference.test_parquet_erasure import erase, find_secrets, keys_of
+from tests.reference.test_parquet_faults import FILE_FAULTS, assert_no_garbage, list_path, no_space, recover
+from tests.reference.test_parquet_index import list_series
+from tests.reference.test_parquet_queries import COLUMNS, assert_same_values, count, make_query, select
+from tests.sizes import soak
+
+HOSTS = 20
+TIMES_PER_FILE = 5
+FILE_BYTES = 4000
+"""The rows of so many times nearly fill a file."""
+ONE_HOST = Selection(tags={"host": "07"})
+
+
+def make_fleet(times, secret_host=3, version=1):
+    names = [f"cpu,host={host:02}{',is=secret' * (host == secret_host)}" for host in range(HOSTS)]
+    return [row(time, name, version=version, value=f"{time}i") for time in times for name in names]
+
+
+def of_one_host(rows):
+    return [each for each in rows if each.series == "cpu,host=07"]
+
+
+def write_in_files(storage, rows):
+    for _, part in groupby(rows, lambda each: each.time // TIMES_PER_FILE):
+        write(storage, list(part))
+
+
+def stage_a_file(storage):
+    while not list(storage.temporary_path(SHARD).rglob("*.parquet*")):
+        assert storage.take_compaction_step(SHARD)
+
+
+@contextmanager
+def counting_decoded_rows():
+    """Yields a list, which gets the number of rows each time that times are decoded."""
+    counts, decode = [], CheckedFile._decode
+
+    def note(*arguments, **options):
+        table = decode(*arguments, **options)
+        counts.append(len(table) * ("time" in table.column_names))
+        return table
+
+    with patch.object(CheckedFile, "_decode", note):
+        yield counts
+
+
+ROWS = make_fleet(range(28 * TIMES_PER_FILE))
+
+
+@pytest.fixture(scope="module")
+def compacted_folder(tmp_path_factory):
+    with patch("os.fsync"), patch.object(block_building, "COMPACTED", COMPACTED._replace(group_rows=40)):
+        storage = make_storage(tmp_path_factory.mktemp("blocks"), FILE_BYTES)
+        write_in_files(storage, ROWS)
+        assert not compact(storage)
+    return storage.folder
+
+
+@pytest.fixture
+def storage(compacted_folder, tmp_path):
+    """Has `ROWS` in a full block, and in a few files after it."""
+    return make_storage(shutil.copytree(compacted_folder, tmp_path / "shards"), FILE_BYTES)
+
+
+@pytest.fixture
+def uncompacted(tmp_path):
+    """Has enough files for a small block."""
+    storage = make_storage(tmp_path / "shards", FILE_BYTES)
+    write_in_files(storage, FEW_ROWS)
+    return storage
+
+
+FEW_ROWS = make_fleet(range(6 * TIMES_PER_FILE))
+
+
+def find_full_block(storage):
+    return max(listed_blocks(storage), key=lambda block: block.memory_bytes)
+
+
+def find_path(storage, name):
+    return storage.shard_path(SHARD) / name
+
+
+# --- Reading
+
+
+def test_a_series_lies_in_few_row_groups_and_no_file_is_larger_than_before(storage):
+    assert len(find_full_block(storage).files) >= 12
+    assert all(pq.read_metadata(path).num_rows <= 1.3 * HOSTS * TIMES_PER_FILE for path in data_files(storage))
+    with counting_decoded_rows() as counts:
+        assert select(storage, ONE_HOST) == of_one_host(ROWS)
+    assert sum(counts) <= 3 * len(ROWS) / HOSTS
+    assert_no_garbage(storage)
+    assert not storage.temporary_path(SHARD).exists()
+
+
+def test_the_manuals_queries_read_blocks(storage):
+    pattern, expected = f"{storage.shard_path(SHARD)}/*.parquet", [(*each.key, each.value) for each in ROWS]
+    assert sorted(duckdb.sql(f"SELECT time, series, field, value FROM '{pattern}'").fetchall()) == expected
+    assert sorted(polars.read_parquet(pattern).select(COLUMNS).rows()) == expected
+
+
+def test_scans_at_the_same_time_decode_a_block_twice_each_and_write_no_file(storage, monkeypatch):
+    for limit in ("_PASS_FILES", "_CACHED_FILES"):  # The headers of such tiny slices are much larger than their rows.
+        monkeypatch.setattr(slicing, limit, 100 * getattr(slicing, limit))
+    before = contents(storage.folder)
+    scans = [pages(storage, key_before(start), limit=30) for start in (0, 20, 40)]
+    with counting_decoded_rows() as counts:
+        turns = list(zip_longest(*scans))
+    assert [each for first, *_ in turns for each in to_checked_rows(first)] == ROWS
+    assert sum(counts) <= 2 * len(scans) * len(ROWS)
+    assert contents(storage.folder) == before
+
+
+def test_the_first_row_needs_one_file_of_a_block(storage):
+    with counting_decoded_rows() as counts:
+        assert to_checked_rows(storage.scan(SHARD, FIRST_KEY, MAX_TIME, 1)) == ROWS[:1]
+    assert sum(counts) <= 2 * HOSTS * TIMES_PER_FILE
+
+
+def test_late_points_neither_rewrite_a_block_nor_send_its_rows_through_a_merge(storage):
+    block, late = find_full_block(storage), make_fleet(range(HOSTS), version=2)[:: HOSTS + 1]
+    write(storage, late)
+    assert not compact(storage)
+    assert block in listed_blocks(storage)
+    merged, sort_newest = [], querying.sort_newest
+    with patch.object(querying, "sort_newest", lambda parts, by: merged.extend(parts) or sort_newest(parts, by)):
+        assert count(storage) == len(ROWS)
+    assert sum(map(len, merged)) == 2 * len(late)
+
+
+@pytest.mark.long
+def test_many_late_points_are_merged_into_the_block(storage):
+    again = make_fleet(range(10 * TIMES_PER_FILE), version=2)
+    write_in_files(storage, again)
+    expected = again + ROWS[len(again) :]
+    with storage.open_rows(make_query(), COLUMNS) as batches:
+        assert not compact(storage)
+        assert_same_values(batches, expected)
+    assert sum(pq.read_metadata(path).num_rows for path in data_files(storage)) == len(ROWS)
+    assert read(storage) == expected
+
+
+@pytest.mark.long
+def test_a_merge_keeps_few_files_in_memory(tmp_path, rng):
+    storage = make_storage(tmp_path, 1_000_000)
+    for time in range(6):
+        write(storage, [row(time, f"cpu,host={host}", value=rng.randbytes(100).hex()) for host in range(3500)])
+    before, peaks = pa.total_allocated_bytes(), []
+    with patch.object(block_building, "COMPACTED", COMPACTED._replace(group_bytes=20_000)):
+        while storage.take_compaction_step(SHARD):
+            peaks.append(pa.total_allocated_bytes() - before)
+    assert find_full_block(storage).memory_bytes > 3_000_000
+    assert max(peaks) < 2_000_000
+
+
+# --- Which files become a block
+
+LOADS = {
+    "in order": lambda number: (100 * number, 100 * number + 104),
+    "backwards": lambda number: (-100 * number, -100 * number + 99),
+    "series by series": lambda _: (0, 10**6),
+    "one time": lambda _: (0, 0),
+    "a straggler in some files": lambda number: (0 if number % 50 == 0 else 100 * number, 100 * number + 99),
+    "a backfill": lambda number: (100 * (number % 150), 100 * (number % 150) + 99),
+}
+
+
+@pytest.mark.parametrize("load", LOADS)
+def test_the_plans_leave_few_blocks_and_rewrite_a_row_only_a_few_times(load):
+    blocks, rewritten, files = [], 0, 300
+
+    def make_block(size, first_time, last_time):
+        return Block((ListedFile(f"{rewritten}-{len(blocks)}", 1, round(size), first_time, last_time),))
+
+    for number in range(files):
+        blocks.append(make_block(900, *LOADS[load](number)))
+        while merge := next(block_plans.propose_merges(blocks, 1000), None):
+            rewritten += sum(block.memory_bytes for block in merge.inputs)
+            assert rewritten <= (2 if load == "in order" else 9) * files * 900
+            blocks = [block for block in blocks if block not in merge.inputs]
+            for start, end in merge.times:
+                size = estimate_bytes_from(merge.files, start) - estimate_bytes_from(merge.files, end)
+                blocks.append(make_block(size, start, end - 1))
+    assert len(blocks) <= 45
+    if load != "one time":
+        large = [block for block in blocks if block.memory_bytes > 16_000]
+        assert all(block.memory_bytes <= 36_000 for block in large)
+        assert all(len(select_files(large, block.first_time, block.first_time)) <= 4 for block in large)
+
+
+def test_a_shard_without_writes_gets_its_last_files_into_a_block(uncompacted, monkeypatch):
+    write(uncompacted, [row(1000)])
+    assert not compact(uncompacted)
+    assert len(listed_blocks(uncompacted)) > 1
+    monkeypatch.setattr("etcdmeta.reference.parquet.storage._QUIET_SECONDS", 0)
+    write_in_files(uncompacted, make_fleet(range(1001, 1008)))
+    assert not compact(uncompacted)
+    (block,) = listed_blocks(uncompacted)
+    assert block.files == listed_files(uncompacted)
+
+
+def test_a_small_shard_keeps_the_format_of_older_releases(tmp_path, monkeypatch):
+    monkeypatch.setattr("etcdmeta.reference.parquet.storage._QUIET_SECONDS", 0)
+    storage = make_storage(tmp_path)
+    write_in_files(storage, FEW_ROWS)
+    before = contents(tmp_path)
+    assert not storage.take_compaction_step(SHARD)
+    assert contents(tmp_path) == before
+
+
+# --- What happens meanwhile
+
+
+def test_an_erasure_covers_blocks_and_indexes_and_leaves_other_files(storage):
+    files, kept = set(listed_files(storage)), [each for each in ROWS if "secret" not in each.series]
+    assert "secret" in find_secrets(storage)
+    erase(storage, keys_of(list(set(ROWS) - set(kept))), page_rows=1000)
+    assert not find_secrets(storage)
+    assert len(files - set(listed_files(storage))) <= 3
+    assert select(storage, ONE_HOST) == of_one_host(kept)
+    assert not compact(storage)
+    assert len(find_full_block(storage).files) >= 12
+    with counting_decoded_rows() as counts:
+        assert list_series(storage, make_query(), "tags") == ["host"]
+    assert not any(counts)
+    assert read(storage) == kept
+    assert_no_garbage(storage)
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_an_unfinished_block_does_not_count_if_rows_are_erased(uncompacted, is_finished):
+    stage_a_file(uncompacted)
+    secrets = keys_of([each for each in FEW_ROWS if "secret" in each.series])
+    if is_finished:
+        erase(uncompacted, secrets)
+    else:  # Only keys that do not follow the collected ones make it replace files.
+        while any(uncompacted.erase_rows(SHARD, secrets) for _ in range(2)):
+            pass
+    assert not compact(uncompacted)
+    assert not find_secrets(uncompacted)
+
+
+@pytest.mark.parametrize("method", ["drop", "set_aside"])
+def test_an_unfinished_block_does_not_reach_the_next_copy(uncompacted, method):
+    stage_a_file(uncompacted)
+    getattr(uncompacted, method)(SHARD)
+    assert not uncompacted.take_compaction_step(SHARD)
+    uncompacted.create(SHARD)
+    assert not compact(uncompacted)
+    assert read(uncompacted) == []
+    assert not uncompacted.temporary_path(SHARD).exists()
+
+
+def test_a_block_waits_for_room_and_writes_go_on(uncompacted, monkeypatch):
+    stage_a_file(uncompacted)
+    with monkeypatch.context() as patched:
+        patched.setattr(compaction, "read_space", lambda _: SimpleNamespace(free_bytes=1000))
+        assert not compact(uncompacted, steps=2)
+        write(uncompacted, [row(1000)])
+    assert not listed_blocks(uncompacted)
+    assert not uncompacted.temporary_path(SHARD).exists()
+    assert not compact(uncompacted)
+    assert len(find_full_block(uncompacted).files) > 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("failing", [number if number % 12 == 8 else soak(number) for number in range(30, 66)])
+def test_a_disk_that_fills_during_a_step_costs_only_the_work(uncompacted, failing):
+    with no_space(lambda number: number == failing), suppress(OSError):
+        compact(uncompacted)
+        pytest.fail("no operation has failed")
+    assert not uncompacted.temporary_path(SHARD).exists()
+    assert read(uncompacted) == FEW_ROWS
+    assert not compact(uncompacted)
+    assert select(uncompacted, ONE_HOST) == of_one_host(FEW_ROWS)
+    assert_no_garbage(uncompacted)
+
+
+def test_a_subclass_keeps_its_files_and_gets_no_further_calls(tmp_path):
+    class Extended(ParquetStorage):
+        file_bytes = FILE_BYTES
+        merges = 0
+
+        def merge(self, shard_id, rows):
+            self.merges += 1
+            super().merge(shard_id, rows)
+            for path in data_files(self):
+                path.with_suffix(".index").touch()
+
+    storage = Extended(tmp_path)
+    storage.create(SHARD)
+    write_in_files(storage, FEW_ROWS)
+    own_files = set(tmp_path.rglob("*.index"))
+    assert not compact(storage)
+    assert len(find_full_block(storage).files) > 1
+    assert (storage.merges, set(tmp_path.rglob("*.index"))) == (6, own_files)
+
+
+# --- Damage
+
+
+@pytest.mark.parametrize("fault", FILE_FAULTS)
+def test_a_damaged_index_makes_no_answer_smaller_and_is_made_again(storage, fault, rng, caplog):
+    index = find_full_block(storage).index
+    inflict(fault, find_path(storage, index), rng)
+    storage.check_files(SHARD)
+    assert select(storage, ONE_HOST) == of_one_host(ROWS)
+    assert len(list_series(storage, make_query())) == len(list_series(storage, make_query(), "tag.host")) == HOSTS
+    with caplog.at_level(logging.WARNING):
+        assert not compact(storage)
+    assert f"the index {index} of shard 7 is damaged, and is made again" in caplog.text
+    assert not os.path.lexists(find_path(storage, index))
+    with counting_decoded_rows() as counts:
+        assert len(list_series(storage, make_query())) == HOSTS
+    assert not any(counts)
+
+
+@pytest.mark.parametrize("fault", FILE_FAULTS)
+def test_a_damaged_file_of_a_block_costs_only_its_rows_even_after_a_scan(storage, fault, rng):
+    assert read(storage, FIRST_KEY, 1) == ROWS[:HOSTS]
+    block = find_full_block(storage)
+    path = find_path(storage, block.files[-2].name)
+    inflict(fault, path, rng)
+    with pytest.raises(ShardDamaged, match=path.name):
+        read(storage, FIRST_KEY, 1)
+    assert len(ROWS) - 1.3 * HOSTS * TIMES_PER_FILE <= len(recover(storage)) < len(ROWS)
+    assert read(storage, key_before(block.last_time + 1)) == [each for each in ROWS if each.time > block.last_time]
+
+
+def test_a_damaged_file_does_not_get_into_a_block(uncompacted, rng):
+    stage_a_file(uncompacted)
+    path = find_path(uncompacted, min(listed_files(uncompacted), key=lambda file: file.first_time).name)
+    inflict("deleted", path, rng)
+    with pytest.raises(ShardDamaged, match=path.name):
+        compact(uncompacted)
+    assert not compact(uncompacted)
+    with pytest.raises(ShardDamaged, match=path.name):
+        read(uncompacted)
+
+
+@pytest.mark.parametrize("fault", FILE_FAULTS)
+def test_damage_in_an_unfinished_block_costs_only_the_work(uncompacted, fault, rng):
+    stage_a_file(uncompacted)
+    inflict(fault, min(uncompacted.temporary_path(SHARD).rglob("*.parquet*")), rng)
+    with pytest.raises(OSError, match="next-block"):
+        compact(uncompacted)
+    assert not compact(uncompacted)
+    assert len(find_full_block(uncompacted).files) > 1
+    assert read(uncompacted) == FEW_ROWS
+
+
+# --- Going back
+
+
+def test_the_conversion_leaves_files_in_the_order_of_times_and_can_be_repeated(storage, capsys):
+    stray = storage.temporary_path(SHARD)
+    stray.mkdir()
+    with patch.object(ParquetStorage, "file_bytes", FILE_BYTES):
+        with no_space(lambda number: number == 25):
+            assert without_blocks.main([str(storage.folder.parent)]) == 1
+        assert read(storage) == ROWS
+        assert without_blocks.main([str(storage.folder.parent)]) == 0
+    assert capsys.readouterr().out.startswith("Converted shards: 1.")
+    assert list_path(storage).read_text().startswith("etcdmeta parquet 1\n")
+    assert {path.suffix for path in storage.shard_path(SHARD).iterdir()} == {".parquet", ".list"}
+    assert not stray.exists()
+    files = sorted(listed_files(storage), key=lambda file: file.first_time)
+    assert all(earlier.last_time < later.first_time for earlier, later in pairwise(files))
+    assert read(storage) == ROWS
