@@ -50,6 +50,11 @@ class Baseline(ABC):
         assert stored == values, f"{self.PROGRAM} has {stored:,} of {values:,} values"
         return Cost(values, seconds, cpu_seconds, megabytes, disk_bytes)
 
+    def count_disk_bytes(self) -> int:
+        """The space of its data, its index and its log, as they are. The unused parts of a file do not count."""
+        files = (file.stat() for folder in ("data", "wal") for file in (self._folder / folder).rglob("*"))
+        return sum(min(file.st_size, 512 * file.st_blocks) for file in files)
+
     def _launch(self, *arguments: str) -> None:
         # The user's variables would override the configuration.
         self._server.launch(["env", "-i", f"HOME={self._folder}", shutil.which(self.PROGRAM), *arguments], self._folder)

@@ -132,6 +132,17 @@ class VictoriaMetricsReader:
         parameters = {"match[]": f"{measurement}_{FIELD}{{{labels}}}", **self._spell_range(scope)}
         return _get(self.address, "/api/v1/export", parameters, parse)
 
+    def list_times(self, scope: Scope) -> Answer:
+        """Reads all fields of the scope, for any load. It rounds their values, so only their times are returned."""
+
+        def parse(body: bytes) -> list[int]:
+            return sorted(10**6 * each for line in body.splitlines() for each in json.loads(line)["timestamps"])
+
+        labels = [f'__name__=~"({"|".join(scope.measurements)})_.*"']
+        labels += (f'{name}="{value}"' for name, value in scope.tags.items())
+        parameters = {"match[]": f"{{{','.join(labels)}}}", **self._spell_range(scope)}
+        return _get(self.address, "/api/v1/export", parameters, parse)
+
     def list_tag_values(self, scope: Scope, tag: str) -> Answer:
         path = f"/api/v1/label/{tag}/values"
         return _get(self.address, path, self._spell_range(scope), lambda body: sorted(json.loads(body)["data"]))

@@ -51,9 +51,9 @@ class OldShard(NamedTuple):
         """No point is later. The missed reports are a matter of chance, so this leaves some room."""
         return START + (self.intervals + 2) * INTERVAL
 
-    @property
-    def folder(self) -> Path:
-        return KEPT / f"{self.storage}-{self.hours:g}"
+    def find_folder(self, source: Path) -> Path:
+        """``source``: the folder with the package that writes the files. The baselines cannot read blocks."""
+        return KEPT / f"{self.storage}-{self.hours:g}{'-with-blocks' if source == ROOT else ''}"
 
 
 class WriteCost(NamedTuple):
@@ -72,29 +72,31 @@ def make_intervals(start: int = START) -> Iterator[bytes]:
 
 
 def write_shard(shard: OldShard, source: Path) -> WriteCost:
-    """Writes one copy with the package in ``source``, and keeps the files unless there are some already.
-
-    A node saves digests only if the shard has another owner. That one is down, so that it takes no core.
-    """
+    """Writes one copy with the package in ``source``, and keeps the files unless there are some already."""
     with start_nodes(1, source, PROGRAMS[shard.storage]) as nodes:
-        _add_absent_owner(nodes)
-        cpu_before = read_cpu_seconds(*nodes.pids)
-        latencies = sorted(_write_all(nodes.address, islice(make_intervals(), shard.intervals)))
-        cpu_seconds = wait_until_at_rest(*nodes.pids) - cpu_before
-        if not shard.folder.exists():
-            _keep_files(nodes, shard.folder)
+        add_absent_owner(nodes)
+        cost = measure_writing(shard, nodes.address, *nodes.pids)
+        keep_files(nodes, shard.find_folder(source))
+    return cost
+
+
+def measure_writing(shard: OldShard, address: str, pid: int) -> WriteCost:
+    cpu_before = read_cpu_seconds(pid)
+    latencies = sorted(_write_all(address, islice(make_intervals(), shard.intervals)))
+    cpu_seconds = wait_until_at_rest(pid) - cpu_before
     return WriteCost(cpu_seconds, 1000 * statistics.median(latencies), 1000 * latencies[len(latencies) * 99 // 100])
 
 
-def place_files(shard: OldShard, folders: Sequence[Path]) -> None:
-    """Gives the shard to nodes that are not running. It is built first, if no earlier run has done that."""
-    if not shard.folder.exists():
-        write_shard(shard, ROOT)
+def place_files(shard: OldShard, source: Path, folders: Sequence[Path]) -> None:
+    """Gives the shard to nodes that are not running. ``source`` builds it first, if no earlier run has done that."""
+    if not shard.find_folder(source).exists():
+        write_shard(shard, source)
     for folder in folders:
-        shutil.copytree(shard.folder, folder, dirs_exist_ok=True)
+        shutil.copytree(shard.find_folder(source), folder, dirs_exist_ok=True)
 
 
-def _add_absent_owner(nodes: Nodes) -> None:
+def add_absent_owner(nodes: Nodes) -> None:
+    """A node saves digests only if the shard has another owner. That one is down, so that it takes no core."""
     (node,), shard_id = nodes.running, nodes.find_shard().id
     absent = nodes.store.add_node("absent:8088")
     nodes.store.begin_copy(shard_id, node.id, absent.id)
@@ -117,7 +119,10 @@ def _write_all(address: str, bodies: Iterator[bytes]) -> list[float]:
         return [latency for latencies in clients.map(run_client, range(CLIENTS)) for latency in latencies]
 
 
-def _keep_files(nodes: Nodes, folder: Path) -> None:
+def keep_files(nodes: Nodes, folder: Path) -> None:
+    """Stops the node."""
+    if folder.exists():
+        return
     (node,) = nodes.running
     shard_id = nodes.find_shard().id
     node.stop()
@@ -125,7 +130,8 @@ def _keep_files(nodes: Nodes, folder: Path) -> None:
     unfinished.mkdir(parents=True)
     for path in node.shards.iterdir():
         if path.stem == str(shard_id):
-            shutil.move(path, unfinished)
+            copy = shutil.copytree if path.is_dir() else shutil.copy
+            copy(path, unfinished / path.name)
     with suppress(OSError):  # Another run was faster.
         unfinished.rename(folder)
     shutil.rmtree(unfinished, ignore_errors=True)

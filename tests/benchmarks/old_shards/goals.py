@@ -40,7 +40,7 @@ TITLES = Restarts(
 
 
 def run_catching_up(scale: Scale) -> Iterator[Result]:
-    young, old = _choose_shards("Parquet", HOURS, scale)
+    young, old = choose_shards("Parquet", HOURS, scale)
     ours, verification = measure_restarts(old, ROOT, verifies=True)
     with find_release(RELEASE) as release:
         theirs = release and measure_restarts(old, release)[0]
@@ -51,12 +51,12 @@ def run_catching_up(scale: Scale) -> Iterator[Result]:
 
 
 def run_duckdb(scale: Scale) -> Iterator[Result]:
-    young, old = _choose_shards("DuckDB", DUCKDB_HOURS, scale)
+    young, old = choose_shards("DuckDB", DUCKDB_HOURS, scale)
     return _compare_ages(young, old, measure_restarts(old, ROOT)[0])
 
 
 def run_writing(scale: Scale) -> Iterator[Result]:
-    _, old = _choose_shards("Parquet", HOURS, scale)
+    _, old = choose_shards("Parquet", HOURS, scale)
     ours = write_shard(old, ROOT)
     with find_release(RELEASE) as release:
         theirs = release and write_shard(old, release)
@@ -66,7 +66,7 @@ def run_writing(scale: Scale) -> Iterator[Result]:
 
 
 def run_rolling_restart(scale: Scale) -> Iterator[Result]:
-    _, old = _choose_shards("Parquet", HOURS, scale)
+    _, old = choose_shards("Parquet", HOURS, scale)
     with start_owners(old, ROOT, count=3) as owners:
         restarts = restart_in_turn(owners)
     for what, seconds in (
@@ -89,7 +89,7 @@ def measure_restarts(shard: OldShard, source: Path, *, verifies: bool = False) -
         return restarts, owners.verify() if verifies else None
 
 
-def _choose_shards(storage: str, full_hours: float, scale: Scale) -> tuple[OldShard, OldShard]:
+def choose_shards(storage: str, full_hours: float, scale: Scale) -> tuple[OldShard, OldShard]:
     hours = full_hours * scale.groups / FULL.groups
     return OldShard(storage, hours / 10), OldShard(storage, hours)
 

@@ -23,6 +23,14 @@ TIMEOUT = 7200
 @contextmanager
 def start_owners(shard: OldShard, source: Path, count: int = 2) -> Iterator["Owners"]:
     """Yields them when they have become idle. ``source``: the folder with the package."""
+    with launch_owners(shard, source, writer=source, count=count) as owners:
+        owners.settle()
+        yield owners
+
+
+@contextmanager
+def launch_owners(shard: OldShard, source: Path, writer: Path, count: int = 2) -> Iterator["Owners"]:
+    """Yields them as soon as they run, on the files that the package in ``writer`` has written."""
     with (
         Cluster(1, unsafe_no_fsync=True) as etcd,
         reference_nodes(count) as nodes,
@@ -32,7 +40,7 @@ def start_owners(shard: OldShard, source: Path, count: int = 2) -> Iterator["Own
         options = "--endpoints", etcd.endpoints[0], "--verify-every", "never"
         owners = Owners(store, nodes, shard, [sys.executable, *PROGRAMS[shard.storage], *options], source)
         owners.probes = {node: f"127.0.0.1:{port}" for node, port in zip(nodes, ports, strict=True)}
-        owners.prepare()
+        owners.prepare(writer)
         yield owners
 
 
@@ -62,7 +70,7 @@ class Owners:
         self._command = command
         self._source = source
 
-    def prepare(self) -> None:
+    def prepare(self, writer: Path) -> None:
         self.launch(*self.nodes)
         self.store.create_database(DATABASE, replicas=len(self.nodes))
         group = self.store.create_shard_group(DATABASE, "", START)
@@ -70,9 +78,13 @@ class Owners:
         self.shard_id = shard.id
         for node in self.nodes:
             node.stop()
-        place_files(self._shard, [node.shards for node in self.nodes])
-        assert [path.stem for path in self._shard.folder.iterdir()] == [str(shard.id)], f"delete {self._shard.folder}"
+        place_files(self._shard, writer, [node.shards for node in self.nodes])
+        kept = self._shard.find_folder(writer)
+        assert [path.stem for path in kept.iterdir()] == [str(shard.id)], f"delete {kept}"
         self.launch(*self.nodes)
+
+    def settle(self) -> None:
+        group = self.store.read_consistent().policy(DATABASE, "").group_at(START)
         self._fill_half_a_window(Windows.of_group(group.start, group.end))
         wait_until_at_rest(*map(pid_of, self.nodes))
 
