@@ -645,7 +645,9 @@ class DatabaseNode(Agent):
         saver = DigestSaver(store, node_id, shards, is_writing, self._clock.now, self._times)
         parts.callback(self._keep_running("saving the digests of shards", saver.run).cancel)
         if shards.compactions.is_wanted:
-            parts.callback(self._keep_running("compacting shards", partial(shards.compactions.run, is_writing)).cancel)
+            # Digests go first. Catching up needs them, and a compaction may make rows slower to scan.
+            compact = partial(shards.compactions.run, is_busy=lambda: is_writing() or saver.is_working)
+            parts.callback(self._keep_running("compacting shards", compact).cancel)
 
         async def send(to: Destination, parts: Sequence[RoutedRows]) -> None:
             with self._load_meter.waiting_for(to.node_id):

@@ -15,6 +15,7 @@ In the cells of saved digests, each of the two nodes misses a late point in turn
 """
 
 import json
+import math
 import os
 from contextlib import suppress
 from dataclasses import replace
@@ -88,6 +89,7 @@ def test_cell(cell, cluster, rng, monkeypatch):
         DigestTrial(cell, cluster, rng).run()
         return
     if cell.file in BLOCK_FILES:
+        monkeypatch.setattr("etcdmeta.reference.parquet.storage._QUIET_SECONDS", math.inf)
         BlockTrial(cell, cluster, rng).run()
         return
     kind = TombstoneTrial if cell.file in TOMBSTONE_FILES else Trial

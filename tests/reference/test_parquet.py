@@ -32,6 +32,7 @@ from etcdmeta.reference.storage import Storage
 from tests.sizes import examples, soak
 
 SHARD = 7
+QUIET_SECONDS = "etcdmeta.reference.parquet.storage._QUIET_SECONDS"
 
 
 @pytest.fixture(autouse=True)

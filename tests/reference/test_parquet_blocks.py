@@ -1,6 +1,7 @@
 """The blocks of `ParquetStorage`: when it makes them, what reading them costs, and what can happen meanwhile."""
 
 import logging
+import math
 import os
 import shutil
 from contextlib import contextmanager, suppress
@@ -27,6 +28,7 @@ from etcdmeta.reference.parquet.file_list import Block, ListedFile, select_files
 from etcdmeta.reference.parquet.time_shares import estimate_bytes_from
 from tests.damage.faults import inflict
 from tests.reference.test_parquet import (
+    QUIET_SECONDS,
     SHARD,
     compact,
     contents,
@@ -87,6 +89,13 @@ def counting_decoded_rows():
 
 
 ROWS = make_fleet(range(28 * TIMES_PER_FILE))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _never_quiet():
+    """Otherwise a busy machine would change which files become a block."""
+    with patch(QUIET_SECONDS, math.inf):
+        yield
 
 
 @pytest.fixture(scope="module")
@@ -235,7 +244,7 @@ def test_a_shard_without_writes_gets_its_last_files_into_a_block(uncompacted, mo
     write(uncompacted, [row(1000)])
     assert not compact(uncompacted)
     assert len(listed_blocks(uncompacted)) > 1
-    monkeypatch.setattr("etcdmeta.reference.parquet.storage._QUIET_SECONDS", 0)
+    monkeypatch.setattr(QUIET_SECONDS, 0)
     write_in_files(uncompacted, make_fleet(range(1001, 1008)))
     assert not compact(uncompacted)
     (block,) = listed_blocks(uncompacted)
@@ -243,7 +252,7 @@ def test_a_shard_without_writes_gets_its_last_files_into_a_block(uncompacted, mo
 
 
 def test_a_small_shard_keeps_the_format_of_older_releases(tmp_path, monkeypatch):
-    monkeypatch.setattr("etcdmeta.reference.parquet.storage._QUIET_SECONDS", 0)
+    monkeypatch.setattr(QUIET_SECONDS, 0)
     storage = make_storage(tmp_path)
     write_in_files(storage, FEW_ROWS)
     before = contents(tmp_path)

@@ -1,5 +1,6 @@
 """With its blocks and indexes, `ParquetStorage` answers like a plain scan, and reads only the selected series."""
 
+import math
 import tempfile
 from contextlib import contextmanager
 from dataclasses import replace
@@ -33,6 +34,7 @@ from etcdmeta.reference.parquet import (
 from etcdmeta.reference.parquet.data_file import COMPACTED, DataFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from tests.reference.test_parquet import (
+    QUIET_SECONDS,
     SHARD,
     compact,
     data_files,
@@ -150,13 +152,14 @@ def erase(storage, rows):
 @given(seed=st.integers())
 def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
     rng = Random(seed)
-    file_bytes = rng.choice([400, 1500, 3000, 6000])
+    file_bytes = rng.choice([400, 1000, 2000, 4000])
     with (
         tempfile.TemporaryDirectory() as folder,
         patch.object(compaction, "COMPACTED", SMALL_GROUPS),
         patch.object(data_file, "_TINY_BYTES", rng.choice([0, 2500])),
         patch.object(block_building, "COMPACTED", SMALL_GROUPS),
-        patch.object(block_plans, "_FILES_PER_BLOCK", rng.choice([3, 6, 16])),
+        patch.object(block_plans, "_FILES_PER_BLOCK", rng.choice([2, 3, 6])),
+        patch(QUIET_SECONDS, rng.choice([0, math.inf])),
         patch.object(block_index, "_GROUP_TERMS", rng.choice([5, 1024])),
         patch.object(block_index, "_BOUND_CHARACTERS", rng.choice([1, 100])),
         patch.object(scanning, "_SEARCH_SECONDS", rng.choice([0, 1000])),
@@ -177,7 +180,7 @@ def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
             check_edges(storage, query, expected)
             with storage.open_rows(query, COLUMNS) as batches:
                 write(storage, written)
-                compact(storage, steps=rng.choice([0, 3, 100, 100]))
+                compact(storage, steps=rng.choice([0, 3, 1000, 1000]))
                 assert_same_values(batches, expected)
             for each in written:
                 model[each.key] = max(each, model.get(each.key, each))

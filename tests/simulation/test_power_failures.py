@@ -2,6 +2,7 @@
 
 import errno
 import itertools
+import math
 import os
 import threading
 from unittest.mock import Mock, patch
@@ -12,7 +13,7 @@ from etcdmeta.agent.datadir import DataDirectory, find_identity
 from etcdmeta.reference.parquet import block_plans, compaction
 from etcdmeta.replication import Gate
 from etcdmeta.replication.markers import MarkerFolder
-from tests.reference.test_parquet import compact, listed_blocks, make_storage, read
+from tests.reference.test_parquet import QUIET_SECONDS, compact, listed_blocks, make_storage, read
 from tests.reference.test_parquet_blocks import (
     FILE_BYTES,
     ONE_HOST,
@@ -158,6 +159,7 @@ def list_power_failures(disk, work):
 @pytest.mark.long
 def test_a_power_failure_at_any_step_of_a_compaction_loses_no_row(disk, monkeypatch):
     monkeypatch.setattr(block_plans, "_FILES_PER_BLOCK", 2)
+    monkeypatch.setattr(QUIET_SECONDS, math.inf)
     storage, rows = make_storage(disk.folder / "shards", FILE_BYTES), make_fleet(range(3 * TIMES_PER_FILE))
     write_in_files(storage, rows)
     images = list_power_failures(disk, lambda: compact(storage))

@@ -10,7 +10,7 @@ from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError, RecordUnreadable
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.node.data.windows import Windows
-from etcdmeta.node.storage.rests import rest_for_writes
+from etcdmeta.node.storage.rests import rest_after_step
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.store import MetaStore
@@ -38,6 +38,7 @@ class DigestSaver:
         self._is_writing = is_writing
         self._now = now
         self._times = times
+        self.is_working = False
         self._earlier_bytes: dict[int, int] = {}
         """For a storage that does not know its sizes: what each shard had before this process stored rows in it."""
 
@@ -48,8 +49,12 @@ class DigestSaver:
             if not is_unfinished:
                 await asyncio.sleep(self._times.quiet_window)
             is_unfinished = False
-            with suppress(EtcdMetaError):
-                is_unfinished = await self._run_round()
+            self.is_working = True
+            try:
+                with suppress(EtcdMetaError):
+                    is_unfinished = await self._run_round()
+            finally:
+                self.is_working = False
 
     async def _run_round(self) -> bool:
         """Returns whether a shard has used up its time.
@@ -135,4 +140,4 @@ class DigestSaver:
         if is_repeated:
             await asyncio.sleep(min(worked_seconds, self._times.hang) * self._times.rest_per_work)
         else:
-            await rest_for_writes(worked_seconds, self._is_writing, self._times)
+            await rest_after_step(worked_seconds, self._is_writing, self._times)

@@ -13,7 +13,7 @@ from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.hangs import Call
-from etcdmeta.node.storage.rests import rest_for_writes
+from etcdmeta.node.storage.rests import rest_after_step
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import NodeTimes
 
@@ -37,17 +37,17 @@ class LocalCompactions:
         method = getattr(type(self._catalog.storage), "take_compaction_step", None)
         return isinstance(self._catalog.storage, ColumnStorage) and method is not ColumnStorage.take_compaction_step
 
-    async def run(self, is_writing: Callable[[], bool]) -> None:
-        """Runs until it is cancelled. Errors of the storage are in the log, and a later round tries again."""
+    async def run(self, is_busy: Callable[[], bool]) -> None:
+        """Runs until it is cancelled, slowly while the node ``is_busy``. After an error, a later round tries again."""
         is_unfinished = False
         while True:
             if not is_unfinished:
                 await asyncio.sleep(self._times.file_search)
             is_unfinished = False
             with suppress(EtcdMetaError):
-                is_unfinished = await self._run_round(is_writing)
+                is_unfinished = await self._run_round(is_busy)
 
-    async def _run_round(self, is_writing: Callable[[], bool]) -> bool:
+    async def _run_round(self, is_busy: Callable[[], bool]) -> bool:
         """Returns whether a shard has used up its time.
 
         Each shard with writes has its own time. All others share one, so that many old shards cannot hold those up.
@@ -59,7 +59,7 @@ class LocalCompactions:
         for sharing in [*([shard_id] for shard_id in written), unwritten]:
             deadline = clock.monotonic() + self._times.file_search
             for shard_id in sharing:
-                if await self._compact(shard_id, deadline, is_writing):
+                if await self._compact(shard_id, deadline, is_busy):
                     is_unfinished = True
                     break
         return is_unfinished
@@ -71,14 +71,14 @@ class LocalCompactions:
         self._finished_at = {shard_id: changes[shard_id] for shard_id in unchanged[_IDLE_SHARDS_PER_ROUND:]}
         return sorted(changes.keys() - self._finished_at.keys(), reverse=True)
 
-    async def _compact(self, shard_id: int, deadline: float, is_writing: Callable[[], bool]) -> bool:
+    async def _compact(self, shard_id: int, deadline: float, is_busy: Callable[[], bool]) -> bool:
         """Returns whether it has stopped at the deadline."""
         shard = CheckedShard(self._catalog, shard_id)
         call = Call("take_compaction_step", shard_id, Purpose.BACKGROUND, ends_at_hang=True)
         changes, began = shard.known.changes, clock.monotonic()
         with suppress(EtcdMetaError):
             while await self._calls.run(call, shard.take_compaction_step):
-                await rest_for_writes(clock.monotonic() - began, is_writing, self._times)
+                await rest_after_step(clock.monotonic() - began, is_busy, self._times)
                 began = clock.monotonic()
                 if began > deadline:
                     return True

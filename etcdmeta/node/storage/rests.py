@@ -11,13 +11,13 @@ from etcdmeta.node.times import NodeTimes
 _CHECK_SECONDS = 0.02
 
 
-async def rest_for_writes(worked_seconds: float, is_writing: Callable[[], bool], times: NodeTimes) -> None:
-    """Only time without a write counts, or a busy node would become slower. The rest still ends under any load."""
+async def rest_after_step(worked_seconds: float, is_busy: Callable[[], bool], times: NodeTimes) -> None:
+    """Only time in which the node is not busy counts, or it would become slower. The rest still ends under any load."""
     worked_seconds = min(worked_seconds, times.hang)  # A longer step has mostly waited.
     until = clock.monotonic() + worked_seconds * times.rest_per_work
     left = worked_seconds * times.yield_per_work
     while left > 0 and clock.monotonic() < until:
         pause = min(left, _CHECK_SECONDS)
         await asyncio.sleep(pause)
-        if not is_writing():
+        if not is_busy():
             left -= pause

@@ -15,11 +15,14 @@ from etcdmeta.model.entities import Shard
 from tests.benchmarks.ingest.client import DATABASE, TIMEOUT, Cost, ask, wait_until_idle, write_all
 from tests.benchmarks.ingest.tsbs import START, Load
 from tests.benchmarks.measure import Scale, seconds
+from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.processes import pid_of, read_cpu_seconds, read_peak_megabytes
 from tests.compat.versions import REFERENCE_PROGRAM, ROOT
 
 GROUP_DURATION = 7 * 24 * 3600 * 10**9
 """The default of a policy that keeps its points forever."""
+_VALUES_OF_LARGE_FILE = 50_000
+"""With fewer, a node has no work in the background that is worth the long wait."""
 
 
 def count_many_groups(scale: Scale) -> int:
@@ -103,7 +106,8 @@ class Nodes:
     def measure(self, values: int, bodies: Sequence[bytes]) -> Cost:
         cpu_before = read_cpu_seconds(*self.pids)
         elapsed = write_all(self.addresses, bodies)
-        cpu_seconds = wait_until_idle(*self.pids) - cpu_before
+        wait = wait_until_at_rest if values >= _VALUES_OF_LARGE_FILE else wait_until_idle
+        cpu_seconds = wait(*self.pids) - cpu_before
         return Cost(values, elapsed, cpu_seconds, self.peak_megabytes, sum(self.count_disk_bytes()))
 
     def time_copy(self) -> float:

@@ -7,7 +7,7 @@ from tests.benchmarks.processes import read_cpu_seconds
 _LOOK_SECONDS = 5.0
 _IDLE_SHARE_OF_CORE = 0.04
 _REST_SECONDS = 45.0
-"""Longer than a node waits before it saves the digest of a window."""
+"""Longer than a node waits before it saves the digest of a window, or makes a shard's last block."""
 _TIMEOUT = 7200
 
 
