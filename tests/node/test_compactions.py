@@ -69,7 +69,8 @@ def test_a_shard_is_left_alone_while_it_has_deleted_rows(rig):
     assert set(seen) == {other.id}
 
 
-def test_a_write_waits_for_only_one_read_and_reads_still_get_their_turns():
+@pytest.mark.parametrize("background_calls", [0, 6])
+def test_a_write_waits_for_only_one_read_and_reads_still_get_their_turns(background_calls):
     async def run():
         turns, order = Turns(limit=2), []
 
@@ -80,7 +81,8 @@ def test_a_write_waits_for_only_one_read_and_reads_still_get_their_turns():
             turns.end(7)
 
         reads = [call(f"r{number}", Purpose.READ) for number in range(3)]
-        await asyncio.gather(*reads, *(call(f"w{number}", Purpose.WRITE) for number in range(2)))
-        return order
+        writes = [call(f"w{number}", Purpose.WRITE) for number in range(4)]
+        await asyncio.gather(*reads, *writes, *(call("b", Purpose.BACKGROUND) for _ in range(background_calls)))
+        return [name for name in order if name != "b"]
 
-    assert asyncio.run(run()) == ["r0", "w0", "r1", "w1", "r2"]
+    assert asyncio.run(run()) == ["r0", "w0", "r1", "w1", "r2", "w2", "w3"]

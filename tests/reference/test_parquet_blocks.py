@@ -18,14 +18,25 @@ import pytest
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import Selection
-from etcdmeta.node.data.batches import to_checked_rows
+from etcdmeta.node.data.batches import from_rows, to_checked_rows
 from etcdmeta.node.data.rows import FIRST_KEY, key_before
+from etcdmeta.node.data.windows import TimeRange
 from etcdmeta.reference import without_blocks
-from etcdmeta.reference.parquet import ParquetStorage, block_building, block_plans, compaction, querying, slicing
+from etcdmeta.reference.parquet import (
+    ParquetStorage,
+    block_building,
+    block_plans,
+    compaction,
+    erasing,
+    querying,
+    slicing,
+)
+from etcdmeta.reference.parquet.block_merging import BlockMerger
 from etcdmeta.reference.parquet.checked_file import CheckedFile
 from etcdmeta.reference.parquet.data_file import COMPACTED
 from etcdmeta.reference.parquet.file_list import Block, ListedFile, select_files
-from etcdmeta.reference.parquet.time_shares import estimate_bytes_from
+from etcdmeta.reference.parquet.querying import _estimate_bytes_from
+from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from tests.damage.faults import inflict
 from tests.reference.test_parquet import (
     QUIET_SECONDS,
@@ -76,12 +87,12 @@ def stage_a_file(storage):
 
 @contextmanager
 def counting_decoded_rows():
-    """Yields a list, which gets the number of rows each time that times are decoded."""
+    """Yields a list, which gets the number of rows each time that values or series are decoded with their times."""
     counts, decode = [], CheckedFile._decode
 
     def note(*arguments, **options):
         table = decode(*arguments, **options)
-        counts.append(len(table) * ("time" in table.column_names))
+        counts.append(len(table) * ("time" in table.column_names and table.num_columns > 1))
         return table
 
     with patch.object(CheckedFile, "_decode", note):
@@ -152,7 +163,7 @@ def test_the_manuals_queries_read_blocks(storage):
 
 
 def test_scans_at_the_same_time_decode_a_block_twice_each_and_write_no_file(storage, monkeypatch):
-    for limit in ("_PASS_FILES", "_CACHED_FILES"):  # The headers of such tiny slices are much larger than their rows.
+    for limit in ("_PASS_FILES", "_KEPT_FILES"):  # The headers of such tiny slices are much larger than their rows.
         monkeypatch.setattr(slicing, limit, 100 * getattr(slicing, limit))
     before = contents(storage.folder)
     scans = [pages(storage, key_before(start), limit=30) for start in (0, 20, 40)]
@@ -230,14 +241,52 @@ def test_the_plans_leave_few_blocks_and_rewrite_a_row_only_a_few_times(load):
             rewritten += sum(block.memory_bytes for block in merge.inputs)
             assert rewritten <= (2 if load == "in order" else 9) * files * 900
             blocks = [block for block in blocks if block not in merge.inputs]
-            for start, end in merge.times:
-                size = estimate_bytes_from(merge.files, start) - estimate_bytes_from(merge.files, end)
-                blocks.append(make_block(size, start, end - 1))
+            start, end = min(each.first_time for each in merge.files), max(each.last_time for each in merge.files) + 1
+            count = math.ceil(sum(block.memory_bytes for block in merge.inputs) / merge.block_bytes)
+            borders = {start + (end - start) * part // count for part in range(count + 1)} | {merge.late_before or end}
+            for first, following in pairwise(sorted(borders)):
+                size = _estimate_bytes_from(merge.files, first) - _estimate_bytes_from(merge.files, following)
+                blocks.append(make_block(size, first, following - 1))
     assert len(blocks) <= 45
-    if load != "one time":
-        large = [block for block in blocks if block.memory_bytes > 16_000]
-        assert all(block.memory_bytes <= 36_000 for block in large)
-        assert all(len(select_files(large, block.first_time, block.first_time)) <= 4 for block in large)
+    large = [block for block in blocks if block.memory_bytes > 16_000]
+    assert all(block.memory_bytes <= 96_000 for block in large)
+    assert all(len(select_files(large, block.first_time, block.first_time)) <= 5 for block in large)
+
+
+@pytest.mark.parametrize("lag", [12, 40])
+def test_a_host_that_lags_stretches_no_block(tmp_path, monkeypatch, lag):
+    monkeypatch.setattr(block_plans, "_FILES_PER_BLOCK", 4)
+    storage, rows = make_storage(tmp_path, FILE_BYTES), []
+    for start in range(0, 90, TIMES_PER_FILE):
+        written = [row(start - lag, "late"), *make_fleet(range(start, start + TIMES_PER_FILE))]
+        ShardFolder(storage.shard_path(SHARD), SHARD).add([from_rows(written)], COMPACTED)
+        assert not compact(storage)
+        rows += written
+    large = sorted((each for each in listed_blocks(storage) if len(each.files) > 1), key=lambda each: each.last_time)
+    assert len(large) >= 3
+    assert all(earlier.last_time < later.first_time for earlier, later in pairwise(large))
+    assert read(storage) == sorted(rows)
+
+
+@pytest.mark.long
+def test_a_pause_in_the_writes_makes_neither_a_step_nor_a_scan_decode_more(tmp_path, monkeypatch):
+    for limit in ("_PASS_FILES", "_KEPT_FILES"):
+        monkeypatch.setattr(slicing, limit, 100 * getattr(slicing, limit))
+    monkeypatch.setattr(block_plans, "_FILES_PER_BLOCK", 12)
+    monkeypatch.setattr(block_building, "COMPACTED", COMPACTED._replace(group_rows=20))
+    storage, times = make_storage(tmp_path, FILE_BYTES), [*range(30), *range(10**6, 10**6 + 30)]
+    write_in_files(storage, make_fleet(times))
+    with patch(QUIET_SECONDS, 0):
+        assert not compact(storage)
+    with counting_decoded_rows() as counts:
+        assert read(storage) == make_fleet(times)
+    assert sum(counts) <= 3 * len(times) * HOSTS
+
+    block = find_full_block(storage)
+    merger = BlockMerger([block], TimeRange(1000, 2000), FILE_BYTES)
+    with counting_decoded_rows() as counts:
+        assert not list(merger.take_step(ShardFolder(storage.shard_path(SHARD), SHARD)))
+    assert sum(counts) <= 2 * HOSTS * TIMES_PER_FILE
 
 
 def test_a_shard_without_writes_gets_its_last_files_into_a_block(uncompacted, monkeypatch):
@@ -277,6 +326,15 @@ def test_an_erasure_covers_blocks_and_indexes_and_leaves_other_files(storage):
     assert not any(counts)
     assert read(storage) == kept
     assert_no_garbage(storage)
+
+
+def test_erasing_a_range_of_time_rewrites_a_block_about_once(storage, monkeypatch):
+    monkeypatch.setattr(erasing, "_COMPRESSED_FILES", 100)  # The headers of such tiny pages are larger than their keys.
+    erased = [each for each in ROWS if each.time < 60]
+    before = max(file.number for file in listed_files(storage))
+    erase(storage, keys_of(erased), page_rows=100)
+    assert max(file.number for file in listed_files(storage)) - before <= len(listed_files(storage)) + 2
+    assert read(storage) == ROWS[len(erased) :]
 
 
 @pytest.mark.parametrize("is_finished", [False, True])
@@ -360,7 +418,7 @@ def test_a_damaged_index_makes_no_answer_smaller_and_is_made_again(storage, faul
     assert len(list_series(storage, make_query())) == len(list_series(storage, make_query(), "tag.host")) == HOSTS
     with caplog.at_level(logging.WARNING):
         assert not compact(storage)
-    assert f"the index {index} of shard 7 is damaged, and is made again" in caplog.text
+    assert f"the index {index} of shard 7 is missing or damaged, and is made again" in caplog.text
     assert not os.path.lexists(find_path(storage, index))
     with counting_decoded_rows() as counts:
         assert len(list_series(storage, make_query())) == HOSTS

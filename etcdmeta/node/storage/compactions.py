@@ -16,13 +16,14 @@ from etcdmeta.node.storage.hangs import Call
 from etcdmeta.node.storage.rests import rest_after_step
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import NodeTimes
+from etcdmeta.throttle import Throttle
 
 _IDLE_SHARDS_PER_ROUND = 20
 """So many are asked again although their rows have not changed. They may have lacked room, or have lost an index."""
 
 
 class LocalCompactions:
-    """Works on one shard at a time."""
+    """Has one call running at a time. Shards take turns, so several may have unfinished work."""
 
     def __init__(self, catalog: ShardCatalog, calls: StorageCalls, times: NodeTimes) -> None:
         self._catalog = catalog
@@ -30,6 +31,8 @@ class LocalCompactions:
         self._times = times
         self._finished_at: dict[int, int] = {}
         """The shards that had nothing left to do, with their count of changes then, in the order of asking."""
+        self._failed: dict[int, Throttle] = {}
+        """An error may come at the end of long work, and again at each try."""
 
     @property
     def is_wanted(self) -> bool:
@@ -68,19 +71,26 @@ class LocalCompactions:
         """Blocks. Returns the newest shard first."""
         changes = {shard_id: self._catalog.peek(shard_id).changes for shard_id in self._catalog.recorded.list_ids()}
         unchanged = [shard_id for shard_id, count in self._finished_at.items() if changes.get(shard_id) == count]
+        # Those that were asked longest ago become due, so that all get their turn.
         self._finished_at = {shard_id: changes[shard_id] for shard_id in unchanged[_IDLE_SHARDS_PER_ROUND:]}
-        return sorted(changes.keys() - self._finished_at.keys(), reverse=True)
+        self._failed = {shard_id: rest for shard_id, rest in self._failed.items() if rest.is_resting}
+        return sorted(changes.keys() - self._finished_at.keys() - self._failed.keys(), reverse=True)
 
     async def _compact(self, shard_id: int, deadline: float, is_busy: Callable[[], bool]) -> bool:
         """Returns whether it has stopped at the deadline."""
         shard = CheckedShard(self._catalog, shard_id)
         call = Call("take_compaction_step", shard_id, Purpose.BACKGROUND, ends_at_hang=True)
-        changes, began = shard.known.changes, clock.monotonic()
-        with suppress(EtcdMetaError):
+        changes, first_began = shard.known.changes, clock.monotonic()
+        began = first_began
+        try:
             while await self._calls.run(call, shard.take_compaction_step):
                 await rest_after_step(clock.monotonic() - began, is_busy, self._times)
                 began = clock.monotonic()
                 if began > deadline:
                     return True
-        self._finished_at[shard_id] = changes
+        except EtcdMetaError:
+            self._failed[shard_id] = Throttle()
+            self._failed[shard_id].rest_after(clock.monotonic() - first_began)
+        else:
+            self._finished_at[shard_id] = changes
         return False

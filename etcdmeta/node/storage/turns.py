@@ -32,11 +32,15 @@ class _Waiter:
 
 @dataclass(slots=True)
 class _Queue:
-    """The waiters of one shard, the oldest first. ``last_purpose``: that of the shard's last turn."""
+    """The waiters of one shard, the oldest first. ``follows_background``: the last turn was for the background.
+
+    ``follows_read``: the last turn of a client was for a read.
+    """
 
     of_clients: dict[_Waiter, None] = field(default_factory=dict)
     of_background: dict[_Waiter, None] = field(default_factory=dict)
-    last_purpose: Purpose | None = None
+    follows_background: bool = False
+    follows_read: bool = False
 
     def line_for(self, purpose: Purpose) -> dict[_Waiter, None]:
         return self.of_background if purpose is Purpose.BACKGROUND else self.of_clients
@@ -45,11 +49,11 @@ class _Queue:
         first_client = list(itertools.islice(self.of_clients, 1))
         if not are_writes_waiting:
             return [*first_client, *self.of_background]
-        if self.last_purpose is not Purpose.WRITE:
+        if self.follows_read:
             # A scan may take most of a second, and several in a row would get the node marked.
             writes = (waiter for waiter in self.of_clients if waiter.purpose is Purpose.WRITE)
             first_client = list(itertools.islice(writes, 1)) or first_client
-        if first_client and self.last_purpose is Purpose.BACKGROUND:  # otherwise copies could keep a shard from storing
+        if first_client and self.follows_background:  # otherwise several copies could keep a shard from storing
             return first_client
         return [*first_client, *(waiter for waiter in self.of_background if waiter.is_due)]
 
@@ -92,7 +96,9 @@ class Turns:
     def end(self, shard_id: int | None) -> None:
         purpose = self._running.pop(shard_id)
         if (queue := self._queues.get(shard_id)) is not None:
-            queue.last_purpose = purpose
+            queue.follows_background = purpose is Purpose.BACKGROUND
+            if not queue.follows_background:
+                queue.follows_read = purpose is Purpose.READ
         self._give_turns()
 
     def refuse(self, find_refusal: Callable[[int | None], EtcdMetaError | None]) -> None:

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 import shutil
 from collections.abc import Collection, Generator, Iterator, Sequence
 from contextlib import suppress
+from itertools import pairwise, starmap
 from pathlib import Path
 
 import pyarrow as pa
@@ -26,9 +28,11 @@ from etcdmeta.reference.parquet.data_file import COMPACTED, GROUP_BYTES, DataFil
 from etcdmeta.reference.parquet.file_list import Block, ListedFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder, StagedBlock, StagedFile, write_durably
 from etcdmeta.reference.parquet.sorting import BY_SERIES, is_sorted_by_series, sort_newest
+from etcdmeta.reference.parquet.time_samples import TimeSample
 
 log = logging.getLogger("etcdmeta.node")
 
+_ENDED = object()
 _ROOM_FACTOR_TO_GO_ON = 2
 """It is less than a job needs to begin. Otherwise its own files could end it, again and again."""
 
@@ -44,7 +48,7 @@ class BlockBuilder:
         self._staging = staging
         self._file_bytes = file_bytes
         self._staged_files = 0
-        self._steps = self._merge(job.times) if isinstance(job, Merge) else self._make_index()
+        self._steps = self._merge(job) if isinstance(job, Merge) else self._make_index()
 
     @property
     def files(self) -> list[ListedFile]:
@@ -57,31 +61,43 @@ class BlockBuilder:
             return False
         self._folder = folder
         with claim_room(folder.path, self.files, _ROOM_FACTOR_TO_GO_ON) as has_room:
-            return has_room and next(self._steps, False)
+            return has_room and next(self._steps, _ENDED) is not _ENDED
 
-    def _merge(self, times: Sequence[TimeRange]) -> Iterator[bool]:
+    def _merge(self, merge: Merge) -> Iterator[None]:
         yield from self._sort_inputs()
         pa.default_memory_pool().release_unused()  # Otherwise the holes that each merge leaves would add up.
         self._staging.mkdir(parents=True)
         blocks = []
-        for part in times:
+        for part in self._divide_time(merge):
             block = yield from self._stage_block(part)
             if block is not None:
                 blocks.append(block)
         for file in (file for block in blocks for file in block.files):
             self._load_staged(file)  # This is the last moment at which damage to it costs no row.
         self._folder.add_blocks(blocks, replaced=self.files)
+        loose = sum(is_large(file, self._file_bytes) for file in self._folder.file_list.loose)
+        log.info("shard %d has a new block; its large files without an index: %d", self._folder.shard_id, loose)
 
-    def _make_index(self) -> Iterator[bool]:
+    def _divide_time(self, merge: Merge) -> Iterator[TimeRange]:
+        """Returns the times of each new block."""
+        files = self.files
+        start, end = min(file.first_time for file in files), max(file.last_time for file in files) + 1
+        borders = {start, end} if merge.late_before is None else {start, merge.late_before, end}
+        count = math.ceil(sum(block.memory_bytes for block in merge.inputs) / merge.block_bytes)
+        if count > 1:
+            borders.update(TimeSample(self._folder, files, self._file_bytes).divide(start, end, count))
+        return starmap(TimeRange, pairwise(sorted(borders)))
+
+    def _make_index(self) -> Iterator[None]:
         yield from self._sort_inputs()
         (block,) = self._inputs
         index = IndexWriter(self._folder.shard_id, self._file_bytes)
         for file in block.files:
             index.add(self._folder.load(file))
-            yield True
+            yield
         self._folder.set_index(block, index.finish())
 
-    def _sort_inputs(self) -> Iterator[bool]:
+    def _sort_inputs(self) -> Iterator[None]:
         """Rewrites each loose file that cannot be read as a stream, such as that of one large write."""
         for place, block in enumerate(self._inputs):
             file, *_ = block.files
@@ -89,15 +105,15 @@ class BlockBuilder:
                 if not _can_stream(self._folder.load(file), file):
                     rows = sort_newest(self._folder.read(file), BY_SERIES)
                     self._inputs[place] = Block(tuple(self._folder.add([rows], COMPACTED, replaced=[file])))
-                yield True
+                yield
 
-    def _stage_block(self, times: TimeRange) -> Generator[bool, None, StagedBlock | None]:
+    def _stage_block(self, times: TimeRange) -> Generator[None, None, StagedBlock | None]:
         merger = BlockMerger(self._inputs, times, self._file_bytes)
         index = IndexWriter(self._folder.shard_id, self._file_bytes)
         files: list[StagedFile] = []
         while not merger.is_done:
             files += [self._stage_file(rows, index) for rows in merger.take_step(self._folder)]
-            yield True
+            yield
         return StagedBlock(files, index.finish()) if files else None
 
     def _stage_file(self, rows: Batch, index: IndexWriter) -> StagedFile:
@@ -129,14 +145,17 @@ def find_job(
     small_files = {Block((file,)) for file in listed.loose if not is_large(file, file_bytes)}
     blocks = [block for block in intact if block not in small_files]
     # Small files are left to the writes while those go on. A shard that has nothing else keeps the older format.
-    for merge in propose_merges(intact if is_quiet and blocks else blocks, file_bytes, is_quiet=is_quiet):
+    takes_small_files = is_quiet and bool(blocks)
+    for merge in propose_merges(intact if takes_small_files else blocks, file_bytes, is_quiet=is_quiet):
         if _has_room(folder, merge.files):
             return merge
     for block in blocks:
         is_lost = block.index in bad_indexes or block.index in folder.missing_indexes
         if (is_lost or not block.index) and _has_room(folder, block.files):
             if is_lost:
-                log.warning("the index %s of shard %d is damaged, and is made again", block.index, folder.shard_id)
+                log.warning(
+                    "the index %s of shard %d is missing or damaged, and is made again", block.index, folder.shard_id
+                )
             return block
     return None
 

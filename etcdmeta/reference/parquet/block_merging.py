@@ -74,7 +74,7 @@ class _Stream:
         return bool(self._files)
 
     def read_on(self, folder: ShardFolder) -> int:
-        """Returns the bytes of the rows that it has added."""
+        """Returns the bytes of the rows that it has decoded, also of those outside of the times."""
         file = self._files[0]
         with folder.open_file(file, self._footers) as opened:
             unread = opened.row_groups[self._next_group :]
@@ -85,10 +85,11 @@ class _Stream:
             self._files.popleft()
             self._next_group = 0
         self.reached = _key_at(batches[-1], len(batches[-1]) - 1)
+        decoded_bytes = sum(map(measure_memory, batches))
         if file.first_time < self._times.start or file.last_time >= self._times.end:
             batches = list(filter(None, (keep_times(rows, *self._times) for rows in batches)))
         self.batches += batches
-        return sum(map(measure_memory, batches))
+        return decoded_bytes
 
     def take_until(self, last: _SeriesKey | None) -> Iterator[Batch]:
         """None takes all."""

@@ -1,23 +1,23 @@
-"""Decides which files become a block. It knows only the list, and counts each large loose file as a small block.
+"""Decides which files become a block. It knows only the list, and counts each loose file as a small block.
 
-There are two rules. Small blocks that follow each other are joined when they fill a block, or else a fifth of one. A
-large block is merged with those that share its time when they have a third of its size, so a few late points never
-rewrite it.
+There are two rules:
+
+- Small blocks that follow each other are joined when they fill a block. In the meantime, they are joined into blocks of
+  a fifth of that size, so that the newest rows are in few files, too.
+- A large block is merged with those within its time when they have a third of its size. So a few late points never
+  rewrite it.
 """
 
 from __future__ import annotations
 
-import math
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from itertools import chain, pairwise, starmap
+from itertools import chain
 from operator import attrgetter
 from typing import NamedTuple
 
-from etcdmeta.node.data.windows import TimeRange
 from etcdmeta.reference.parquet.file_list import Block, ListedFile
-from etcdmeta.reference.parquet.time_shares import divide_time
 
 _FILES_PER_BLOCK = 24
 """With more, a read of one series would visit fewer blocks, but writes would wait longer for a scan."""
@@ -27,18 +27,32 @@ _LEAST_GROWTH = 1 / 3
 """A merge adds at least this share to its largest input. That bounds how often a row is rewritten."""
 _MAX_INPUTS = 40
 """A merge has some rows of each in memory."""
-_MAX_OUTPUTS = 3
+_MAX_MERGED_BLOCKS = 2
+"""A merge takes no further input beyond the size of so many blocks, because its rows may all have the same time."""
+_HARMLESS_OVERLAP = 0.05
+"""Requests overtake each other, so a block may begin within this last share of the one before it."""
 
 
 class Merge(NamedTuple):
-    """The ``inputs`` become a block for each of the ``times``, which together cover all of theirs."""
+    """The rows of the ``inputs`` become blocks of up to about ``block_bytes``.
+
+    Those before the time ``late_before`` get a block of their own. Readers would pay for a large one that reaches back.
+    """
 
     inputs: Sequence[Block]
-    times: Sequence[TimeRange]
+    block_bytes: int
+    late_before: int | None = None
 
     @property
     def files(self) -> list[ListedFile]:
         return [file for block in self.inputs for file in block.files]
+
+
+class _Place(NamedTuple):
+    """Where a small block is: after how many large ones it ends, and for one of late rows, after how many it begins."""
+
+    end: int
+    late_start: int | None
 
 
 def propose_merges(blocks: Sequence[Block], file_bytes: int, *, is_quiet: bool = False) -> Iterator[Merge]:
@@ -48,59 +62,74 @@ def propose_merges(blocks: Sequence[Block], file_bytes: int, *, is_quiet: bool =
     """
     block_bytes = _FILES_PER_BLOCK * file_bytes
     blocks = sorted(blocks, key=_find_middle)
-    large = [block for block in blocks if _is_large(block, block_bytes)]
-    for inputs in chain(
-        _find_overlaps(large, blocks, block_bytes),
+    for merge in chain(
+        _find_overlaps(blocks, block_bytes),
         _find_neighbours(blocks, block_bytes, is_quiet=is_quiet),
         _find_neighbours(blocks, block_bytes // _BLOCKS_PER_TIER, is_quiet=is_quiet),
     ):
-        largest = max(block.memory_bytes for block in inputs)
-        if _measure(inputs) >= (1 + _LEAST_GROWTH) * largest:
-            yield Merge(inputs, _divide_time(inputs, block_bytes))
+        largest = max(block.memory_bytes for block in merge.inputs)
+        if _measure(merge.inputs) >= (1 + _LEAST_GROWTH) * largest:
+            yield merge
 
 
-def _find_overlaps(large: Sequence[Block], blocks: Sequence[Block], block_bytes: int) -> Iterator[list[Block]]:
+def _find_overlaps(blocks: Sequence[Block], block_bytes: int) -> Iterator[Merge]:
     """Yields each large block with the first ones that are within its time. ``blocks`` are sorted by their middles."""
+    max_bytes = _MAX_MERGED_BLOCKS * block_bytes
+    blocks = [block for block in blocks if block.memory_bytes < max_bytes]
     middles = list(map(_find_middle, blocks))
-    for outer in large:
-        enough_bytes = max((_MAX_OUTPUTS - 1) * block_bytes, 2 * outer.memory_bytes)
+    large = [block for block in blocks if _is_large(block, block_bytes)]
+    for previous, outer in zip([None, *large], large, strict=False):
         inputs = [outer]
         for inner in blocks[bisect_left(middles, outer.first_time) : bisect_right(middles, outer.last_time)]:
-            if len(inputs) == _MAX_INPUTS or _measure(inputs) >= enough_bytes:
+            if len(inputs) == _MAX_INPUTS or _measure(inputs) >= max_bytes:
                 break
-            # A much longer one would stretch the result. A much shorter one that is large would gain nothing.
-            is_longer = _find_duration(inner) > 2 * _find_duration(outer)
-            is_shorter = 2 * _find_duration(inner) < _find_duration(outer)
-            if inner is not outer and not is_longer and not (is_shorter and _is_large(inner, block_bytes)):
+            if inner is not outer and _gains_from_merging(outer, inner, block_bytes):
                 inputs.append(inner)
+        is_before = previous is not None and previous.last_time < _find_middle(outer) and previous not in inputs
+        yield Merge(inputs, block_bytes, _find_late_border(inputs, previous if is_before else None))
+
+
+def _gains_from_merging(outer: Block, inner: Block, block_bytes: int) -> bool:
+    duration = _find_duration(outer)
+    if inner.last_time > outer.last_time + duration // 4:  # Its rows are new, except for some late ones.
+        return False
+    if _find_duration(inner) > 2 * duration:  # It would stretch the result.
+        return False
+    return not _is_large(inner, block_bytes) or 2 * _find_duration(inner) >= duration
+
+
+def _find_neighbours(blocks: Sequence[Block], full_bytes: int, *, is_quiet: bool) -> Iterator[Merge]:
+    """Yields small blocks in the same place that fill one of this size. ``blocks`` are sorted by their middles."""
+    large = [block for block in blocks if _is_large(block, full_bytes)]
+    middles = list(map(_find_middle, large))
+    by_place = defaultdict[_Place, list[Block]](list)
+    for block in sorted(blocks, key=attrgetter("last_time")):
+        if not _is_large(block, full_bytes):
+            end = bisect_left(middles, block.last_time)
+            is_late = end > 0 and block.last_time <= large[end - 1].last_time
+            by_place[_Place(end, bisect_left(middles, block.first_time) if is_late else None)].append(block)
+    for place, neighbours in by_place.items():
+        previous = large[place.end - 1] if place.end > 0 and place.late_start is None else None
+        for inputs in _fill_blocks(neighbours, full_bytes, is_quiet=is_quiet):
+            yield Merge(inputs, full_bytes, _find_late_border(inputs, previous))
+
+
+def _fill_blocks(blocks: Sequence[Block], full_bytes: int, *, is_quiet: bool) -> Iterator[list[Block]]:
+    inputs: list[Block] = []
+    for block in blocks:
+        if len(inputs) == _MAX_INPUTS or _measure(inputs) + block.memory_bytes > full_bytes:
+            yield inputs
+            inputs = []
+        inputs.append(block)
+    if is_quiet:
         yield inputs
 
 
-def _find_neighbours(blocks: Sequence[Block], block_bytes: int, *, is_quiet: bool) -> Iterator[list[Block]]:
-    """Yields small blocks that fill one of this size, and begin and end between the same large ones."""
-    small = [block for block in blocks if not _is_large(block, block_bytes)]
-    middles = [_find_middle(block) for block in blocks if _is_large(block, block_bytes)]
-    by_place = defaultdict[tuple[int, int], list[Block]](list)
-    for block in sorted(small, key=attrgetter("last_time")):
-        # One with late points reaches across large blocks, and must not stretch a block of those that do not.
-        by_place[bisect_left(middles, block.first_time), bisect_left(middles, block.last_time)].append(block)
-    for neighbours in by_place.values():
-        inputs: list[Block] = []
-        for block in neighbours:
-            if len(inputs) == _MAX_INPUTS or _measure(inputs) + block.memory_bytes > block_bytes:
-                yield inputs
-                inputs = []
-            inputs.append(block)
-        if is_quiet:
-            yield inputs
-
-
-def _divide_time(inputs: Sequence[Block], block_bytes: int) -> list[TimeRange]:
-    """Returns ranges with about the same number of rows, and few enough for a block."""
-    files = [file for block in inputs for file in block.files]
-    count = min(math.ceil(_measure(inputs) / block_bytes), _MAX_OUTPUTS)
-    start, end = min(file.first_time for file in files), max(file.last_time for file in files) + 1
-    return list(starmap(TimeRange, pairwise(divide_time(files, start, end, count))))
+def _find_late_border(inputs: Sequence[Block], previous: Block | None) -> int | None:
+    if previous is None:
+        return None
+    overlap = previous.last_time - min(block.first_time for block in inputs)
+    return previous.last_time + 1 if overlap > _HARMLESS_OVERLAP * _find_duration(previous) else None
 
 
 def _is_large(block: Block, full_bytes: int) -> bool:

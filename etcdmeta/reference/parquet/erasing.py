@@ -1,13 +1,15 @@
 """Replaces the files that have deleted rows with files that lack them, a few in each call.
 
-A file has more rows than a page, and many files can cover the time of one page. So the keys of several calls are
-collected first, about as many as a window of a scan has. Otherwise each page would rewrite all these files, and make
-the scan that finds the next keys read them again.
+Keys arrive in the order of their times, and each file of a block has all the block's times. So the keys of many calls
+are collected first, and compressed. Otherwise each page would rewrite all these files, and make the scan that finds the
+next keys read them again.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
 from time import monotonic
+from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -15,29 +17,42 @@ import pyarrow.compute as pc
 from etcdmeta.node.data.batches import (
     FALSE,
     Batch,
-    count_until,
+    drop_unused_names,
     join_batches,
+    keep_times,
     key_at,
     last_key,
     match_keys,
-    time_range,
 )
-from etcdmeta.node.data.rows import key_before
-from etcdmeta.reference.parquet.data_file import COMPACTED
+from etcdmeta.node.data.rows import RowKey
+from etcdmeta.reference.parquet.compressed_rows import compress, decompress
+from etcdmeta.reference.parquet.data_file import COMPACTED, DataFile
 from etcdmeta.reference.parquet.file_list import ListedFile, select_files
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 
 _STEP_SECONDS = 0.1
+_COLLECTED_FILES = 12
+"""The collected keys would take the memory of so many full files. That is about as many as a block has."""
+_COMPRESSED_FILES = 2
+"""They end earlier if they take the memory of so many although they are compressed."""
+
+
+class _Page(NamedTuple):
+    """Keys in order. ``memory_bytes`` is their size before the compression."""
+
+    keys: pa.Buffer
+    memory_bytes: int
+    first_time: int
+    last: RowKey
 
 
 class Eraser:
     """Collects the keys of one shard, and erases their rows in steps. Writes and compactions may come between them."""
 
     def __init__(self, file_bytes: int) -> None:
-        self._max_bytes = 2 * file_bytes
-        self._pages: list[pa.RecordBatch] = []
-        """The collected keys, in order."""
-        self._bytes = 0
+        self._file_bytes = file_bytes
+        self._pages: list[_Page] = []
+        """In order."""
         self._clean: set[ListedFile] = set()
         """The files that are known to have none of their rows."""
 
@@ -46,53 +61,78 @@ class Eraser:
         if self._pages and not self._can_collect(keys):
             if self._replace_some_files(folder):
                 return True
-            self._pages, self._bytes = [], 0
+            self._pages = []
         if keys:
-            self._pages.append(keys)
-            self._bytes += keys.nbytes
+            self._pages.append(_Page(compress(keys), keys.nbytes, key_at(keys, 0).time, last_key(keys)))
             self._clean.clear()
         return False
 
     def _can_collect(self, keys: pa.RecordBatch) -> bool:
-        if not keys or self._bytes >= self._max_bytes:
+        if sum(page.memory_bytes for page in self._pages) >= _COLLECTED_FILES * self._file_bytes:
             return False
-        return key_at(keys, 0) > last_key(self._pages[-1])
+        if sum(page.keys.size for page in self._pages) >= _COMPRESSED_FILES * self._file_bytes:
+            return False
+        return bool(keys) and key_at(keys, 0) > self._pages[-1].last
 
     def _replace_some_files(self, folder: ShardFolder) -> bool:
         """Erases the collected keys from files until the time of a step is over. Returns whether files remain."""
         deadline = monotonic() + _STEP_SECONDS
-        keys = join_batches(self._pages)
-        self._pages = [keys]
-        files = [file for file in select_files(folder.files, *time_range(keys)) if file not in self._clean]
+        files = select_files(folder.files, self._pages[0].first_time, self._pages[-1].last.time)
+        files = [file for file in files if file not in self._clean]
         while files:
-            self._clean.update(_replace_file(folder, files.pop(), keys))
+            self._clean.update(self._replace_file(folder, files.pop()))
             if monotonic() >= deadline:
                 break
         return bool(files)
 
+    def _replace_file(self, folder: ShardFolder, file: ListedFile) -> list[ListedFile]:
+        """Erases the collected keys from one file. Returns what has its other rows: itself, a new file, or none."""
+        pages = [
+            page for page in self._pages if page.last.time >= file.first_time and page.first_time <= file.last_time
+        ]
+        if not pages:
+            return [file]
+        loaded, kept = folder.load(file), None
+        for keys in _join_up_to(_find_keys(pages, file, loaded), self._file_bytes):
+            kept = [_drop_rows(rows, keys) for rows in (loaded.read() if kept is None else kept)]
+        if kept is None or sum(map(len, kept)) == sum(map(loaded.count_rows, loaded.row_groups)):
+            return [file]
+        if rows := join_batches(kept):
+            return [folder.rewrite(file, rows, COMPACTED)]
+        return folder.add([], COMPACTED, replaced=[file])
 
-def _replace_file(folder: ShardFolder, file: ListedFile, keys: pa.RecordBatch) -> list[ListedFile]:
-    """Erases the rows with these keys from one file. Returns what has its other rows: itself, a new file, or none."""
-    first = count_until(keys, key_before(file.first_time))
-    end = count_until(keys, key_before(file.last_time + 1))
-    if first == end:
-        return [file]
-    batches = folder.read(file)
-    kept = [_drop_rows(rows, keys[first:end]) for rows in batches]
-    if sum(map(len, kept)) == sum(map(len, batches)):
-        return [file]
-    if rows := join_batches(kept):
-        return [folder.rewrite(file, rows, COMPACTED)]
-    return folder.add([], COMPACTED, replaced=[file])
+
+def _find_keys(pages: Sequence[_Page], file: ListedFile, loaded: DataFile) -> Iterator[pa.RecordBatch]:
+    """Yields those that the file's series and times do not rule out. For most files of a block there are none."""
+    columns = loaded.read_columns(loaded.row_groups, ["series"])["series"].chunks
+    series = pa.concat_arrays([column.dictionary for column in columns])
+    for page in pages:
+        if keys := keep_times(_keep_series(decompress(page.keys), series), file.first_time, file.last_time + 1):
+            yield drop_unused_names(keys)
+
+
+def _join_up_to(batches: Iterable[pa.RecordBatch], max_bytes: int) -> Iterator[pa.RecordBatch]:
+    waiting: list[pa.RecordBatch] = []
+    for batch in batches:
+        waiting.append(batch)
+        if sum(each.nbytes for each in waiting) >= max_bytes:
+            yield join_batches(waiting)
+            waiting = []
+    if waiting:
+        yield join_batches(waiting)
+
+
+def _keep_series(keys: pa.RecordBatch, series: pa.StringArray) -> pa.RecordBatch:
+    is_present = pc.is_in(keys["series"].dictionary, value_set=series)
+    return keys.filter(is_present.take(keys["series"].indices)) if is_present.true_count else keys[:0]
 
 
 def _drop_rows(rows: Batch, keys: pa.RecordBatch) -> Batch:
     """Leaves out each row that has one of these keys, and at most the version that comes with the key."""
     # Matching keys is slow, and a compacted file has a series in few of its row groups.
-    is_present = pc.is_in(keys["series"].dictionary, value_set=rows["series"].dictionary)
-    if not is_present.true_count:
+    keys = _keep_series(keys, rows["series"].dictionary)
+    if not keys or not rows:
         return rows
-    keys = keys.filter(is_present.take(keys["series"].indices))
     erased_versions = keys["version"].take(match_keys(rows, keys))
     is_erased = pc.less_equal(rows["version"], erased_versions).fill_null(FALSE)
     return rows.filter(pc.invert(is_erased))

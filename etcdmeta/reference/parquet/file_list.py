@@ -115,7 +115,7 @@ class FileList(NamedTuple):
         return {block.index for block in self.blocks if block.index}
 
     def list_as_blocks(self) -> list[Block]:
-        """Returns the blocks, and each loose file like another one. Only that may be in any order."""
+        """Returns the blocks, and a block for each loose file. The rows of a loose file may be in any order."""
         return [*self.blocks, *(Block((file,)) for file in self.loose)]
 
     def add(self, files: Sequence[ListedFile]) -> FileList:

@@ -1,4 +1,4 @@
-"""Finds the first row from a time on, and decodes only one file of a block for it.
+"""Finds the first row from a time on, and decodes the values of only one file of a block for it.
 
 The node asks for such a row after each query, to notice an emptied shard. It also probes for the end of damage.
 """

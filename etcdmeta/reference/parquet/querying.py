@@ -8,7 +8,7 @@ them only if it has the key of one. Where too many would wait, a scan merges the
 from __future__ import annotations
 
 import threading
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from itertools import accumulate, pairwise
 from operator import attrgetter
@@ -37,7 +37,6 @@ from etcdmeta.reference.parquet.file_list import Block, ListedFile, select_files
 from etcdmeta.reference.parquet.scanning import Scanner
 from etcdmeta.reference.parquet.selecting import SelectedFiles
 from etcdmeta.reference.parquet.sorting import BY_TIME, sort_newest
-from etcdmeta.reference.parquet.time_shares import estimate_bytes_from
 
 _PAGE_ROWS = 131_072
 _MAX_WAITING_FILES = 3
@@ -102,7 +101,7 @@ class QueryReader:
         waiting = _WaitingRows()
         for block, (unread_time, next_time) in zip(blocks, pairwise(unread_times), strict=True):
             files = self._selected.find_files(block, start, end - 1)
-            shared_bytes = estimate_bytes_from(files, next_time) - estimate_bytes_from(files, end)
+            shared_bytes = _estimate_bytes_from(files, next_time) - _estimate_bytes_from(files, end)
             if waiting.nbytes + shared_bytes > _MAX_WAITING_FILES * self._file_bytes:
                 yield waiting.take_before(unread_time)
                 return TimeRange(max(start, unread_time), min(end, max(waiting.last_time, block.last_time) + 1))
@@ -143,6 +142,12 @@ class QueryReader:
 def _find_turn(block: Block) -> int:
     """A large block follows the files that overlap it, such as one of late points. So only their rows have to wait."""
     return block.first_time if len(block.files) == 1 else block.last_time
+
+
+def _estimate_bytes_from(files: Iterable[ListedFile], time: int) -> float:
+    """Returns the memory of the rows from this time on, as if those of each file were spread evenly over its times."""
+    later = (file for file in files if file.last_time >= time)
+    return sum(file.memory_bytes * min(1, (file.last_time - time + 1) / (file.duration + 1)) for file in later)
 
 
 class _WaitingRows:

@@ -267,7 +267,10 @@ class _WindowReader:
 
 
 def _check_files(folder: ShardFolder, after: RowKey, last: RowKey) -> None:
-    """A window saves the decoding, but it must not hide damage from a verification. That passes each file's start."""
+    """A window saves the decoding, but it must not hide damage from a verification.
+
+    A file of a block covers many pages, so only the page in which it begins checks it. A verification reads all pages.
+    """
     for file in select_files(folder.files, after.time, last.time):
         if after <= key_before(file.first_time) < last:
             folder.check(file)

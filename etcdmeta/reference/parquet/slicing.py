@@ -11,27 +11,26 @@ import math
 import threading
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import NamedTuple
 
 import pyarrow as pa
 
-from etcdmeta.node.data.batches import ROW_SCHEMA, Batch, drop_unused_names, join_batches, keep_times
+from etcdmeta.node.data.batches import Batch, join_batches, keep_times
 from etcdmeta.node.data.selection import Selection
+from etcdmeta.reference.parquet.compressed_rows import compress, decompress
 from etcdmeta.reference.parquet.file_list import Block, ListedFile
 from etcdmeta.reference.parquet.selecting import AllFiles
-from etcdmeta.reference.parquet.time_shares import divide_time, estimate_bytes_from
+from etcdmeta.reference.parquet.time_samples import TimeSample
 
 _SLICES_PER_PASS = 12
 _UNSLICED_FILES = 2
 """Rows that take no more memory than so many full files are read at once."""
 _PASS_FILES = 6
 """The compressed slices of one pass take at most as much memory as so many full files, unless it has only one."""
-_CACHED_FILES = 14
-"""The same for all passes together."""
-_COMPRESSION = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
-_DECOMPRESSION = pa.ipc.IpcReadOptions(use_threads=False)
+_KEPT_FILES = 14
+"""The same for all passes together, beside the windows of the scans. A pass shrinks as its scan goes on."""
 
 
 class Slice(NamedTuple):
@@ -74,10 +73,10 @@ class Slicer:
             return Slice(_read_all(selected, files), block.last_time + 1)
         for file in files:  # To find the end of damage takes many tries, which must not decode the other files.
             selected.check(file)
-        borders = self._choose_borders(files, start, block.last_time + 1)
+        sample = TimeSample(selected.folder, files, self._file_bytes)
+        borders = self._choose_borders(sample, start, block.last_time + 1)
         _, first_end, *_ = borders
-        first_bytes = estimate_bytes_from(files, start) - estimate_bytes_from(files, first_end)
-        if first_bytes > _SLICES_PER_PASS * self._file_bytes:  # So many rows have the same time.
+        if sample.estimate_bytes(start, first_end) > _SLICES_PER_PASS * self._file_bytes:  # They have the same time.
             return Slice(_read_all(selected, files), block.last_time + 1)
         new = _Pass(selected.folder.shard_id, selected.selection, block.files, borders, [[] for _ in borders[1:]])
         pa.default_memory_pool().release_unused()  # Otherwise the holes that earlier slices have left would add up.
@@ -89,18 +88,18 @@ class Slicer:
         with self._lock:
             self._passes = [each for each in self._passes if each.shard_id != shard_id]
 
-    def _choose_borders(self, files: Sequence[ListedFile], start: int, end: int) -> list[int]:
-        count = math.ceil(estimate_bytes_from(files, start) / self._file_bytes)
+    def _choose_borders(self, sample: TimeSample, start: int, end: int) -> list[int]:
+        count = max(1, math.ceil(sample.estimate_bytes(start, end) / self._file_bytes))
         # The passes that remain get the same number of slices. A slight excess does not need another one.
         passes = max(1, round(count / _SLICES_PER_PASS))
-        return divide_time(files, start, end, count)[: math.ceil(count / passes) + 1]
+        return sample.divide(start, end, count)[: math.ceil(count / passes) + 1]
 
     def _fill(self, new: _Pass, selected: AllFiles, files: Sequence[ListedFile]) -> None:
         for file in files:
             rows = join_batches(selected.read(file))
             for parts, (start, end) in zip(new.slices, pairwise(new.borders), strict=True):
                 if part := keep_times(rows, start, end):
-                    parts.append(_compress(part))
+                    parts.append(compress(part))
             while len(new.slices) > 1 and new.nbytes > _PASS_FILES * self._file_bytes:
                 del new.slices[-1], new.borders[-1]
 
@@ -116,13 +115,13 @@ class Slicer:
         return None
 
     def _take(self, used: _Pass, start: int) -> Slice:
-        """Returns a slice, and keeps only the later ones. A scan that steps back has the rows in its window."""
+        """Returns a slice, and keeps the others. A scan that steps back a little has the rows in its window."""
         index = bisect_right(used.borders, start) - 1
-        taken = Slice(map(_decompress, used.slices[index]), used.borders[index + 1])
-        del used.slices[: index + 1], used.borders[: index + 1]
-        if used.slices:
-            self._passes.append(used)
-        while sum(each.nbytes for each in self._passes) > _CACHED_FILES * self._file_bytes:
+        taken = Slice(map(decompress, used.slices[index]), used.borders[index + 1])
+        earlier = replace(used, borders=used.borders[: index + 1], slices=used.slices[:index])
+        later = replace(used, borders=used.borders[index + 1 :], slices=used.slices[index + 1 :])
+        self._passes += [part for part in (earlier, later) if part.slices]
+        while sum(each.nbytes for each in self._passes) > _KEPT_FILES * self._file_bytes:
             del self._passes[0]
         return taken
 
@@ -130,16 +129,3 @@ class Slicer:
 def _read_all(selected: AllFiles, files: Sequence[ListedFile]) -> Iterator[Batch]:
     for file in files:
         yield from selected.read(file)
-
-
-def _compress(rows: Batch) -> pa.Buffer:
-    if len(rows["series"].dictionary) > len(rows):
-        rows = drop_unused_names(rows)
-    sink = pa.BufferOutputStream()
-    with pa.ipc.new_stream(sink, ROW_SCHEMA, options=_COMPRESSION) as writer:
-        writer.write_batch(rows)
-    return sink.getvalue()
-
-
-def _decompress(part: pa.Buffer) -> Batch:
-    return pa.ipc.open_stream(part, options=_DECOMPRESSION).read_next_batch()

@@ -144,7 +144,7 @@ class ParquetStorage(ColumnStorage):
         finally:
             if shard_id not in self._builders:
                 delete_staging(self._staging_path(shard_id))
-        return builder is not None
+        return builder is not None  # After the end of a job, the next call looks for another one.
 
     def answer_query(self, query: ShardQuery) -> pa.Table:
         aggregation = Aggregation.decode(query.request)

@@ -72,7 +72,7 @@ def _upgrade_under_load(shard: OldShard, writer: Path) -> Iterator[Result]:
             # Each begins elsewhere and then reads the rest, so that they share nothing that the node has decoded.
             starts = range(START, shard.end, (shard.end - START) // CLIENTS + 1)
             values = set(clients.map(lambda start: _read(node, start, shard.end) + _read(node, START, start), starts))
-            statement = {"db": DATABASE, "q": "DELETE WHERE host = 'host-0500'", "timeout": "1h"}
+            statement = {"db": DATABASE, "q": "DELETE WHERE host = 'host-0500'"}
             ask(node.host, f"/query?{urlencode(statement)}", b"")
         finally:
             stopping.set()
