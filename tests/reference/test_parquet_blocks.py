@@ -258,7 +258,9 @@ def test_a_host_that_lags_stretches_no_block(tmp_path, monkeypatch, lag):
     monkeypatch.setattr(block_plans, "_FILES_PER_BLOCK", 4)
     storage, rows = make_storage(tmp_path, FILE_BYTES), []
     for start in range(0, 90, TIMES_PER_FILE):
-        written = [row(start - lag, "late"), *make_fleet(range(start, start + TIMES_PER_FILE))]
+        written = make_fleet(range(start, start + TIMES_PER_FILE))
+        if start >= lag:  # Earlier rows belong to another shard.
+            written.append(row(start - lag, "late"))
         ShardFolder(storage.shard_path(SHARD), SHARD).add([from_rows(written)], COMPACTED)
         assert not compact(storage)
         rows += written
