@@ -160,7 +160,7 @@ def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
         patch.object(block_building, "COMPACTED", SMALL_GROUPS),
         patch.object(block_plans, "_FILES_PER_BLOCK", rng.choice([2, 3, 6])),
         patch(QUIET_SECONDS, rng.choice([0, math.inf])),
-        patch.object(block_index, "_GROUP_TERMS", rng.choice([5, 1024])),
+        patch.object(block_index, "_GROUP_TERMS", rng.choice([5, 512])),
         patch.object(block_index, "_BOUND_CHARACTERS", rng.choice([1, 100])),
         patch.object(scanning, "_SEARCH_SECONDS", rng.choice([0, 1000])),
         patch.object(searching, "_FEW_KEYS", rng.choice([0, 3, 100])),

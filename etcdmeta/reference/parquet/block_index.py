@@ -45,7 +45,7 @@ _SCHEMA = pa.schema(
 """Only a series has ``fields``."""
 _PLACES_PER_FILE = 2**32
 """A ``place`` is the file's position in the block times this, plus the row group's position in the file."""
-_GROUP_TERMS = 1024
+_GROUP_TERMS = 512
 _BOUND_CHARACTERS = 100
 """The footer has only the beginning of a long value."""
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import io
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -26,7 +26,7 @@ from etcdmeta.node.data.batches import (
 from etcdmeta.reference.parquet.checked_file import CheckedFile, CheckedWriter
 from etcdmeta.reference.parquet.file_list import DATA_SUFFIX, FileName, ListedFile
 
-GROUP_BYTES = 400_000
+GROUP_BYTES = 300_000
 """The memory of a compacted row group, at most. A merge into a block has one of each file in memory."""
 _NAME_COLUMNS = ("series", "field")
 _FILE_SCHEMA = pa.schema([column.with_nullable(False) for column in ROW_SCHEMA])
@@ -124,11 +124,22 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
         write_statistics=["time"],
         write_batch_size=8192,
     )
-    for offset in range(0, len(rows), group_rows):
-        columns = _prepare_group(rows.slice(offset, group_rows))
+    for group in _cut_groups(rows, group_rows):
+        columns = _prepare_group(group)
         writer.add_group(pa.Table.from_arrays(list(columns.values()), schema=schema))
         memory_bytes += sum(column.nbytes for name, column in columns.items() if name != "value")
     return EncodedFile(*writer.finish(), memory_bytes, *time_range(rows))
+
+
+def _cut_groups(rows: Batch, max_rows: int) -> Iterator[Batch]:
+    """A group ends early if its last series begins in its second half. A read of that series then decodes only one."""
+    while len(rows) > max_rows:
+        series, half = rows["series"].indices, max_rows // 2
+        begins_at = pc.index(series[half : max_rows + 1], series[max_rows]).as_py()
+        count = half + begins_at if begins_at > 0 else max_rows
+        yield rows[:count]
+        rows = rows[count:]
+    yield rows
 
 
 def measure_memory(rows: Batch) -> int:

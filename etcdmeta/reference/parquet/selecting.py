@@ -105,6 +105,5 @@ class SelectedFiles(AllFiles):
         return rows if is_inside else keep_times(rows, start, end)
 
     def _search(self, file: ListedFile, columns: Sequence[str]) -> pa.RecordBatch:
-        groups = self._groups.get(file)
         with self.folder.open_file(file, _FOOTERS) as opened:
-            return self._searcher.search(opened, opened.row_groups if groups is None else groups, columns)
+            return self._searcher.search(opened, self._groups.get(file), columns)

@@ -16,8 +16,9 @@ from itertools import pairwise
 from typing import NamedTuple
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from etcdmeta.node.data.batches import Batch, join_batches, keep_times
+from etcdmeta.node.data.batches import Batch, int64, join_batches
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.reference.parquet.compressed_rows import compress, decompress
 from etcdmeta.reference.parquet.file_list import Block, ListedFile
@@ -97,8 +98,11 @@ class Slicer:
     def _fill(self, new: _Pass, selected: AllFiles, files: Sequence[ListedFile]) -> None:
         for file in files:
             rows = join_batches(selected.read(file))
-            for parts, (start, end) in zip(new.slices, pairwise(new.borders), strict=True):
-                if part := keep_times(rows, start, end):
+            # The last border may be beyond the range of a time.
+            is_before = [pc.less(rows["time"], int64(new.borders[0]))]
+            is_before += [pc.less_equal(rows["time"], int64(end - 1)) for end in new.borders[1:]]
+            for parts, (is_before_start, is_before_end) in zip(new.slices, pairwise(is_before), strict=True):
+                if part := rows.filter(pc.and_not(is_before_end, is_before_start)):
                     parts.append(compress(part))
             while len(new.slices) > 1 and new.nbytes > _PASS_FILES * self._file_bytes:
                 del new.slices[-1], new.borders[-1]

@@ -80,16 +80,25 @@ def _find_order(rows: Batch, columns: Sequence[str]) -> pa.Array | None:
     cell_count = math.prod(len(column.dictionary) for column in keys.values())
     if cell_count.bit_length() > _MAX_CELL_BITS:
         return None
-    cells = int64(0)
-    for name in columns:
-        cells = pc.add(pc.multiply(cells, int64(len(keys[name].dictionary))), keys[name].indices)
-    order = None
-    for shift in range(0, cell_count.bit_length(), _DIGIT_BITS):
-        digits = pc.bit_wise_and(pc.shift_right(cells, int64(shift)), int64(2**_DIGIT_BITS - 1))
-        step = pc.sort_indices(digits)
-        cells = cells.take(step)
-        order = step if order is None else order.take(step)
+    major, middle, minor = (keys[name] for name in columns)
+    rest = pc.add(pc.multiply(middle.indices, int64(len(minor.dictionary))), minor.indices)
+    cells = pc.add(pc.multiply(major.indices, int64(len(middle.dictionary) * len(minor.dictionary))), rest)
+    # A slice of a block is sorted by series and field already, and equal times keep their order.
+    is_rest_sorted = not pc.less(rest[1:], rest[:-1]).true_count
+    order = (
+        _sort_by_digits(major.indices, len(major.dictionary)) if is_rest_sorted else _sort_by_digits(cells, cell_count)
+    )
+    cells = cells.take(order)
     return None if pc.equal(cells[1:], cells[:-1]).true_count else order
+
+
+def _sort_by_digits(numbers: pa.Array, limit: int) -> pa.Array:
+    """Returns the order of numbers that are below ``limit``. Equal ones keep theirs."""
+    order = None
+    for shift in range(0, limit.bit_length(), _DIGIT_BITS):
+        digits = pc.bit_wise_and(pc.shift_right(numbers, int64(shift)), int64(2**_DIGIT_BITS - 1))
+        order = pc.sort_indices(digits) if order is None else order.take(pc.sort_indices(digits.take(order)))
+    return order
 
 
 def is_sorted_by_series(keys: pa.RecordBatch) -> bool:
