@@ -163,8 +163,8 @@ def test_the_manuals_queries_read_blocks(storage):
 
 
 def test_scans_at_the_same_time_decode_a_block_twice_each_and_write_no_file(storage, monkeypatch):
-    for limit in ("_PASS_FILES", "_KEPT_FILES"):  # The headers of such tiny slices are much larger than their rows.
-        monkeypatch.setattr(slicing, limit, 100 * getattr(slicing, limit))
+    monkeypatch.setattr(slicing, "_KEPT_FILES", 2000)  # The headers of such tiny slices are larger than their rows.
+    monkeypatch.setattr(slicing, "_IDLE_SECONDS", math.inf)
     before = contents(storage.folder)
     scans = [pages(storage, key_before(start), limit=30) for start in (0, 20, 40)]
     with counting_decoded_rows() as counts:
@@ -272,8 +272,7 @@ def test_a_host_that_lags_stretches_no_block(tmp_path, monkeypatch, lag):
 
 @pytest.mark.long
 def test_a_pause_in_the_writes_makes_neither_a_step_nor_a_scan_decode_more(tmp_path, monkeypatch):
-    for limit in ("_PASS_FILES", "_KEPT_FILES"):
-        monkeypatch.setattr(slicing, limit, 100 * getattr(slicing, limit))
+    monkeypatch.setattr(slicing, "_KEPT_FILES", 2000)
     monkeypatch.setattr(block_plans, "_FILES_PER_BLOCK", 12)
     monkeypatch.setattr(block_building, "COMPACTED", COMPACTED._replace(group_rows=20))
     storage, times = make_storage(tmp_path, FILE_BYTES), [*range(30), *range(10**6, 10**6 + 30)]

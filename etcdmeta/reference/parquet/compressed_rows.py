@@ -16,7 +16,7 @@ def compress(rows: pa.RecordBatch) -> pa.Buffer:
     sink = pa.BufferOutputStream()
     with pa.ipc.new_stream(sink, rows.schema, options=_WRITING) as writer:
         writer.write_batch(rows)
-    return sink.getvalue()
+    return pa.py_buffer(sink.getvalue().to_pybytes())  # The sink's own buffer may be up to twice as large.
 
 
 def decompress(compressed: pa.Buffer) -> pa.RecordBatch:

@@ -6,7 +6,6 @@ A reader must accept row groups that differ in their size, and in whether they h
 from __future__ import annotations
 
 import io
-import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -27,7 +26,7 @@ from etcdmeta.reference.parquet.checked_file import CheckedFile, CheckedWriter
 from etcdmeta.reference.parquet.file_list import DATA_SUFFIX, FileName, ListedFile
 
 GROUP_BYTES = 300_000
-"""The memory of a compacted row group, at most. A merge into a block has one of each file in memory."""
+"""About the most memory of a compacted row group. A merge into a block has one of each file in memory."""
 _NAME_COLUMNS = ("series", "field")
 _FILE_SCHEMA = pa.schema([column.with_nullable(False) for column in ROW_SCHEMA])
 _MAX_DICTIONARY_BYTES = 1 << 30
@@ -36,6 +35,7 @@ _TINY_BYTES = 2500
 """The file of rows up to this size takes one block of the disk even without compression."""
 _SHORT_VALUE_BYTES = 256
 _CUT_MARGIN = 0.97
+_LONG_KEYS_PER_GROUP = 4
 _SAMPLED_VALUES = 2000
 _DIFFERENCES = "DELTA_BINARY_PACKED"
 _MIN_SAMPLED_NUMBERS = 256
@@ -48,7 +48,7 @@ class FileStyle(NamedTuple):
     """How a file is written. Readers need not know it."""
 
     group_rows: int
-    group_bytes: float
+    group_bytes: int | None
     series_codec: str
     zstd_level: int
     time_encodings: tuple[str, ...]
@@ -58,7 +58,7 @@ class FileStyle(NamedTuple):
 
 FRESH = FileStyle(
     group_rows=131_072,
-    group_bytes=math.inf,
+    group_bytes=None,
     series_codec="lz4",
     zstd_level=1,
     time_encodings=(_DIFFERENCES,),
@@ -100,7 +100,7 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
     # With many series, their keys are most of the bytes, and a higher level would take most of the time.
     levels = dict.fromkeys(codecs, style.zstd_level) | {"series": 1}
     dictionary_columns = list(_NAME_COLUMNS)
-    group_rows = max(1, int(min(style.group_rows, style.group_bytes * len(rows) / measure_memory(rows))))
+    group_rows = _choose_group_rows(rows, style)
     encodings: dict[str, str] = {}
     if not is_tiny and _do_values_repeat(values):
         dictionary_columns.append("value")
@@ -129,6 +129,15 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
         writer.add_group(pa.Table.from_arrays(list(columns.values()), schema=schema))
         memory_bytes += sum(column.nbytes for name, column in columns.items() if name != "value")
     return EncodedFile(*writer.finish(), memory_bytes, *time_range(rows))
+
+
+def _choose_group_rows(rows: Batch, style: FileStyle) -> int:
+    if style.group_bytes is None:
+        return style.group_rows
+    # Each row group repeats the keys of its series, so a very long one must not fill it.
+    longest_key = pc.max(pc.binary_length(rows["series"].dictionary)).as_py()
+    group_bytes = max(style.group_bytes, _LONG_KEYS_PER_GROUP * longest_key)
+    return max(1, int(min(style.group_rows, group_bytes * len(rows) / measure_memory(rows))))
 
 
 def _cut_groups(rows: Batch, max_rows: int) -> Iterator[Batch]:

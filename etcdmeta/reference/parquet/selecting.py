@@ -39,10 +39,6 @@ class AllFiles:
         """Returns about the most memory that the selected rows in a result of `find_files` can take."""
         return sum(file.memory_bytes for file in files)
 
-    def check(self, file: ListedFile) -> None:
-        """Raises `ShardDamaged` if `read` would, and decodes nothing."""
-        self.folder.check(file)
-
     def read(self, file: ListedFile) -> list[Batch]:
         """Whole rows, in the order of the file."""
         return self.folder.read(file)
@@ -90,9 +86,6 @@ class SelectedFiles(AllFiles):
     def _estimate_file(self, file: ListedFile) -> int:
         groups = self._groups.get(file)
         return file.memory_bytes if groups is None else min(file.memory_bytes, len(groups) * GROUP_BYTES)
-
-    def check(self, file: ListedFile) -> None:
-        """Only a scan of everything looks for a way around damage, which this would speed up."""
 
     def read(self, file: ListedFile) -> list[Batch]:
         rows = self._search(file, ROW_SCHEMA.names)

@@ -77,6 +77,8 @@ class ShardFolder:
         self.shard_id = shard_id
         self.damaged: set[str] = set()
         """The names of the listed files for which this object has raised `ShardDamaged`."""
+        self.known_damage: Collection[str] = ()
+        """Those for which earlier calls have, as far as the caller knows."""
         self._checked: set[ListedFile] = set()
         # In this order, a query or another process does not take the node's latest file for a sign of an older list.
         present = _list_names(path, shard_id)

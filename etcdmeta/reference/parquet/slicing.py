@@ -11,8 +11,9 @@ import math
 import threading
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
+from time import monotonic
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -28,10 +29,14 @@ from etcdmeta.reference.parquet.time_samples import TimeSample
 _SLICES_PER_PASS = 12
 _UNSLICED_FILES = 2
 """Rows that take no more memory than so many full files are read at once."""
-_PASS_FILES = 6
-"""The compressed slices of one pass take at most as much memory as so many full files, unless it has only one."""
-_KEPT_FILES = 14
-"""The same for all passes together, beside the windows of the scans. A pass shrinks as its scan goes on."""
+_KEPT_FILES = 8
+"""The compressed slices of all scans share the memory of so many full files. A pass shrinks as its scan goes on."""
+_SHARE_OF_PASS = 0.75
+"""A new pass leaves some of the free memory to the next scan."""
+_LEAST_PASS_FILES = 2
+"""A new pass gets this much even if the others have all of that memory."""
+_IDLE_SECONDS = 10.0
+"""A pass that was not used for so long gives way. Running scans must not push out each other's."""
 
 
 class Slice(NamedTuple):
@@ -50,6 +55,7 @@ class _Pass:
     files: Sequence[ListedFile]
     borders: list[int]
     slices: list[list[pa.Buffer]]
+    used_at: float = field(default_factory=monotonic)
 
     @property
     def nbytes(self) -> int:
@@ -73,15 +79,17 @@ class Slicer:
         if len(files) <= 1 or selected.estimate_bytes(files) <= _UNSLICED_FILES * self._file_bytes:
             return Slice(_read_all(selected, files), block.last_time + 1)
         for file in files:  # To find the end of damage takes many tries, which must not decode the other files.
-            selected.check(file)
+            if file.name in selected.folder.known_damage:
+                selected.folder.check(file)
         sample = TimeSample(selected.folder, files, self._file_bytes)
         borders = self._choose_borders(sample, start, block.last_time + 1)
         _, first_end, *_ = borders
         if sample.estimate_bytes(start, first_end) > _SLICES_PER_PASS * self._file_bytes:  # They have the same time.
             return Slice(_read_all(selected, files), block.last_time + 1)
         new = _Pass(selected.folder.shard_id, selected.selection, block.files, borders, [[] for _ in borders[1:]])
+        max_bytes = self._make_room()
         pa.default_memory_pool().release_unused()  # Otherwise the holes that earlier slices have left would add up.
-        self._fill(new, selected, files)
+        self._fill(new, selected, files, max_bytes)
         with self._lock:
             return self._take(new, start)
 
@@ -95,7 +103,14 @@ class Slicer:
         passes = max(1, round(count / _SLICES_PER_PASS))
         return sample.divide(start, end, count)[: math.ceil(count / passes) + 1]
 
-    def _fill(self, new: _Pass, selected: AllFiles, files: Sequence[ListedFile]) -> None:
+    def _make_room(self) -> int:
+        """Returns the memory that a new pass may take."""
+        with self._lock:
+            self._passes = [each for each in self._passes if monotonic() - each.used_at < _IDLE_SECONDS]
+            free_bytes = _KEPT_FILES * self._file_bytes - sum(each.nbytes for each in self._passes)
+        return max(int(_SHARE_OF_PASS * free_bytes), _LEAST_PASS_FILES * self._file_bytes)
+
+    def _fill(self, new: _Pass, selected: AllFiles, files: Sequence[ListedFile], max_bytes: int) -> None:
         for file in files:
             rows = join_batches(selected.read(file))
             # The last border may be beyond the range of a time.
@@ -104,7 +119,7 @@ class Slicer:
             for parts, (is_before_start, is_before_end) in zip(new.slices, pairwise(is_before), strict=True):
                 if part := rows.filter(pc.and_not(is_before_end, is_before_start)):
                     parts.append(compress(part))
-            while len(new.slices) > 1 and new.nbytes > _PASS_FILES * self._file_bytes:
+            while len(new.slices) > 1 and new.nbytes > max_bytes:
                 del new.slices[-1], new.borders[-1]
 
     def _take_kept(self, selected: AllFiles, block: Block, start: int) -> Slice | None:
@@ -123,9 +138,9 @@ class Slicer:
         index = bisect_right(used.borders, start) - 1
         taken = Slice(map(decompress, used.slices[index]), used.borders[index + 1])
         earlier = replace(used, borders=used.borders[: index + 1], slices=used.slices[:index])
-        later = replace(used, borders=used.borders[index + 1 :], slices=used.slices[index + 1 :])
+        later = replace(used, borders=used.borders[index + 1 :], slices=used.slices[index + 1 :], used_at=monotonic())
         self._passes += [part for part in (earlier, later) if part.slices]
-        while sum(each.nbytes for each in self._passes) > _KEPT_FILES * self._file_bytes:
+        while sum(each.nbytes for each in self._passes) > (_KEPT_FILES + _LEAST_PASS_FILES) * self._file_bytes:
             del self._passes[0]
         return taken
 

@@ -249,7 +249,7 @@ class ParquetStorage(ColumnStorage):
         folder = ShardFolder(self.shard_path(shard_id), shard_id, self._last_lists.get(shard_id, EMPTY_LIST))
         self._last_lists[shard_id] = folder.file_list
         # If the shard is dropped under a query, this set is forgotten, along with what the query adds to it.
-        known_damage = self._known_damage.setdefault(shard_id, set())
+        known_damage = folder.known_damage = self._known_damage.setdefault(shard_id, set())
         try:
             yield folder
         except ShardDamaged:
