@@ -139,6 +139,8 @@ class Scanner:
             for window in self._list_windows(passed.shard_id, passed.selection):
                 if window.last == passed.after:
                     self._windows.remove(window)
+            # That one must make room before the windows of other scans do.
+            self._windows.sort(key=lambda window: window is not passed)
 
     def _find_window(self, selected: AllFiles, after: RowKey) -> _Window | None:
         """The one that reaches farthest from this key. It may end just there."""

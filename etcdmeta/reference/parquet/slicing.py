@@ -29,7 +29,7 @@ from etcdmeta.reference.parquet.time_samples import TimeSample
 _SLICES_PER_PASS = 12
 _UNSLICED_FILES = 2
 """Rows that take no more memory than so many full files are read at once."""
-_KEPT_FILES = 8
+_KEPT_FILES = 7
 """The compressed slices of all scans share the memory of so many full files. A pass shrinks as its scan goes on."""
 _SHARE_OF_PASS = 0.75
 """A new pass leaves some of the free memory to the next scan."""
@@ -56,6 +56,11 @@ class _Pass:
     borders: list[int]
     slices: list[list[pa.Buffer]]
     used_at: float = field(default_factory=monotonic)
+
+    @property
+    def is_worth_keeping(self) -> bool:
+        """A single slice is mostly the last one, which its scan has passed."""
+        return len(self.slices) > 1 and monotonic() - self.used_at < _IDLE_SECONDS
 
     @property
     def nbytes(self) -> int:
@@ -106,7 +111,7 @@ class Slicer:
     def _make_room(self) -> int:
         """Returns the memory that a new pass may take."""
         with self._lock:
-            self._passes = [each for each in self._passes if monotonic() - each.used_at < _IDLE_SECONDS]
+            self._passes = [each for each in self._passes if each.is_worth_keeping]
             free_bytes = _KEPT_FILES * self._file_bytes - sum(each.nbytes for each in self._passes)
         return max(int(_SHARE_OF_PASS * free_bytes), _LEAST_PASS_FILES * self._file_bytes)
 
@@ -134,12 +139,14 @@ class Slicer:
         return None
 
     def _take(self, used: _Pass, start: int) -> Slice:
-        """Returns a slice, and keeps the others. A scan that steps back a little has the rows in its window."""
+        """Returns a slice. A scan that has moved on by one frees the slice before it, and one that jumps frees none."""
         index = bisect_right(used.borders, start) - 1
         taken = Slice(map(decompress, used.slices[index]), used.borders[index + 1])
-        earlier = replace(used, borders=used.borders[: index + 1], slices=used.slices[:index])
-        later = replace(used, borders=used.borders[index + 1 :], slices=used.slices[index + 1 :], used_at=monotonic())
-        self._passes += [part for part in (earlier, later) if part.slices]
+        if index > 1:
+            self._passes.append(replace(used, borders=used.borders[: index + 1], slices=used.slices[:index]))
+        self._passes.append(
+            replace(used, borders=used.borders[index:], slices=used.slices[index:], used_at=monotonic())
+        )
         while sum(each.nbytes for each in self._passes) > (_KEPT_FILES + _LEAST_PASS_FILES) * self._file_bytes:
             del self._passes[0]
         return taken
