@@ -19,6 +19,7 @@ from etcdmeta.node.data.batches import to_rows
 from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.node.data.windows import EMPTY_DIGEST, WindowDigests, Windows
 from etcdmeta.node.repair import digest_saving
+from etcdmeta.node.storage import rests
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.digest_file import DIGEST_FILE_NAME
@@ -289,8 +290,9 @@ def test_saving_digests_takes_a_bounded_share_of_the_time(monkeypatch, is_writin
     async def sleep(seconds):
         rested.append(seconds)
 
-    monkeypatch.setattr(digest_saving, "asyncio", Mock(sleep=sleep))
-    monkeypatch.setattr(digest_saving, "clock", Mock(monotonic=lambda: sum(rested)))
+    for module in (digest_saving, rests):
+        monkeypatch.setattr(module, "asyncio", Mock(sleep=sleep))
+        monkeypatch.setattr(module, "clock", Mock(monotonic=lambda: sum(rested)))
     saver = digest_saving.DigestSaver(Mock(), 1, Mock(), lambda: is_writing, Mock(), DEFAULT_TIMES)
     asyncio.run(saver._rest(1.0, is_repeated=is_repeated))
     assert 1 / (1 + sum(rested)) == pytest.approx(share, rel=0.01)

@@ -9,7 +9,7 @@ together. `block_plans` says which, and `block_merging` streams their rows. `era
 
 `scanning` reads in the order of times, with `slicing`, `sorting` and `first_row`. `selecting` asks the indexes where a
 selection may have rows, and `searching` finds them there. `listing` lists series. `querying` reads the rows of a query,
-while `pins` keeps its files on the disk. `time_samples` and `compressed_rows` serve several of these.
+while `pins` keeps its files on the disk. `time_samples`, `compressed_rows` and `heap_holes` serve several of these.
 """
 
 from etcdmeta.reference.parquet.storage import ParquetStorage

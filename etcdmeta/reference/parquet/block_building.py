@@ -15,8 +15,6 @@ from contextlib import suppress
 from itertools import pairwise, starmap
 from pathlib import Path
 
-import pyarrow as pa
-
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import KEY_COLUMNS, Batch, join_batches
 from etcdmeta.node.data.windows import TimeRange
@@ -26,6 +24,7 @@ from etcdmeta.reference.parquet.block_plans import Merge, propose_merges
 from etcdmeta.reference.parquet.compaction import claim_room, is_large
 from etcdmeta.reference.parquet.data_file import COMPACTED, GROUP_BYTES, DataFile, encode_file
 from etcdmeta.reference.parquet.file_list import Block, ListedFile
+from etcdmeta.reference.parquet.heap_holes import limit_holes
 from etcdmeta.reference.parquet.shard_folder import ShardFolder, StagedBlock, StagedFile, write_durably
 from etcdmeta.reference.parquet.sorting import BY_SERIES, is_sorted_by_series, sort_newest
 from etcdmeta.reference.parquet.time_samples import TimeSample
@@ -60,12 +59,12 @@ class BlockBuilder:
         if not folder.file_list.names.issuperset(file.name for file in self.files):
             return False
         self._folder = folder
+        limit_holes()
         with claim_room(folder.path, self.files, _ROOM_FACTOR_TO_GO_ON) as has_room:
             return has_room and next(self._steps, _ENDED) is not _ENDED
 
     def _merge(self, merge: Merge) -> Iterator[None]:
         yield from self._sort_inputs()
-        pa.default_memory_pool().release_unused()  # Otherwise the holes that each merge leaves would add up.
         self._staging.mkdir(parents=True)
         blocks = []
         for part in self._divide_time(merge):

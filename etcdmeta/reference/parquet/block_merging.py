@@ -16,7 +16,7 @@ from etcdmeta.reference.parquet.file_list import Block, select_files
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.sorting import BY_SERIES, sort_newest
 
-_READS_PER_FILE = 20
+_READS_PER_FILE = 30
 """One read takes the size of a full file divided by this, and at least a row group."""
 
 _SeriesKey = tuple[str, str, int]

@@ -34,6 +34,7 @@ from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.reference.parquet.data_file import measure_memory
 from etcdmeta.reference.parquet.file_list import Block, ListedFile, select_files
 from etcdmeta.reference.parquet.first_row import FirstRows
+from etcdmeta.reference.parquet.heap_holes import limit_holes
 from etcdmeta.reference.parquet.selecting import AllFiles
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.slicing import Slicer
@@ -185,6 +186,8 @@ class _WindowReader:
     def read(self, end: int, limit: int) -> _Window:
         """The window may go beyond ``end`` and ``limit``."""
         self._collect(end, limit)
+        if self._bytes > self._file_bytes // 2:
+            limit_holes()
         rows = self._take_sorted_rows()
         count = count_until(rows, self._last)
         rest = rows[count:]

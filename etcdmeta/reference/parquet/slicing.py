@@ -23,6 +23,7 @@ from etcdmeta.node.data.batches import Batch, int64, join_batches
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.reference.parquet.compressed_rows import compress, decompress
 from etcdmeta.reference.parquet.file_list import Block, ListedFile
+from etcdmeta.reference.parquet.heap_holes import limit_holes
 from etcdmeta.reference.parquet.selecting import AllFiles
 from etcdmeta.reference.parquet.time_samples import TimeSample
 
@@ -93,7 +94,6 @@ class Slicer:
             return Slice(_read_all(selected, files), block.last_time + 1)
         new = _Pass(selected.folder.shard_id, selected.selection, block.files, borders, [[] for _ in borders[1:]])
         max_bytes = self._make_room()
-        pa.default_memory_pool().release_unused()  # Otherwise the holes that earlier slices have left would add up.
         self._fill(new, selected, files, max_bytes)
         with self._lock:
             return self._take(new, start)
@@ -117,6 +117,7 @@ class Slicer:
 
     def _fill(self, new: _Pass, selected: AllFiles, files: Sequence[ListedFile], max_bytes: int) -> None:
         for file in files:
+            limit_holes()
             rows = join_batches(selected.read(file))
             # The last border may be beyond the range of a time.
             is_before = [pc.less(rows["time"], int64(new.borders[0]))]
