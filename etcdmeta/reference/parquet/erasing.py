@@ -28,6 +28,7 @@ from etcdmeta.node.data.rows import RowKey
 from etcdmeta.reference.parquet.compressed_rows import compress, decompress
 from etcdmeta.reference.parquet.data_file import COMPACTED, DataFile
 from etcdmeta.reference.parquet.file_list import ListedFile, select_files
+from etcdmeta.reference.parquet.heap_holes import limit_holes
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 
 _STEP_SECONDS = 0.1
@@ -92,6 +93,7 @@ class Eraser:
         ]
         if not pages:
             return [file]
+        limit_holes()
         loaded, kept = folder.load(file), None
         for keys in _join_up_to(_find_keys(pages, file, loaded), self._file_bytes):
             kept = [_drop_rows(rows, keys) for rows in (loaded.read() if kept is None else kept)]

@@ -98,5 +98,7 @@ class SelectedFiles(AllFiles):
         return rows if is_inside else keep_times(rows, start, end)
 
     def _search(self, file: ListedFile, columns: Sequence[str]) -> pa.RecordBatch:
-        with self.folder.open_file(file, _FOOTERS) as opened:
-            return self._searcher.search(opened, self._groups.get(file), columns)
+        groups = self._groups.get(file)
+        # A search of the whole file takes much longer than its footer, and there may be thousands of such files.
+        with self.folder.open_file(file, None if groups is None else _FOOTERS) as opened:
+            return self._searcher.search(opened, groups, columns)
