@@ -215,6 +215,13 @@ def test_read_that_fails_is_never_taken_for_complete(cluster, folder, etcd_clust
             file.read()
 
 
+WITHOUT_BACKGROUND_COMPACTION = (
+    "-c",
+    "import etcdmeta.reference as node; del node.ParquetStorage.take_compaction_step; node.main()",
+)
+"""That begins after ten seconds, so its memory would count for the requests only on a busy machine."""
+
+
 def find_peak_megabytes(node):
     status = Path(f"/proc/{node._process.pid}/status").read_text()
     return int(re.search(r"VmHWM:\s*(\d+) kB", status)[1]) // 1000
@@ -225,7 +232,7 @@ def find_peak_megabytes(node):
 @pytest.mark.parametrize("repetitions", [1, soak(2_000_000)], ids=["distinct fields", "also one field repeated"])
 def test_large_bodies_need_little_memory(etcd_cluster, etcd_prefix, tmp_path, unforked, repetitions):
     fields = b",".join(b"f%06d=1" % n for n in range(400_000))
-    with reference_nodes(1, tmp_path) as (node,):
+    with reference_nodes(1, tmp_path, program=WITHOUT_BACKGROUND_COMPACTION) as (node,):
         node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60")
         with MetaStore.open(etcd_cluster.endpoints[0], cluster=etcd_prefix) as store:
             store.create_database("d")
