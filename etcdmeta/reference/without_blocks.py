@@ -19,6 +19,7 @@ from etcdmeta.reference.parquet.selecting import AllFiles
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.slicing import Slicer
 from etcdmeta.reference.parquet.sorting import BY_SERIES, sort_newest
+from etcdmeta.reference.parquet.steps import finish
 
 
 def convert(data_dir: Path) -> int:
@@ -57,7 +58,7 @@ def _cut_by_time(folder: ShardFolder, block: Block, file_bytes: int) -> Iterator
     """Yields the rows of each new file."""
     slicer, start = Slicer(file_bytes), block.first_time
     while start <= block.last_time:
-        part = slicer.read(AllFiles(folder), block, start)
+        part = finish(slicer.read(AllFiles(folder), block, start))
         rows = sort_newest([keep_times(rows, start, part.end) for rows in part.batches], BY_SERIES)
         while count := count_fitting_rows(rows, 2 * file_bytes):
             yield rows[:count]

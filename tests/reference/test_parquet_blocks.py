@@ -5,7 +5,7 @@ import math
 import os
 import shutil
 from contextlib import contextmanager, suppress
-from itertools import groupby, pairwise, zip_longest
+from itertools import chain, groupby, islice, pairwise, zip_longest
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -18,8 +18,9 @@ import pytest
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import Selection
-from etcdmeta.node.data.batches import from_rows, to_checked_rows
-from etcdmeta.node.data.rows import FIRST_KEY, key_before
+from etcdmeta.node.data.batches import from_rows, last_key, to_checked_rows
+from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
+from etcdmeta.node.data.selection import EVERYTHING
 from etcdmeta.node.data.windows import TimeRange
 from etcdmeta.reference import without_blocks
 from etcdmeta.reference.parquet import (
@@ -29,6 +30,7 @@ from etcdmeta.reference.parquet import (
     compaction,
     erasing,
     querying,
+    read_ahead,
     slicing,
 )
 from etcdmeta.reference.parquet.block_merging import BlockMerger
@@ -214,6 +216,98 @@ def test_a_merge_keeps_few_files_in_memory(tmp_path, rng):
             peaks.append(pa.total_allocated_bytes() - before)
     assert find_full_block(storage).memory_bytes > 3_000_000
     assert max(peaks) < 2_000_000
+
+
+# --- The steps before a scan
+
+MOST_ROWS_OF_A_STEP = 5 * HOSTS * TIMES_PER_FILE
+"""Those of the few files that are read without a pass."""
+
+
+@pytest.fixture
+def stepping(storage, monkeypatch):
+    """Pauses wherever it can."""
+    monkeypatch.setattr(read_ahead, "_STEP_SECONDS", 0)
+    monkeypatch.setattr(read_ahead, "_IDLE_SECONDS", math.inf)
+    return storage
+
+
+def take_turns(storage, after=FIRST_KEY, selection=EVERYTHING):
+    """Reads as a node does, and yields the rows of each turn."""
+    for _ in range(2000):
+        if storage.take_step_before_scan(SHARD, after, MAX_TIME, 30, selection):
+            yield []
+        elif not (page := storage.scan_selected(SHARD, after, MAX_TIME, 30, selection)):
+            return
+        elif isinstance(page, RowKey):
+            after = page
+        else:
+            after = last_key(page)
+            yield to_checked_rows(page)
+    pytest.fail("the scan never ends")
+
+
+def pause_a_scan(storage):
+    turns = take_turns(storage)
+    assert [next(turns) for _ in range(3)] == [[], [], []]
+    return turns
+
+
+def test_no_turn_of_several_scans_decodes_a_whole_block(stepping, monkeypatch):
+    monkeypatch.setattr(slicing, "_KEPT_FILES", 2000)
+    starts = [(0, EVERYTHING), (70, EVERYTHING), (90, EVERYTHING), (100, Selection("cpu"))]
+    scans = {start: take_turns(stepping, key_before(start), selection) for start, selection in starts}
+    found = {start: [] for start in scans}
+    while scans:
+        for start, turns in list(scans.items()):
+            with counting_decoded_rows() as counts:
+                rows = next(turns, None)
+            assert sum(counts) <= MOST_ROWS_OF_A_STEP
+            found[start] += rows or []
+            if rows is None:
+                del scans[start]
+    assert found == {start: ROWS[start * HOSTS :] for start in found}
+
+
+def test_few_scans_are_paused_and_those_that_have_ended_give_way(stepping, monkeypatch):
+    def is_paused(number):
+        selection = Selection("cpu", fields=[ROWS[0].field, f"other{number}"])
+        return stepping.take_step_before_scan(SHARD, FIRST_KEY, MAX_TIME, 30, selection)
+
+    assert [is_paused(number) for number in range(5)] == [True, True, True, True, False]
+    monkeypatch.setattr(read_ahead, "_IDLE_SECONDS", 0)
+    assert is_paused(5)
+
+
+def test_a_paused_scan_gets_the_rows_that_are_written_meanwhile(stepping):
+    turns, newer = pause_a_scan(stepping), make_fleet([0], version=2)
+    write(stepping, newer)
+    assert list(chain.from_iterable(islice(turns, 40)))[: HOSTS + 1] == [*newer, ROWS[HOSTS]]
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_a_file_that_is_replaced_under_a_paused_scan_is_no_damage(stepping, is_finished):
+    turns, last_host = pause_a_scan(stepping), [each for each in ROWS if each.series == "cpu,host=19"]
+    if is_finished:
+        erase(stepping, keys_of(last_host))
+    else:
+        while any(stepping.erase_rows(SHARD, keys_of(last_host)) for _ in range(2)):
+            pass
+    found = []
+    while len(found) < HOSTS:
+        with counting_decoded_rows() as counts:
+            found += next(turns)
+        assert sum(counts) <= MOST_ROWS_OF_A_STEP
+    assert found[:HOSTS] == [*ROWS[: HOSTS - 1], ROWS[HOSTS]]
+
+
+def test_damage_under_a_paused_scan_is_raised_by_the_scans_that_it_concerns(stepping, rng):
+    turns, block = pause_a_scan(stepping), find_full_block(stepping)
+    inflict("deleted", find_path(stepping, block.files[-1].name), rng)
+    later = take_turns(stepping, key_before(block.last_time + 1))
+    assert list(chain.from_iterable(later)) == [each for each in ROWS if each.time > block.last_time]
+    with pytest.raises(ShardDamaged, match=block.files[-1].name):
+        list(turns)
 
 
 # --- Which files become a block

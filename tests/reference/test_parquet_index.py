@@ -18,6 +18,7 @@ from etcdmeta.node import Selection
 from etcdmeta.node.data.batches import from_rows, to_checked_rows
 from etcdmeta.node.data.listings import make_listing
 from etcdmeta.node.data.rows import FIRST_KEY, key_before
+from etcdmeta.node.data.selection import EVERYTHING
 from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.parquet import (
     ParquetStorage,
@@ -27,6 +28,7 @@ from etcdmeta.reference.parquet import (
     compaction,
     data_file,
     querying,
+    read_ahead,
     scanning,
     searching,
     slicing,
@@ -147,6 +149,12 @@ def erase(storage, rows):
             pass
 
 
+def take_steps(storage, most):
+    for _ in range(most):
+        if not storage.take_step_before_scan(SHARD, FIRST_KEY, MAX_TIME, 64_000, EVERYTHING):
+            return
+
+
 @pytest.mark.long
 @settings(max_examples=examples(10), phases=[Phase.generate])  # A smaller seed is no simpler example.
 @given(seed=st.integers())
@@ -165,9 +173,11 @@ def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
         patch.object(scanning, "_SEARCH_SECONDS", rng.choice([0, 1000])),
         patch.object(searching, "_FEW_KEYS", rng.choice([0, 3, 100])),
         patch.object(slicing, "_SLICES_PER_PASS", rng.choice([2, 8])),
+        patch.object(read_ahead, "_STEP_SECONDS", 0),
     ):
         storage, model = make_storage(folder, file_bytes), {}
         for now in range(12):
+            take_steps(storage, rng.choice([0, 1000]))  # It continues what the last round has begun.
             query, scanned, written = draw_query(rng), read(storage), draw_rows(rng, now)
             assert scanned == sorted(model.values())
             expected = [each for each in scanned if is_selected(each, query)]
@@ -178,6 +188,7 @@ def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
             assert to_checked_rows(first) == [each for each in scanned if query.start <= each.time < query.end][:1]
             check_lists(storage, query, expected)
             check_edges(storage, query, expected)
+            take_steps(storage, 2)
             with storage.open_rows(query, COLUMNS) as batches:
                 write(storage, written)
                 compact(storage, steps=rng.choice([0, 3, 1000, 1000]))

@@ -186,6 +186,14 @@ class ColumnStorage(BaseStorage):
         """
         return self.scan(shard_id, after, end, limit)
 
+    def take_step_before_scan(self, shard_id: int, after: RowKey, end: int, limit: int, selection: Selection) -> bool:  # noqa: ARG002
+        """Do a short part of the work that this scan needs before it has any row. Return whether more is due.
+
+        The node repeats the call until it returns False, and then scans at once. Writes pass between two calls, and so
+        may any other call. The node may also scan without it, or give up the scan.
+        """
+        return False
+
     def erase_rows(self, shard_id: int, keys: pa.RecordBatch) -> bool | None:
         """Remove each row that has one of these keys, and at most the version that is given with the key.
 

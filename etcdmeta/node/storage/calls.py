@@ -81,6 +81,18 @@ class StorageCalls:
         await self.take_turn(call)
         return await self.finish(call, self.start(call, work))
 
+    async def run_after_steps(self, call: Call, take_step: Callable[[], bool], work: Callable[[], T]) -> T:
+        """Like `run`, but first gives ``take_step`` turns until it returns False. ``work`` shares the last of them."""
+        results: list[T] = []
+
+        def step_or_work() -> None:
+            if not take_step():
+                results.append(work())
+
+        while not results:
+            await self.run(call, step_or_work)
+        return results.pop()
+
     # --- The steps of `run`, for work that is chosen only when its turn has come
 
     async def take_turn(self, call: Call) -> None:

@@ -267,6 +267,15 @@ class CheckedShard:
             return self.scan(after, end)
         return self._read(lambda form: form.scan_selected(after, end, form.budget.rows, selection)) or NO_ROWS
 
+    def take_step_before_scan(self, after: RowKey, end: int, selection: Selection = EVERYTHING) -> bool:
+        """See `ColumnStorage.take_step_before_scan`. It leaves damage to the scan, which may find a way around it."""
+        with suppress(ShardDamaged):
+            if self.has_failed or not self.open_for_reading() or not isinstance(form := self.form(), ColumnShard):
+                return False
+            with self.noticing_damage(is_reading=True):
+                return form.take_step_before_scan(after, end, selection)
+        return False
+
     def scan_rows(self, after: RowKey, end: int, limit: int) -> list[Row]:
         """Returns one page like `scan`, as objects."""
         return self._read(lambda form: form.scan_rows(after, end, limit)) or []

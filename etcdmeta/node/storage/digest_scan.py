@@ -57,7 +57,10 @@ class DigestScan:
         if known.scanned != due.start:
             self._begin_window(due.start)
         self.is_repeating = due.start in known.outdated
-        page = self._shard.scan(self._after, self._windows.start_of(due.stop))
+        end = self._windows.start_of(due.stop)
+        if self._shard.take_step_before_scan(self._after, end):
+            return True
+        page = self._shard.scan(self._after, end)
         if page:
             self._add_page(known, due.start, page)
         else:

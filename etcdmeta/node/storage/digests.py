@@ -77,7 +77,10 @@ class LocalDigests:
                 size, after = size + page.nbytes, last_key(page)
             return size
 
-        return await self._calls.run(_make_scan_call(shard_id), measure)
+        def take_step() -> bool:
+            return self._catalog.recorded.has(shard_id) and shard.take_step_before_scan(FIRST_KEY, MAX_TIME)
+
+        return await self._calls.run_after_steps(_make_scan_call(shard_id), take_step, measure)
 
 
 def _make_scan_call(shard_id: int) -> Call:

@@ -79,6 +79,8 @@ class Erasure:
             if self._tombstones.find_covered(page).false_count or shard.state.merges > merges:
                 return
             after, limit = last_key(page), shard.find_budget().rows
+            while shard.take_step_before_scan(after, MAX_TIME):
+                yield Step.GOES_ON
         shard.allow_empty()
 
     def _scan(self) -> Iterator[Batch | Working]:
@@ -87,7 +89,12 @@ class Erasure:
         selection = EVERYTHING if others else first.selection
         after = key_before(max(MIN_TIME, min(each.start for each in self._tombstones)))
         end = ScanEnd(self._shard, min(MAX_TIME, max(each.end for each in self._tombstones)))
-        while found := self._shard.scan_selected(after, end.time, selection):
+        while True:
+            while self._shard.take_step_before_scan(after, end.time, selection):
+                yield WORKING
+            found = self._shard.scan_selected(after, end.time, selection)
+            if not found:
+                return
             if isinstance(found, RowKey):
                 after = found
                 yield WORKING

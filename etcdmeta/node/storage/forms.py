@@ -110,6 +110,10 @@ class ColumnShard:
             raise ValueError("scan_selected() returned a key that is not greater than `after`")
         return result if result.time < end else batches.NO_ROWS
 
+    def take_step_before_scan(self, after: RowKey, end: int, selection: Selection) -> bool:
+        limit = min(self.budget.rows, self._limit.rows)
+        return self.storage.take_step_before_scan(self._id, after, end, limit, selection) is True
+
     def _check_order(self, page: Batch, after: RowKey, end: int) -> Batch:
         misplaced_time = batches.find_misplaced_time(page, after, end)
         if misplaced_time is not None:

@@ -73,6 +73,10 @@ class IntactRows:
             self._hide_deleted(rows)  # This only notices rows that need another erasure.
             yield rows
 
+    def take_step_before_scan(self) -> bool:
+        """See `CheckedShard.take_step_before_scan`. It is for the next page of `scan`."""
+        return self._reached.time < self._end.time and self.shard.take_step_before_scan(self._reached, MAX_TIME)
+
     def read_skipped(self) -> BlockingPages:
         """Yields what `read_all` adds to a finished `scan`, without the times that were scanned without an error."""
         for rows in self._recover(iter(())):

@@ -201,6 +201,8 @@ class LocalShards:
             tombstones = shard.require_tombstones()
             if after != start:
                 end.narrow()
+            if shard.take_step_before_scan(after, end.time, selection):
+                return _ScanStep(NO_ROWS, after)
             found = shard.scan_selected(after, end.time, selection)
             if isinstance(found, RowKey):
                 return _ScanStep(NO_ROWS, found)
@@ -223,7 +225,7 @@ class LocalShards:
         """See `IntactRows.scan`."""
         call, read_page = _make_background_scan(intact.shard.id), partial(next, intact.scan(), None)
         is_empty = True
-        while rows := await self._calls.run(call, read_page):
+        while rows := await self._calls.run_after_steps(call, intact.take_step_before_scan, read_page):
             is_empty = False
             yield rows
         if is_empty:
@@ -301,7 +303,10 @@ class LocalShards:
             shard.open()
             return shard.scan(after, end, limit)
 
-        return await self._calls.run(_make_background_scan(shard_id), read_page)
+        def take_step() -> bool:
+            return limit is None and shard.take_step_before_scan(after, end)
+
+        return await self._calls.run_after_steps(_make_background_scan(shard_id), take_step, read_page)
 
     async def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
         """See `row_digests.find_differences`. Ranges for which no time is left count as different."""
@@ -318,7 +323,8 @@ class LocalShards:
 
         def compare_page() -> None:
             end = min(comparison.digests[-1].last.time + 1, MAX_TIME)
-            matcher.add(shard.scan(matcher.after, end))
+            if not shard.take_step_before_scan(matcher.after, end):
+                matcher.add(shard.scan(matcher.after, end))
 
         while not matcher.is_done and clock.monotonic() < deadline:
             await self._calls.run(call, compare_page)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import heapq
 import threading
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from operator import attrgetter
 from time import monotonic
 from typing import NamedTuple
@@ -39,6 +39,7 @@ from etcdmeta.reference.parquet.selecting import AllFiles
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.slicing import Slicer
 from etcdmeta.reference.parquet.sorting import BY_TIME, sort_newest
+from etcdmeta.reference.parquet.steps import Steps, finish
 
 _MAX_WINDOWS = 32
 _CACHED_FILES = 5
@@ -54,6 +55,8 @@ class _Window:
     shard_id: int
     selection: Selection
     after: RowKey
+    read_after: RowKey
+    """The end of the window before it, if that has no rows behind ``after``."""
     last: RowKey
     files: list[ListedFile]
     rows: Batch
@@ -61,9 +64,14 @@ class _Window:
     """Later rows that were read along with these. With them, the next window continues at ``unread_from``."""
     unread_from: Mapping[Block, int]
 
-    def is_valid_from(self, time: int, folder: ShardFolder) -> bool:
+    def is_valid_from(self, time: int, files: Sequence[ListedFile]) -> bool:
         """Changes before that time do not matter. A copy that catches up stores rows just behind its own scan."""
-        return select_files(self.files, time, self.last.time) == select_files(folder.files, time, self.last.time)
+        return select_files(self.files, time, self.last.time) == select_files(files, time, self.last.time)
+
+    def answers(self, after: RowKey, end: int) -> bool:
+        """Returns whether a scan from this key needs no later window."""
+        is_passed = bool(self.rows) and last_key(self.rows) <= after
+        return self.after <= after < self.last and (not is_passed or self.last.time >= end)
 
 
 class _Unread(NamedTuple):
@@ -95,7 +103,7 @@ class Scanner:
         """See `ColumnStorage.scan_selected`. The result is never a key if everything is selected."""
         if after.time >= end or limit <= 0:
             return NO_ROWS
-        window = self._find_or_read_window(selected, after, end, limit)
+        window = finish(self.find_or_read_window(selected, after, end, limit))
         page = _cut_page(window.rows[count_until(window.rows, after) :], end, limit)
         reached = last_key(page) if page else window.last
         if selected.selection == EVERYTHING:
@@ -106,19 +114,28 @@ class Scanner:
             return reached
         return page
 
-    def _find_or_read_window(self, selected: AllFiles, after: RowKey, end: int, limit: int) -> _Window:
+    def has_window(
+        self, shard_id: int, selection: Selection, files: Sequence[ListedFile], after: RowKey, end: int
+    ) -> bool:
+        """Returns whether this scan would decode nothing, if the shard still has these files."""
+        with self._lock:
+            windows = self._list_windows(shard_id, selection)
+        return any(window.answers(after, end) and window.is_valid_from(after.time, files) for window in windows)
+
+    def find_or_read_window(self, selected: AllFiles, after: RowKey, end: int, limit: int) -> Steps[_Window]:
         """Skips the windows whose rows the scan has passed."""
-        previous = self._find_window(selected, after)
-        while previous and after < previous.last:
-            is_passed = previous.rows and last_key(previous.rows) <= after
-            if not is_passed or previous.last.time >= end:
+        start, previous = after, self._find_window(selected, after)
+        while previous and start < previous.last:
+            if previous.answers(start, end):
                 return previous
-            after = previous.last
-            previous = self._find_window(selected, after)
+            start = previous.last
+            previous = self._find_window(selected, start)
         if previous:
             self._forget_predecessor(previous)
-        window = _WindowReader(selected, self._slicer, after, previous, self._file_bytes).read(end, limit)
-        if window.rows or window.last.time < end:
+        window = yield from _WindowReader(selected, self._slicer, start, previous, self._file_bytes).read(end, limit)
+        # The skipped windows may be gone when this scan is asked for again.
+        window = replace(window, after=after, files=select_files(selected.folder.files, after.time, window.last.time))
+        if window.rows or selected.selection != EVERYTHING:  # Only a selection may be answered with a key.
             self._keep(window)
         return window
 
@@ -138,7 +155,7 @@ class Scanner:
         """A sequential scan keeps only the window that it has just left, because a comparison steps back a little."""
         with self._lock:
             for window in self._list_windows(passed.shard_id, passed.selection):
-                if window.last == passed.after:
+                if window.last == passed.read_after:
                     self._windows.remove(window)
             # That one must make room before the windows of other scans do.
             self._windows.sort(key=lambda window: window is not passed)
@@ -150,7 +167,7 @@ class Scanner:
             for window in sorted(windows, key=attrgetter("last"), reverse=True):
                 if window.after <= after <= window.last:
                     self._windows.remove(window)
-                    if window.is_valid_from(after.time, selected.folder):
+                    if window.is_valid_from(after.time, selected.folder.files):
                         self._windows.append(window)
                         return window
         return None
@@ -183,9 +200,9 @@ class _WindowReader:
         self._unread_from = dict(previous.unread_from if previous else {})
         self._has_dropped_rows = False
 
-    def read(self, end: int, limit: int) -> _Window:
+    def read(self, end: int, limit: int) -> Steps[_Window]:
         """The window may go beyond ``end`` and ``limit``."""
-        self._collect(end, limit)
+        yield from self._collect(end, limit)
         if self._bytes > self._file_bytes // 2:
             limit_holes()
         rows = self._take_sorted_rows()
@@ -198,6 +215,7 @@ class _WindowReader:
             shard_id=self._folder.shard_id,
             selection=self._selected.selection,
             after=self._after,
+            read_after=self._after,
             last=self._last,
             files=select_files(self._folder.files, self._after.time, self._last.time),
             rows=rows[:count],
@@ -205,14 +223,14 @@ class _WindowReader:
             unread_from=unread_from,
         )
 
-    def _collect(self, end: int, limit: int) -> None:
+    def _collect(self, end: int, limit: int) -> Steps[None]:
         blocks = select_files(self._folder.file_list.list_as_blocks(), self._after.time, MAX_TIME)
         queue = [_Unread(self._unread_from.get(each, each.first_time), n, each) for n, each in enumerate(blocks)]
         heapq.heapify(queue)
         while queue and (unread := heapq.heappop(queue)).time <= self._last.time:
             if unread.time > unread.block.last_time:
                 continue
-            if self._can_end_before(unread.time, end, limit) or not self._try_to_add(unread):
+            if self._can_end_before(unread.time, end, limit) or not (yield from self._try_to_add(unread)):
                 self._last = min(self._last, key_before(unread.time))
                 break
             heapq.heappush(queue, unread._replace(time=self._unread_from[unread.block]))
@@ -234,10 +252,10 @@ class _WindowReader:
     def _count_before(self, time: int) -> int:
         return sum(pc.less(part["time"], int64(time)).true_count for part in self._parts)
 
-    def _try_to_add(self, unread: _Unread) -> bool:
+    def _try_to_add(self, unread: _Unread) -> Steps[bool]:
         """False if a file is damaged, but rows precede it. The scan that continues behind those gets the error."""
         try:
-            part = self._slicer.read(self._selected, unread.block, max(unread.time, self._after.time))
+            part = yield from self._slicer.read(self._selected, unread.block, max(unread.time, self._after.time))
             for rows in part.batches:
                 self._add(rows)
         except ShardDamaged:

@@ -25,6 +25,7 @@ from etcdmeta.reference.parquet.compressed_rows import compress, decompress
 from etcdmeta.reference.parquet.file_list import Block, ListedFile
 from etcdmeta.reference.parquet.heap_holes import limit_holes
 from etcdmeta.reference.parquet.selecting import AllFiles
+from etcdmeta.reference.parquet.steps import Steps
 from etcdmeta.reference.parquet.time_samples import TimeSample
 
 _SLICES_PER_PASS = 12
@@ -67,6 +68,14 @@ class _Pass:
     def nbytes(self) -> int:
         return sum(part.size for parts in self.slices for part in parts)
 
+    def add(self, rows: Batch) -> None:
+        # The last border may be beyond the range of a time.
+        is_before = [pc.less(rows["time"], int64(self.borders[0]))]
+        is_before += [pc.less_equal(rows["time"], int64(end - 1)) for end in self.borders[1:]]
+        for parts, (is_before_start, is_before_end) in zip(self.slices, pairwise(is_before), strict=True):
+            if part := rows.filter(pc.and_not(is_before_end, is_before_start)):
+                parts.append(compress(part))
+
 
 class Slicer:
     """Serves all shards of a storage, from any thread. ``file_bytes`` is the size of a full file in memory."""
@@ -77,7 +86,7 @@ class Slicer:
         """The one that was used last is at the end."""
         self._lock = threading.Lock()
 
-    def read(self, selected: AllFiles, block: Block, start: int) -> Slice:
+    def read(self, selected: AllFiles, block: Block, start: int) -> Steps[Slice]:
         """Returns the selected rows from ``start`` on, or the first ones of them."""
         if (kept := self._take_kept(selected, block, start)) is not None:
             return kept
@@ -94,7 +103,7 @@ class Slicer:
             return Slice(_read_all(selected, files), block.last_time + 1)
         new = _Pass(selected.folder.shard_id, selected.selection, block.files, borders, [[] for _ in borders[1:]])
         max_bytes = self._make_room()
-        self._fill(new, selected, files, max_bytes)
+        yield from self._fill(new, selected, files, max_bytes)
         with self._lock:
             return self._take(new, start)
 
@@ -115,16 +124,11 @@ class Slicer:
             free_bytes = _KEPT_FILES * self._file_bytes - sum(each.nbytes for each in self._passes)
         return max(int(_SHARE_OF_PASS * free_bytes), _LEAST_PASS_FILES * self._file_bytes)
 
-    def _fill(self, new: _Pass, selected: AllFiles, files: Sequence[ListedFile], max_bytes: int) -> None:
+    def _fill(self, new: _Pass, selected: AllFiles, files: Sequence[ListedFile], max_bytes: int) -> Steps[None]:
         for file in files:
+            yield
             limit_holes()
-            rows = join_batches(selected.read(file))
-            # The last border may be beyond the range of a time.
-            is_before = [pc.less(rows["time"], int64(new.borders[0]))]
-            is_before += [pc.less_equal(rows["time"], int64(end - 1)) for end in new.borders[1:]]
-            for parts, (is_before_start, is_before_end) in zip(new.slices, pairwise(is_before), strict=True):
-                if part := rows.filter(pc.and_not(is_before_end, is_before_start)):
-                    parts.append(compress(part))
+            new.add(join_batches(selected.read(file)))
             while len(new.slices) > 1 and new.nbytes > max_bytes:
                 del new.slices[-1], new.borders[-1]
 

@@ -33,8 +33,9 @@ from etcdmeta.reference.parquet.file_list import EMPTY_LIST, FileList
 from etcdmeta.reference.parquet.listing import list_series
 from etcdmeta.reference.parquet.pins import pin_files
 from etcdmeta.reference.parquet.querying import QueryReader
+from etcdmeta.reference.parquet.read_ahead import ReadAhead
 from etcdmeta.reference.parquet.scanning import Scanner
-from etcdmeta.reference.parquet.selecting import SelectedFiles
+from etcdmeta.reference.parquet.selecting import AllFiles, SelectedFiles
 from etcdmeta.reference.parquet.shard_folder import ShardFolder, make_empty_folder, read_intact_rows
 from etcdmeta.reference.storage import Storage
 
@@ -59,6 +60,7 @@ class ParquetStorage(ColumnStorage):
         super().__init__(folder)
         self._sqlite = Storage(folder)
         self._scanner = Scanner(self.file_bytes)
+        self._read_ahead = ReadAhead(self._scanner)
         self._known_damage: dict[int, set[str]] = {}
         """Files whose damage a caller was told of. Writes avoid them, because a shard's only copy must take writes."""
         self._erasers: dict[int, Eraser] = {}
@@ -117,6 +119,18 @@ class ParquetStorage(ColumnStorage):
         with self._open(shard_id) as folder:
             return self._scanner.scan_selected(self._select(folder, selection), after, end, limit)
 
+    def take_step_before_scan(self, shard_id: int, after: RowKey, end: int, limit: int, selection: Selection) -> bool:
+        if _overrides(self, "scan"):
+            selection = EVERYTHING
+        # Most pages need no step. The last known list shows that, which saves opening the folder twice for each.
+        if (known := self._last_lists.get(shard_id)) is not None and (
+            not known.blocks or self._scanner.has_window(shard_id, selection, known.files, after, end)
+        ):
+            return False
+        with self._open(shard_id) as folder:
+            selected = AllFiles(folder) if selection == EVERYTHING else self._select(folder, selection)
+            return self._read_ahead.take_step(selected, after, end, limit)
+
     def erase_rows(self, shard_id: int, keys: pa.RecordBatch) -> bool:
         # An error discards the collected keys, as a crash does. The node then begins again.
         eraser = self._erasers.pop(shard_id, None) or Eraser(self.file_bytes)
@@ -124,6 +138,7 @@ class ParquetStorage(ColumnStorage):
             folder.require_files(self._known_damage[shard_id])
             folder.clean_up()
             must_repeat = eraser.erase(folder, keys)
+            self._last_lists[shard_id] = folder.file_list
         if keys or must_repeat:
             self._erasers[shard_id] = eraser
             return must_repeat
@@ -141,6 +156,7 @@ class ParquetStorage(ColumnStorage):
                 builder = builder or self._begin_block(folder)
                 if builder is not None and builder.take_step(folder):
                     self._builders[shard_id] = builder
+                self._last_lists[shard_id] = folder.file_list
         finally:
             if shard_id not in self._builders:
                 delete_staging(self._staging_path(shard_id))
@@ -296,6 +312,7 @@ class ParquetStorage(ColumnStorage):
     def _finish_erasure(self, folder: ShardFolder) -> bool:
         """Returns whether a query still needs a file that was replaced."""
         self._scanner.forget(folder.shard_id)
+        self._read_ahead.forget(folder.shard_id)
         self._builders.pop(folder.shard_id, None)  # Its unfinished block may have the erased values.
         _delete(self.temporary_path(folder.shard_id))
         # Otherwise a power failure could bring deleted files back, also those of a block that was given up earlier.
@@ -305,6 +322,7 @@ class ParquetStorage(ColumnStorage):
 
     def _forget(self, shard_id: int) -> None:
         self._scanner.forget(shard_id)
+        self._read_ahead.forget(shard_id)
         self._builders.pop(shard_id, None)
         self._bad_indexes.pop(shard_id, None)
         self._known_damage.pop(shard_id, None)
