@@ -1,5 +1,6 @@
 """The blocks of `ParquetStorage`: when it makes them, what reading them costs, and what can happen meanwhile."""
 
+import errno
 import logging
 import math
 import os
@@ -479,6 +480,18 @@ def test_a_disk_that_fills_during_a_step_costs_only_the_work(uncompacted, failin
     assert not compact(uncompacted)
     assert select(uncompacted, ONE_HOST) == of_one_host(FEW_ROWS)
     assert_no_garbage(uncompacted)
+
+
+def test_a_shard_whose_folder_is_on_another_disk_gets_its_block(uncompacted, monkeypatch):
+    def replace(source, target, replace=os.replace):
+        if os.path.dirname(source) != os.path.dirname(target):
+            raise OSError(errno.EXDEV, "Invalid cross-device link")
+        replace(source, target)
+
+    monkeypatch.setattr(os, "replace", replace)
+    assert not compact(uncompacted)
+    assert len(find_full_block(uncompacted).files) > 1
+    assert read(uncompacted) == FEW_ROWS
 
 
 def test_a_subclass_keeps_its_files_and_gets_no_further_calls(tmp_path):

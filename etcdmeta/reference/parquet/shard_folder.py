@@ -13,6 +13,7 @@ An index has no rows, so its loss is no damage. It gets its final name at once, 
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -254,7 +255,14 @@ class ShardFolder:
 
     def _move_in(self, number: int, staged: StagedFile) -> ListedFile:
         file = staged.listed._replace(name=str(FileName(number, staged.checksum)))
-        os.replace(staged.path, self._prefix + file.name + _NEW)
+        path = self._prefix + file.name + _NEW
+        try:
+            os.replace(staged.path, path)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            # The shard's folder is a link to another disk.
+            write_durably(path, staged.path.read_bytes())
         return file
 
     def _write_index(self, listed: FileList, files: Sequence[ListedFile], index: CheckedBytes) -> FileList:
