@@ -177,6 +177,17 @@ def test_scans_at_the_same_time_decode_a_block_twice_each_and_write_no_file(stor
     assert contents(storage.folder) == before
 
 
+@pytest.mark.parametrize(("other_scans", "passes"), [(0, 2), (1, 3)])
+def test_a_long_scan_takes_all_memory_only_if_it_is_alone(stepping, monkeypatch, other_scans, passes):
+    monkeypatch.setattr(slicing, "_KEPT_FILES", 2000)
+    monkeypatch.setattr(slicing, "_SLICES_PER_PASS", 7)
+    for _ in range(other_scans):
+        assert stepping.take_step_before_scan(SHARD, FIRST_KEY, MAX_TIME, 30, Selection("cpu"))
+    with counting_decoded_rows() as counts:
+        assert read(stepping) == ROWS
+    assert round(sum(counts) / len(ROWS)) == passes
+
+
 def test_the_first_row_needs_one_file_of_a_block(storage):
     with counting_decoded_rows() as counts:
         assert to_checked_rows(storage.scan(SHARD, FIRST_KEY, MAX_TIME, 1)) == ROWS[:1]

@@ -1,8 +1,8 @@
 """`Slicer`: reads a block in the order of times, although each of its files has all its times.
 
 One pass over the files cuts their rows into *slices* of time, each about as large as a full file. The slices wait in
-memory, compressed, so a scan also works on a full disk. Writes wait for a pass. So it keeps only some slices, and a
-scan needs two passes for a full block.
+memory, compressed, so a scan also works on a full disk. A long scan that has that memory to itself needs one pass for
+a block. Other passes keep only some of the slices.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from time import monotonic
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -31,9 +32,9 @@ from etcdmeta.reference.parquet.time_samples import TimeSample
 _SLICES_PER_PASS = 12
 _UNSLICED_FILES = 2
 """Rows that take no more memory than so many full files are read at once."""
-_KEPT_FILES = 7
+_KEPT_FILES = 8
 """The compressed slices of all scans share the memory of so many full files. A pass shrinks as its scan goes on."""
-_SHARE_OF_PASS = 0.75
+_SHARE_OF_PASS = 2 / 3
 """A new pass leaves some of the free memory to the next scan."""
 _LEAST_PASS_FILES = 2
 """A new pass gets this much even if the others have all of that memory."""
@@ -46,6 +47,13 @@ class Slice(NamedTuple):
 
     batches: Iterable[Batch]
     end: int
+
+
+class _Allowance(NamedTuple):
+    """About how many slices a new pass cuts, and the most memory that these may take."""
+
+    slices: int
+    max_bytes: int
 
 
 @dataclass(eq=False)
@@ -68,6 +76,11 @@ class _Pass:
     def nbytes(self) -> int:
         return sum(part.size for parts in self.slices for part in parts)
 
+    def is_followed_by(self, selected: AllFiles, start: int) -> bool:
+        """Returns whether a scan from ``start`` has probably used up this pass."""
+        is_same_scan = (self.shard_id, self.selection) == (selected.folder.shard_id, selected.selection)
+        return is_same_scan and len(self.slices) == 1 and self.borders[0] <= start
+
     def add(self, rows: Batch) -> None:
         # The last border may be beyond the range of a time.
         is_before = [pc.less(rows["time"], int64(self.borders[0]))]
@@ -84,6 +97,8 @@ class Slicer:
         self._file_bytes = file_bytes
         self._passes: list[_Pass] = []
         """The one that was used last is at the end."""
+        self._unfinished: WeakKeyDictionary[_Pass, int] = WeakKeyDictionary()
+        """The memory that each may take. A pass that is given up leaves by itself."""
         self._lock = threading.Lock()
 
     def read(self, selected: AllFiles, block: Block, start: int) -> Steps[Slice]:
@@ -97,32 +112,42 @@ class Slicer:
             if file.name in selected.folder.known_damage:
                 selected.folder.check(file)
         sample = TimeSample(selected.folder, files, self._file_bytes)
-        borders = self._choose_borders(sample, start, block.last_time + 1)
+        allowance = self._make_room(selected, start)
+        borders = self._choose_borders(sample, start, block.last_time + 1, allowance.slices)
         _, first_end, *_ = borders
         if sample.estimate_bytes(start, first_end) > _SLICES_PER_PASS * self._file_bytes:  # They have the same time.
             return Slice(_read_all(selected, files), block.last_time + 1)
         new = _Pass(selected.folder.shard_id, selected.selection, block.files, borders, [[] for _ in borders[1:]])
-        max_bytes = self._make_room()
-        yield from self._fill(new, selected, files, max_bytes)
         with self._lock:
+            self._unfinished[new] = allowance.max_bytes
+        yield from self._fill(new, selected, files, allowance.max_bytes)
+        with self._lock:
+            del self._unfinished[new]
             return self._take(new, start)
 
     def forget(self, shard_id: int) -> None:
         with self._lock:
             self._passes = [each for each in self._passes if each.shard_id != shard_id]
 
-    def _choose_borders(self, sample: TimeSample, start: int, end: int) -> list[int]:
+    def _choose_borders(self, sample: TimeSample, start: int, end: int, slices: int) -> list[int]:
         count = max(1, math.ceil(sample.estimate_bytes(start, end) / self._file_bytes))
         # The passes that remain get the same number of slices. A slight excess does not need another one.
-        passes = max(1, round(count / _SLICES_PER_PASS))
+        passes = max(1, round(count / slices))
         return sample.divide(start, end, count)[: math.ceil(count / passes) + 1]
 
-    def _make_room(self) -> int:
-        """Returns the memory that a new pass may take."""
+    def _make_room(self, selected: AllFiles, start: int) -> _Allowance:
         with self._lock:
+            is_long_scan = any(each.is_followed_by(selected, start) for each in self._passes)
             self._passes = [each for each in self._passes if each.is_worth_keeping]
-            free_bytes = _KEPT_FILES * self._file_bytes - sum(each.nbytes for each in self._passes)
-        return max(int(_SHARE_OF_PASS * free_bytes), _LEAST_PASS_FILES * self._file_bytes)
+            used_bytes = sum(each.nbytes for each in self._passes) + sum(self._unfinished.values())
+        if is_long_scan and not used_bytes:
+            return _Allowance(2 * _SLICES_PER_PASS, self._most_bytes)
+        free_bytes = _KEPT_FILES * self._file_bytes - used_bytes
+        return _Allowance(_SLICES_PER_PASS, max(int(_SHARE_OF_PASS * free_bytes), _LEAST_PASS_FILES * self._file_bytes))
+
+    @property
+    def _most_bytes(self) -> int:
+        return (_KEPT_FILES + _LEAST_PASS_FILES) * self._file_bytes
 
     def _fill(self, new: _Pass, selected: AllFiles, files: Sequence[ListedFile], max_bytes: int) -> Steps[None]:
         for file in files:
@@ -152,7 +177,7 @@ class Slicer:
         self._passes.append(
             replace(used, borders=used.borders[index:], slices=used.slices[index:], used_at=monotonic())
         )
-        while sum(each.nbytes for each in self._passes) > (_KEPT_FILES + _LEAST_PASS_FILES) * self._file_bytes:
+        while sum(each.nbytes for each in self._passes) > self._most_bytes:
             del self._passes[0]
         return taken
 
