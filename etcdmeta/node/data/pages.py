@@ -56,9 +56,16 @@ class PageBudget(Enum):
         batch = batch[:limit]
         if len(batch) <= 1:
             return len(batch)
-        sizes = pc.cumulative_sum(self._measure_rows(batch))
-        below_limit: int = pc.less(sizes, int64(self.value * PAGE_BYTES)).true_count
-        return min(below_limit + 1, len(batch))
+        return next(self._count_pages(batch, limit))
+
+    def _count_pages(self, batch: Batch, limit: int) -> Iterator[int]:
+        """Yields the number of rows in each page. It measures each row only once."""
+        sizes, before = pc.cumulative_sum(self._measure_rows(batch)), 0
+        while sizes:
+            below_limit: int = pc.less(sizes[:limit], int64(before + self.value * PAGE_BYTES)).true_count
+            count = min(below_limit + 1, limit, len(sizes))
+            yield count
+            sizes, before = sizes[count:], sizes[count - 1].as_py()
 
     def measure(self, batch: Batch) -> float:
         """Returns how much of a page of joined writes the rows fill. A whole page is 1."""
@@ -77,7 +84,8 @@ class PageBudget(Enum):
 
     def split(self, batch: Batch, limit: int = MAX_PAGE_ROWS) -> Iterator[Batch]:
         """Yields the rows in pages."""
-        while count := self.count_first_page(batch, limit):
+        is_one_page = 0 < len(batch) <= limit and self._surely_fits(batch)
+        for count in [len(batch)] if is_one_page else self._count_pages(batch, limit):
             yield batch[:count]
             batch = batch[count:]
 
