@@ -2,6 +2,7 @@
 
 import threading
 from collections import Counter
+from itertools import count, cycle
 
 import pytest
 
@@ -9,8 +10,12 @@ from etcdmeta import admin
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import Selection
 from etcdmeta.node.data.selection import EVERYTHING
+from etcdmeta.node.data.tombstones import make_tombstone
+from etcdmeta.node.storage.checked import CheckedShard
+from etcdmeta.node.storage.erasure import Erasure, Step
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.node.test_catching_up import HOURS, make_points, start_owners  # noqa: F401 - a fixture
+from tests.node.test_saved_digests import machine  # noqa: F401 - a fixture
 from tests.rigs.nodes import HOUR, NOW, TIMEOUT, times
 
 
@@ -44,8 +49,7 @@ class Stepping(ParquetStorage):
         return self.scan_selected(shard_id, after, end, limit, EVERYTHING)
 
     def scan_selected(self, shard_id, after, end, limit, selection):
-        is_single_key = limit == 1 or end == after.time + 1
-        if not is_single_key and self._prepared != (after, end, selection):
+        if limit > 1 and self._prepared != (after, end, selection):
             self.unprepared.append((after, end, limit, selection))
         return super().scan(shard_id, after, end, limit)
 
@@ -70,6 +74,20 @@ def test_a_write_passes_between_the_steps_of_a_read(start_owners):  # noqa: F811
     assert owners.source.storage.has_paused.wait(TIMEOUT)
     owners.write(make_points([0], value="2"))
     assert reading.result(TIMEOUT) == times(make_points(range(HOURS)))
+
+
+@pytest.mark.parametrize("steps", range(5, 12))
+def test_a_shard_that_gets_a_row_between_the_steps_of_an_erasure_may_not_be_empty(machine, monkeypatch, steps):  # noqa: F811
+    answers = cycle([True, False])
+    monkeypatch.setattr(CheckedShard, "take_step_before_scan", lambda *_: next(answers))
+    machine.shard.tombstones().add([make_tombstone(Selection(), 100, 600, 5)])
+    erasure = Erasure(machine.shard)
+    for step in count(1):
+        if erasure.take_step() is Step.DONE:
+            break
+        if step == steps:
+            machine.write(50)
+    assert machine.shard.catalog.recorded.has(machine.shard.id)
 
 
 @pytest.mark.long

@@ -62,7 +62,7 @@ class Erasure:
                 yield from self._erase(keys)
         yield from self._erase(NO_ROWS)
         if last_deleted is not None:
-            self._require_erased(last_deleted)
+            yield from self._require_erased(last_deleted)
         # Nobody can tell which rows damaged files have, so these go as a whole.
         shard.unfinished_rescue.unlink(missing_ok=True)
         shard.drop_set_aside()
@@ -76,11 +76,13 @@ class Erasure:
         after, limit = FIRST_KEY, 1
         while page := shard.scan(after, MAX_TIME, limit):
             yield Step.GOES_ON
-            if self._tombstones.find_covered(page).false_count or shard.state.merges > merges:
+            if self._tombstones.find_covered(page).false_count:
                 return
             after, limit = last_key(page), shard.find_budget().rows
             while shard.take_step_before_scan(after, MAX_TIME):
                 yield Step.GOES_ON
+            if shard.state.merges > merges:
+                return
         shard.allow_empty()
 
     def _scan(self) -> Iterator[Batch | Working]:
@@ -119,10 +121,12 @@ class Erasure:
             is_waiting = has_more and clock.monotonic() - began < REPEAT_SECONDS
             yield Step.WAITS if is_waiting else Step.GOES_ON
 
-    def _require_erased(self, key: RowKey) -> None:
+    def _require_erased(self, key: RowKey) -> Iterator[Step]:
         """Checks that one erased row is gone. An inherited method does nothing in a storage that changes the keys."""
         before = key._replace(field="")
         selection = Selection(series=CheckedKeys([key.series]))
+        while self._shard.take_step_before_scan(before, key.time + 1, selection):
+            yield Step.GOES_ON
         found = self._shard.scan_selected(before, key.time + 1, selection)
         if not isinstance(found, RowKey) and self._tombstones.find_covered(found).true_count:
             raise ShardUnavailable("erase_rows() has left a row that it should have removed", value=self._shard.id)
