@@ -322,6 +322,39 @@ def test_damage_under_a_paused_scan_is_raised_by_the_scans_that_it_concerns(step
         list(turns)
 
 
+@pytest.mark.parametrize("position", [-3, -2])  # Each of the scans is once the first to meet the file.
+def test_two_scans_of_a_damaged_block_get_to_the_error(stepping, monkeypatch, position):
+    damaged, load = find_full_block(stepping).files[position], ShardFolder.load
+
+    def load_unless_damaged(folder, file):  # In such a tiny file, the sample of its times would find any real damage.
+        if file == damaged:
+            raise ShardDamaged("a row group is damaged")
+        return load(folder, file)
+
+    monkeypatch.setattr(ShardFolder, "load", load_unless_damaged)
+    with pytest.raises(ShardDamaged):
+        list(zip(take_turns(stepping), take_turns(stepping, key_before(1)), strict=False))
+
+
+def test_a_late_write_before_each_turn_makes_no_turn_decode_a_whole_block(stepping, monkeypatch):
+    monkeypatch.setattr(slicing, "_KEPT_FILES", 2000)
+    monkeypatch.setattr(slicing, "_IDLE_SECONDS", math.inf)
+    turns, found = take_turns(stepping), []
+    while len(found) < len(ROWS):
+        with counting_decoded_rows() as counts:
+            rows = next(turns)
+        assert sum(counts) <= MOST_ROWS_OF_A_STEP
+        if found and not rows:
+            write(stepping, found[-1:])
+        found += rows
+    assert found == ROWS
+
+
+@pytest.mark.parametrize(("shard_id", "end"), [(SHARD + 1, MAX_TIME), (SHARD, 5)])
+def test_no_step_is_due_without_a_folder_or_for_an_empty_page(stepping, shard_id, end):
+    assert not stepping.take_step_before_scan(shard_id, key_before(5), end, 30, EVERYTHING)
+
+
 # --- Which files become a block
 
 LOADS = {

@@ -1,4 +1,4 @@
-"""Keeps rows or keys in memory in a fraction of their size. It favours speed, because writes wait meanwhile."""
+"""Keeps rows or keys in memory in a fraction of their size. It favours speed, because they are there only briefly."""
 
 from __future__ import annotations
 

@@ -53,10 +53,11 @@ class ReadAhead:
                 if self._run_until(reading, deadline):
                     return True
             except ShardDamaged:
-                if not reading.selected.folder.damaged <= selected.folder.file_list.names:
-                    continue  # A compaction or an erasure has only replaced the file.
+                if reading.selected.folder.damaged <= selected.folder.file_list.names:
+                    return False  # The scan itself reports the damage, if it needs that file.
+                continue  # A compaction or an erasure has only replaced the file.
             if reading.after == after:
-                break  # If there was damage, the scan finds and reports it.
+                break  # If each write made the steps begin anew, the scan might never get its page.
         return False
 
     def forget(self, shard_id: int) -> None:

@@ -56,7 +56,7 @@ class _Window:
     selection: Selection
     after: RowKey
     read_after: RowKey
-    """The end of the window before it, if that has no rows behind ``after``."""
+    """Where its reading began. No rows lie between ``after`` and this key."""
     last: RowKey
     files: list[ListedFile]
     rows: Batch

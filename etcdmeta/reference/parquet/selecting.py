@@ -45,7 +45,7 @@ class AllFiles:
 
 
 class SelectedFiles(AllFiles):
-    """A shard's files as if they had only the selected rows. Serves one call of the storage.
+    """A shard's files as if they had only the selected rows. Serves one call of the storage, or one window.
 
     It adds to ``bad_indexes`` the names of those that it cannot read, and searches the files of their blocks instead.
     """

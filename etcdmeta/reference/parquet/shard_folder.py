@@ -68,6 +68,7 @@ class ShardFolder:
     """Serves one call of the storage, so that each call sees what is on the disk. Raises `ShardDamaged` and OSError.
 
     Only the methods from `clean_up` on change files. The others may overlap a change if their files are pinned.
+    `ReadAhead` keeps an object between calls without a pin, so it expects that a file may be gone.
     ``expected`` is the `file_list` of an earlier call. It only saves time.
     """
 

@@ -33,13 +33,13 @@ _SLICES_PER_PASS = 12
 _UNSLICED_FILES = 2
 """Rows that take no more memory than so many full files are read at once."""
 _KEPT_FILES = 8
-"""The compressed slices of all scans share the memory of so many full files. A pass shrinks as its scan goes on."""
+"""Scans share the memory of so many full files for their compressed slices. A pass shrinks as its scan goes on."""
 _SHARE_OF_PASS = 2 / 3
 """A new pass leaves some of the free memory to the next scan."""
 _LEAST_PASS_FILES = 2
-"""A new pass gets this much even if the others have all of that memory."""
+"""A new pass gets this much even if the others have all of that memory. A long scan that is alone gets both."""
 _IDLE_SECONDS = 10.0
-"""A pass that was not used for so long gives way. Running scans must not push out each other's."""
+"""A pass that was not used for so long gives way. Others do that only if all of them together are too large."""
 
 
 class Slice(NamedTuple):
@@ -137,10 +137,12 @@ class Slicer:
 
     def _make_room(self, selected: AllFiles, start: int) -> _Allowance:
         with self._lock:
-            is_long_scan = any(each.is_followed_by(selected, start) for each in self._passes)
-            self._passes = [each for each in self._passes if each.is_worth_keeping]
-            used_bytes = sum(each.nbytes for each in self._passes) + sum(self._unfinished.values())
-        if is_long_scan and not used_bytes:
+            followed = [each for each in self._passes if each.is_followed_by(selected, start)]
+            others = [each for each in self._passes if each.is_worth_keeping]
+            used_bytes = sum(each.nbytes for each in others) + sum(self._unfinished.values())
+            # If a late write outdates the window that is being read, the scan needs its last slice once more.
+            self._passes = others + followed[-1:]
+        if followed and not used_bytes:
             return _Allowance(2 * _SLICES_PER_PASS, self._most_bytes)
         free_bytes = _KEPT_FILES * self._file_bytes - used_bytes
         return _Allowance(_SLICES_PER_PASS, max(int(_SHARE_OF_PASS * free_bytes), _LEAST_PASS_FILES * self._file_bytes))

@@ -120,12 +120,16 @@ class ParquetStorage(ColumnStorage):
             return self._scanner.scan_selected(self._select(folder, selection), after, end, limit)
 
     def take_step_before_scan(self, shard_id: int, after: RowKey, end: int, limit: int, selection: Selection) -> bool:
+        if after.time >= end:
+            return False
         if _overrides(self, "scan"):
             selection = EVERYTHING
         # Most pages need no step. The last known list shows that, which saves opening the folder twice for each.
         if (known := self._last_lists.get(shard_id)) is not None and (
             not known.blocks or self._scanner.has_window(shard_id, selection, known.files, after, end)
         ):
+            return False
+        if not self._has_folder(shard_id):  # A subclass may keep this shard elsewhere.
             return False
         with self._open(shard_id) as folder:
             selected = AllFiles(folder) if selection == EVERYTHING else self._select(folder, selection)
