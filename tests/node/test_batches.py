@@ -174,6 +174,18 @@ def test_any_names_that_read_back_give_a_key_that_is_accepted(measurement, tags)
     assert list(read_pieces(open_points([KeyedPoint(NOW, row.series, {"v": "1"})])))
 
 
+@given(ROWS, st.integers(0, 6), st.integers(1, 400))
+def test_each_page_of_a_split_is_the_first_page_of_the_rest(rows, limit, page_bytes):
+    budget, rest, expected = PageBudget.AS_ROWS, rows, []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("etcdmeta.node.data.pages.PAGE_BYTES", page_bytes)
+        while count := budget.count_first_page(from_rows(rest), limit):
+            expected.append(rest[:count])
+            rest = rest[count:]
+        pages = itertools.islice(budget.split(from_rows(rows), limit), len(rows) + 1)
+        assert list(map(to_rows, pages)) == expected
+
+
 def test_a_full_memo_stays_bounded_and_learns_new_series(monkeypatch):
     monkeypatch.setattr("etcdmeta.node.data.series_memo._MAX_BYTES", 1000)
     memo = SeriesMemo(int)

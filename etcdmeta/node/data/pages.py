@@ -61,7 +61,7 @@ class PageBudget(Enum):
     def _count_pages(self, batch: Batch, limit: int) -> Iterator[int]:
         """Yields the number of rows in each page. It measures each row only once."""
         sizes, before = pc.cumulative_sum(self._measure_rows(batch)), 0
-        while sizes:
+        while sizes and limit > 0:
             below_limit: int = pc.less(sizes[:limit], int64(before + self.value * PAGE_BYTES)).true_count
             count = min(below_limit + 1, limit, len(sizes))
             yield count
