@@ -194,6 +194,16 @@ def test_the_first_row_needs_one_file_of_a_block(storage):
     assert sum(counts) <= 2 * HOSTS * TIMES_PER_FILE
 
 
+def test_a_look_for_the_end_of_known_damage_decodes_nothing(storage, rng):
+    *_, last = select_files(find_full_block(storage).files, 0, 0)
+    inflict("deleted", find_path(storage, last.name), rng)
+    with pytest.raises(ShardDamaged):
+        storage.scan(SHARD, key_before(1), MAX_TIME, 1)
+    with patch.object(CheckedFile, "_decode") as decode, pytest.raises(ShardDamaged):
+        storage.scan(SHARD, key_before(2), MAX_TIME, 1)
+    decode.assert_not_called()
+
+
 def test_late_points_neither_rewrite_a_block_nor_send_its_rows_through_a_merge(storage):
     block, late = find_full_block(storage), make_fleet(range(HOSTS), version=2)[:: HOSTS + 1]
     write(storage, late)

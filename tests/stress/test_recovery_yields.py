@@ -110,6 +110,34 @@ def test_a_scan_ends_although_writes_append_faster(run, method):
     run(scenario)
 
 
+def test_writes_pass_while_a_scan_looks_for_the_end_of_damage(run):
+    async def scenario(shards, storage):
+        await shards.merge(1, from_rows(make_rows(1, first=2**40)))
+        calls, scan, merge = [], storage.scan, storage.merge
+
+        def scan_behind_damage(shard_id, after, end, limit):
+            calls.append("scan")
+            if after.time < 2**39:
+                raise errors.ShardDamaged("its first rows are damaged")
+            return scan(shard_id, after, end, limit)
+
+        async def keep_writing():
+            while True:
+                await shards.merge(1, from_rows(make_rows(1, first=2**40)))
+
+        storage.scan = scan_behind_damage
+        storage.merge = lambda shard_id, rows: (merge(shard_id, rows), calls.append("merge"))
+        writer = asyncio.create_task(keep_writing())
+        pages = [times(to_rows(page)) async for page in shards.valid_pages(shards.open_intact_rows(1))]
+        writer.cancel()
+        assert pages == [[2**40]]
+        assert (
+            max(len(list(each)) for call, each in itertools.groupby(calls) if call == "scan") < calls.count("scan") / 2
+        )
+
+    run(scenario, shortest_yield=0, longest_yield=0)
+
+
 def test_writes_pass_within_a_slow_comparison(run):
 
     async def scenario(shards, _storage):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
+from typing import TypeAlias, TypeVar
 
 import pyarrow.compute as pc
 
@@ -17,6 +18,10 @@ from etcdmeta.node.storage.scan_end import ScanEnd
 
 BlockingPages = Generator[Batch | Working, None, None]
 """Each step blocks, and needs the shard's turn. So does closing it."""
+
+_T = TypeVar("_T")
+_Search: TypeAlias = Generator[Batch, None, _T]
+"""To get past damage takes about a hundred scans. It yields an empty page before each, so that writes can pass."""
 
 
 class IntactRows:
@@ -62,11 +67,14 @@ class IntactRows:
         yield from self._recover(self.scan())
 
     def scan(self) -> Iterator[Batch]:
-        """Yields the intact rows that scans reach, in the order of their keys. As in digests, deleted ones count."""
+        """Yields the intact rows that scans reach, in the order of their keys. As in digests, deleted ones count.
+
+        Near damage, pages may be empty.
+        """
         self._reached = FIRST_KEY
         while self._reached.time < self._end.time:
             self._end.narrow()
-            rows = self._scan_page()
+            rows = yield from self._scan_page()
             if not rows:
                 return
             self._reached = last_key(rows)
@@ -108,30 +116,32 @@ class IntactRows:
 
     # --- Scanning past damage
 
-    def _scan_page(self) -> Batch:
+    def _scan_page(self) -> _Search[Batch]:
         """Returns the next intact rows, past any damage. Empty at the end of the shard."""
         limit = self._page_rows or self.shard.find_budget().rows
         try:
             return self.shard.scan(self._reached, MAX_TIME, limit)
         except ShardDamaged:
             self._first_damaged_time = min(self._first_damaged_time, self._reached.time)
-        rows = self._scan_up_to_damage(limit) or self._scan_behind_damage()
+        rows = yield from self._scan_up_to_damage(limit)
+        if not rows:
+            rows = yield from self._scan_behind_damage()
         self._last_damaged_time = last_key(rows).time if rows else MAX_TIME
         return rows
 
-    def _scan_up_to_damage(self, limit: int) -> Batch:
+    def _scan_up_to_damage(self, limit: int) -> _Search[Batch]:
         while limit > 1:  # A shorter page may end before the damage.
-            if rows := self._try_to_scan(self._reached, limit):
+            if rows := (yield from self._try_to_scan(self._reached, limit)):
                 return rows
             limit //= 4
-        return self._try_to_scan(self._reached, 1) or NO_ROWS
+        return (yield from self._try_to_scan(self._reached, 1)) or NO_ROWS
 
-    def _scan_behind_damage(self) -> Batch:
+    def _scan_behind_damage(self) -> _Search[Batch]:
         """Looks for the earliest later time from which the storage can read: in doubling steps, then by bisection."""
         damaged, step = self._reached.time, 1
         while True:
             readable = min(damaged + step, MAX_TIME)
-            rows = self._try_to_scan(key_before(readable), 1)
+            rows = yield from self._try_to_scan(key_before(readable), 1)
             if rows is not None:
                 break
             if readable == MAX_TIME:
@@ -139,15 +149,16 @@ class IntactRows:
             damaged, step = readable, 2 * step
         while readable - damaged > 1:
             middle = (damaged + readable) // 2
-            earlier = self._try_to_scan(key_before(middle), 1)
+            earlier = yield from self._try_to_scan(key_before(middle), 1)
             if earlier is None:
                 damaged = middle
             else:
                 readable, rows = middle, earlier
         return rows
 
-    def _try_to_scan(self, after: RowKey, limit: int) -> Batch | None:
+    def _try_to_scan(self, after: RowKey, limit: int) -> _Search[Batch | None]:
         """Returns the valid rows of a page: none at the end of the shard, and None if there is only damage."""
+        yield NO_ROWS
         try:
             valid = self.shard.scan_valid(after, limit)
         except ShardDamaged:

@@ -222,12 +222,13 @@ class LocalShards:
         return IntactRows(self._shard(shard_id))
 
     async def valid_pages(self, intact: IntactRows) -> Pages:
-        """See `IntactRows.scan`."""
+        """See `IntactRows.scan`. No page is empty."""
         call, read_page = _make_background_scan(intact.shard.id), partial(next, intact.scan(), None)
         is_empty = True
-        while rows := await self._calls.run_after_steps(call, intact.take_step_before_scan, read_page):
-            is_empty = False
-            yield rows
+        while (rows := await self._calls.run_after_steps(call, intact.take_step_before_scan, read_page)) is not None:
+            if rows:
+                is_empty = False
+                yield rows
         if is_empty:
             with suppress(ShardDamaged):
                 await self._calls.run(call, intact.shard.check_not_emptied)

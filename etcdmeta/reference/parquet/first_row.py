@@ -54,7 +54,9 @@ class FirstRows:
 def _read_first_row(folder: ShardFolder, start: int, end: int) -> Batch:
     found, latest_time = NO_ROWS, end - 1
     for block in sorted(select_files(folder.file_list.list_as_blocks(), start, end - 1), key=attrgetter("first_time")):
-        times = {file: _find_first_time(folder, file, start) for file in select_files(block.files, start, latest_time)}
+        files = select_files(block.files, start, latest_time)
+        folder.check_known_damage(file for file in files if file.first_time < start)
+        times = {file: _find_first_time(folder, file, start) for file in files}
         # Of a block's files with the same time, the first one has the first series.
         file = min(times, key=times.__getitem__, default=None)
         if file is not None and times[file] <= latest_time:

@@ -112,6 +112,12 @@ class ShardFolder:
         if file not in self._checked:
             self.load(file)
 
+    def check_known_damage(self, files: Iterable[ListedFile]) -> None:
+        """Call it before these files are decoded. To find the end of damage takes many tries, which must fail early."""
+        for file in files:
+            if file.name in self.known_damage:
+                self.check(file)
+
     def load(self, file: ListedFile) -> DataFile:
         """Reads and checks all bytes. The result holds no file descriptor."""
         with self.open_file(file) as loaded:

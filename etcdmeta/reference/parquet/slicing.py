@@ -108,9 +108,7 @@ class Slicer:
         files = selected.find_files(block, start, block.last_time)
         if len(files) <= 1 or selected.estimate_bytes(files) <= _UNSLICED_FILES * self._file_bytes:
             return Slice(_read_all(selected, files), block.last_time + 1)
-        for file in files:  # To find the end of damage takes many tries, which must not decode the other files.
-            if file.name in selected.folder.known_damage:
-                selected.folder.check(file)
+        selected.folder.check_known_damage(files)
         sample = TimeSample(selected.folder, files, self._file_bytes)
         allowance = self._make_room(selected, start)
         borders = self._choose_borders(sample, start, block.last_time + 1, allowance.slices)
