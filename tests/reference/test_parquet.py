@@ -137,6 +137,11 @@ def test_few_and_many_rows_are_sorted_and_reduced_alike(rng, count, repeated, ti
     assert to_checked_rows(sort_newest(parts.copy(), BY_SERIES)) == by_series
 
 
+def test_rows_are_sorted_although_their_times_series_and_fields_have_billions_of_combinations(rng):
+    rows = [row(rng.randrange(1000), f"m{number}", f"f{rng.random()}") for number in range(3000)]
+    assert to_checked_rows(sort_newest([from_rows(rows)], BY_TIME)) == sorted(rows)
+
+
 def test_duckdb_and_polars_open_the_files(tmp_path):
     storage = make_storage(tmp_path)
     for number in range(10):  # these leave a compacted file and fresh ones

@@ -81,10 +81,13 @@ def _find_order(rows: Batch, columns: Sequence[str]) -> pa.Array | None:
     if cell_count.bit_length() > _MAX_CELL_BITS:
         return None
     major, middle, minor = (keys[name] for name in columns)
-    rest = pc.add(pc.multiply(middle.indices, int64(len(minor.dictionary))), minor.indices)
-    cells = pc.add(pc.multiply(major.indices, int64(len(middle.dictionary) * len(minor.dictionary))), rest)
+    cell_type = pa.int32() if cell_count < 2**31 else pa.int64()  # The sort needs several arrays of this type.
+    minor_count = pa.scalar(len(minor.dictionary), cell_type)
+    rest_count = pa.scalar(len(middle.dictionary) * len(minor.dictionary), cell_type)
+    cells = pc.add(pc.multiply(middle.indices, minor_count), minor.indices)
     # A slice of a block is sorted by series and field already, and equal times keep their order.
-    is_rest_sorted = not pc.less(rest[1:], rest[:-1]).true_count
+    is_rest_sorted = not pc.less(cells[1:], cells[:-1]).true_count
+    cells = pc.add(pc.multiply(major.indices, rest_count), cells)
     order = (
         _sort_by_digits(major.indices, len(major.dictionary)) if is_rest_sorted else _sort_by_digits(cells, cell_count)
     )
@@ -94,10 +97,13 @@ def _find_order(rows: Batch, columns: Sequence[str]) -> pa.Array | None:
 
 def _sort_by_digits(numbers: pa.Array, limit: int) -> pa.Array:
     """Returns the order of numbers that are below ``limit``. Equal ones keep theirs."""
-    order = None
+    order, mask = None, pa.scalar(2**_DIGIT_BITS - 1, numbers.type)
     for shift in range(0, limit.bit_length(), _DIGIT_BITS):
-        digits = pc.bit_wise_and(pc.shift_right(numbers, int64(shift)), int64(2**_DIGIT_BITS - 1))
-        order = pc.sort_indices(digits) if order is None else order.take(pc.sort_indices(digits.take(order)))
+        digits = pc.bit_wise_and(pc.shift_right(numbers, pa.scalar(shift, numbers.type)), mask).cast(pa.int16())
+        if order is None:
+            order = pc.sort_indices(digits).cast(pa.int32())
+        else:
+            order = order.take(pc.sort_indices(digits.take(order)))
     return order
 
 
