@@ -219,8 +219,9 @@ def test_a_repair_brings_all_intact_rows_of_leftover_files(cluster, storage, rng
 
     cluster.do("cluster delete-files --yes")
     wait_for_failed_hand_over(cluster, old, "is damaged")
+    # The problem may still be that of an earlier attempt, and each change of the shard withdraws the offer for a while.
+    cluster.wait_for(lambda _: offer_discard(cluster, shard) == [True, True])
     assert old.has_files(shard)
-    assert offer_discard(cluster, shard) == [True, True]
 
 
 def test_an_older_agent_still_gets_the_reports_without_their_new_fields(cluster, rng, monkeypatch):
