@@ -21,7 +21,7 @@ BlockingPages = Generator[Batch | Working, None, None]
 
 _T = TypeVar("_T")
 _Search: TypeAlias = Generator[Batch, None, _T]
-"""To get past damage takes about a hundred scans. It yields an empty page before each, so that writes can pass."""
+"""A search for the end of damage. It yields an empty page before each of its many scans, so that writes can pass."""
 
 
 class IntactRows:

@@ -22,7 +22,10 @@ _IDLE_SECONDS = 10.0
 
 @dataclass(eq=False)
 class _Reading:
-    """It keeps the list of files with which it began. A scan uses its window only if those files are still listed."""
+    """The unfinished work on one window.
+
+    It keeps the list of files with which it began. A scan uses the window only if those files are still listed.
+    """
 
     selected: AllFiles
     after: RowKey
