@@ -16,6 +16,7 @@ from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.rows import DataPoint, KeyedPoint, Row, RowKey
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.node.data.series_keys import split_series_keys
+from etcdmeta.node.data.whole_files import WholeFile, WholeFiles
 from etcdmeta.node.node import DatabaseNode, JobRun
 from etcdmeta.node.point_backups import check_points, restore_points, save_points
 from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
@@ -38,6 +39,8 @@ __all__ = [
     "ShardQuery",
     "ShardStorage",
     "TableLayout",
+    "WholeFile",
+    "WholeFiles",
     "check_points",
     "restore_points",
     "save_points",

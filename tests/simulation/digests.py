@@ -57,7 +57,7 @@ def use_small_windows(figures):
     patch.object(Windows, "of_group", make_windows).start()
     patch.object(digest_saving, "MIN_SHARD_BYTES", 0).start()
     wrap(RowTransfer, "copy", count_catch_up)
-    wrap(RowFetch, "_compare_saved_digests", note_ranges)
+    wrap(RowFetch, "compare_saved_digests", note_ranges)
 
 
 class DigestInvariant:
@@ -148,7 +148,7 @@ class Scans:
 
     def _note_page(self, original, scan, *arguments):
         original(scan, *arguments)
-        self._count, self._latest = self._count + 1, scan._after
+        self._count, self._latest = self._count + 1, scan._splitter.after
         self._waiters.wake_all()
 
 

@@ -12,10 +12,21 @@ from typing import NamedTuple
 import pyarrow.compute as pc
 
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node.data.batches import NO_ROWS, Batch, drop_unused_names, int64, join_batches, time_range
+from etcdmeta.node.data.batches import (
+    NO_ROWS,
+    Batch,
+    count_until,
+    drop_unused_names,
+    int64,
+    join_batches,
+    key_at,
+    last_key,
+    time_range,
+)
 from etcdmeta.node.data.column_digests import hash_columns
 from etcdmeta.node.data.digests import find_runs
 from etcdmeta.node.data.pages import measure_texts
+from etcdmeta.node.data.rows import key_before
 
 WINDOWS_PER_GROUP = 2048
 DIGEST_BYTES = 16
@@ -69,6 +80,9 @@ class Windows(NamedTuple):
         indexes = pc.divide(pc.subtract(times, int64(self.start)), int64(self.width))
         return sorted(indexes.unique().to_pylist())
 
+    def find_overlapping(self, times: TimeRange) -> range:
+        return range(self.index_at(times.start), self.index_at(times.end - 1) + 1)
+
     def join_neighbours(self, indexes: Sequence[int]) -> list[TimeRange]:
         """Returns the times of these windows, which are in order."""
         return [TimeRange(self.start_of(run[0]), self.start_of(run[-1] + 1)) for run in find_runs(indexes)]
@@ -117,3 +131,41 @@ class WindowHasher:
     def _end_piece(self) -> None:
         self._sha256.update(bytes.fromhex(hash_columns(self._begun)))
         self._begun, self._begun_bytes = NO_ROWS, 0
+
+
+class WindowSplitter:
+    """Computes the digests of consecutive windows from the pages of one scan.
+
+    ``index`` is the window that is not finished yet. The next page has the rows behind the key ``after``.
+    """
+
+    def __init__(self, windows: Windows, index: int) -> None:
+        self.index = index
+        self.after = key_before(windows.start_of(index))
+        self._windows = windows
+        self._hasher = WindowHasher()
+
+    def add(self, page: Batch) -> dict[int, bytes]:
+        """Returns the digests of the windows that end within the page, by their indexes."""
+        after = last_key(page)
+        digests: dict[int, bytes] = {}
+        for index in range(self.index, self._windows.index_at(after.time)):
+            next_start = key_before(self._windows.start_of(index + 1))
+            if key_at(page, 0) < next_start:
+                count = count_until(page, next_start)
+                self._hasher.add(page[:count])
+                page = page[count:]
+            digests |= self.finish(index + 1)
+        self._hasher.add(page)
+        self.after = after
+        return digests
+
+    def finish(self, stop: int) -> dict[int, bytes]:
+        """Like `add`, if there are no more rows before the window ``stop``."""
+        digests = {}
+        while self.index < stop:
+            digests[self.index] = self._hasher.finish()
+            self._hasher = WindowHasher()
+            self.index += 1
+            self.after = key_before(self._windows.start_of(self.index))
+        return digests

@@ -19,6 +19,7 @@ from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.data.windows import WindowDigests
 from etcdmeta.node.owner.deletions import GuardedDeletions, TicketUse
 from etcdmeta.node.owner.extent import measure_extent
+from etcdmeta.node.owner.whole_files import GuardedFiles
 from etcdmeta.node.owner.write_queue import Reports, WriteQueue
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.storage.turns import Purpose
@@ -55,6 +56,7 @@ class GuardedShards:
         self.writes = WriteQueue(gate.node_id, self.write, self.has_columns, times.send_timeout)
         """The writes of routers go through this."""
         self.deletions = GuardedDeletions(gate, shards)
+        self.files = GuardedFiles(gate, shards, times)
 
     def has_columns(self, ticket: Ticket) -> bool:
         return self._shards.has_columns(ticket.shard_id)

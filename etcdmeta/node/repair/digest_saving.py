@@ -8,7 +8,9 @@ from contextlib import suppress
 
 from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError, RecordUnreadable
+from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.states import OwnerStatus
 from etcdmeta.node.data.windows import Windows
 from etcdmeta.node.storage.rests import rest_after_step
 from etcdmeta.node.storage.shards import LocalShards
@@ -98,7 +100,7 @@ class DigestSaver:
             return None
         group, shard = found
         owner = shard.owner(self._node_id)
-        if owner is None or not owner.has_intact_copy or len(shard.owners) == 1:
+        if owner is None or not owner.has_intact_copy or sum(map(_is_lasting, shard.owners)) < 2:
             return None
         return Windows.of_group(group.start, group.end)
 
@@ -141,3 +143,9 @@ class DigestSaver:
             await asyncio.sleep(min(worked_seconds, self._times.hang) * self._times.rest_per_work)
         else:
             await rest_after_step(worked_seconds, self._is_writing, self._times)
+
+
+def _is_lasting(owner: ShardOwner) -> bool:
+    """A shard with one owner has two while it moves. Digests would only slow that down."""
+    is_first_copy = owner.status == OwnerStatus.COPYING and not owner.has_served
+    return not is_first_copy and owner.status != OwnerStatus.LEAVING

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import logging
 import math
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple
@@ -49,7 +49,7 @@ class RowFetch:
 
     - ``is_returning``: this node has served the shard, and has only missed writes. A new owner may replace the source,
       so it must not rely on old files that nobody has checked. One that returns is verified like any other.
-    - ``has_tombstones``: without it, `pages` may raise `TombstonesFirst`.
+    - ``has_tombstones``: without it, the methods may raise `TombstonesFirst`.
     """
 
     def __init__(
@@ -74,9 +74,8 @@ class RowFetch:
         group = job.group
         self.progress = TimeProgress([], TimeRange(group.start, now if group.start < now < group.end else group.end))
 
-    async def pages(self, *, trusts_digests: bool) -> OwnerPages:
-        """Yields the rows of the ranges in which the source differs, and `WORKING` after each comparison."""
-        ranges = await self._compare_saved_digests() if trusts_digests else [ALL_TIMES]
+    async def pages(self, ranges: Sequence[TimeRange]) -> OwnerPages:
+        """Yields the rows in which the source differs within these times, and `WORKING` after each comparison."""
         self.progress = TimeProgress(ranges, self.progress.possible)
         try:
             for times in reversed(ranges):  # The newest one grows while it waits.
@@ -91,7 +90,7 @@ class RowFetch:
 
     # --- Asking the source
 
-    async def _compare_saved_digests(self) -> list[TimeRange]:
+    async def compare_saved_digests(self) -> list[TimeRange]:
         """Returns the times that are left to compare. The log says why, for an operator who waits."""
         ours = await self._shards.digests.list_all(self._shard_id)
         theirs = None if ours is None else await self._ask_for_digests()
@@ -164,7 +163,8 @@ class RowFetch:
     async def _note_time(self, time: int) -> None:
         self.progress.reach(time)
         self._steps += 1
-        if self._is_returning and self._steps >= _STEPS_BEFORE_ESTIMATE and self.progress.lacks_last_time:
+        has_most = self._is_returning or self._shards.files.may_be_offered
+        if has_most and self._steps >= _STEPS_BEFORE_ESTIMATE and self.progress.lacks_last_time:
             self.progress.expect_last_time(await self._find_last_time(time))
 
     async def _find_last_time(self, earliest: int) -> int:

@@ -45,10 +45,10 @@ class RowHealing:
     async def remove_damage(self, shard_id: int) -> None:
         """See `ShardTransfer.salvage`."""
         shards = self._shards
-        await shards.digests.forget(shard_id)  # Files that seem sound may have been put back from a backup.
         if await shards.has_saved_rows(shard_id):
             await shards.salvage(shard_id)
         elif await shards.is_sound(shard_id):
+            await shards.digests.forget(shard_id)  # The files may have been put back from a backup.
             log.info("the files of shard %d are sound, so it only needs to catch up", shard_id)
         elif shard_id not in await shards.list_ids() or await self._is_replaceable(shard_id):
             await shards.discard(shard_id)
@@ -93,9 +93,11 @@ class RowHealing:
         """
         # As a request that is sent to nobody, this counts all rows that the owner lacks, also those without a checksum.
         job = ShareJob(shard_id, compare_with=(other,), send_to=(), is_requested=True)
-        comparison = RowSharing(self._shards, self._peers, job, self._times)
+        comparison = RowSharing(self._store.latest(), self._shards, self._peers, job, self._times)
         if (await comparison.run()).sent:
             return False
+        if comparison.have_owners_checked_all:
+            return True
         async with aclosing(self._read_rest(other, comparison.last_key)) as pages:
             async for _ in pages:
                 pass

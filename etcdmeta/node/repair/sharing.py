@@ -14,13 +14,17 @@ import pyarrow.compute as pc
 from etcdmeta import clock
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import NodeBusy
-from etcdmeta.node.data.batches import FALSE, TRUE, Batch, find_zeroed_keys, last_key, match_keys, time_range
+from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.node.data.batches import FALSE, TRUE, Batch, find_zeroed_keys, key_at, last_key, match_keys, time_range
 from etcdmeta.node.data.column_digests import RANGES_FOR_VERIFICATION, describe_page
 from etcdmeta.node.data.digests import Comparison
-from etcdmeta.node.data.rows import FIRST_KEY, RowKey
+from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstone_set import TombstoneSet
+from etcdmeta.node.data.windows import Windows
 from etcdmeta.node.owner.deletions import TicketUse
+from etcdmeta.node.repair.file_comparison import compare_files
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.client import CannotCompare
@@ -80,7 +84,8 @@ class _Lacking:
 class RowSharing:
     """One run for one `ShareJob`. Belongs to the node's event loop."""
 
-    def __init__(self, shards: LocalShards, peers: Peers, job: ShareJob, times: NodeTimes) -> None:
+    def __init__(self, snapshot: Snapshot, shards: LocalShards, peers: Peers, job: ShareJob, times: NodeTimes) -> None:
+        self._snapshot = snapshot
         self._times = times
         self._shards = shards
         self._peers = peers
@@ -88,6 +93,7 @@ class RowSharing:
         self._intact = shards.open_intact_rows(job.shard_id)
         self.last_key = FIRST_KEY
         """The owners have read and checked their own rows up to this key."""
+        self.have_owners_checked_all = False
         self._waiting: list[_Page] = []
         """Pages with rows that an owner lacked. They are compared again, in case the rows were on their way."""
         self._old_nodes: set[int] = set()
@@ -104,9 +110,10 @@ class RowSharing:
         Other damage of this node's copy is only reported, and the owners get all its intact rows.
         """
         sent_tombstones = await self._share_tombstones()
+        await self._compare_files()
         async with aclosing(self._shards.valid_pages(self._intact)) as pages:
             async for rows in pages:
-                await self._share_rows(self.last_key, rows)
+                await self._share_rows(self._find_key_before(rows), rows)
                 self.last_key = last_key(rows)
         if self._job.compare_with:
             async with aclosing(self._shards.skipped_pages(self._intact)) as pages:
@@ -114,6 +121,23 @@ class RowSharing:
                     await self._share_rows(None, rows)
         await self._repair_waiting_pages()
         return ShareResult(dict(+self._sent), dict(+self._withheld), sent_tombstones)
+
+    async def _compare_files(self) -> None:
+        """Leaves only the times to read that whole files cannot vouch for."""
+        found = find_live_shard(self._snapshot, self._job.shard_id)
+        if found is None:
+            return
+        group, _ = found
+        ranges = await compare_files(self._shards, self._peers, self._job, Windows.of_group(group.start, group.end))
+        if ranges is not None:
+            self._intact.ranges = ranges
+            self.have_owners_checked_all = True
+
+    def _find_key_before(self, rows: Batch) -> RowKey:
+        """Returns a key behind which these are the node's first rows. The times that were skipped lie before it."""
+        first_time = key_at(rows, 0).time
+        start = max(times.start for times in self._intact.ranges if times.start <= first_time)
+        return max(self.last_key, key_before(start))
 
     async def _share_rows(self, after: RowKey | None, rows: Batch | Working) -> None:
         if rows is WORKING:

@@ -12,8 +12,11 @@ from etcdmeta.model.files_after_restore_rules import find_owner
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.data.pages import count_text_bytes
 from etcdmeta.node.data.streams import WORKING
+from etcdmeta.node.data.windows import ALL_TIMES
 from etcdmeta.node.owner.deletions import TicketUse, TombstonesFirst
+from etcdmeta.node.repair.copy_reports import CopyReports
 from etcdmeta.node.repair.fetching import RowFetch
+from etcdmeta.node.repair.file_fetching import FileFetch
 from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.repair.sharing import RowSharing
 from etcdmeta.node.repair.source_errors import blaming_source
@@ -25,7 +28,7 @@ from etcdmeta.store import MetaStore
 
 
 class RowTransfer(ShardTransfer):
-    """Does the work of the node's jobs on its shards, with rows that travel between nodes.
+    """Does the work of the node's jobs on its shards, with files and rows that travel between nodes.
 
     ``has_missed_a_start`` is that of the node's gate.
     """
@@ -71,7 +74,7 @@ class RowTransfer(ShardTransfer):
         await self._healing.remove_damage(shard_id)
 
     async def share(self, job: ShareJob) -> ShareResult:
-        result = await RowSharing(self._shards, self._peers, job, self._times).run()
+        result = await RowSharing(self._store.latest(), self._shards, self._peers, job, self._times).run()
         # A former owner is about to delete its files, and its disk may be too full for an erasure.
         if find_owner(self._store.latest(), self._node_id, job.shard_id) is not None:
             with suppress(ShardDamaged):  # The caller learns of that from the gate.
@@ -83,17 +86,33 @@ class RowTransfer(ShardTransfer):
 
     async def copy(self, job: CopyJob) -> None:
         """Fetches what this node lacks. It asks for tombstones only if the source has shown that it knows them."""
-        source = Destination(job.source.node_id, job.source.host, job.ticket)
+        owner = job.shard.owner(self._node_id)
+        has_most = owner is None or owner.serves or (self._is_returning(job) and not owner.damage)
+        reports = CopyReports(self._store, self._shards, job, has_most=has_most)
+        files = FileFetch(
+            self._shards,
+            self._peers,
+            job,
+            self._times,
+            reports,
+            is_returning=self._is_returning(job),
+            is_healing=self._is_healing(job),
+        )
         if not self._may_trust_digests(job):
             await self._shards.digests.forget(job.shard.id)
         try:
-            done = await self._copy_rows(job, has_tombstones=False)
+            await self._copy_rows(job, files, reports, has_tombstones=False)
         except TombstonesFirst:
-            await self._copy_tombstones(job, source, 0)
-            done = await self._copy_rows(job, has_tombstones=True)
+            await self._copy_tombstones(job, reports)
+            await self._copy_rows(job, files, reports, has_tombstones=True)
         # A deletion that has failed meanwhile may have hidden rows at the source without reaching this node.
-        if self._peers.known[source.node_id].knows_deletions:
-            await self._copy_tombstones(job, source, done)
+        if self._peers.known[job.source.node_id].knows_deletions:
+            await self._copy_tombstones(job, reports)
+        await files.take_over_digests()
+
+    def _is_healing(self, job: CopyJob) -> bool:
+        owner = job.shard.owner(self._node_id)
+        return owner is not None and bool(owner.damage)
 
     def _is_returning(self, job: CopyJob) -> bool:
         owner = job.shard.owner(self._node_id)
@@ -102,24 +121,23 @@ class RowTransfer(ShardTransfer):
     def _may_trust_digests(self, job: CopyJob) -> bool:
         """They prove nothing about a copy that has never served, is damaged, or may be an older image."""
         owner = job.shard.owner(self._node_id)
-        is_merge = job.attempt == 0
-        if is_merge or owner is None or owner.damage:
+        if _is_merge(job) or owner is None or owner.damage:
             return False
         return self._is_returning(job) and not self._has_missed_a_start(self._store.latest())
 
-    async def _copy_tombstones(self, job: CopyJob, source: Destination, done: int) -> None:
+    async def _copy_tombstones(self, job: CopyJob, reports: CopyReports) -> None:
+        source = Destination(job.source.node_id, job.source.host, job.ticket)
         with blaming_source():
             tombstones = await self._peers.deletions.list_tombstones(source, TicketUse.EXPORT)
         if tombstones:
             await self._shards.deletions.add(job.shard.id, tombstones)
+        if tombstones or reports.file_bytes:  # A file may have rows that only this node knows to be deleted.
             async for _ in self._shards.deletions.await_erasure(job.shard.id):
-                await self._report(job, done)
+                await reports.report_waiting()
 
-    async def _copy_rows(self, job: CopyJob, *, has_tombstones: bool) -> int:
-        """Stores the rows that differ, and returns their bytes."""
-        owner = job.shard.owner(self._node_id)
-        is_healing = owner is not None and bool(owner.damage)
-        merge = self._shards.merge_healing if is_healing else self._shards.merge_copied
+    async def _copy_rows(self, job: CopyJob, files: FileFetch, reports: CopyReports, *, has_tombstones: bool) -> None:
+        """Stores the rows that differ. As far as possible, they come in whole files."""
+        merge = self._shards.merge_healing if self._is_healing(job) else self._shards.merge_copied
         fetch = RowFetch(
             self._shards,
             self._peers,
@@ -129,28 +147,18 @@ class RowTransfer(ShardTransfer):
             is_returning=self._is_returning(job),
             has_tombstones=has_tombstones,
         )
-        done = 0
-        async with aclosing(fetch.pages(trusts_digests=self._may_trust_digests(job))) as pages:
+        ranges = await fetch.compare_saved_digests() if self._may_trust_digests(job) else [ALL_TIMES]
+        # During a merge this node serves the shard, and a running query could meet the deleted rows of a new file.
+        if not _is_merge(job):
+            ranges = await files.fetch(ranges, has_tombstones=has_tombstones)
+        async with aclosing(fetch.pages(ranges)) as pages:
             async for rows in pages:
                 if rows is not WORKING:
                     # The rows are added to the shard, because routers already write to it.
                     await merge(job.shard.id, rows)
-                    done += count_text_bytes(rows)
-                await self._report(job, done, fetch.progress.fraction)
-        return done
+                    reports.note_rows(count_text_bytes(rows))
+                await reports.report_rows(fetch.progress.fraction)
 
-    async def _report(self, job: CopyJob, text_bytes: int, fraction: float | None = None) -> None:
-        """Reports the progress of a copy.
 
-        Only the bytes on this disk can be compared with the source's size, which is that of compressed files.
-        An owner that catches up has most of those already. So it reports what it has received and compared.
-        """
-        owner = job.shard.owner(self._node_id)
-        has_most = owner is None or owner.serves or (owner.is_catching_up and owner.has_served and not owner.damage)
-        stored = None if has_most else await self._shards.measure(job.shard.id)
-        if stored is None:
-            await job.report(text_bytes, None, fraction=fraction)
-            return
-        expected = self._store.latest().copy_size(job.shard.id, job.source.node_id)
-        is_plausible = expected is not None and stored <= expected
-        await job.report(stored, expected if is_plausible else None)
+def _is_merge(job: CopyJob) -> bool:
+    return job.attempt == 0

@@ -18,6 +18,7 @@ from etcdmeta.node.data.pages import PageReader
 from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.rows import Row, RowKey, is_intact
 from etcdmeta.node.data.selection import Selection
+from etcdmeta.node.data.whole_files import WholeFile, WholeFiles
 
 
 class BaseStorage(ABC):
@@ -228,6 +229,33 @@ class ColumnStorage(BaseStorage):
         come between two. The node leaves out a shard that is damaged, or has deleted rows that are not erased yet.
         """
         return False
+
+    def list_whole_files(self, shard_id: int) -> WholeFiles | None:  # noqa: ARG002 - overrides use it
+        """Return the shard's immutable files, without reading them. With None, nodes send and compare its rows.
+
+        If you return files, also implement the next three methods. Writes wait for each of their calls, so a file
+        should have a few megabytes at most. Any other call may come between two of them.
+        """
+        return None
+
+    def check_whole_file(self, shard_id: int, file: WholeFile) -> int | None:
+        """Read all bytes of a listed file from the disk, and raise `ShardDamaged` if they have changed.
+
+        Return the number of its rows, or None if you have replaced the file since you listed it.
+        """
+        raise NotImplementedError
+
+    def read_whole_file(self, shard_id: int, file: WholeFile) -> bytes | None:
+        """Like `check_whole_file`, but return the file's bytes, with all else that `adopt_whole_file` needs."""
+        raise NotImplementedError
+
+    def adopt_whole_file(self, shard_id: int, file: WholeFile, content: bytes) -> None:
+        """Add a file of another node, with the effect of a `merge` of its rows. Return only when that is durable.
+
+        ``content`` is the result of `read_whole_file` there. List the file with the same checksum, size and times,
+        under a name of your own. Raise `PointsRefused`, and change nothing, if it is damaged or is another shard's.
+        """
+        raise NotImplementedError
 
     def row_storage(self, shard_id: int) -> ShardStorage | None:  # noqa: ARG002 - overrides use it
         """Return the storage that has this shard as rows, if it is from before you changed to columns.

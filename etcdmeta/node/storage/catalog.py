@@ -30,6 +30,8 @@ class ShardCatalog:
         self.set_aside = MarkerFolder(storage.folder / "gate.aside")
         """The storage may list these shards only for their old files, so a listing does not show that they exist."""
         self.digests = SavedDigests()
+        self.receiving: set[int] = set()
+        """The shards to which a source may be sending files. Compaction and erasure wait for the end of that."""
         self._states: dict[int, ShardState] = {}
         self._storages: dict[type, AnyStorage] = {type(storage): storage}
         self._changed: dict[int, bool] = {}

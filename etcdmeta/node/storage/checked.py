@@ -19,6 +19,7 @@ from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.rows import Row, RowKey
 from etcdmeta.node.data.selection import EVERYTHING, Selection
+from etcdmeta.node.data.whole_files import WholeFile, WholeFiles
 from etcdmeta.node.storage.base import BaseStorage, ColumnStorage
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.forms import ColumnShard, RowShard, ValidRows
@@ -213,11 +214,23 @@ class CheckedShard:
         self.catalog.digests.forget_windows(self.id, rows)
         with self.freeing_space(), self.noticing_damage():
             self.form().merge(rows)
+        self._note_stored(rows.get_total_buffer_size(), *time_range(rows))
+
+    def adopt_whole_file(self, file: WholeFile, content: bytes) -> None:
+        """The file may have deleted rows. So their erasure begins again, and until its end queries use scans."""
+        self.open()
+        self.state.adoptions += 1
+        self.tombstones().note_unerased()
+        self.catalog.digests.forget_file_windows(self.id, file)
+        with self.freeing_space(), self.noticing_damage():
+            run_callback("adopt_whole_file", self._require_columns().adopt_whole_file, self.id, file, content)
+        self._note_stored(file.size, file.first_time, file.last_time)
+
+    def _note_stored(self, size: int, oldest: int, newest: int) -> None:
         state = self.state
         state.merges += 1
         state.changes += 1
-        state.stored_bytes += rows.get_total_buffer_size()
-        oldest, newest = time_range(rows)
+        state.stored_bytes += size
         has_readable_row = any(MIN_TIME <= time < MAX_TIME for time in (oldest, newest))
         if state.files.presence is Presence.EMPTY and has_readable_row:
             self._record()
@@ -240,8 +253,10 @@ class CheckedShard:
     # --- Work in the background that changes no row
 
     def is_settled(self) -> bool:
-        """Returns whether the shard has rows, and these need neither healing nor an erasure."""
+        """Returns whether the shard has rows, and these await neither healing, nor an erasure, nor further files."""
         if self.has_failed or self.known.salvage is not None or self.catalog.rescued.has(self.id):
+            return False
+        if self.id in self.catalog.receiving:
             return False
         if not self.catalog.recorded.has(self.id):  # It may have been dropped, and a call could create it again.
             return False
@@ -299,6 +314,26 @@ class CheckedShard:
             self.state.files.has_misplaced_rows = True
             self.state.misplacements += 1
         return valid
+
+    # --- Reading whole files. See the methods of `ColumnStorage` with the same names.
+
+    def list_whole_files(self) -> WholeFiles | None:
+        if not self.open_for_reading() or not isinstance(form := self.form(), ColumnShard):
+            return None
+        with self.noticing_damage(is_reading=True):
+            return run_callback("list_whole_files", form.storage.list_whole_files, self.id)
+
+    def check_whole_file(self, file: WholeFile) -> int | None:
+        with self.noticing_damage(is_reading=True):
+            return run_callback("check_whole_file", self._require_columns().check_whole_file, self.id, file)
+
+    def read_whole_file(self, file: WholeFile) -> bytes | None:
+        with self.noticing_damage(is_reading=True):
+            return run_callback("read_whole_file", self._require_columns().read_whole_file, self.id, file)
+
+    def _require_columns(self) -> ColumnStorage:
+        assert isinstance(self.storage, ColumnStorage)  # No other storage lists files.
+        return self.storage
 
     # --- Around a query
 

@@ -90,8 +90,12 @@ class LocalDeletions:
     async def await_erasure(self, shard_id: int) -> AsyncGenerator[Working, None]:
         """Waits until the files have no deleted rows. Raises if that fails, or stands still.
 
-        It does not wait for later tombstones, which may never stop coming.
+        It does not wait for later tombstones, which may never stop coming. It does wait for the files that a source
+        is sending, because that may have read them before its own erasure.
         """
+        while shard_id in self._catalog.receiving:
+            await asyncio.sleep(self._times.keep_alive)
+            yield WORKING
         count = len(await self.list_tombstones(shard_id))
         file = self._catalog.peek(shard_id).tombstones
         if file is None or file.has_erased(count):
@@ -126,7 +130,11 @@ class LocalDeletions:
         """Erases until no tombstone is left. Those that arrive during one erasure share the next one."""
         try:
             while (file := self._catalog.peek(shard_id).tombstones) is not None and not file.is_erased:
-                await self._erase(shard_id)
+                if shard_id in self._catalog.receiving:  # Each further file would make the erasure begin again.
+                    self._progress_at[shard_id] = clock.monotonic()
+                    await asyncio.sleep(REPEAT_SECONDS)
+                else:
+                    await self._erase(shard_id)
         finally:
             del self._erasures[shard_id]
             self._progress_at.pop(shard_id, None)

@@ -25,12 +25,16 @@ _MIN_GARBAGE_BYTES = 1_000_000
 
 
 class Entry(NamedTuple):
-    """The joined digests of consecutive windows of a shard, from the index ``first`` on. Zeros remove a digest."""
+    """The joined digests of consecutive windows of a shard, from the index ``first`` on. Zeros remove a digest.
+
+    ``fingerprints``: in the same form, those of the files from which the digests were made. Empty stands for zeros.
+    """
 
     shard_id: int
     windows: Windows
     first: int
     digests: bytes
+    fingerprints: bytes = b""
 
 
 class NoteKeeper(Protocol):
@@ -201,10 +205,12 @@ def _format_header(token: str) -> bytes:
 
 
 def _format_entry(entry: Entry) -> bytes:
-    return b"%d %d %d %d %d %b" % (entry.shard_id, *entry.windows, entry.first, entry.digests.hex().encode())
+    text = b"%d %d %d %d %d %b" % (entry.shard_id, *entry.windows, entry.first, entry.digests.hex().encode())
+    return b"%b:%b" % (text, entry.fingerprints.hex().encode()) if any(entry.fingerprints) else text
 
 
 def _parse_entry(text: bytes) -> Entry:
-    *numbers, digests = text.decode().split(" ")
+    *numbers, joined = text.decode().split(" ")
     shard_id, start, width, total, first = map(int, numbers)
-    return Entry(shard_id, Windows(start, width, total), first, bytes.fromhex(digests))
+    digests, _, fingerprints = joined.partition(":")
+    return Entry(shard_id, Windows(start, width, total), first, bytes.fromhex(digests), bytes.fromhex(fingerprints))

@@ -7,9 +7,8 @@ from collections.abc import Mapping
 
 from etcdmeta import clock
 from etcdmeta.model.durations import SECOND
-from etcdmeta.node.data.batches import Batch, count_until, key_at, last_key
-from etcdmeta.node.data.rows import FIRST_KEY, key_before
-from etcdmeta.node.data.windows import WindowHasher, Windows
+from etcdmeta.node.data.batches import Batch
+from etcdmeta.node.data.windows import Windows, WindowSplitter
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.saved_digests import ShardDigests
 
@@ -31,8 +30,7 @@ class DigestScan:
         is_current = windows.start - margin <= now < windows.start + windows.total * windows.width + margin
         self._present = range(windows.index_at(now - margin), windows.index_at(now + margin) + 1) if is_current else ()
         self._known: ShardDigests | None = None
-        self._hasher = WindowHasher()
-        self._after = FIRST_KEY
+        self._splitter = WindowSplitter(windows, 0)
 
     def begin(self) -> bool:
         """Returns whether steps may follow."""
@@ -55,14 +53,14 @@ class DigestScan:
             known.is_complete = all(map(known.find_saved, range(known.empty_from)))
             return False
         if known.scanned != due.start:
-            self._begin_window(due.start)
+            self._splitter = WindowSplitter(self._windows, due.start)
         self.is_repeating = due.start in known.outdated
         end = self._windows.start_of(due.stop)
-        if self._shard.take_step_before_scan(self._after, end):
+        if self._shard.take_step_before_scan(self._splitter.after, end):
             return True
-        page = self._shard.scan(self._after, end)
+        page = self._shard.scan(self._splitter.after, end)
         if page:
-            self._add_page(known, due.start, page)
+            self._add_page(known, page)
         else:
             self._end_windows(known, due)
         return True
@@ -79,26 +77,10 @@ class DigestScan:
         first = next(filter(is_due, range(known.next_to_scan, end)), end)
         return range(first, next((index for index in range(first, end) if not is_due(index)), end))
 
-    def _begin_window(self, index: int) -> None:
-        self._hasher = WindowHasher()
-        self._after = key_before(self._windows.start_of(index))
-
-    def _add_page(self, known: ShardDigests, first: int, page: Batch) -> None:
+    def _add_page(self, known: ShardDigests, page: Batch) -> None:
         """Saves the digests of the windows that end within the page."""
-        after = last_key(page)
-        last = self._windows.index_at(after.time)
-        digests = {}
-        for index in range(first, last):
-            next_start = key_before(self._windows.start_of(index + 1))
-            if key_at(page, 0) < next_start:
-                count = count_until(page, next_start)
-                self._hasher.add(page[:count])
-                page = page[count:]
-            digests[index] = self._hasher.finish()
-            self._begin_window(index + 1)
-        self._hasher.add(page)
-        self._after = after
-        known.scanned = known.next_to_scan = last
+        digests = self._splitter.add(page)
+        known.scanned = known.next_to_scan = self._splitter.index
         self._save(known, digests)
 
     def _end_windows(self, known: ShardDigests, due: range) -> None:
@@ -108,11 +90,7 @@ class DigestScan:
         if due.stop == known.empty_from:
             due = due[:1] if has_rows else due[:0]
             known.empty_from = due.stop
-        digests = {}
-        for index in due:
-            digests[index] = self._hasher.finish()
-            self._begin_window(index + 1)
-        self._save(known, digests)
+        self._save(known, self._splitter.finish(due.stop))
 
     def _save(self, known: ShardDigests, digests: Mapping[int, bytes]) -> None:
         if digests:

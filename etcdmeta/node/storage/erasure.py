@@ -35,6 +35,7 @@ class Erasure:
         self._shard = shard
         self._file = shard.tombstones()
         self._tombstones = TombstoneSet(self._file.list_unerased())
+        self._adoptions = shard.known.adoptions
         self._steps = self._erase_shard()
 
     def take_step(self) -> Step:
@@ -42,6 +43,8 @@ class Erasure:
         is_dropped = shard.known.tombstones is not self._file
         if is_dropped or not self._tombstones:
             return Step.DONE
+        if shard.known.adoptions != self._adoptions:
+            return Step.DONE  # It may have passed the times of the new file, so another erasure must follow.
         if shard.has_failed or shard.catalog.rescued.has(shard.id):
             raise ShardDamaged("its deleted rows are erased when it has healed", value=shard.id)
         shard.open()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -69,11 +69,12 @@ class RowShard:
         rows = self._read(after, MAX_TIME, limit)
         return _put_in_order(batches.from_rows(list(filter(is_intact, rows))), after, is_end=not rows)
 
-    def recover(self, scanned: Iterator[Batch]) -> Iterator[Batch]:
-        """Yields all valid rows of a damaged shard. ``scanned`` yields those that scans can reach."""
-        yield from scanned
+    def recover(self, scanned: Iterator[Batch], keep: Callable[[Batch], Batch]) -> Iterator[Batch]:
+        """Yields the valid rows of a damaged shard that ``keep`` leaves. ``scanned`` yields those that scans reach."""
+        yield from map(keep, scanned)
         rows = filter(is_intact, (Row(*row) for row in self.storage.recover(self._id)))
-        yield from map(batches.from_rows, split_pages(rows, self.budget.rows))
+        for page in split_pages(rows, self.budget.rows):
+            yield keep(batches.from_rows(page))
 
     def _read(self, after: RowKey, end: int, limit: int) -> list[Row]:
         return self._reader.read(partial(self.storage.scan, self._id, after, end), limit)
@@ -128,10 +129,13 @@ class ColumnShard:
         valid = _put_in_order(page, after, is_end=not page)
         return valid._replace(rows=self._cut(valid.rows))
 
-    def recover(self, scanned: Iterator[Batch]) -> Iterator[Batch]:
+    def recover(self, scanned: Iterator[Batch], keep: Callable[[Batch], Batch]) -> Iterator[Batch]:
         blocks = self.storage.recover(self._id)
         for block in scanned if blocks is None else blocks:
-            yield from self.budget.split(batches.keep_newest(batches.to_batch(block)), self.budget.rows)
+            if rows := keep(batches.to_batch(block)):
+                yield from self.budget.split(batches.keep_newest(rows), self.budget.rows)
+            else:
+                yield batches.NO_ROWS  # Writes can pass.
 
     def _read(self, after: RowKey, end: int, limit: int) -> Batch:
         return self._load(self.storage.scan(self._id, after, end, min(limit, self._limit.rows)))

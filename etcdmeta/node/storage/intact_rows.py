@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import TypeAlias, TypeVar
 
 import pyarrow.compute as pc
@@ -12,6 +12,7 @@ from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, find_zeroed_keys, int64, keep_newest, last_key
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.data.streams import WORKING, Working
+from etcdmeta.node.data.windows import ALL_TIMES, TimeRange
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.rescue_file import load_pages
 from etcdmeta.node.storage.scan_end import ScanEnd
@@ -33,6 +34,9 @@ class IntactRows:
 
     def __init__(self, shard: CheckedShard, page_rows: int | None = None) -> None:
         self.shard = shard
+        self.ranges: Sequence[TimeRange] = [ALL_TIMES]
+        """The times that `scan` reads, in their order. A caller may narrow them before it begins."""
+        self._range_end = MIN_TIME
         self._page_rows = page_rows
         self._end = ScanEnd(shard)
         """It leaves out rows that are written meanwhile. A salvage misses none, because the gate admits no write."""
@@ -69,10 +73,16 @@ class IntactRows:
     def scan(self) -> Iterator[Batch]:
         """Yields the intact rows that scans reach, in the order of their keys. As in digests, deleted ones count.
 
-        Near damage, pages may be empty.
+        Near damage, and before each range, pages may be empty.
         """
         self._reached = FIRST_KEY
-        while self._reached.time < self._end.time:
+        for times in self.ranges:
+            self._reached, self._range_end = max(self._reached, key_before(times.start)), times.end
+            yield NO_ROWS  # The caller can now take the steps for the range's first page.
+            yield from self._scan_range()
+
+    def _scan_range(self) -> Iterator[Batch]:
+        while self._has_more_to_scan():
             self._end.narrow()
             rows = yield from self._scan_page()
             if not rows:
@@ -83,31 +93,36 @@ class IntactRows:
 
     def take_step_before_scan(self) -> bool:
         """See `CheckedShard.take_step_before_scan`. It is for the next page of `scan`."""
-        return self._reached.time < self._end.time and self.shard.take_step_before_scan(self._reached, MAX_TIME)
+        return self._has_more_to_scan() and self.shard.take_step_before_scan(self._reached, self._range_end)
+
+    def _has_more_to_scan(self) -> bool:
+        return self._reached.time < min(self._end.time, self._range_end)
 
     def read_skipped(self) -> BlockingPages:
         """Yields what `read_all` adds to a finished `scan`, without the times that were scanned without an error."""
-        for rows in self._recover(iter(())):
-            yield WORKING if rows is WORKING else self._keep_skipped(rows)
+        for rows in self._recover(iter(()), self._keep_skipped):
+            yield WORKING if rows is WORKING else keep_newest(rows)
 
-    def _keep_skipped(self, rows: Batch) -> Batch | Working:
+    def _keep_skipped(self, rows: Batch) -> Batch:
         times = rows["time"]
         is_near_damage = pc.and_(
             pc.greater_equal(times, int64(self._first_damaged_time)),
             pc.less_equal(times, int64(self._last_damaged_time)),
         )
-        is_behind_scan = pc.greater_equal(times, int64(self._reached.time))
-        return keep_newest(rows.filter(pc.or_(is_near_damage, is_behind_scan))) or WORKING
+        is_behind_scan = pc.and_(
+            pc.greater_equal(times, int64(self._reached.time)), pc.less(times, int64(self._range_end))
+        )
+        return rows.filter(pc.or_(is_near_damage, is_behind_scan))
 
-    def _recover(self, scanned: Iterator[Batch]) -> BlockingPages:
-        for rows in self._find_blocks(scanned):
+    def _recover(self, scanned: Iterator[Batch], keep: Callable[[Batch], Batch] = lambda rows: rows) -> BlockingPages:
+        for rows in self._find_blocks(scanned, keep):
             yield self._hide_deleted(rows.filter(pc.invert(find_zeroed_keys(rows)))) or WORKING
 
-    def _find_blocks(self, scanned: Iterator[Batch]) -> Iterator[Batch]:
+    def _find_blocks(self, scanned: Iterator[Batch], keep: Callable[[Batch], Batch]) -> Iterator[Batch]:
         shard = self.shard
-        yield from shard.form().recover(scanned)
+        yield from shard.form().recover(scanned, keep)
         if shard.catalog.rescued.has(shard.id):  # An interrupted salvage may have set the shard's files aside already.
-            yield from load_pages(shard.catalog.rescued.file(shard.id))
+            yield from map(keep, load_pages(shard.catalog.rescued.file(shard.id)))
 
     def _hide_deleted(self, rows: Batch) -> Batch:
         tombstones = self.shard.tombstones()
@@ -117,16 +132,16 @@ class IntactRows:
     # --- Scanning past damage
 
     def _scan_page(self) -> _Search[Batch]:
-        """Returns the next intact rows, past any damage. Empty at the end of the shard."""
+        """Returns the next intact rows, past any damage. Empty at the end of the range."""
         limit = self._page_rows or self.shard.find_budget().rows
         try:
-            return self.shard.scan(self._reached, MAX_TIME, limit)
+            return self.shard.scan(self._reached, self._range_end, limit)
         except ShardDamaged:
             self._first_damaged_time = min(self._first_damaged_time, self._reached.time)
         rows = yield from self._scan_up_to_damage(limit)
         if not rows:
             rows = yield from self._scan_behind_damage()
-        self._last_damaged_time = last_key(rows).time if rows else MAX_TIME
+        self._last_damaged_time = max(self._last_damaged_time, last_key(rows).time if rows else MAX_TIME)
         return rows
 
     def _scan_up_to_damage(self, limit: int) -> _Search[Batch]:

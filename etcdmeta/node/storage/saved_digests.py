@@ -6,11 +6,14 @@ The invariant: a saved digest is durably gone before the storage gets a call tha
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 from etcdmeta import clock
 from etcdmeta.node.data.batches import Batch
+from etcdmeta.node.data.digests import find_runs
+from etcdmeta.node.data.whole_files import WholeFile, find_windows
 from etcdmeta.node.data.windows import DIGEST_BYTES, EMPTY_DIGEST, WindowDigests, Windows
 from etcdmeta.node.storage.digest_file import DigestFile, Entry
 
@@ -24,6 +27,8 @@ class ShardDigests:
         self.windows = windows
         self.joined = bytearray(windows.total * DIGEST_BYTES)
         """The saved digests, with zeros for a window that has none."""
+        self.fingerprints = bytearray(len(self.joined))
+        """Those of the files from which the digests were made, with zeros where that is not known."""
         self.empty_from = windows.total
         """The windows from this one on have no rows. That is not saved, so that appending rows needs no fsync."""
         self.changed_at: dict[int, float] = {}
@@ -44,13 +49,20 @@ class ShardDigests:
         digest = bytes(self.joined[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES])
         return None if digest == _NO_DIGEST else digest
 
+    def find_noted(self, index: int, fingerprint: bytes) -> bytes | None:
+        """Returns the saved digest if it was made from the files with this fingerprint."""
+        is_noted = any(fingerprint) and self.fingerprints.startswith(fingerprint, index * DIGEST_BYTES)
+        return self.find_saved(index) if is_noted else None
+
     def list_all(self) -> WindowDigests:
         digests = [self.find_saved(index) for index in range(self.empty_from)]
         return WindowDigests(self.windows, digests + [EMPTY_DIGEST] * (self.windows.total - self.empty_from))
 
     def apply(self, entry: Entry) -> None:
         offset = entry.first * DIGEST_BYTES
-        self.joined[offset : offset + len(entry.digests)] = entry.digests
+        part = slice(offset, offset + len(entry.digests))
+        self.joined[part] = entry.digests
+        self.fingerprints[part] = entry.fingerprints or bytes(len(entry.digests))
 
     def note_change(self, indexes: Sequence[int]) -> None:
         self.changed_at |= dict.fromkeys(indexes, clock.monotonic())
@@ -103,18 +115,29 @@ class SavedDigests:
 
     # --- Saving. A failure is only logged, because the digests in memory stay right.
 
-    def save(self, shard_id: int, known: ShardDigests, digests: Mapping[int, bytes]) -> None:
-        """``digests``: those of consecutive windows, by their indexes."""
-        entry = Entry(shard_id, known.windows, min(digests), b"".join(digests.values()))
+    def save(
+        self,
+        shard_id: int,
+        known: ShardDigests,
+        digests: Mapping[int, bytes],
+        fingerprints: Mapping[int, bytes] | None = None,
+    ) -> None:
+        """Both mappings are by the indexes of windows. For ``fingerprints``, see `ShardDigests`."""
+        entries = []
+        for run in find_runs(sorted(digests)):
+            noted = b"".join(fingerprints.get(index, _NO_DIGEST) for index in run) if fingerprints else b""
+            entries.append(Entry(shard_id, known.windows, run[0], b"".join(digests[index] for index in run), noted))
         with self._lock:
             if self.find(shard_id) is not known:  # `forget_all` needs no turn.
                 return
-            known.apply(entry)
+            for entry in entries:
+                known.apply(entry)
             for index in digests:
+                known.empty_from = max(known.empty_from, index + 1)
                 known.changed_at.pop(index, None)
                 known.outdated.discard(index)
             if self._file is not None:
-                self._file.add([entry])
+                self._file.add(entries)
 
     @property
     def needs_writing(self) -> bool:
@@ -125,18 +148,27 @@ class SavedDigests:
         """Writes the whole file if there is none, if it lacks changes, or if most of it is outdated."""
         with self._lock:
             if self._file is not None and self.needs_writing:
-                shards = self._shards.copy().items()
-                self._file.rewrite(Entry(shard_id, each.windows, 0, bytes(each.joined)) for shard_id, each in shards)
+                self._file.rewrite(
+                    Entry(shard_id, each.windows, 0, bytes(each.joined), bytes(each.fingerprints))
+                    for shard_id, each in self._shards.copy().items()
+                )
 
     # --- Removing. After an OSError, the rows must not change.
 
     def forget_windows(self, shard_id: int, rows: Batch) -> None:
         """Call it before the storage stores or erases these rows."""
+        self._forget_windows(shard_id, lambda windows: windows.find_indexes(rows))
+
+    def forget_file_windows(self, shard_id: int, file: WholeFile) -> None:
+        """Call it before the storage adopts this file."""
+        self._forget_windows(shard_id, partial(find_windows, file))
+
+    def _forget_windows(self, shard_id: int, find_indexes: Callable[[Windows], Sequence[int]]) -> None:
         self._revoke_unknown_digests()
         known = self.find(shard_id)
         if known is None:
             return
-        indexes = known.windows.find_indexes(rows)
+        indexes = find_indexes(known.windows)
         if saved := [index for index in indexes if known.find_saved(index) is not None]:
             known.outdated.update(index for index in saved if known.find_saved(index) != EMPTY_DIGEST)
             self._remove(known, [Entry(shard_id, known.windows, index, _NO_DIGEST) for index in saved])

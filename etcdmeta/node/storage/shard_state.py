@@ -66,6 +66,8 @@ class ShardState:
     """How often rows were found in a wrong place. It never falls, because a reader may still have such rows."""
     merges: int = 0
     """How often this process has stored rows."""
+    adoptions: int = 0
+    """How often it has begun to adopt a file, which may have deleted rows."""
     changes: int = 0
     """How often it has stored or erased rows."""
     stored_bytes: int = 0

@@ -52,6 +52,7 @@ from etcdmeta.node.storage.scan_end import ScanEnd
 from etcdmeta.node.storage.sizes import LocalSizes
 from etcdmeta.node.storage.slices import RangeSlices
 from etcdmeta.node.storage.turns import Purpose
+from etcdmeta.node.storage.whole_files import LocalFiles
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.supervision import Supervisor
 
@@ -96,6 +97,7 @@ class LocalShards:
         self.queries = QueryCalls(storage, self._calls, times)
         self.deletions = LocalDeletions(self._catalog, self._calls, times, supervisor or Supervisor())
         self.digests = LocalDigests(self._catalog, self._calls)
+        self.files = LocalFiles(self._catalog, self._calls)
         self.compactions = LocalCompactions(self._catalog, self._calls, times)
         self.sizes = LocalSizes(self._catalog, require_disk, times)
         self._last_stored_at = -math.inf
@@ -353,6 +355,11 @@ class LocalShards:
         """Reads the whole shard, unless this process has found damage in it."""
         shard = self._shard(shard_id)
         if shard.has_failed:
+            return False
+        try:
+            if await self.files.check_all(shard_id):
+                return not shard.has_failed
+        except ShardDamaged:
             return False
         async with aclosing(self.valid_pages(IntactRows(shard))) as pages:
             async for _ in pages:

@@ -91,6 +91,11 @@ class TombstoneFile:
         if self.list_unerased()[: len(tombstones)] == tombstones:
             self._save_erased(self._erased + len(tombstones))
 
+    def note_unerased(self) -> None:
+        """Call it before the storage gets rows that may be deleted. Returns when that is durable."""
+        if self.all:
+            self._save_erased(0)
+
     def end_damage(self) -> None:
         """For a shard that heals. The copy that follows brings the missing tombstones."""
         if self.damage:

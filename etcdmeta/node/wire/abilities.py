@@ -25,12 +25,14 @@ class Abilities:
     knows_deletions: bool = False
     knows_windows: bool = False
     """It lists its saved digests, and compares without sending rows."""
+    knows_files: bool = False
 
     def note_answer(self, headers: Mapping[str, str]) -> None:
         """Takes over what an answer says. A node loses abilities when it goes back to an older release."""
         self.knows_columns = encoding.KEEPS_HEADER in headers
         self.knows_deletions = encoding.DELETIONS_HEADER in headers
         self.knows_windows = encoding.WINDOWS_HEADER in headers
+        self.knows_files = encoding.FILES_HEADER in headers
 
 
 class KnownPeers:

@@ -40,7 +40,12 @@ JSON_TYPE = "application/json"
 _MAX_ERROR_BYTES = 4096
 _UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
 _SELECTING_PATHS = (encoding.SELECT_PATH, encoding.QUERY_PATH, encoding.LIST_SERIES_PATH)
-_REPLACEABLE_PATHS = (encoding.SELECT_PATH, encoding.LIST_SERIES_PATH, encoding.EXPORT_DIGESTS_PATH)
+_REPLACEABLE_PATHS = (
+    encoding.SELECT_PATH,
+    encoding.LIST_SERIES_PATH,
+    encoding.EXPORT_DIGESTS_PATH,
+    *encoding.FILES_PATHS,
+)
 """Without one of these, a node gets the same result in a slower way."""
 _WRITING_PATHS = (encoding.WRITE_PATH, encoding.ADD_TOMBSTONES_PATH)
 _COMPARING_PATHS = (encoding.READ_DIFFERENCES_PATH, encoding.EXPORT_DIFFERENCES_PATH)
@@ -56,7 +61,7 @@ class CannotCompare(Exception):
 
 
 class PathUnknown(Exception):
-    """The other node does not know selections, queries or saved digests."""
+    """The other node does not know selections, queries, saved digests or whole files."""
 
 
 class ColumnsUnknown(Exception):
@@ -182,6 +187,8 @@ def _require_abilities(to: Destination, peer: Abilities, path: str, body_type: s
     if path in _SELECTING_PATHS and (not peer.knows_columns or status in _UNKNOWN_PATH):
         raise PathUnknown
     if path == encoding.EXPORT_DIGESTS_PATH and not peer.knows_windows:
+        raise PathUnknown
+    if path in encoding.FILES_PATHS and not peer.knows_files:
         raise PathUnknown
     if path in encoding.DELETION_PATHS and not peer.knows_deletions:
         raise DeletionsUnknown(f"{to.host} does not know deletions; upgrade it")

@@ -1,7 +1,7 @@
 """How requests and errors look between nodes. etcdmeta/docs/wire.md describes it for other languages.
 
 Nodes of all releases share a cluster, so nothing here may change. A node need not know the paths for differences,
-digests, selections, queries and deletions, `CAN_WAIT_HEADER` or `COLUMNS_TYPE`.
+digests, whole files, selections, queries and deletions, `CAN_WAIT_HEADER` or `COLUMNS_TYPE`.
 """
 
 from __future__ import annotations
@@ -33,6 +33,11 @@ EXPORT_DIFFERENCES_PATH = "/shard/export-differences"
 EXPORT_DIGESTS_PATH = "/shard/export-digests"
 WINDOWS_HEADER = "X-Knows-Windows"
 """In each answer of a node that knows this path, and the keys ``end`` and ``rows`` of a comparison."""
+EXPORT_FILES_PATH = "/shard/export-whole-files"
+CHECK_FILES_PATH = "/shard/check-whole-files"
+FILES_PATHS = (EXPORT_FILES_PATH, CHECK_FILES_PATH)
+FILES_HEADER = "X-Knows-Files"
+"""In each answer of a node that knows these paths."""
 INVENTORY_PATH = "/shard/deletion-inventory"
 EXTENT_PATH = "/shard/deletion-extent"
 ADD_TOMBSTONES_PATH = "/shard/add-tombstones"
@@ -43,6 +48,7 @@ DELETIONS_HEADER = "X-Knows-Deletions"
 """In each answer of a node that knows these paths."""
 HAS_TOMBSTONES = "has_tombstones"
 """A parameter of an export: the asker has fetched the shard's tombstones with the same ticket."""
+HAS_TOMBSTONES_QUERY = f"&{HAS_TOMBSTONES}=1"
 NODE_HEADER = "X-Node"
 """The id of the node that answers. It shows that an address leads to another node than its owner."""
 REASON_HEADER = "X-Reason"

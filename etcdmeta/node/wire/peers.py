@@ -39,11 +39,10 @@ from etcdmeta.node.wire.client import (
     relay,
 )
 from etcdmeta.node.wire.deletion_peers import DeletionPeers
+from etcdmeta.node.wire.file_peers import FilePeers
 from etcdmeta.node.wire.paused_reads import PausedReads
 from etcdmeta.replication import Destination, remote_error
 from etcdmeta.threads import run_in_thread
-
-_HAS_TOMBSTONES = f"&{encoding.HAS_TOMBSTONES}=1"
 
 
 class _Download(NamedTuple):
@@ -73,6 +72,7 @@ class Peers:
         self.known = KnownPeers(node_id, can_share)
         self.client = NodeClient(certificates, self.known)
         self.deletions = DeletionPeers(node_id, own, self.client)
+        self.files = FilePeers(self.client)
         self._paused_reads = PausedReads(count_files(PAUSED_READS_PART))
 
     async def close(self) -> None:
@@ -154,12 +154,12 @@ class Peers:
         self, source: Destination, comparison: Comparison, *, has_tombstones: bool
     ) -> AbstractAsyncContextManager[Differences]:
         """Asks the source of a copy where it differs. Without ``has_tombstones``, it may raise `TombstonesFirst`."""
-        query = _HAS_TOMBSTONES if has_tombstones else ""
+        query = encoding.HAS_TOMBSTONES_QUERY if has_tombstones else ""
         return self._compare(source, encoding.EXPORT_DIFFERENCES_PATH, comparison, query)
 
     async def export_digests(self, source: Destination, *, has_tombstones: bool) -> WindowDigests | None:
         """Asks the source of a copy for its saved digests. Also raises `PathUnknown` and `TombstonesFirst`."""
-        query = _HAS_TOMBSTONES if has_tombstones else ""
+        query = encoding.HAS_TOMBSTONES_QUERY if has_tombstones else ""
         async with self.client.request("GET", source, encoding.EXPORT_DIGESTS_PATH, query=query) as response:
             try:
                 return encoding.decode_digests(await encoding.receive_page(response.content))

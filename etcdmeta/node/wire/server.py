@@ -6,10 +6,11 @@ import asyncio
 import logging
 import os
 import ssl
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
 from http import HTTPStatus
+from typing import Any
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -32,7 +33,7 @@ from etcdmeta.node.data.tombstones import decode_tombstones, encode_tombstones
 from etcdmeta.node.owner.deletions import TicketUse
 from etcdmeta.node.owner.shards import Differences, ExportIncomplete, GuardedShards
 from etcdmeta.node.owner.write_queue import LOOK_SECONDS, Reports, WriteQueue
-from etcdmeta.node.wire import encoding, questions
+from etcdmeta.node.wire import encoding, file_encoding, questions
 from etcdmeta.node.wire.access import PortAccess
 from etcdmeta.replication import Ticket
 from etcdmeta.threads import run_in_thread
@@ -52,6 +53,7 @@ _NODE_PATHS = (
     encoding.READ_DIFFERENCES_PATH,
     encoding.EXPORT_DIFFERENCES_PATH,
     encoding.EXPORT_DIGESTS_PATH,
+    *encoding.FILES_PATHS,
     *encoding.DELETION_PATHS,
 )
 
@@ -87,6 +89,8 @@ class NodeServer:
         application.router.add_post(encoding.READ_DIFFERENCES_PATH, self._read_differences)
         application.router.add_post(encoding.EXPORT_DIFFERENCES_PATH, self._export_differences)
         application.router.add_get(encoding.EXPORT_DIGESTS_PATH, self._export_digests, allow_head=False)
+        application.router.add_post(encoding.EXPORT_FILES_PATH, self._export_files)
+        application.router.add_post(encoding.CHECK_FILES_PATH, self._check_files)
         application.router.add_get(encoding.INVENTORY_PATH, self._take_inventory, allow_head=False)
         application.router.add_post(encoding.EXTENT_PATH, self._measure_extent)
         application.router.add_post(encoding.ADD_TOMBSTONES_PATH, self._add_tombstones)
@@ -163,6 +167,7 @@ class NodeServer:
             return
         response.headers[encoding.DELETIONS_HEADER] = "1"
         response.headers[encoding.WINDOWS_HEADER] = "1"
+        response.headers[encoding.FILES_HEADER] = "1"
         if self._shards is not None:
             response.headers[encoding.NODE_HEADER] = str(self._shards.node_id)
         has_columns = False
@@ -236,6 +241,18 @@ class NodeServer:
         shards = await self._prepare_export(request)
         digests = await shards.export_digests(_get_ticket(request))
         return web.Response(body=encoding.frame(encoding.encode_digests(digests)))
+
+    async def _export_files(self, request: web.Request) -> web.StreamResponse:
+        wanted = await run_in_thread(file_encoding.decode_file_request, await _read_body(request))
+        shards = await self._prepare_export(request)
+        parts = shards.files.export(_get_ticket(request), wanted)
+        return await _stream_parts(request, parts, file_encoding.encode_exported)
+
+    async def _check_files(self, request: web.Request) -> web.StreamResponse:
+        wanted = file_encoding.decode_check_request(await _read_body(request))
+        shards = await self._wait_for_shards()
+        parts = shards.files.check(_get_ticket(request), wanted)
+        return await _stream_parts(request, parts, file_encoding.encode_checked)
 
     async def _prepare_export(self, request: web.Request) -> GuardedShards:
         shards = await self._wait_for_shards()
@@ -374,6 +391,25 @@ async def _stream(
                 await response.write(encoding.frame(questions.encode_failure(error)))
             else:
                 await response.write(encoding.END_OF_PAGES)
+    return response
+
+
+async def _stream_parts(
+    request: web.Request, parts: AsyncGenerator[Any, None], encode: Callable[[Any], bytes]
+) -> web.StreamResponse:
+    """Sends a page for each part. A later error gets a page, too, so that the receiver can name the cause."""
+    response = web.StreamResponse()
+    async with aclosing(parts):
+        part = await anext(parts, None)  # This comes before the status, so that a refusal can still be reported.
+        with suppress(ConnectionError):
+            await response.prepare(request)
+            try:
+                while part is not None:
+                    await response.write(encoding.frame(encoding.KEEP_ALIVE if part is WORKING else encode(part)))
+                    part = await anext(parts, None)
+            except EtcdMetaError as error:
+                await response.write(encoding.frame(questions.encode_failure(error)))
+            await response.write_eof(encoding.END_OF_PAGES)
     return response
 
 

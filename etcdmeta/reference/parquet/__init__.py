@@ -6,6 +6,7 @@ In reading order: `storage` has the class. `shard_folder` changes the files of o
 A write adds a file. `compaction` merges small files during later writes, and `overwritten` finds those that are mostly
 obsolete. In the background, `block_building` merges large files into *blocks*, in which the rows of a series lie
 together. `block_plans` says which, and `block_merging` streams their rows. `erasing` takes deleted rows out.
+`whole_files` sends files to other nodes, and adopts theirs.
 
 `scanning` reads in the order of times, with `slicing`, `sorting` and `first_row`. `selecting` asks the indexes where a
 selection may have rows, and `searching` finds them there. `listing` lists series. `querying` reads the rows of a query,

@@ -95,11 +95,11 @@ class CheckedFile:
 
     suffix: str
 
-    def __init__(self, shard_id: int, name: str, file: io.BufferedReader, footers: FooterCache | None = None) -> None:
+    def __init__(self, shard_id: int, name: str, file: io.BufferedIOBase, footers: FooterCache | None = None) -> None:
         self._shard_id = shard_id
         self._what = f"its file {name}"
         self._file = file
-        self._content = memoryview(pa.allocate_buffer(os.fstat(file.fileno()).st_size))
+        self._content = memoryview(pa.allocate_buffer(file.seek(0, os.SEEK_END)))
         """Has the parts that were read, each in its place. Arrow decodes the very bytes that were checked."""
         self._load_footer(FileName.parse(name, self.suffix))
         parse = _parse_footer if footers is None else footers.parse
@@ -112,6 +112,11 @@ class CheckedFile:
     @property
     def row_groups(self) -> range:
         return range(len(self._groups))
+
+    @property
+    def content(self) -> memoryview:
+        """All bytes, after `check`."""
+        return self._content
 
     def check(self) -> None:
         """Reads and checks all bytes, but decodes no rows."""

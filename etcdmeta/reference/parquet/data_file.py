@@ -235,6 +235,10 @@ class DataFile(CheckedFile):
 
     suffix = DATA_SUFFIX
 
+    @property
+    def total_rows(self) -> int:
+        return int(self._footer.metadata.num_rows)
+
     def read(self) -> list[Batch]:
         """All rows, in the order of the file."""
         self.check()

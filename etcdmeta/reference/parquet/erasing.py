@@ -97,7 +97,7 @@ class Eraser:
         loaded, kept = folder.load(file), None
         for keys in _join_up_to(_find_keys(pages, file, loaded), self._file_bytes):
             kept = [_drop_rows(rows, keys) for rows in (loaded.read() if kept is None else kept)]
-        if kept is None or sum(map(len, kept)) == sum(map(loaded.count_rows, loaded.row_groups)):
+        if kept is None or sum(map(len, kept)) == loaded.total_rows:
             return [file]
         if rows := join_batches(kept):
             return [folder.rewrite(file, rows, COMPACTED)]

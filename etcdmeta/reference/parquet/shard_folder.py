@@ -26,7 +26,7 @@ from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import Batch, join_batches
 from etcdmeta.reference.parquet.block_index import BlockIndex
 from etcdmeta.reference.parquet.checked_file import CheckedBytes, FooterCache, noticing_damage
-from etcdmeta.reference.parquet.data_file import DataFile, FileStyle, encode_file
+from etcdmeta.reference.parquet.data_file import DataFile, EncodedFile, FileStyle, encode_file
 from etcdmeta.reference.parquet.file_list import (
     DATA_SUFFIX,
     EMPTY_LIST,
@@ -225,6 +225,21 @@ class ShardFolder:
                 added += files
             self._commit(changed, added, replaced)
 
+    def adopt(
+        self, encoded: EncodedFile, earlier: Sequence[ListedFile] | None = None, index: CheckedBytes | None = None
+    ) -> None:
+        """Adds a file of another node. It is loose, or else follows the files ``earlier`` in their block."""
+        if earlier is not None:
+            self._allow_blocks()
+        with self._undoing_on_error():
+            file = self._write_encoded(self._list.next_number, encoded)
+            changed = self._list.add([file])
+            if earlier is not None and index is not None:
+                changed = self._write_index(changed, [*earlier, file], index)
+            elif earlier is not None:
+                changed = changed.set_block(Block((*earlier, file)))
+            self._commit(changed, [file])
+
     def set_index(self, block: Block, index: CheckedBytes) -> None:
         """Gives a block a new index. A loose file becomes a block by that, so it must be sorted like one."""
         self._allow_blocks()
@@ -255,7 +270,9 @@ class ShardFolder:
             raise
 
     def _write_data_file(self, number: int, rows: Batch, style: FileStyle) -> ListedFile:
-        encoded = encode_file(self.shard_id, rows, style)
+        return self._write_encoded(number, encode_file(self.shard_id, rows, style))
+
+    def _write_encoded(self, number: int, encoded: EncodedFile) -> ListedFile:
         file = encoded.describe(number)
         write_durably(self._prefix + file.name + _NEW, encoded.content)
         return file
@@ -304,6 +321,13 @@ def make_empty_folder(path: Path, shard_id: int) -> None:
     path.mkdir()
     write_durably(f"{path}/{LIST_NAME}", encode_list(shard_id, EMPTY_LIST))
     sync_folder(path)
+
+
+def load_file(path: Path, shard_id: int) -> DataFile:
+    """Like `ShardFolder.load`, without the cost of opening the folder. Only that can say whether an error is damage."""
+    with _open_data_file(path, shard_id) as loaded:
+        loaded.check()
+    return loaded
 
 
 def read_intact_rows(path: Path, shard_id: int) -> Iterator[Batch]:

@@ -17,7 +17,7 @@ import pyarrow as pa
 from etcdmeta.agent.disk_space import measure_file
 from etcdmeta.durable_files import is_out_of_space, sync_folder
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node import ColumnStorage, RowKey, ShardStorage
+from etcdmeta.node import ColumnStorage, RowKey, ShardStorage, WholeFile, WholeFiles
 from etcdmeta.node.data.batches import from_rows, to_batch
 from etcdmeta.node.data.listings import NAME_SCHEMA, PAIR_SCHEMA
 from etcdmeta.node.data.pages import split_pages
@@ -25,9 +25,10 @@ from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.rows import is_intact
 from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.reference.aggregates import Aggregation
+from etcdmeta.reference.parquet import whole_files
 from etcdmeta.reference.parquet.block_building import BlockBuilder, delete_staging, find_job
 from etcdmeta.reference.parquet.compaction import Compactor
-from etcdmeta.reference.parquet.data_file import FRESH
+from etcdmeta.reference.parquet.data_file import FRESH, DataFile
 from etcdmeta.reference.parquet.erasing import Eraser
 from etcdmeta.reference.parquet.file_list import EMPTY_LIST, FileList
 from etcdmeta.reference.parquet.listing import list_series
@@ -36,7 +37,7 @@ from etcdmeta.reference.parquet.querying import QueryReader
 from etcdmeta.reference.parquet.read_ahead import ReadAhead
 from etcdmeta.reference.parquet.scanning import Scanner
 from etcdmeta.reference.parquet.selecting import AllFiles, SelectedFiles
-from etcdmeta.reference.parquet.shard_folder import ShardFolder, make_empty_folder, read_intact_rows
+from etcdmeta.reference.parquet.shard_folder import ShardFolder, load_file, make_empty_folder, read_intact_rows
 from etcdmeta.reference.storage import Storage
 
 log = logging.getLogger("etcdmeta.node")
@@ -166,6 +167,30 @@ class ParquetStorage(ColumnStorage):
                 delete_staging(self._staging_path(shard_id))
         return builder is not None  # After the end of a job, the next call looks for another one.
 
+    def list_whole_files(self, shard_id: int) -> WholeFiles | None:
+        if _overrides(self, "merge", "scan") or not self._has_folder(shard_id):
+            return None
+        return self._list_whole_files(shard_id)
+
+    def check_whole_file(self, shard_id: int, file: WholeFile) -> int | None:
+        loaded = self._load_whole_file(shard_id, file)
+        return None if loaded is None else loaded.total_rows
+
+    def read_whole_file(self, shard_id: int, file: WholeFile) -> bytes | None:
+        loaded = self._load_whole_file(shard_id, file)
+        file_list = self._last_lists.get(shard_id, EMPTY_LIST)
+        listed = whole_files.find_listed(file_list, file)
+        if loaded is None or listed is None:
+            return None
+        return whole_files.encode_whole_file(self.shard_path(shard_id), shard_id, file_list, listed, loaded)
+
+    def adopt_whole_file(self, shard_id: int, file: WholeFile, content: bytes) -> None:
+        with self._open(shard_id) as folder:
+            folder.require_files(self._known_damage[shard_id])
+            folder.clean_up()
+            whole_files.adopt_whole_file(folder, file, content)
+            self._last_lists[shard_id] = folder.file_list
+
     def answer_query(self, query: ShardQuery) -> pa.Table:
         aggregation = Aggregation.decode(query.request)
         columns = ["time", "series", "value"] if aggregation.by else ["time", "value"]
@@ -282,6 +307,18 @@ class ParquetStorage(ColumnStorage):
         with pin_files(self.shard_path(shard_id)) as pin, self._open(shard_id) as folder:
             pin.names = folder.file_list.names
             yield self._select(folder, selection)
+
+    def _list_whole_files(self, shard_id: int) -> WholeFiles:
+        with self._open(shard_id) as folder:
+            return whole_files.list_whole_files(folder.file_list)
+
+    def _load_whole_file(self, shard_id: int, file: WholeFile) -> DataFile | None:
+        """Returns None if the file was replaced."""
+        with suppress(ShardDamaged):
+            return load_file(self.shard_path(shard_id) / file.name, shard_id)
+        with self._open(shard_id) as folder:
+            listed = whole_files.find_listed(folder.file_list, file)
+            return None if listed is None else folder.load(listed)
 
     def _select(self, folder: ShardFolder, selection: Selection) -> SelectedFiles:
         return SelectedFiles(folder, selection, self._bad_indexes.setdefault(folder.shard_id, set()))

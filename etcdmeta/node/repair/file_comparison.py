@@ -1,0 +1,80 @@
+"""Finds the times whose rows a push must compare. In the others, whole files prove that the owners lack nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, aclosing, suppress
+
+from etcdmeta.copies.sharing import ShareJob
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.node.data.streams import WORKING
+from etcdmeta.node.data.whole_files import CheckedWindow
+from etcdmeta.node.data.windows import EMPTY_DIGEST, TimeRange, Windows
+from etcdmeta.node.owner.whole_files import CheckedWindows
+from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.storage.window_check import CheckRequest, WindowCheck
+from etcdmeta.node.wire.peers import Peers
+
+
+class _Answer:
+    """What one owner has said so far."""
+
+    def __init__(self, parts: CheckedWindows) -> None:
+        self.results: list[CheckedWindow] = []
+        self._parts = parts
+
+    async def wait_for(self, index: int, job: ShareJob) -> bool:
+        """Returns whether the owner has described this window."""
+        while len(self.results) <= index:
+            part = await anext(self._parts, None)
+            if part is None:
+                return False
+            if part is WORKING:
+                await job.report(0)
+            else:
+                self.results += part
+        return True
+
+
+async def compare_files(shards: LocalShards, peers: Peers, job: ShareJob, windows: Windows) -> list[TimeRange] | None:
+    """Returns the times that are left. By then, this node and the owners have checked their whole copies.
+
+    Returns None if one of them cannot do that by its files. Damage of this node's copy is only reported.
+    """
+    check = None
+    with suppress(ShardDamaged):
+        check = await shards.files.begin_check(job.shard_id, windows)
+    if check is None:
+        return None
+    request = CheckRequest(windows, check.fingerprints, is_urgent=job.is_requested)
+    async with AsyncExitStack() as stack:
+        streams = [aclosing(peers.files.check(owner, request)) for owner in job.compare_with]
+        answers = [_Answer(await stack.enter_async_context(stream)) for stream in streams]
+        if not await _check_alongside(shards, check, answers, job) or not check.explains_damage:
+            return None
+    differing = [
+        index
+        for index, ours in enumerate(check.results)
+        if not all(ours.is_within(answer.results[index]) for answer in answers)
+    ]
+    return windows.join_neighbours(differing)
+
+
+async def _check_alongside(shards: LocalShards, check: WindowCheck, answers: Sequence[_Answer], job: ShareJob) -> bool:
+    """Checks each window after the owners, which shows whether it needs a digest. Returns False if one cannot."""
+
+    def wants_digest(index: int) -> bool:
+        theirs = (answer.results[index] for answer in answers)
+        own = check.fingerprints[index]
+        return any(each.fingerprint != own and each.digest not in (None, EMPTY_DIGEST) for each in theirs)
+
+    while not check.is_done:
+        for answer in answers:
+            if not await answer.wait_for(len(check.results), job):
+                return False
+        stop = min([len(check.fingerprints), *(len(answer.results) for answer in answers)])
+        rows = 0
+        with suppress(ShardDamaged):
+            rows = await shards.files.continue_check(job.shard_id, check, stop, wants_digest)
+        await job.report(rows)
+    return True

@@ -1,0 +1,112 @@
+"""`FileFetch`: gets whole files from the source of a copy, for the times of which this node has little or nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+
+from etcdmeta.copies.copy_failure import SourceFailed
+from etcdmeta.copies.copying import CopyJob
+from etcdmeta.errors import NodeBusy, PointsRefused
+from etcdmeta.model.names import format_size
+from etcdmeta.node.data.file_choice import FileRequest
+from etcdmeta.node.data.whole_files import OfferedDigest, WholeFiles, remove_name
+from etcdmeta.node.data.windows import TimeRange, Windows
+from etcdmeta.node.owner.whole_files import ExportedFiles
+from etcdmeta.node.repair.copy_reports import CopyReports
+from etcdmeta.node.repair.source_errors import blaming_source
+from etcdmeta.node.storage.file_export import ExportEnd, SentFile
+from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.times import NodeTimes
+from etcdmeta.node.wire.peers import Peers
+from etcdmeta.replication import Destination
+
+log = logging.getLogger("etcdmeta.node")
+
+
+class FileFetch:
+    """Serves one `CopyJob`. For ``is_returning``, see `RowFetch`."""
+
+    def __init__(
+        self,
+        shards: LocalShards,
+        peers: Peers,
+        job: CopyJob,
+        times: NodeTimes,
+        reports: CopyReports,
+        *,
+        is_returning: bool,
+        is_healing: bool,
+    ) -> None:
+        self._shards = shards
+        self._peers = peers
+        self._times = times
+        self._reports = reports
+        self._shard_id = job.shard.id
+        self._source = Destination(job.source.node_id, job.source.host, job.ticket)
+        self._windows = Windows.of_group(job.group.start, job.group.end)
+        self._is_returning = is_returning
+        self._is_healing = is_healing
+        self._offered_digests: Sequence[OfferedDigest] = ()
+
+    async def fetch(self, ranges: list[TimeRange], *, has_tombstones: bool) -> list[TimeRange]:
+        """Returns those of the times whose rows must still be compared. Also raises `TombstonesFirst`."""
+        present = await self._shards.files.list_present(self._shard_id) if ranges else None
+        if present is None:
+            return ranges
+        needed = frozenset(index for times in ranges for index in self._windows.find_overlapping(times))
+        request = FileRequest(present._replace(files=list(map(remove_name, present.files))), self._windows, needed)
+        if not self._is_returning:
+            await self._check_own_files(present)
+        with self._shards.files.receiving(self._shard_id):
+            end = await self._receive(self._ask(request, has_tombstones=has_tombstones))
+        if end is None:
+            return ranges
+        self._offered_digests = end.digests
+        self._reports.note_files(size=0, bytes_to_come=0, row_bytes=end.row_bytes)
+        size = format_size(self._reports.file_bytes)
+        log.info("shard %d has got %s in whole files; windows left to compare: %d", self._shard_id, size, len(end.left))
+        return self._windows.join_neighbours(sorted(end.left))
+
+    async def take_over_digests(self) -> None:
+        """Call it when the deleted rows are erased."""
+        await self._shards.files.take_over_digests(self._shard_id, self._windows, self._offered_digests)
+
+    async def _check_own_files(self, present: WholeFiles) -> None:
+        for file in present.files:
+            await self._shards.files.check(self._shard_id, file)
+            await self._reports.report_waiting()
+
+    async def _ask(self, request: FileRequest, *, has_tombstones: bool) -> ExportedFiles:
+        """Asks again while the source is busy with writes from before the copy."""
+        for refusals in itertools.count(1):
+            with blaming_source(), suppress(NodeBusy):
+                parts = self._peers.files.export(self._source, request, has_tombstones=has_tombstones)
+                async with aclosing(parts):
+                    async for part in parts:
+                        yield part
+                return
+            await asyncio.sleep(self._times.choose_busy_pause(refusals))
+
+    async def _receive(self, parts: ExportedFiles) -> ExportEnd | None:
+        end = None
+        async with aclosing(parts):
+            async for part in parts:
+                if isinstance(part, SentFile):
+                    await self._adopt(part)
+                elif isinstance(part, ExportEnd):
+                    end = part
+                else:
+                    await self._reports.report_waiting()
+        return end
+
+    async def _adopt(self, sent: SentFile) -> None:
+        try:
+            await self._shards.files.adopt(self._shard_id, sent, is_healing=self._is_healing)
+        except PointsRefused as error:
+            raise SourceFailed(f"{self._source.host} sent a file that cannot be adopted: {error.message}") from error
+        self._reports.note_files(sent.file.size, sent.bytes_to_come, sent.row_bytes)
+        await self._reports.report_files()

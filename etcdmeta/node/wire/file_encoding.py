@@ -1,0 +1,175 @@
+"""How the requests for whole files and their pages look. "Whole files" in schemas/README.md describes it."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from typing import Annotated, Self, TypeVar
+
+from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, model_validator
+
+from etcdmeta.errors import InvalidInput
+from etcdmeta.node.data.file_choice import FileRequest
+from etcdmeta.node.data.row_json import Int64
+from etcdmeta.node.data.whole_files import CheckedWindow, OfferedDigest, WholeFile, WholeFiles
+from etcdmeta.node.data.windows import DIGEST_BYTES, WINDOWS_PER_GROUP, Windows
+from etcdmeta.node.storage.file_export import ExportEnd, SentFile
+from etcdmeta.node.storage.window_check import CheckRequest
+
+_FILE, _LAST, _WINDOWS = b"F", b"L", b"W"
+_CHECKSUM_BYTES = 4
+
+_Digest = Annotated[bytes, Field(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
+
+
+class _Body(BaseModel):
+    model_config = ConfigDict(ser_json_bytes="hex", val_json_bytes="hex")
+
+    def encode(self) -> bytes:
+        return self.model_dump_json().encode()
+
+
+_Request = TypeVar("_Request", bound=_Body)
+
+
+class _FileBody(_Body):
+    checksum: bytes
+    size: NonNegativeInt
+    first_time: Int64
+    last_time: Int64
+
+    @model_validator(mode="after")
+    def _require_order(self) -> Self:
+        if self.first_time > self.last_time:
+            raise ValueError("the file ends before it begins")
+        return self
+
+    @classmethod
+    def of(cls, file: WholeFile) -> _FileBody:
+        return cls(checksum=file.checksum, size=file.size, first_time=file.first_time, last_time=file.last_time)
+
+    def to_file(self) -> WholeFile:
+        return WholeFile("", self.checksum, self.size, self.first_time, self.last_time)
+
+
+class _WindowsBody(_Body):
+    start: Int64
+    width: Annotated[Int64, Field(ge=1)]
+    total: Annotated[int, Field(ge=1, le=WINDOWS_PER_GROUP)]
+
+    def to_windows(self) -> Windows:
+        return Windows(self.start, self.width, self.total)
+
+
+class _ExportBody(_WindowsBody):
+    format: str
+    files: list[_FileBody]
+    needed: list[NonNegativeInt]
+
+
+class _CheckBody(_WindowsBody):
+    fingerprints: list[_Digest]
+    is_urgent: bool
+
+
+class _FileHeader(_FileBody):
+    bytes_to_come: NonNegativeInt
+    row_bytes: NonNegativeInt
+
+
+class _LastPage(_Body):
+    left: list[NonNegativeInt]
+    row_bytes: NonNegativeInt
+    digests: list[tuple[NonNegativeInt, _Digest, _Digest, bool]]
+
+
+class _WindowsPage(_Body):
+    windows: list[tuple[_Digest | None, _Digest | None]]
+
+
+# --- Requests. The functions that decode raise `InvalidInput`.
+
+
+def encode_file_request(request: FileRequest) -> bytes:
+    files, needed = list(map(_FileBody.of, request.present.files)), sorted(request.needed)
+    return _ExportBody(**request.windows._asdict(), format=request.present.format, files=files, needed=needed).encode()
+
+
+def decode_file_request(content: bytes) -> FileRequest:
+    body = _decode_request(_ExportBody, content)
+    if max(body.needed, default=0) >= body.total:
+        raise _refuse_request()
+    present = WholeFiles(body.format, [file.to_file() for file in body.files])
+    return FileRequest(present, body.to_windows(), frozenset(body.needed))
+
+
+def encode_check_request(request: CheckRequest) -> bytes:
+    windows = request.windows._asdict()
+    return _CheckBody(**windows, fingerprints=request.fingerprints, is_urgent=request.is_urgent).encode()
+
+
+def decode_check_request(content: bytes) -> CheckRequest:
+    body = _decode_request(_CheckBody, content)
+    if len(body.fingerprints) != body.total:
+        raise _refuse_request()
+    return CheckRequest(body.to_windows(), body.fingerprints, body.is_urgent)
+
+
+def _decode_request(kind: type[_Request], content: bytes) -> _Request:
+    try:
+        return kind.model_validate_json(content, strict=True)
+    except ValueError:
+        raise _refuse_request() from None
+
+
+def _refuse_request() -> InvalidInput:
+    rule = f"it describes up to {WINDOWS_PER_GROUP:,} windows of a shard, and the asker's files in them"
+    return InvalidInput("invalid request for whole files", rule=rule, remedy="see `etcdmeta help wire`")
+
+
+# --- Pages. The functions that decode raise ValueError.
+
+
+def encode_exported(part: SentFile | ExportEnd) -> bytes:
+    if isinstance(part, ExportEnd):
+        return _seal(_LAST, _LastPage(left=list(part.left), row_bytes=part.row_bytes, digests=list(part.digests)))
+    described = _FileBody.of(part.file).model_dump()
+    return _seal(
+        _FILE, _FileHeader(**described, bytes_to_come=part.bytes_to_come, row_bytes=part.row_bytes), part.content
+    )
+
+
+def decode_exported(page: bytes, request: FileRequest) -> SentFile | ExportEnd:
+    if page.startswith(_FILE):
+        line, content = _unseal(_FILE, page)
+        header = _FileHeader.model_validate_json(line, strict=True)
+        return SentFile(header.to_file(), content, header.bytes_to_come, header.row_bytes)
+    line, _ = _unseal(_LAST, page)
+    last = _LastPage.model_validate_json(line, strict=True)
+    digests = list(map(OfferedDigest._make, last.digests))
+    if not request.needed.issuperset([*last.left, *(offer.window for offer in digests)]):
+        raise ValueError("the request has no such window")
+    return ExportEnd(last.left, last.row_bytes, digests)
+
+
+def encode_checked(windows: Sequence[CheckedWindow]) -> bytes:
+    return _seal(_WINDOWS, _WindowsPage(windows=list(windows)))
+
+
+def decode_checked(page: bytes) -> list[CheckedWindow]:
+    line, _ = _unseal(_WINDOWS, page)
+    return list(map(CheckedWindow._make, _WindowsPage.model_validate_json(line, strict=True).windows))
+
+
+def _seal(kind: bytes, header: _Body, content: bytes = b"") -> bytes:
+    line = kind + header.encode() + b"\n"
+    return b"".join([line, content, zlib.crc32(content, zlib.crc32(line)).to_bytes(_CHECKSUM_BYTES)])
+
+
+def _unseal(kind: bytes, page: bytes) -> tuple[bytes, bytes]:
+    """Returns the header's JSON, and the content."""
+    sealed, checksum = memoryview(page)[:-_CHECKSUM_BYTES], page[-_CHECKSUM_BYTES:]
+    if not page.startswith(kind) or zlib.crc32(sealed) != int.from_bytes(checksum):
+        raise ValueError("the page does not match its checksum")
+    end = page.index(b"\n")
+    return page[len(kind) : end], page[end + 1 : -_CHECKSUM_BYTES]

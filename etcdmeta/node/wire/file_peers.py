@@ -1,0 +1,52 @@
+"""`FilePeers`: the part of `Peers` that sends the requests for whole files."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from etcdmeta.errors import ShardUnavailable
+from etcdmeta.node.data.file_choice import FileRequest
+from etcdmeta.node.data.streams import WORKING, Working
+from etcdmeta.node.owner.whole_files import CheckedWindows, ExportedFiles
+from etcdmeta.node.storage.window_check import CheckRequest
+from etcdmeta.node.wire import encoding, file_encoding, questions
+from etcdmeta.node.wire.client import NodeClient, PathUnknown
+from etcdmeta.replication import Destination
+from etcdmeta.threads import run_in_thread
+
+_Part = TypeVar("_Part")
+
+
+class FilePeers:
+    """Asks other nodes. The streams raise what `remote_error` returns, and are empty if a node knows no whole files."""
+
+    def __init__(self, client: NodeClient) -> None:
+        self._client = client
+
+    def export(self, source: Destination, request: FileRequest, *, has_tombstones: bool) -> ExportedFiles:
+        """Without ``has_tombstones``, it may raise `TombstonesFirst`."""
+        query = encoding.HAS_TOMBSTONES_QUERY if has_tombstones else ""
+        encode = partial(file_encoding.encode_file_request, request)
+        decode = partial(file_encoding.decode_exported, request=request)
+        return self._ask(source, encoding.EXPORT_FILES_PATH, encode, decode, query)
+
+    def check(self, owner: Destination, request: CheckRequest) -> CheckedWindows:
+        encode = partial(file_encoding.encode_check_request, request)
+        return self._ask(owner, encoding.CHECK_FILES_PATH, encode, file_encoding.decode_checked)
+
+    async def _ask(
+        self, to: Destination, path: str, encode: Callable[[], bytes], decode: Callable[[bytes], _Part], query: str = ""
+    ) -> AsyncGenerator[_Part | Working, None]:
+        body = await run_in_thread(encode)
+        with suppress(PathUnknown):  # It comes only before the answer's first page.
+            async with self._client.request("POST", to, path, query=query, body=body) as response:
+                while page := await encoding.receive_page(response.content):
+                    try:
+                        questions.raise_if_failure(page)
+                        part = WORKING if page == encoding.KEEP_ALIVE else decode(page)
+                    except ValueError:
+                        raise ShardUnavailable(f"a page from {to.host} has arrived damaged") from None
+                    yield part
