@@ -36,7 +36,7 @@ from tests.benchmarks.ingest import deletions, last_value, queries, query_memory
 from tests.benchmarks.ingest import goals as ingest
 from tests.benchmarks.many_agents import goals as many_agents
 from tests.benchmarks.measure import FULL, QUICK, Result, Scale
-from tests.benchmarks.old_shards import blocks, scans
+from tests.benchmarks.old_shards import blocks, moves, scans
 from tests.benchmarks.old_shards import goals as old_shards
 from tests.benchmarks.report import as_json, as_line, as_markdown
 from tests.benchmarks.small_writes import goals as small_writes
@@ -69,6 +69,7 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "old_shards_rolling": old_shards.run_rolling_restart,
     "old_shards_blocks": blocks.run,
     "old_shards_scans": scans.run,
+    "old_shards_moves": moves.run,
     "large_rows": large_rows.run,
     "overload": overload.run,
     "memory_gc": memory_gc.run,

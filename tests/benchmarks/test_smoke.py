@@ -83,6 +83,7 @@ GOALS_OF_READING = {
     "old_shards_rolling": 0,
     "old_shards_blocks": 7,
     "old_shards_scans": 4,
+    "old_shards_moves": 4,
 }
 """Benchmark → number of its goals. Each starts its own nodes, so one test for all would risk its timeout."""
 

@@ -12,6 +12,10 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+from etcdmeta.node.data.batches import join_batches
+from etcdmeta.reference.parquet import ParquetStorage
+from etcdmeta.reference.parquet.data_file import COMPACTED, GROUP_BYTES, FileStyle
+from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from tests.benchmarks import fleet
 from tests.benchmarks.ingest.client import CLIENTS, WRITE, connect, request
 from tests.benchmarks.ingest.nodes import Nodes, start_nodes
@@ -91,8 +95,21 @@ def place_files(shard: OldShard, source: Path, folders: Sequence[Path]) -> None:
     """Gives the shard to nodes that are not running. ``source`` builds it first, if no earlier run has done that."""
     if not shard.find_folder(source).exists():
         write_shard(shard, source)
-    for folder in folders:
+    for number, folder in enumerate(folders):
         shutil.copytree(shard.find_folder(source), folder, dirs_exist_ok=True)
+        if number and shard.storage == "Parquet" and source == ROOT:
+            _encode_again(folder, COMPACTED._replace(group_bytes=GROUP_BYTES - 1000 * number))
+
+
+def _encode_again(folder: Path, style: FileStyle) -> None:
+    """Real owners compact independently. Equal files would save them the comparison."""
+    storage = ParquetStorage(folder)
+    (shard_id,) = storage.shards()
+    files = ShardFolder(storage.shard_path(shard_id), shard_id)
+    for file in files.files:
+        files.rewrite(file, join_batches(files.read(file)), style)
+    while storage.take_compaction_step(shard_id):  # This makes the indexes again.
+        pass
 
 
 def add_absent_owner(nodes: Nodes) -> None:

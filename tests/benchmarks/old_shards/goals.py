@@ -45,9 +45,9 @@ def run_catching_up(scale: Scale) -> Iterator[Result]:
     with find_release(RELEASE) as release:
         theirs = release and measure_restarts(old, release)[0]
     for index, goal in enumerate(Restarts(None, 0.02, 0.02, 0.25)):
-        yield _compare(f"{TITLES[index]} ÷ {RELEASE}", old, ours[index], theirs and theirs[index], "s", goal)
+        yield compare(f"{TITLES[index]} ÷ {RELEASE}", old, ours[index], theirs and theirs[index], "s", goal)
     yield from _compare_ages(young, old, ours)
-    yield Result(ROW, "the verification that follows a restart", str(old), Spread.of([verification]), "s")
+    yield Result(ROW, "the first verification", str(old), Spread.of([verification]), "s")
 
 
 def run_duckdb(scale: Scale) -> Iterator[Result]:
@@ -62,7 +62,7 @@ def run_writing(scale: Scale) -> Iterator[Result]:
         theirs = release and write_shard(old, release)
     quantities = (("CPU of writing", "s", 1.5), ("median latency", "ms", None), ("99th percentile", "ms", None))
     for index, (what, unit, goal) in enumerate(quantities):
-        yield _compare(f"{what} ÷ {RELEASE}", old, ours[index], theirs and theirs[index], unit, goal)
+        yield compare(f"{what} ÷ {RELEASE}", old, ours[index], theirs and theirs[index], unit, goal)
 
 
 def run_rolling_restart(scale: Scale) -> Iterator[Result]:
@@ -97,10 +97,12 @@ def choose_shards(storage: str, full_hours: float, scale: Scale) -> tuple[OldSha
 def _compare_ages(young: OldShard, old: OldShard, of_old: Restarts) -> Iterator[Result]:
     of_young, _ = measure_restarts(young, ROOT)
     for index, goal in enumerate(Restarts(None, 1.5, 1.5, None)):
-        yield _compare(f"{TITLES[index]} ÷ with {young.hours:g} hours", old, of_old[index], of_young[index], "s", goal)
+        yield compare(f"{TITLES[index]} ÷ with {young.hours:g} hours", old, of_old[index], of_young[index], "s", goal)
 
 
-def _compare(what: str, shard: OldShard, ours: float, baseline: float | None, unit: str, goal: float | None) -> Result:
+def compare(
+    what: str, shard: OldShard, ours: float, baseline: float | None, unit: str, goal: float | None, row: int = ROW
+) -> Result:
     if baseline is None:
-        return Result(ROW, what, str(shard), None, "×", goal, ours=format_amount(ours, unit))
-    return ratio(ROW, what, str(shard), [Pair(ours, baseline)], unit=unit, goal=goal)
+        return Result(row, what, str(shard), None, "×", goal, ours=format_amount(ours, unit))
+    return ratio(row, what, str(shard), [Pair(ours, baseline)], unit=unit, goal=goal)

@@ -21,26 +21,26 @@ TIMEOUT = 7200
 
 
 @contextmanager
-def start_owners(shard: OldShard, source: Path, count: int = 2) -> Iterator["Owners"]:
-    """Yields them when they have become idle. ``source``: the folder with the package."""
-    with launch_owners(shard, source, writer=source, count=count) as owners:
+def start_owners(shard: OldShard, source: Path, count: int = 2, spares: int = 0) -> Iterator["Owners"]:
+    """Yields them when they have become idle. ``source``: the folder with the package. ``spares``: further nodes."""
+    with launch_owners(shard, source, writer=source, count=count, spares=spares) as owners:
         owners.settle()
         yield owners
 
 
 @contextmanager
-def launch_owners(shard: OldShard, source: Path, writer: Path, count: int = 2) -> Iterator["Owners"]:
+def launch_owners(shard: OldShard, source: Path, writer: Path, count: int = 2, spares: int = 0) -> Iterator["Owners"]:
     """Yields them as soon as they run, on the files that the package in ``writer`` has written."""
     with (
         Cluster(1, unsafe_no_fsync=True) as etcd,
-        reference_nodes(count) as nodes,
-        _reserve_ports(count) as ports,
+        reference_nodes(count + spares) as nodes,
+        _reserve_ports(count + spares) as ports,
         MetaStore.open(etcd.endpoints, timeout=TIMEOUT) as store,
     ):
         options = "--endpoints", etcd.endpoints[0], "--verify-every", "never"
         owners = Owners(store, nodes, shard, [sys.executable, *PROGRAMS[shard.storage], *options], source)
         owners.probes = {node: f"127.0.0.1:{port}" for node, port in zip(nodes, ports, strict=True)}
-        owners.prepare(writer)
+        owners.prepare(writer, nodes[:count])
         yield owners
 
 
@@ -70,15 +70,15 @@ class Owners:
         self._command = command
         self._source = source
 
-    def prepare(self, writer: Path) -> None:
-        self.launch(*self.nodes)
-        self.store.create_database(DATABASE, replicas=len(self.nodes))
+    def prepare(self, writer: Path, owners: Sequence[ReferenceNode]) -> None:
+        self.launch(*owners)
+        self.store.create_database(DATABASE, replicas=len(owners))
         group = self.store.create_shard_group(DATABASE, "", START)
         (shard,) = group.shards
         self.shard_id = shard.id
-        for node in self.nodes:
+        for node in owners:
             node.stop()
-        place_files(self._shard, writer, [node.shards for node in self.nodes])
+        place_files(self._shard, writer, [node.shards for node in owners])
         kept = self._shard.find_folder(writer)
         assert [path.stem for path in kept.iterdir()] == [str(shard.id)], f"delete {kept}"
         self.launch(*self.nodes)
