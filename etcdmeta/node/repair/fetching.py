@@ -96,7 +96,7 @@ class RowFetch:
         theirs = None if ours is None else await self._ask_for_digests()
         if ours is None or theirs is None or ours.windows != theirs.windows:
             who = "this node" if ours is None else f"node {self._source.node_id}"
-            log.info("comparing all rows of shard %d, because %s has no digests for it", self._shard_id, who)
+            log.info("comparing all windows of shard %d, because %s has no digests for it", self._shard_id, who)
             return [ALL_TIMES]
         indexes = ours.find_windows_to_compare(theirs)
         log.info("comparing %d of the %d windows of shard %d", len(indexes), ours.windows.total, self._shard_id)

@@ -52,6 +52,7 @@ async def compare_files(shards: LocalShards, peers: Peers, job: ShareJob, window
         answers = [_Answer(await stack.enter_async_context(stream)) for stream in streams]
         if not await _check_alongside(shards, check, answers, job) or not check.explains_damage:
             return None
+    await shards.digests.write_file()
     differing = [
         index
         for index, ours in enumerate(check.results)

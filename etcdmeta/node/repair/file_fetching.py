@@ -74,6 +74,7 @@ class FileFetch:
     async def take_over_digests(self) -> None:
         """Call it when the deleted rows are erased."""
         await self._shards.files.take_over_digests(self._shard_id, self._windows, self._offered_digests)
+        await self._shards.digests.write_file()
 
     async def _check_own_files(self, present: WholeFiles) -> None:
         for file in present.files:
