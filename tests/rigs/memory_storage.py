@@ -27,9 +27,7 @@ class MemoryStorage(ShardStorage):
 
     def merge(self, shard_id, rows):
         with self._call("merge", shard_id):
-            shard = self._find(shard_id)
-            for row in rows:
-                shard[row.key] = max(shard.get(row.key, row), row, key=lambda row: (row.version, row.value))
+            keep_newer(self._find(shard_id), rows)
 
     def scan(self, shard_id, after, end, limit):
         with self._call("scan", shard_id):
@@ -96,3 +94,8 @@ class MemoryStorage(ShardStorage):
         finally:
             with self._lock:
                 self._running[shard_id] -= 1
+
+
+def keep_newer(shard, rows):
+    for row in rows:
+        shard[row.key] = max(shard.get(row.key, row), row, key=lambda row: (row.version, row.value))

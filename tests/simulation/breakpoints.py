@@ -14,6 +14,7 @@ from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.digests import LocalDigests
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.storage.turns import Purpose
+from etcdmeta.node.storage.whole_files import LocalFiles
 from etcdmeta.replication.gate import Admission, Gate
 from etcdmeta.store import MetaStore
 from tests.points_campaign.node import wrap
@@ -44,6 +45,8 @@ _CALLS = {
     "removal": (RowsOnDisk, "drop", _first_argument),
     "tombstone": (GuardedDeletions, "add_tombstones", lambda _self, ticket, _: ticket.shard_id),
     "copied page": (LocalShards, "merge_copied", _first_argument),
+    "file step": (LocalFiles, "continue_export", _first_argument),
+    "take-over": (LocalFiles, "take_over_digests", _first_argument),
     "copied tombstones": (RowTransfer, "_copy_tombstones", lambda _self, job, *_: job.shard.id),
     "healing": (RowHealing, "remove_damage", _first_argument),
     "end of push": (RowHealing, "note_verified", _first_argument),

@@ -22,6 +22,7 @@ from tests.points_campaign.clients import DATABASE, Outcome
 from tests.points_campaign.node import wrap
 from tests.points_campaign.questions import Count, Selection
 from tests.points_campaign.stage import Finding, Stage
+from tests.rigs.whole_files import use_whole_files
 from tests.simulation.breakpoints import Breakpoints
 from tests.simulation.checker import Checker
 from tests.simulation.checks.deletions import DeletionChecks
@@ -30,6 +31,7 @@ from tests.simulation.checks.owners import OwnerChecks
 from tests.simulation.checks.pushes import PushChecks
 from tests.simulation.checks.removals import RemovalChecks
 from tests.simulation.checks.tombstones import observe_tombstones
+from tests.simulation.checks.whole_files import FileChecks
 from tests.simulation.clients import Client
 from tests.simulation.cluster import Cluster
 from tests.simulation.damage import Damage
@@ -53,6 +55,7 @@ from tests.simulation.world.network import LinkFault, Network
 from tests.simulation.world.scheduler import Machine, Process, scheduler
 from tests.simulation.world.storage import ColumnsOnDisk, RowsOnDisk
 from tests.simulation.world.threads import spawn
+from tests.simulation.world.whole_files import FilesOnDisk
 
 _SHORT_TIMES = {
     "first_retry": 0.1,
@@ -101,7 +104,9 @@ class Campaign:
         size = dice.choice(_LARGE_SIZES) if count > 5 or is_turn_of_large_cluster(seed) else None
         self._size = options.size or size
         node_ids = range(1, 1 + (options.nodes or count))
-        self._nodes = [Node(each, dice.choice((RowsOnDisk, ColumnsOnDisk)), **self._options) for each in node_ids]
+        storages = [dice.choice((RowsOnDisk, ColumnsOnDisk)) for _ in node_ids]
+        storages = _add_whole_files(storages, self._lanes, self._make_dice("files"))
+        self._nodes = [Node(each, storage, **self._options) for each, storage in zip(node_ids, storages, strict=True)]
         self._clients = [Client(node) for node in self._nodes]
         self._etcd = Etcd(Network())
         self.trace = Trace()
@@ -117,6 +122,7 @@ class Campaign:
         GateChecks(self._cluster, self._moments)
         OwnerChecks(self._cluster)
         DeletionChecks(self._cluster, self.stage)
+        FileChecks(self._cluster, self.checker.figures)
         observe_tombstones()
 
     def run(self):
@@ -156,6 +162,7 @@ class Campaign:
             patch.object(module, "RANGE_ROWS", min(module.RANGE_ROWS, page_rows // 4)).start()
         patch.object(pages, "PAGE_ROWS", page_rows).start()
         use_small_windows(self.checker.figures)
+        use_whole_files()
         if dice.random() < 0.2:
             stage.note("damaged copies are salvaged, even if they could be discarded")
             wrap(RowHealing, "_is_replaceable", _compare_and_keep)
@@ -264,3 +271,12 @@ def _keep_collecting_garbage():
     while True:
         time.sleep(10)
         gc.collect(generation=1)
+
+
+def _add_whole_files(storages, lanes, dice):
+    """Files travel only between two nodes that have them. So a seed has them on most nodes, or on none."""
+    if "file-races" in lanes:
+        share = dice.choice((1, 1, 0.8))
+    else:
+        share = dice.choice((0, 0.7))
+    return [FilesOnDisk if dice.random() < share else storage for storage in storages]

@@ -152,6 +152,8 @@ def _print_totals(totals):
         "deletions acknowledged": totals["deletions"],
         "catch-ups": totals["catch-ups"],
         "those that skipped rows": totals["skipping catch-ups"],
+        "files adopted": totals["adopted files"],
+        "pushes that checked files": totals["pushes by files"],
         "steps of threads": totals["steps"],
     }
     print(f"\n{'No finding.':<26}{'in all':>14}{'per minute of CPU':>20}")

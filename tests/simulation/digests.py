@@ -72,7 +72,7 @@ class DigestInvariant:
         node = self._node
         for shard_id, known in saved._shards.items():
             state = known, bytes(known.joined), known.empty_from
-            if self._checked.get(shard_id) != state and shard_id not in node.injured_shards:
+            if self._checked.get(shard_id) != state and shard_id not in node.injured_shards | node.doubtful_digests:
                 self._check_contents(shard_id, known)
             self._checked[shard_id] = state
         # A change keeps its shard's turn, so no digest of the shard can appear before it ends.

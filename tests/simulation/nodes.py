@@ -40,6 +40,8 @@ class Node(Machine):
         self.pauses = 0
         self.injured_shards = set()
         """Those whose copies a fault has ever damaged here."""
+        self.doubtful_digests = set()
+        """The shards whose digests it has taken over from such a copy."""
         self.process = self.program = self.loop = self.storage = self._thread = None
         self._storage_class, self._options = storage_class, options
         self._invariants = Invariants(self)

@@ -10,7 +10,7 @@ from tests.simulation.world.threads import spawn
 
 _STEP_SECONDS = 1.0
 _REACH_SECONDS = 5.0
-_FOLLOWED = ("floor", "finish copy")
+_FOLLOWED = ("floor", "finish copy", "file step", "take-over")
 """The nodes choose the source and the target of a copy, so the scene continues with the one that is held."""
 _ON_ANY_NODE = (*_FOLLOWED, "mark missed writes", "advance move", "begin deletion")
 
@@ -104,6 +104,20 @@ RACES = {
         Race("drain fail_write"),
         Race("delete delete", "tombstone", "cut_tombstones"),
         Race("delete others_lose_rows lose_tombstones verify", "healing", "verify pause"),
+    ),
+    "file-races": (
+        Race("await_digests move", "file step", "compact write", skip=1),
+        Race("await_digests move", "file step", "write_deletable write", skip=1),
+        Race("write_deletable await_digests move", "take-over", "write_deletable"),
+        Race("write_deletable move", "file step", "delete", skip=1),
+        Race("prevent_owners_erasures write_deletable delete move pause pause"),
+        Race("move", "file step", "make_unreadable", skip=1),
+        Race("move", "file step", "restart", skip=2),
+        Race("move", "file step", "hold_plans fail_write", skip=2),
+        Race("await_digests hold_catch_ups fail_write write_deletable write write"),
+        Race("verify lose_rows verify"),
+        Race("verify make_unreadable verify"),
+        Race("write_deletable delete verify return_erased_rows verify"),
     ),
 }
 _SURPRISES = ("fail_write", "fail_other", "move", "restart", "report_damage", "delete_half", "lose_shard", "verify")

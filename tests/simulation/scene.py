@@ -166,6 +166,10 @@ class Scene:
         for copy in self._others:
             self._keep(copy.node.disk.failing(copy.shard_id, share=1))
 
+    def compact(self):
+        """All rows of a copy with whole files get into one."""
+        self._copy.node.stored.file_numbers.pop(self._copy.shard_id, None)
+
     def fill_disk(self):
         self._copy.node.disk.is_full = True
         self._at_end(setattr, self._copy.node.disk, "is_full", False)
@@ -311,6 +315,10 @@ class Scene:
 
     def prevent_all_erasures(self):
         for copy in self._all:
+            self.prevent_erasure(copy)
+
+    def prevent_owners_erasures(self):
+        for copy in [self._copy, *self._others]:
             self.prevent_erasure(copy)
 
     def prevent_erasure(self, copy=None):

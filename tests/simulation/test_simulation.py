@@ -20,6 +20,9 @@ PLANTED_IN_CI = [
     ("no-min-copies", "burst", "min_copies"),
     ("mark-any-attempt", "gate-races", "a write of another attempt"),
     ("short-search", "read truncate", "a search .* lacks"),
+    ("adopted-digest", "file-races", "a window that has a digest"),
+    ("outdated-note", "file-races", "counts as complete"),
+    ("unchecked-bytes", "file-races", "pass although"),
     ("unreported-failures", "lasting", "health has said OK"),
 ]
 

@@ -61,6 +61,7 @@ THEMES = {
     "leftovers": Theme("move verify damage", "drop push owners"),
     "salvages": Theme("burst damage small-deletions", "salvage damage tombstone export"),
     "verdicts": Theme("lasting"),
+    "file-races": Theme("file-races", grace=1),
 }
 
 

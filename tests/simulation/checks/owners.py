@@ -99,7 +99,7 @@ class OwnerChecks:
             require(not is_planned, f"{copy} repeats a copy that belongs to a plan")
         self._last_tries[job, copy] = began
 
-    def _note_last_page(self, node, _transfer, job, **_):
+    def _note_last_page(self, node, _transfer, job, *_, **__):
         yield
         source = self._cluster.nodes[job.source.node_id].copy(job.shard.id)
         self._tombstones_at_last_page[node.copy(job.shard.id), job.attempt] = source.confirmed_tombstones
@@ -123,7 +123,8 @@ class OwnerChecks:
         is_returning = owner.is_catching_up and owner.has_served
         trusts_digests = is_returning and not owner.damage
         is_injured = any(copy.shard_id in each.node.injured_shards for each in (copy, source))
-        if not (trusts_digests and is_injured):
+        is_doubtful = any(copy.shard_id in each.node.doubtful_digests for each in (copy, source))
+        if not (trusts_digests and (is_injured or is_doubtful)):
             missing = copy.find_missing(rows)
             require(not missing, f"a copy ends although {copy} lacks {describe_rows(missing)}")
         # An owner that returns does not check the rows that it has, so it may overlook damage since its last salvage.

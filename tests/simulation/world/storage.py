@@ -26,9 +26,10 @@ class StoredShards:
         self.unreadable_keys = defaultdict(set)
         self.unsynced_erasures = defaultdict(dict)
         self.erased = defaultdict(dict)
+        self.file_numbers = defaultdict(dict)
 
     def remove(self, shard_id):
-        for by_shard in (self.rows, self.unreadable_keys, self.unsynced_erasures, self.erased):
+        for by_shard in (self.rows, self.unreadable_keys, self.unsynced_erasures, self.erased, self.file_numbers):
             by_shard.pop(shard_id, None)
 
     def lose_unsynced(self):
