@@ -94,6 +94,14 @@ class ParquetOnDisk(ParquetStorage):
         self._disk.wait_for_write()
         super().merge(shard_id, rows)
 
+    def list_whole_files(self, shard_id):
+        """Its `merge` changes no row, so it can offer its files."""
+        return self._list_whole_files(shard_id) if self._has_folder(shard_id) else None
+
+    def adopt_whole_file(self, shard_id, file, content):
+        self._disk.wait_for_write()
+        super().adopt_whole_file(shard_id, file, content)
+
     def shard_path(self, shard_id):
         """Each method for a shard asks for this before it touches the folder."""
         self._disk.wait_while_hanging(shard_id)

@@ -1,8 +1,8 @@
 """The reference node as the campaign runs it: ``python PROGRAM [--without RULE] OPTIONS``.
 
 Its copies and healings pause, as if shards were large, so that writes and faults fall into them. Its disk can be slow
-or hang, and its clock can be wrong. ``--without`` breaks the protocol, to see that the campaign notices. `patch` fails
-if what it replaces was renamed.
+or hang, and its clock can be wrong. Even its smallest shards travel as whole files. ``--without`` breaks the protocol,
+to see that the campaign notices. `patch` fails if what it replaces was renamed.
 """
 
 import asyncio
@@ -46,6 +46,7 @@ from tests.points_campaign.clients import STALLED_BUFFER_BYTES
 from tests.points_campaign.disks import Disk, ParquetOnDisk, SmallParquetOnDisk, SqliteOnDisk
 from tests.points_campaign.foreign_block import OTHER_SHARD
 from tests.rigs.wall_clock import obey_clock_error
+from tests.rigs.whole_files import use_whole_files
 
 PROGRAM = ("-m", __name__)
 """The arguments for Python."""
@@ -276,6 +277,7 @@ def run():
     obey_clock_error(folder)
     disk = Disk(folder)
     slow_down(disk)
+    use_whole_files()
     if sys.argv[1] == "--without":
         REMOVALS[sys.argv[2]]()
         del sys.argv[1:3]
