@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from etcdmeta.model.copy_space import bytes_missing, size_of_move
+from etcdmeta.model.copy_space import bytes_missing, bytes_on_target, size_of_move
 from etcdmeta.model.durations import MINUTE, SECOND
 from etcdmeta.model.entities import CopyProgress
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
@@ -64,12 +64,13 @@ class _Copy(NamedTuple):
     since: int
     has_failed: bool
     progress: CopyProgress | None
+    running_bytes: int
 
     @property
     def done(self) -> int:
         if self.is_complete:
             return self.size or 0
-        return 0 if self.progress is None else min(self.progress.bytes_done or 0, self.size or 0)
+        return min(self.running_bytes, self.size or 0)
 
 
 def measure_transfer(
@@ -106,6 +107,7 @@ def measure_ended_plan(moves: Iterable[Move]) -> PlanTransfer:
 def _read_copy(snapshot: Snapshot, move: Move, state: MoveState, estimates: SizeEstimates) -> _Copy:
     size = size_of_move(snapshot, move)
     owner = None if state is MoveState.WAITING else snapshot.shard(move.shard_id).owner(move.to_node)
+    progress = snapshot.progress(move.shard_id, move.to_node) if state is MoveState.COPYING else None
     return _Copy(
         move=move,
         size=estimates.size_of(move.shard_id) if size is None else size,
@@ -113,8 +115,16 @@ def _read_copy(snapshot: Snapshot, move: Move, state: MoveState, estimates: Size
         is_complete=state not in UNCOPIED_MOVE_STATES,
         since=0 if owner is None else owner.since or 0,
         has_failed=owner is not None and owner.failed_copies > 0,
-        progress=snapshot.progress(move.shard_id, move.to_node) if state is MoveState.COPYING else None,
+        progress=progress,
+        running_bytes=_count_running_bytes(snapshot, move, progress),
     )
+
+
+def _count_running_bytes(snapshot: Snapshot, move: Move, progress: CopyProgress | None) -> int:
+    """A copy reports no bytes while it checks files or erases rows. Its node still reports their size."""
+    if progress is None:
+        return 0
+    return bytes_on_target(snapshot, move) if progress.bytes_done is None else progress.bytes_done
 
 
 def _is_hindered(snapshot: Snapshot, copy: _Copy, now: int) -> bool:

@@ -12,12 +12,17 @@ import pytest
 
 from etcdmeta import admin
 from etcdmeta.demo.shard_files import read_parquet_values
-from etcdmeta.node import DataPoint, Selection
+from etcdmeta.node import DataPoint, Row, Selection
 from etcdmeta.node.data.batches import from_rows, to_rows
+from etcdmeta.node.data.whole_files import CheckedWindow
+from etcdmeta.node.data.windows import Windows
+from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.deletions import LocalDeletions
 from etcdmeta.node.storage.whole_files import LocalFiles
+from etcdmeta.node.storage.window_check import WindowCheck
 from etcdmeta.node.wire import file_encoding
+from etcdmeta.node.wire.server import NodeServer
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.rigs.digests import MIN_SHARD_BYTES, QUIET_SECONDS, count_saved_windows, wait_for_digests
@@ -234,6 +239,36 @@ def test_a_copy_ends_only_when_the_deleted_rows_of_its_files_are_erased(start):
         assert len(scene.values(scene.target)) == len(scene.values(scene.source)) - 1
 
 
+@pytest.mark.long
+def test_a_move_after_deletions_of_series_decodes_no_other_series(start):
+    scene = start()
+    for host in "bc":
+        scene.write([point._replace(tags={"host": host}) for point in make_points(1) + make_points(4)])
+        scene.source.delete(scene.shard.database, selection=Selection(tags={"host": host}), timeout=TIMEOUT)
+    with noting_decoded_hours() as hours:
+        scene.copy()
+    assert hours == set()
+    assert scene.values(scene.target) == scene.values(scene.source)
+
+
+@pytest.mark.long
+def test_a_dropped_connection_does_not_turn_a_copy_into_one_of_rows(start):
+    async def hang_up_once(server, request):
+        requests.append(request)
+        if len(requests) > 1:
+            return await prepare(server, request)
+        request.transport.abort()
+        raise ConnectionResetError
+
+    scene, requests, prepare = start(), [], NodeServer._prepare_export
+    list(scene.target.read(scene.shard.database))  # The target learns what the source can do.
+    with patch.object(NodeServer, "_prepare_export", hang_up_once), noting_decoded_hours() as hours:
+        scene.begin_copy()
+        scene.find_failure()
+        scene.copy()
+    assert hours == set()
+
+
 def test_a_damaged_file_is_not_adopted_and_its_node_is_blamed(start):
     scene = start()
     scene.change_a_byte(scene.source, hour=3)
@@ -365,6 +400,29 @@ def test_a_verification_finds_a_changed_byte_and_the_healing_decodes_only_its_fi
         assert scene.verify().healed == [scene.shard.id]
     assert hours <= {3, 4}  # The search for the end of the damage finds the first row behind it.
     assert scene.values(victim) == expected
+
+
+@pytest.mark.long
+def test_a_healing_after_a_deletion_keeps_the_damaged_files_aside(start):
+    scene = start(2)
+    scene.delete(hour=0)
+    victim = scene.owners[1]
+    scene.files(victim)[3].unlink()
+    scene.rig.run(f"node ok-to-stop {scene.source.node_id}")
+    scene.rig.wait_for(lambda now: now.shard(scene.shard.id).last_attempt > 0)
+    scene.shard.wait_until_all_serve()
+    assert scene.values(victim) == scene.values(scene.source)
+    assert list(victim.storage.folder.glob("*.damaged/*/*.parquet"))
+
+
+def test_a_check_that_outlasts_the_healing_finds_no_damage_in_the_new_copy(tmp_path):
+    storage, reports = Files(tmp_path), []
+    shard = CheckedShard(ShardCatalog(storage, lambda *report: reports.append(report)), 1)
+    shard.merge(from_rows([Row(NOW, "cpu", "load", 1, "1")]))
+    check = WindowCheck(shard, shard.list_whole_files(), Windows(NOW, HOUR, 2))
+    shard.discard()
+    check.take_step(2, lambda _: True)
+    assert (reports, check.results) == ([], [CheckedWindow()] * 2)
 
 
 @pytest.mark.long

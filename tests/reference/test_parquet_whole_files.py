@@ -110,6 +110,11 @@ def test_a_damaged_file_is_neither_passed_nor_read(source, fault, rng):
             method(SHARD, file)
 
 
+def test_a_listed_file_can_be_read_whatever_list_the_storage_remembers(source):
+    file = list_files(source)[-1]
+    assert ParquetStorage(source.folder).read_whole_file(SHARD, file) == source.read_whole_file(SHARD, file)
+
+
 def test_a_replaced_file_is_no_damage(source):
     files = list_files(source)
     erase(source, keys_of(ROWS))

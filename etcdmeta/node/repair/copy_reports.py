@@ -60,8 +60,8 @@ class CopyReports:
         await self._job.report(stored, expected if is_plausible else None)
 
     async def report_waiting(self) -> None:
-        """For work whose length is unknown, such as an erasure."""
-        await self._job.report(await self._count_done(), None)
+        """For work whose length is unknown, such as an erasure. With unchanged bytes, the copy would seem stalled."""
+        await self._job.report(None, None)
 
     def _weigh(self, compared: float | None) -> float | None:
         row_work = _ROW_COST * self._row_bytes

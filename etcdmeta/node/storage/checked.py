@@ -220,7 +220,8 @@ class CheckedShard:
         """The file may have deleted rows. So their erasure begins again, and until its end queries use scans."""
         self.open()
         self.state.adoptions += 1
-        self.tombstones().note_unerased()
+        files = self.state.files
+        files.erased_before_adoption = max(files.erased_before_adoption, self.tombstones().note_unerased())
         self.catalog.digests.forget_file_windows(self.id, file)
         with self.freeing_space(), self.noticing_damage():
             run_callback("adopt_whole_file", self._require_columns().adopt_whole_file, self.id, file, content)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator, Sequence
 from enum import Enum, auto
 
 from etcdmeta import clock
@@ -13,6 +13,8 @@ from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.data.selection import EVERYTHING, CheckedKeys, Selection
 from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstone_set import TombstoneSet
+from etcdmeta.node.data.tombstones import Tombstone
+from etcdmeta.node.storage.base import ColumnStorage
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.scan_end import ScanEnd
 
@@ -36,6 +38,7 @@ class Erasure:
         self._file = shard.tombstones()
         self._tombstones = TombstoneSet(self._file.list_unerased())
         self._adoptions = shard.known.adoptions
+        self._is_repetition = len(self._file.all) <= shard.known.files.erased_before_adoption
         self._steps = self._erase_shard()
 
     def take_step(self) -> Step:
@@ -53,7 +56,8 @@ class Erasure:
     def _erase_shard(self) -> Iterator[Step]:
         shard = self._shard
         last_deleted = None
-        for page in self._scan():
+        searched = yield from self._choose_tombstones()
+        for page in self._scan(searched) if searched else ():
             yield Step.GOES_ON
             if page is WORKING:
                 continue
@@ -67,10 +71,29 @@ class Erasure:
         if last_deleted is not None:
             yield from self._require_erased(last_deleted)
         # Nobody can tell which rows damaged files have, so these go as a whole.
-        shard.unfinished_rescue.unlink(missing_ok=True)
-        shard.drop_set_aside()
+        if not self._is_repetition:
+            shard.unfinished_rescue.unlink(missing_ok=True)
+            shard.drop_set_aside()
         self._file.note_erased(list(self._tombstones))
         yield Step.DONE
+
+    def _choose_tombstones(self) -> Generator[Step, None, list[Tombstone]]:
+        """Returns those whose rows must be searched for. A search for several at once reads all rows of their times.
+
+        The source of adopted files has usually erased them all, which a storage with fast selections shows quickly.
+        """
+        storage = self._shard.storage
+        if not self._adoptions or type(storage).scan_selected is ColumnStorage.scan_selected:
+            return list(self._tombstones)
+        chosen = []
+        for tombstone in self._tombstones:
+            for page in self._scan([tombstone]):
+                yield Step.GOES_ON
+                if page is not WORKING and tombstone.selection.filter(page):
+                    chosen.append(tombstone)
+                    break
+            yield Step.GOES_ON
+        return chosen
 
     def _look_for_kept_row(self) -> Iterator[Step]:
         """Lets the shard become empty, unless it keeps a row. An erasure must not hide the loss of such rows."""
@@ -88,12 +111,12 @@ class Erasure:
                 return
         shard.allow_empty()
 
-    def _scan(self) -> Iterator[Batch | Working]:
+    def _scan(self, tombstones: Sequence[Tombstone]) -> Iterator[Batch | Working]:
         """Yields pages that have all selected rows. They may have others, too."""
-        first, *others = self._tombstones
+        first, *others = tombstones
         selection = EVERYTHING if others else first.selection
-        after = key_before(max(MIN_TIME, min(each.start for each in self._tombstones)))
-        end = ScanEnd(self._shard, min(MAX_TIME, max(each.end for each in self._tombstones)))
+        after = key_before(max(MIN_TIME, min(each.start for each in tombstones)))
+        end = ScanEnd(self._shard, min(MAX_TIME, max(each.end for each in tombstones)))
         while True:
             while self._shard.take_step_before_scan(after, end.time, selection):
                 yield WORKING

@@ -104,7 +104,9 @@ class FileExport:
         with_successors = chosen.union(select_files(lacking, self._request, affected))
         if count_bytes(with_successors) <= self._allowed_bytes:
             chosen = with_successors
-        self._left |= affected & list_windows(set(lacking) - chosen, windows)
+        if left := affected & list_windows(set(lacking) - chosen, windows):
+            self._left |= left
+            self._row_bytes += count_bytes(replaced)
         self._wait_for([file for file in files if file in chosen])
 
     def _wait_for(self, files: Sequence[WholeFile]) -> None:

@@ -41,6 +41,8 @@ class FilesState:
     """Valid rows are in a wrong place. Those may be another shard's, so no row can be trusted."""
     rescue_bytes: int = 0
     """How much space the valid rows need at least, if a salvage has found that they do not fit on the disk."""
+    erased_before_adoption: int = 0
+    """The rows of so many tombstones can only be in adopted files, and so are in none that was set aside."""
 
     @property
     def has_failed(self) -> bool:

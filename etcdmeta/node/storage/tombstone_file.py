@@ -91,10 +91,12 @@ class TombstoneFile:
         if self.list_unerased()[: len(tombstones)] == tombstones:
             self._save_erased(self._erased + len(tombstones))
 
-    def note_unerased(self) -> None:
-        """Call it before the storage gets rows that may be deleted. Returns when that is durable."""
+    def note_unerased(self) -> int:
+        """Call it before the storage gets rows that may be deleted. It is durable, and returns how many were erased."""
+        erased = self._erased
         if self.all:
             self._save_erased(0)
+        return erased
 
     def end_damage(self) -> None:
         """For a shard that heals. The copy that follows brings the missing tombstones."""

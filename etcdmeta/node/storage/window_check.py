@@ -37,6 +37,7 @@ class WindowCheck:
         self.results: list[CheckedWindow] = []
         """Those of the first windows."""
         self._shard = shard
+        self._files_state = shard.known.files
         self._windows = windows
         self._end = ScanEnd(shard)
         self._unchecked = deque(sorted(listed.files, key=attrgetter("first_time")))
@@ -67,6 +68,8 @@ class WindowCheck:
 
         After `ShardDamaged`, further steps may follow. The damaged windows then stay unknown.
         """
+        if self._shard.known.files is not self._files_state:  # A healing or a drop has removed the listed files.
+            self.results += [CheckedWindow()] * (stop - len(self.results))
         for index in range(len(self.results), stop):
             if self._unchecked and self._windows.index_at(self._unchecked[0].first_time) <= index:
                 return self._check_next_file()

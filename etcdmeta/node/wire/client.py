@@ -169,7 +169,9 @@ class NodeClient:
             was_turned_away = not has_answer and not isinstance(error, ClientConnectorError | TimeoutError)
             if may_not_know_path and was_turned_away:
                 raise CannotCompare from error
-            if path in _REPLACEABLE_PATHS and was_turned_away:
+            if path in encoding.FILES_PATHS and was_turned_away and peer.knows_files:
+                peer.knows_files = False  # Rows take far longer, so only a second hang-up counts as an older release.
+            elif path in _REPLACEABLE_PATHS and was_turned_away:
                 raise PathUnknown from error
             if body_type == encoding.COLUMNS_TYPE and was_turned_away:
                 raise ColumnsUnknown from error

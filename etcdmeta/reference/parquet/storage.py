@@ -179,6 +179,9 @@ class ParquetStorage(ColumnStorage):
     def read_whole_file(self, shard_id: int, file: WholeFile) -> bytes | None:
         loaded = self._load_whole_file(shard_id, file)
         file_list = self._last_lists.get(shard_id, EMPTY_LIST)
+        if file.name not in file_list.names:  # A query may have left an older list there.
+            with self._open(shard_id) as folder:
+                file_list = folder.file_list
         listed = whole_files.find_listed(file_list, file)
         if loaded is None or listed is None:
             return None

@@ -29,6 +29,10 @@ class FilesOnDisk(ColumnsOnDisk):
         super().merge(shard_id, rows)
         self._join_two(shard_id, _FILES_UNDER_WRITES)
 
+    def scan_selected(self, shard_id, after, end, limit, _selection):
+        """With this method, an erasure after an adoption looks for each tombstone alone."""
+        return self.scan(shard_id, after, end, limit)
+
     def take_compaction_step(self, shard_id):
         with self._rows._call("take_compaction_step", shard_id):
             return self._join_two(shard_id, _FILES_AT_REST)
