@@ -26,7 +26,7 @@ from tests.compat.versions import ROOT
 ROW = 96
 _MAX_ROUNDS = 3
 _WRITE_PAUSE_SECONDS = 0.04
-"""Together, the clients then send about as many reports as the fleet does."""
+"""Each client waits so long after an answer. Together they send fewer reports than the fleet, which is no overload."""
 _SECONDS_WITHOUT_MOVE = 20
 
 
