@@ -12,13 +12,15 @@ import pytest
 
 from etcdmeta import admin
 from etcdmeta.demo.shard_files import read_parquet_values
-from etcdmeta.node import DataPoint, Row, Selection
+from etcdmeta.errors import ShardUnavailable
+from etcdmeta.node import ColumnStorage, DataPoint, Row, Selection, WholeFile, WholeFiles
 from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.data.whole_files import CheckedWindow
 from etcdmeta.node.data.windows import Windows
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.deletions import LocalDeletions
+from etcdmeta.node.storage.file_listing import list_valid_files
 from etcdmeta.node.storage.whole_files import LocalFiles
 from etcdmeta.node.storage.window_check import WindowCheck
 from etcdmeta.node.wire import file_encoding
@@ -113,8 +115,8 @@ def start(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
         for each in make_patches():
             stack.enter_context(each)
 
-        def start(replicas=1, *, saves_digests=False, **storages):
-            times = patient_times(quiet_window=QUIET_SECONDS if saves_digests else NEVER, settle=0, progress=0)
+        def start(replicas=1, *, saves_digests=False, progress=0, **storages):
+            times = patient_times(quiet_window=QUIET_SECONDS if saves_digests else NEVER, settle=0, progress=progress)
             rig = stack.enter_context(NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=times))
             return Scene(rig, replicas, **storages)
 
@@ -175,7 +177,7 @@ def test_a_move_and_its_hand_over_decode_nothing(start):
 
 
 def test_a_stalled_copy_shows_its_bytes_and_holds_up_no_change_of_the_source(start):
-    scene = start()
+    scene = start(progress=0.4)
     with holding(LocalFiles, "continue_export", after_calls=2) as wait_for_hold:
         scene.begin_copy()
         wait_for_hold()
@@ -302,9 +304,30 @@ class OtherFormat(Files):
         return super().list_whole_files(shard_id)._replace(format="other")
 
 
+class WithLog(Files):
+    def list_whole_files(self, shard_id):
+        listed = super().list_whole_files(shard_id)
+        return listed._replace(files=sorted(listed.files, key=lambda file: file.first_time)[:-1])
+
+
+@pytest.mark.parametrize(
+    ("methods", "mistake"),
+    [
+        ({"check_whole_file": ColumnStorage.check_whole_file}, "lacks check_whole_file"),
+        ({"list_whole_files": lambda *_: []}, "a list instead of WholeFiles"),
+        ({"list_whole_files": lambda *_: WholeFiles("", [WholeFile("", "text", 1, 0, 0)])}, "bytes as its checksum"),
+        ({"list_whole_files": lambda *_: WholeFiles("", [WholeFile("", b"", 1, 1, 0)])}, "after its last_time"),
+    ],
+)
+def test_a_mistake_in_the_methods_is_named(tmp_path, methods, mistake):
+    storage = type("Mistaken", (Files,), methods)(tmp_path)
+    with pytest.raises(ShardUnavailable, match=mistake):
+        list_valid_files(CheckedShard(ShardCatalog(storage, print), 1))
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("source", "target"), [(Files, Storage), (Overriding, Files), (Files, Overriding), (OtherFormat, Files)]
+    ("source", "target"), [(Files, Storage), (Overriding, Files), (OtherFormat, Files), (WithLog, Files)]
 )
 def test_rows_travel_between_storages_that_differ(start, source, target):
     scene = start(storage=source, target_storage=target)

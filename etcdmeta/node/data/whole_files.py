@@ -21,8 +21,10 @@ _CACHED_FILES = 16_384
 class WholeFile(NamedTuple):
     """One immutable file of a shard, which has rows from ``first_time`` to ``last_time``, including both.
 
+    The times are those of the rows, in nanoseconds. ``size`` is in bytes.
+
     ``name`` is for your storage alone, and is empty in a file from another node. Two files count as the same if all
-    their other fields are equal, so ``checksum`` must cover every row. ``size`` is in bytes.
+    their other fields are equal, so ``checksum`` must cover every row.
     """
 
     name: str
@@ -35,7 +37,9 @@ class WholeFile(NamedTuple):
 class WholeFiles(NamedTuple):
     """The ``files`` that together have all rows of a shard. They travel only between storages with the same ``format``.
 
-    They are sent in this order, so begin with those that you replace soonest.
+    That is any name. Change it when older versions of your storage could not adopt your files.
+
+    The files are sent in this order, so begin with those that you replace soonest.
     """
 
     format: str

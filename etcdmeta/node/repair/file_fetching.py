@@ -6,11 +6,11 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Sequence
-from contextlib import aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 
 from etcdmeta.copies.copy_failure import SourceFailed
 from etcdmeta.copies.copying import CopyJob
-from etcdmeta.errors import NodeBusy, PointsRefused
+from etcdmeta.errors import EtcdMetaError, NodeBusy, PointsRefused
 from etcdmeta.model.names import format_size
 from etcdmeta.node.data.file_choice import FileRequest
 from etcdmeta.node.data.whole_files import OfferedDigest, WholeFiles, remove_name
@@ -67,8 +67,11 @@ class FileFetch:
             return ranges
         self._offered_digests = end.digests
         self._reports.note_files(size=0, bytes_to_come=0, row_bytes=end.row_bytes)
-        size = format_size(self._reports.file_bytes)
-        log.info("shard %d has got %s in whole files; windows left to compare: %d", self._shard_id, size, len(end.left))
+        if self._reports.file_bytes:
+            log.info("shard %d has got %s in whole files", self._shard_id, format_size(self._reports.file_bytes))
+        if end.left and not self._is_returning:
+            size = format_size(end.row_bytes)
+            log.info("comparing the rows of %s of shard %d, which this node has in other files", size, self._shard_id)
         return self._windows.join_neighbours(sorted(end.left))
 
     async def take_over_digests(self) -> None:
@@ -94,7 +97,10 @@ class FileFetch:
 
     async def _receive(self, parts: ExportedFiles) -> ExportEnd | None:
         end = None
-        async with aclosing(parts):
+        reporting = asyncio.ensure_future(self._keep_reporting())
+        async with AsyncExitStack() as stack:
+            stack.callback(reporting.cancel)
+            await stack.enter_async_context(aclosing(parts))
             async for part in parts:
                 if isinstance(part, SentFile):
                     await self._adopt(part)
@@ -103,6 +109,15 @@ class FileFetch:
                 else:
                     await self._reports.report_waiting()
         return end
+
+    async def _keep_reporting(self) -> None:
+        """Only some reports are stored. If the source stalls, the screens must still show what has come since."""
+        earlier_bytes = self._reports.file_bytes
+        with suppress(EtcdMetaError):  # The copy gets the same error from its own next report.
+            while True:
+                await asyncio.sleep(self._times.check)
+                if self._reports.file_bytes > earlier_bytes:
+                    await self._reports.report_files()
 
     async def _adopt(self, sent: SentFile) -> None:
         try:

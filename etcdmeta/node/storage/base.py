@@ -233,6 +233,9 @@ class ColumnStorage(BaseStorage):
     def list_whole_files(self, shard_id: int) -> WholeFiles | None:  # noqa: ARG002 - overrides use it
         """Return the shard's immutable files, without reading them. With None, nodes send and compare its rows.
 
+        The files must have all rows, because copies and verifications trust this list. So first write out the rows of a
+        log or of memory, or return None. Files may overlap in their times and keys. See `WholeFiles` and `WholeFile`.
+
         If you return files, also implement the next three methods. Writes wait for each of their calls, so a file
         should have a few megabytes at most. Any other call may come between two of them.
         """
@@ -254,6 +257,8 @@ class ColumnStorage(BaseStorage):
 
         ``content`` is the result of `read_whole_file` there. List the file with the same checksum, size and times,
         under a name of your own. Raise `PointsRefused`, and change nothing, if it is damaged or is another shard's.
+
+        The shard may have its rows already, or the same file. The node erases any deleted rows afterwards.
         """
         raise NotImplementedError
 

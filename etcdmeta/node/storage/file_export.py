@@ -15,11 +15,11 @@ from etcdmeta.node.data.whole_files import (
     WholeFile,
     WholeFiles,
     count_bytes,
-    is_tiny,
     make_fingerprints,
     remove_name,
 )
 from etcdmeta.node.storage.checked import CheckedShard
+from etcdmeta.node.storage.file_listing import list_all_rows_as_files
 
 _MAX_GROWTH = 2
 """Writes could replace files faster than they are sent. Beyond so many times the chosen bytes, rows are compared."""
@@ -64,8 +64,8 @@ class FileExport:
 
     def _export(self) -> Iterator[Sequence[SentFile | ExportEnd]]:
         self._shard.require_tombstones()
-        listed = self._shard.list_whole_files()
-        if listed is None or listed.format != self._request.present.format or is_tiny(count_bytes(listed.files)):
+        listed = list_all_rows_as_files(self._shard)
+        if listed is None or listed.format != self._request.present.format:
             return
         choice = choose_files(listed.files, self._request)
         self._left, self._row_bytes = choice.left, choice.left_bytes

@@ -14,6 +14,7 @@ from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.file_export import ExportEnd, FileExport, SentFile
+from etcdmeta.node.storage.file_listing import list_all_rows_as_files, list_valid_files
 from etcdmeta.node.storage.hangs import Call
 from etcdmeta.node.storage.room import require_room
 from etcdmeta.node.storage.turns import Purpose
@@ -51,7 +52,7 @@ class LocalFiles:
         shard = self._shard(shard_id)
 
         def list_present() -> WholeFiles | None:
-            if (listed := shard.list_whole_files()) is not None:
+            if (listed := list_valid_files(shard)) is not None:
                 shard.check_each_file()
                 shard.require_tombstones()
             return listed
@@ -115,10 +116,8 @@ class LocalFiles:
         shard = self._shard(shard_id)
 
         def begin() -> WindowCheck | None:
-            listed = shard.list_whole_files()
-            if listed is None or is_tiny(count_bytes(listed.files)):
-                return None
-            return WindowCheck(shard, listed, windows)
+            listed = list_all_rows_as_files(shard)
+            return None if listed is None else WindowCheck(shard, listed, windows)
 
         return await self._calls.run(_make_listing_call(shard_id), begin) if self.may_be_offered else None
 

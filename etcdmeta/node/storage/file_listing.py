@@ -1,0 +1,56 @@
+"""Checks a storage's list of whole files before a copy or a push relies on it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from etcdmeta.errors import ShardUnavailable
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node.data.rows import FIRST_KEY, key_before
+from etcdmeta.node.data.whole_files import WholeFile, WholeFiles, count_bytes, is_tiny
+from etcdmeta.node.storage.base import ColumnStorage
+from etcdmeta.node.storage.checked import CheckedShard
+
+log = logging.getLogger("etcdmeta.node")
+
+_FURTHER_METHODS = ("check_whole_file", "read_whole_file", "adopt_whole_file")
+
+
+def list_valid_files(shard: CheckedShard) -> WholeFiles | None:
+    """Like `CheckedShard.list_whole_files`. Raises `ShardUnavailable` for a mistake of the storage's author."""
+    listed = shard.list_whole_files()
+    if listed is not None and (mistake := _find_mistake(type(shard.storage), listed)):
+        raise ShardUnavailable(mistake, value=shard.id, remedy="see `etcdmeta help api ColumnStorage`")
+    return listed
+
+
+def list_all_rows_as_files(shard: CheckedShard) -> WholeFiles | None:
+    """Like `list_valid_files`, but also returns None for a tiny shard, and if the files evidently lack rows.
+
+    Nothing else would notice rows that a storage keeps in a log or in memory. These are usually its newest ones.
+    """
+    listed = list_valid_files(shard)
+    if listed is None or is_tiny(count_bytes(listed.files)):
+        return None
+    start = min(file.first_time for file in listed.files)
+    end = min(max(file.last_time for file in listed.files) + 1, MAX_TIME)
+    if shard.scan(FIRST_KEY, start, 1) or shard.scan(key_before(end), MAX_TIME, 1):
+        log.warning("shard %d has rows outside of the times of list_whole_files(), so its files are not used", shard.id)
+        return None
+    return listed
+
+
+def _find_mistake(storage: type, listed: object) -> str:
+    for name in _FURTHER_METHODS:
+        if getattr(storage, name) is getattr(ColumnStorage, name):
+            return f"the storage has list_whole_files(), but lacks {name}()"
+    if not isinstance(listed, WholeFiles):
+        return f"list_whole_files() has returned a {type(listed).__name__} instead of WholeFiles"
+    files: Iterable[object] = listed.files
+    for file in files:
+        if not isinstance(file, WholeFile) or not isinstance(file.checksum, bytes):
+            return "list_whole_files() must list each file as a WholeFile, with bytes as its checksum"
+        if file.first_time > file.last_time:
+            return "list_whole_files() has listed a file whose first_time is after its last_time"
+    return ""
