@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from etcdmeta import MetaStore
+from etcdmeta import MetaStore, admin
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded import Cluster
 from tests.compat.mixed_nodes import MixedNodes, make_lines
@@ -81,3 +81,5 @@ def test_going_back_and_upgrading_again_loses_no_point(has_etcd, own_etcd, new, 
             trial.write_to_one_window(source, hour=1, offset=3)
             trial.start(new, target, program=DIGEST_PROGRAM)
             trial.cluster.check_files()
+            verified = admin.verify_shards(store, timeout=SECONDS)  # The release checks no files, so rows are compared.
+            assert (verified.is_complete, verified.differences) == (True, [])
