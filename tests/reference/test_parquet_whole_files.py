@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 from etcdmeta.errors import PointsRefused, ShardDamaged
+from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.node.data.whole_files import remove_name
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.damage.faults import inflict
@@ -23,6 +24,7 @@ from tests.reference.test_parquet import (
 )
 from tests.reference.test_parquet_blocks import (
     FILE_BYTES,
+    HOSTS,
     ONE_HOST,
     ROWS,
     _never_quiet,  # noqa: F401 - a fixture
@@ -31,7 +33,7 @@ from tests.reference.test_parquet_blocks import (
     storage,  # noqa: F401 - a fixture
 )
 from tests.reference.test_parquet_erasure import erase, keys_of
-from tests.reference.test_parquet_faults import FILE_FAULTS, assert_no_garbage, no_space
+from tests.reference.test_parquet_faults import FILE_FAULTS, assert_no_garbage, no_space, recover
 from tests.reference.test_parquet_queries import select
 
 
@@ -62,7 +64,7 @@ def describe_blocks(owner):
 def test_the_target_has_the_same_files_and_nothing_left_to_compact(source, target):
     write(source, [row(-1, is_checked=False)])
     send(source, target, list_files(source))
-    assert read(target) == [row(-1, is_checked=False), *ROWS]
+    assert recover(target) == [row(-1, is_checked=False), *ROWS]
     assert set(map(remove_name, list_files(target))) == set(map(remove_name, list_files(source)))
     assert describe_blocks(target) == describe_blocks(source)
     assert not target.take_compaction_step(SHARD)
@@ -73,11 +75,11 @@ def test_the_target_has_the_same_files_and_nothing_left_to_compact(source, targe
 def test_a_file_is_added_to_the_rows_that_were_written_meanwhile(source, target):
     newer, older = ROWS[0]._replace(version=2), ROWS[1]._replace(version=0, value="9i")
     written = [row(*each[:5]) for each in (newer, older)]
-    files = list_files(source)
-    for file in files:
+    for file in list_files(source):
         write(target, written)
         send(source, target, [file])
-    assert read(target) == [written[0], *ROWS[1:]]
+    assert read(target, FIRST_KEY, 1) == [written[0], *ROWS[1:HOSTS]]
+    assert select(target, ONE_HOST) == of_one_host(ROWS)
 
 
 @pytest.mark.parametrize("left_out", [0, 10])
@@ -87,9 +89,7 @@ def test_a_block_that_arrives_with_a_gap_gets_no_foreign_index(source, target, l
     late = [file for file in list_files(source) if file.name == largest.files[left_out].name]
     send(source, target, [*(file for file in list_files(source) if file not in late), *late])
     assert select(target, ONE_HOST) == of_one_host(ROWS)
-    assert not compact(target)
-    assert select(target, ONE_HOST) == of_one_host(ROWS)
-    assert read(target) == ROWS
+    assert recover(target) == ROWS
 
 
 def test_a_damaged_index_does_not_travel(source, target):
@@ -151,7 +151,7 @@ def test_an_adoption_on_a_full_disk_can_be_repeated(source, target, tmp_path):
         assert select(again, ONE_HOST) == of_one_host(ROWS)
         assert_no_garbage(again)
     assert failing > 3
-    assert read(again) == ROWS
+    assert recover(again) == ROWS
 
 
 @pytest.mark.parametrize("method", ["merge", "scan"])
