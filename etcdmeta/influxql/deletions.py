@@ -1,8 +1,8 @@
 """Finds the points that ``DELETE``, ``DROP SERIES`` and ``DROP MEASUREMENT`` are about.
 
-It understands equal tags and bounds on the time, joined by AND. It refuses everything else, because a condition that
-is ignored or misread deletes too much. It reads the canonical form of a statement, which is also what an agent
-forwards, so a statement means the same at every port.
+It understands equal tags and bounds on the time, joined by AND, and OR between the values of one tag. It refuses
+everything else, because a condition that is ignored or misread deletes too much. It reads the canonical form of a
+statement, which is also what an agent forwards, so a statement means the same at every port.
 """
 
 from __future__ import annotations
@@ -24,26 +24,25 @@ _INT64: Final = range(-(2**63), 2**63)
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _WITHOUT_ZONE: Final = re.compile(rf"{_DATE.pattern} [\d:.]+")
 
-_CONDITION_RULE: Final = "a condition has only equal tags and bounds on the time, joined by AND"
-_CONDITION_REMEDY: Final = "write it like host = 'a' AND time < now() - 1h, with one statement for each alternative"
+_CONDITION_RULE: Final = "a condition has only equal tags and bounds on the time, joined by AND; OR is for one tag"
+_CONDITION_REMEDY: Final = "write it like (host = 'a' OR host = 'b') AND time < now() - 1h, or as several statements"
 
 
 @dataclass(slots=True)
 class DeletionScope:
-    """The points that have one of the measurements, all of the tags, and ``start <= time < end``."""
+    """The points that have one of the measurements, one of the values for each tag, and ``start <= time < end``."""
 
     measurements: list[str] | None = None
     """None stands for all of them."""
-    tags: dict[str, str] = field(default_factory=dict)
+    tags: dict[str, set[str]] = field(default_factory=dict)
     """An empty value stands for the series without that tag."""
     start: int = MIN_TIME
     end: int = MAX_TIME
-    has_conflicting_tags: bool = False
 
     @property
     def is_empty(self) -> bool:
         """Whether the condition contradicts itself. The other fields then have no meaning."""
-        return self.has_conflicting_tags or self.start >= self.end
+        return not all(self.tags.values()) or self.start >= self.end
 
 
 class _Name(NamedTuple):
@@ -65,8 +64,11 @@ class _Bound(NamedTuple):
     time: WrittenTime
 
 
-_Expression: TypeAlias = _Name | str | WrittenTime | list[_Comparison]
-"""The comparisons of a list must all hold."""
+_Alternatives: TypeAlias = list[_Comparison]
+"""One of them must hold. They have the same name."""
+_Condition: TypeAlias = list[_Alternatives]
+"""All of them must hold."""
+_Expression: TypeAlias = _Name | str | WrittenTime | _Condition
 
 
 def find_scope(
@@ -80,12 +82,16 @@ def find_scope(
     kind = scanner.accept("DELETE") or scanner.after("DROP").expect("SERIES", "MEASUREMENT")
     if kind == "MEASUREMENT" or scanner.accept("FROM"):
         scope.measurements = _parse_measurements(scanner)
-    comparisons = _ConditionParser(scanner, now).parse() if scanner.accept("WHERE") else []
+    condition = _ConditionParser(scanner, now).parse() if scanner.accept("WHERE") else []
     scanner.expect("EOF")
     bounds = []
-    for comparison in comparisons:
+    for alternatives in condition:
+        comparison, *others = alternatives
         if comparison.name.text.lower() != "time":
-            _add_tag(scope, comparison)
+            values = set(map(_find_tag_value, alternatives))
+            scope.tags[comparison.name.text] = values & scope.tags.get(comparison.name.text, values)
+        elif others:
+            raise _refusal("OR between times")
         elif kind == "DELETE":
             bounds.append(_find_bound(comparison))
         else:
@@ -127,19 +133,37 @@ class _ConditionParser:
         self._scanner = scanner
         self._now = now
 
-    def parse(self) -> list[_Comparison]:
-        return self._as_condition(self._conjunction(until="EOF"))
+    def parse(self) -> _Condition:
+        return self._as_condition(self._disjunction(until="EOF"))
 
-    def _conjunction(self, until: str) -> _Expression:
-        parts = [self._comparison()]
-        while self._scanner.accept("AND"):
-            parts.append(self._comparison())
+    def _disjunction(self, until: str) -> _Expression:
+        parts = [self._conjunction()]
+        while self._scanner.accept("OR"):
+            parts.append(self._conjunction())
         self._require(until)
         if len(parts) == 1:
             return parts[0]
-        return [comparison for part in parts for comparison in self._as_condition(part)]
+        alternatives = [comparison for part in parts for comparison in self._as_alternatives(part)]
+        if len({comparison.name.text for comparison in alternatives}) > 1:
+            raise _refusal("OR between different names")
+        return [alternatives]
 
-    def _as_condition(self, expression: _Expression) -> list[_Comparison]:
+    def _conjunction(self) -> _Expression:
+        parts = [self._comparison()]
+        while self._scanner.accept("AND"):
+            parts.append(self._comparison())
+        self._require("OR", ")", "EOF")
+        if len(parts) == 1:
+            return parts[0]
+        return [alternatives for part in parts for alternatives in self._as_condition(part)]
+
+    def _as_alternatives(self, expression: _Expression) -> _Alternatives:
+        alternatives, *others = self._as_condition(expression)
+        if others:
+            raise _refusal("OR between conditions with AND", "AND binds more tightly than OR, and OR is for one tag")
+        return alternatives
+
+    def _as_condition(self, expression: _Expression) -> _Condition:
         if not isinstance(expression, list):
             raise _refusal("a condition that compares nothing")
         return expression
@@ -151,9 +175,9 @@ class _ConditionParser:
             return left
         match left, self._sum():
             case _Name() as name, str() | WrittenTime() as value:
-                return [_Comparison(name, operator, value)]
+                return [[_Comparison(name, operator, value)]]
             case str() | WrittenTime() as value, _Name() as name:
-                return [_Comparison(name, _MIRRORED[operator], value)]
+                return [[_Comparison(name, _MIRRORED[operator], value)]]
         raise _refusal(
             "a comparison that is not between a name and a value",
             "a value has single quotes, and a name has double quotes or none",
@@ -174,7 +198,7 @@ class _ConditionParser:
     def _operand(self) -> _Expression:
         scanner = self._scanner
         if scanner.accept("("):
-            enclosed = self._conjunction(until=")")
+            enclosed = self._disjunction(until=")")
             scanner.expect(")")
             return enclosed
         if scanner.next.kind == "string":
@@ -208,7 +232,7 @@ class _ConditionParser:
 # --- The meaning
 
 
-def _add_tag(scope: DeletionScope, comparison: _Comparison) -> None:
+def _find_tag_value(comparison: _Comparison) -> str:
     name, operator, value = comparison
     shown = quote_identifier(name.text)
     if name.text == "_name":
@@ -227,8 +251,7 @@ def _add_tag(scope: DeletionScope, comparison: _Comparison) -> None:
             "if that is a field or is misspelled, no series has such a tag, and all would be deleted",
             f"to delete the series without this tag, write {shown}::tag = ''",
         )
-    if scope.tags.setdefault(name.text, value) != value:
-        scope.has_conflicting_tags = True
+    return value
 
 
 def _find_bound(comparison: _Comparison) -> _Bound:

@@ -27,6 +27,8 @@ DELETING = [
     "DELETE FROM m WHERE (h = 'a' AND time > '2020-01-05T12:00:00Z') AND 'x' = r",
     r"""DELETE FROM "m, x" WHERE "h=" = 'it\'s, =é' AND time <= 1578225600s""",
     "DELETE WHERE time >= '2020-01-05 12:00:00' AND time < now() - 1h",
+    "DELETE WHERE (h = 'a' OR h = 'A' OR h::tag = '') AND time > '2020-01-05T12:00:00Z'",
+    soak("DROP SERIES FROM m, mm WHERE h = 'ab' OR h = 'a'"),
     soak("DELETE FROM m"),
     soak("DROP SERIES FROM m WHERE h = 'a' AND h = 'a'"),
     soak(f"DELETE WHERE time = {NOON}"),

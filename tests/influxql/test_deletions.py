@@ -27,11 +27,24 @@ def scope_of(text, **parameters):
     ("text", "expected"),
     [
         ('drop measurement "a.b"', DeletionScope(["a.b"])),
-        ("DROP SERIES FROM m, n, m WHERE a = 'x' AND a = 'x'", DeletionScope(["m", "n"], {"a": "x"})),
-        ("DELETE WHERE ('x' = a AND (b::tag = '')) AND time < now()", DeletionScope(tags={"a": "x", "b": ""}, end=NOW)),
-        (f"DELETE WHERE {'(' * MAX_NESTING}a = 'x'{')' * MAX_NESTING}", DeletionScope(tags={"a": "x"})),
+        ("DROP SERIES FROM m, n, m WHERE a = 'x' AND a = 'x'", DeletionScope(["m", "n"], {"a": {"x"}})),
+        (
+            "DELETE WHERE ('x' = a AND (b::tag = '')) AND time < now()",
+            DeletionScope(None, {"a": {"x"}, "b": {""}}, end=NOW),
+        ),
+        (f"DELETE WHERE {'(' * MAX_NESTING}a = 'x'{')' * MAX_NESTING}", DeletionScope(tags={"a": {"x"}})),
+        ("DELETE WHERE a = 'x' OR ('y' = a OR (a::tag = ''))", DeletionScope(tags={"a": {"x", "y", ""}})),
+        (
+            "DELETE WHERE b = 'z' AND (a = 'x' OR a = 'y') AND time < now()",
+            DeletionScope(tags={"a": {"x", "y"}, "b": {"z"}}, end=NOW),
+        ),
+        ("DELETE WHERE (a = 'x' OR a = 'y') AND (a = 'y' OR a = 'z')", DeletionScope(tags={"a": {"y"}})),
+        (
+            "DROP SERIES WHERE " + " OR ".join(f"a = '{number}'" for number in range(2000)),
+            DeletionScope(tags={"a": set(map(str, range(2000)))}),
+        ),
     ],
-    ids=["measurement", "repetitions", "parentheses", "deepest"],
+    ids=["measurement", "repetitions", "parentheses", "deepest", "or", "or with and", "or twice", "many values"],
 )
 def test_scope(text, expected):
     assert scope_of(text) == expected
@@ -62,7 +75,9 @@ def test_range_has_exactly_the_times_that_meet_all_bounds(bounds):
         assert (scope.start <= time < scope.end) == is_asked
 
 
-@pytest.mark.parametrize("condition", ["a = 'x' AND a = 'y' AND a = 'x'", "time > 1 AND time < 2"])
+@pytest.mark.parametrize(
+    "condition", ["a = 'x' AND a = 'y' AND a = 'x'", "(a = 'x' OR a = 'y') AND a = 'z'", "time > 1 AND time < 2"]
+)
 def test_contradiction_selects_nothing(condition):
     assert scope_of(f"DELETE FROM m WHERE {condition}").is_empty
 
@@ -70,18 +85,20 @@ def test_contradiction_selects_nothing(condition):
 @given(st.text("a'\"\\\n;-/* $é", min_size=1))
 def test_parameters_arrive_unchanged(text):
     scope = scope_of("DELETE FROM $name WHERE $name = $value", name={"identifier": text}, value=text)
-    assert scope == DeletionScope([text], {text: text})
+    assert scope == DeletionScope([text], {text: {text}})
 
 
 REFUSED_CONDITIONS = {
     "joined by AND": [
-        *("a = 'x' OR a = 'y'", "a = 'x' AND (b = 'x' OR b = 'y')", "a != 'x'", "a =~ /x/", "a !~ /x/", "a > 'x'"),
+        *("a = 'x' OR b = 'y'", "a = 'x' OR a != 'y'", "a = 'x' OR true", "a = 'x' OR time < 1", "a = 'x' OR a = 1"),
+        *("time < 1 OR time > now()", "a = 'x' OR A = 'y'", "a != 'x'", "a =~ /x/", "a !~ /x/", "a > 'x'"),
         *("v = 1", "v = 1.5", "v = true", "true", "a", "a = 'x' AND b", "a = 'x' = 'y'", "v::field = 'x'"),
         *("v::string = ''", "\"\"::tag = ''", "time != 1", "time > 1.5", "time > now(1)", "time > later()"),
         *("time > -now()", "time > now() - 1h * 2"),
     ],
+    "binds more tightly": ["a = 'x' OR a = 'y' AND time < now()", "a = 'x' AND b = 'x' OR a = 'y'"],
     "single quotes": ['host = "a"', "a = a", "1 = 1", "'a' = 'a'", "(a = 'x') = 'x'", 'time > "2026-01-05"'],
-    "v::tag = ''": ["v = ''", "'' = v"],
+    "v::tag = ''": ["v = ''", "'' = v", "v = 'x' OR v = ''"],
     "after FROM": ["_name = 'm'", "_name::tag = ''"],
     "takes it for the time": ["time::tag = ''", "Time = '2026-01-05'"],
     "only a duration": ["time > 2026-01-05", "a = 'x' + 'y'", "time - 1h > 0", "time > now() - now()"],
