@@ -5,7 +5,8 @@ it forwarded the request. Statements and their errors must not be logged, becaus
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 
@@ -33,6 +34,7 @@ from etcdmeta.influxql.results import Series, StatementResult, format_json, resu
 from etcdmeta.influxql.statements import DataAccess, NewContinuousQuery, Statement
 from etcdmeta.model.times import MIN_TIME, CalendarTime, format_time
 from etcdmeta.node import DatabaseNode, DeletionResult, RemainingFiles, Selection
+from etcdmeta.node.asking.deletion.pausing import PausedDeletion
 from etcdmeta.node.data.tombstones import make_tombstone
 from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.reference.parameters import check_deletion_parameters, get_database, get_min_copies
@@ -59,13 +61,11 @@ async def delete_points(node: DatabaseNode, request: web.Request) -> web.Respons
         dry_run=await is_dry_run(request),
         actor=actor,
     )
-    results: list[StatementResult] = []
-    for deletion in deletions:
-        try:
-            results.append(await deleter.execute(deletion))
-        except EtcdMetaError as error:
-            return _encode_failure(error, results, len(deletions), is_half_done=deleter.may_have_deleted(error))
-    return encode_results(request, form, results)
+    try:
+        await deleter.execute(deletions)
+    except EtcdMetaError as error:
+        return _encode_failure(error, deleter.results, len(deletions), is_half_done=deleter.may_have_deleted(error))
+    return encode_results(request, form, deleter.results)
 
 
 def _parse(node: DatabaseNode, form: Mapping[str, str]) -> list[DeletionScope]:
@@ -121,32 +121,50 @@ class _Deleter:
     min_copies: int
     dry_run: bool
     actor: str
-    has_finished_part: bool = False
+    has_acknowledged_part: bool = False
+    results: list[StatementResult] = field(default_factory=list)
 
-    async def execute(self, deletion: DeletionScope) -> StatementResult:
+    async def execute(self, deletions: Sequence[DeletionScope]) -> None:
+        """Writes the tombstones of all statements before it waits for an erasure. So the owners need only one."""
+        begun: list[list[PausedDeletion]] = []
+        with ExitStack() as stack:
+            try:
+                for deletion in deletions:
+                    parts = [await self._begin(stack, deletion, name) for name in _list_measurements(deletion)]
+                    begun.append(parts)
+            except EtcdMetaError:
+                await self._finish(begun)
+                raise
+            await self._finish(begun)
+
+    async def _begin(self, stack: ExitStack, deletion: DeletionScope, measurement: str | None) -> PausedDeletion:
         # The parser has judged the units by how the times were written, so the node must not doubt them again.
         start, end = CalendarTime(deletion.start), CalendarTime(deletion.end)
-        parts = []
-        for measurement in _list_measurements(deletion):
-            part = await self.node.delete_async(
-                self.database,
-                start,
-                end,
-                selection=Selection(measurement, tags=deletion.tags),
-                policy=None,
-                min_copies=self.min_copies,
-                dry_run=self.dry_run,
-                actor=self.actor,
-            )
-            parts.append(part)
-            self.has_finished_part = True
-        return _summarize(parts, dry_run=self.dry_run)
+        deleting = self.node.delete_async(
+            self.database,
+            start,
+            end,
+            selection=Selection(measurement, tags=deletion.tags),
+            policy=None,
+            min_copies=self.min_copies,
+            dry_run=self.dry_run,
+            actor=self.actor,
+        )
+        part = PausedDeletion(deleting)
+        stack.callback(part.cancel)
+        await part.begin()
+        self.has_acknowledged_part = True
+        return part
+
+    async def _finish(self, statements: Sequence[Sequence[PausedDeletion]]) -> None:
+        for parts in statements:
+            self.results.append(_summarize([await part.finish() for part in parts], dry_run=self.dry_run))
 
     def may_have_deleted(self, error: EtcdMetaError) -> bool:
         """Whether points may be gone although ``error`` does not say so. A node that stops interrupts its deletions."""
         if self.dry_run:
             return False
-        return self.has_finished_part or isinstance(error, StoreClosed)
+        return self.has_acknowledged_part or isinstance(error, StoreClosed)
 
 
 # --- Answers

@@ -66,10 +66,10 @@ def point(time=NOW, host="a", value="1", version=None):
     return DataPoint(time, "cpu", {"host": host}, {"load": value}, version=version)
 
 
-def leave_tombstone(shard, owner, version, end=NOW + HOUR):
+def leave_tombstone(shard, owner, version, end=NOW + HOUR, query=""):
     """Does what a deletion does whose node crashes after its first send."""
     line = make_tombstone(HOST_A, NOW, end, version).line
-    response, _ = owner.request("POST", f"/shard/add-tombstones?ticket={shard.ticket(owner)}", line)
+    response, _ = owner.request("POST", f"/shard/add-tombstones?ticket={shard.ticket(owner)}{query}", line)
     assert response.status == 204
 
 
@@ -342,6 +342,15 @@ def test_a_dry_run_names_the_owner_whose_erasure_is_unfinished(rig, monkeypatch,
     assert (unfinished.node_id, (shard.id,)) in [(each.node_id, each.shard_ids) for each in trial.remaining]
     wait_until(lambda: not delete(node, shard.database, dry_run=True).remaining)
     assert unfinished.storage.times(shard.id) == []
+
+
+@pytest.mark.long
+def test_a_deferred_erasure_begins_although_nobody_asks_for_it(etcd_cluster, etcd_prefix, tmp_path):
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=patient_times(file_search=0.05)) as own:
+        (node,) = own.start_nodes(1)
+        shard = own.create_shard(replicas=1, points=3)
+        leave_tombstone(shard, node, FAR_VERSION, query="&more_follow=1")
+        wait_until(lambda: not node.storage.times(shard.id))
 
 
 def test_a_dry_run_names_the_owner_that_could_not_count(rig):

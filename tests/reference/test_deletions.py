@@ -4,11 +4,13 @@ import json
 import logging
 from typing import NamedTuple
 
+import pyarrow.parquet as pq
 import pytest
 from influxdb import InfluxDBClient
 
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.errors import DeletionIncomplete, ShardUnavailable, StoreClosed
+from etcdmeta.node import RowKey
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.agent.http_client import ask
@@ -246,6 +248,7 @@ def test_a_failure_half_way_is_no_success(database, monkeypatch, query, error, e
     assert "failed" in document["error"]
     assert [result.get("error") for result in document["results"]] == errors
     assert database.read() == left
+    assert all(len(result["series"]) == 1 for result in document["results"] if "error" not in result)
 
 
 @pytest.mark.long
@@ -271,3 +274,46 @@ def test_the_answer_names_the_files_of_a_node_that_is_down(etcd_cluster, tmp_pat
     remaining = {"name": "remaining", "columns": ["node", "shards", "until"], "values": [[stopped.node_id, "1", None]]}
     assert result["series"] == [counts("deleted", 3, 4), remaining]
     assert [f"node {stopped.node_id}" in message["text"] for message in result["messages"]] == [True]
+
+
+class WatchedStorage(ParquetStorage):
+    """Notes its erasures, and the series that its selecting scans return."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.erasures, self.series = 0, set()
+
+    def erase_rows(self, shard_id, keys):
+        must_repeat = super().erase_rows(shard_id, keys)
+        self.erasures += not keys and not must_repeat
+        return must_repeat
+
+    def scan_selected(self, *arguments):
+        found = super().scan_selected(*arguments)
+        if not isinstance(found, RowKey):
+            self.series.update(found["series"].to_pylist())
+        return found
+
+
+@pytest.mark.long
+def test_the_statements_of_a_request_share_an_erasure_that_reads_only_their_series(etcd_cluster, tmp_path):
+    with NodeRig(etcd_cluster.endpoints, "shared-erasure", tmp_path) as own:
+        nodes = own.start_nodes(2, storage=WatchedStorage, routes=make_routes, verify_every=None)
+        database = Database(own.create_database(replicas=2), nodes[0])
+        deleted = {"cpu,host=a", "cpu,host=b", "cpu,host=c", "mem,host=c", "mem,host=x,rack=1"}
+        kept = {"cpu,host=x", "mem,host=a"}
+        lines = "".join(f"{series} v={time} {time}\n" for series in deleted | kept for time in (1, 2))
+        assert database.ask("POST /write", body=lines.encode()).status == 204
+        statements = [
+            "DELETE FROM cpu WHERE host = 'a' AND time = 1",
+            "DELETE FROM cpu WHERE host = 'a' OR host = 'b'",
+            "DROP SERIES FROM cpu, mem WHERE host = 'c'",
+            "DELETE WHERE rack = '1'",
+        ]
+        results = database.ask(q=";".join(statements)).results
+        numbers = [(1, 1), (2, 3), (2, 4), (1, 2)]
+        assert [result["series"] for result in results] == [[counts("deleted", *each)] for each in numbers]
+        for node in nodes:
+            assert (node.storage.erasures, node.storage.series) == (1, deleted)
+            files = pq.read_table(list(node.storage.folder.rglob("*.parquet")))
+            assert sorted(files["series"].to_pylist()) == sorted([*kept, *kept])

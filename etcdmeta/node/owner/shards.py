@@ -65,7 +65,11 @@ class GuardedShards:
         async with self._gate.admit(ticket) as shard_id:
             await self._shards.merge(shard_id, rows)
 
-    def store_tombstones(self, ticket: Ticket, tombstones: Sequence[Tombstone]) -> Reports:
+    def store_tombstones(
+        self, ticket: Ticket, tombstones: Sequence[Tombstone], *, more_follow: bool = False
+    ) -> Reports:
+        if more_follow:
+            self._shards.deletions.defer_erasure(ticket.shard_id)
         return self.writes.follow(partial(self.deletions.add_tombstones, ticket, tombstones))
 
     def read(self, ticket: Ticket, start: int, end: int, selection: Selection = EVERYTHING) -> OwnerPages:

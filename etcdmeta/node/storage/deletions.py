@@ -35,6 +35,7 @@ class LocalDeletions:
         self._erasures: dict[int, asyncio.Task[None]] = {}
         self._slots = asyncio.Semaphore(_MAX_RUNNING_ERASURES)
         self._progress_at: dict[int, float] = {}
+        self._deferred_at: dict[int, float] = {}
 
     def close(self) -> None:
         for task in self._erasures.values():
@@ -78,14 +79,22 @@ class LocalDeletions:
 
         if tombstones:
             await self._calls.run(Call("fsync", shard_id, Purpose.WRITE), add)
-            self._start_erasure(shard_id)
+            if shard_id not in self._deferred_at:
+                self._start_erasure(shard_id)
 
     # --- Erasing
 
+    def defer_erasure(self, shard_id: int) -> None:
+        """Lets the next tombstones share one erasure, which begins with `await_erasure` or `resume_erasures`."""
+        self._deferred_at[shard_id] = clock.monotonic()
+
     def resume_erasures(self) -> None:
-        """Starts the erasures that a crash, an error or damage has interrupted."""
+        """Starts the erasures that a crash, an error or damage has interrupted, or that were deferred a while ago."""
+        recent = clock.monotonic() - self._times.file_search
+        self._deferred_at = {shard_id: time for shard_id, time in self._deferred_at.items() if time > recent}
         for shard_id in self._catalog.find_unerased():
-            self._start_erasure(shard_id)
+            if shard_id not in self._deferred_at:
+                self._start_erasure(shard_id)
 
     async def await_erasure(self, shard_id: int) -> AsyncGenerator[Working, None]:
         """Waits until the files have no deleted rows. Raises if that fails, or stands still.
@@ -93,6 +102,7 @@ class LocalDeletions:
         It does not wait for later tombstones, which may never stop coming. It does wait for the files that a source
         is sending, because that may have read them before its own erasure.
         """
+        self._deferred_at.pop(shard_id, None)
         while shard_id in self._catalog.receiving:
             await asyncio.sleep(self._times.keep_alive)
             yield WORKING

@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+import math
+from collections.abc import Iterator
 from enum import Enum, auto
+from itertools import chain
 
 from etcdmeta import clock
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
-from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, last_key, replace_column
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
-from etcdmeta.node.data.selection import EVERYTHING, CheckedKeys, Selection
+from etcdmeta.node.data.selection import CheckedKeys, Selection
 from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstone_set import TombstoneSet
-from etcdmeta.node.data.tombstones import Tombstone
-from etcdmeta.node.storage.base import ColumnStorage
+from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
 from etcdmeta.node.storage.checked import CheckedShard
+from etcdmeta.node.storage.erasure_searches import Search, plan_searches
 from etcdmeta.node.storage.scan_end import ScanEnd
 
 REPEAT_SECONDS = 0.1
 """A storage that asks for another call sooner than this is waiting for something, such as the end of a query."""
+_MAX_SEARCHES = 16
+"""Each opens the files again, so one wider search is cheaper than very many."""
 
 
 class Step(Enum):
@@ -56,8 +60,7 @@ class Erasure:
     def _erase_shard(self) -> Iterator[Step]:
         shard = self._shard
         last_deleted = None
-        searched = yield from self._choose_tombstones()
-        for page in self._scan(searched) if searched else ():
+        for page in chain.from_iterable(map(self._scan, self._plan_searches())):
             yield Step.GOES_ON
             if page is WORKING:
                 continue
@@ -77,23 +80,14 @@ class Erasure:
         self._file.note_erased(list(self._tombstones))
         yield Step.DONE
 
-    def _choose_tombstones(self) -> Generator[Step, None, list[Tombstone]]:
-        """Returns those whose rows must be searched for. A search for several at once reads all rows of their times.
-
-        The source of adopted files has usually erased them all, which a storage with fast selections shows quickly.
-        """
-        storage = self._shard.storage
-        if not self._adoptions or type(storage).scan_selected is ColumnStorage.scan_selected:
-            return list(self._tombstones)
-        chosen = []
-        for tombstone in self._tombstones:
-            for page in self._scan([tombstone]):
-                yield Step.GOES_ON
-                if page is not WORKING and tombstone.selection.filter(page):
-                    chosen.append(tombstone)
-                    break
-            yield Step.GOES_ON
-        return chosen
+    def _plan_searches(self) -> list[Search]:
+        storage = self._shard.form().storage
+        if type(storage).scan_selected in (ColumnStorage.scan_selected, ShardStorage.scan_selected):
+            return plan_searches(self._tombstones, limit=1)  # Each search would read all rows.
+        if self._adoptions:
+            # The source of the files has usually erased all these rows, so each search ends quickly.
+            return plan_searches(self._tombstones, limit=math.inf)
+        return plan_searches(self._tombstones, _MAX_SEARCHES)
 
     def _look_for_kept_row(self) -> Iterator[Step]:
         """Lets the shard become empty, unless it keeps a row. An erasure must not hide the loss of such rows."""
@@ -111,17 +105,16 @@ class Erasure:
                 return
         shard.allow_empty()
 
-    def _scan(self, tombstones: Sequence[Tombstone]) -> Iterator[Batch | Working]:
+    def _scan(self, search: Search) -> Iterator[Batch | Working]:
         """Yields pages that have all selected rows. They may have others, too."""
-        first, *others = tombstones
-        selection = EVERYTHING if others else first.selection
-        after = key_before(max(MIN_TIME, min(each.start for each in tombstones)))
-        end = ScanEnd(self._shard, min(MAX_TIME, max(each.end for each in tombstones)))
+        selection, after = search.selection, key_before(search.start)
+        end = ScanEnd(self._shard, search.end)
         while True:
             while self._shard.take_step_before_scan(after, end.time, selection):
                 yield WORKING
             found = self._shard.scan_selected(after, end.time, selection)
             if not found:
+                yield WORKING  # Writes must pass between two searches.
                 return
             if isinstance(found, RowKey):
                 after = found

@@ -60,16 +60,22 @@ class DeletionPeers:
         return self._client.ask(owner, encoding.EXTENT_PATH, f"&start={start}&end={end}", body)
 
     async def add_tombstones(
-        self, to: Destination, tombstones: Sequence[Tombstone], on_progress: OnProgress | None = None
+        self,
+        to: Destination,
+        tombstones: Sequence[Tombstone],
+        on_progress: OnProgress | None = None,
+        *,
+        more_follow: bool = False,
     ) -> None:
-        """See `Peers.write`."""
+        """See `Peers.write`. With ``more_follow``, the owner defers the erasure."""
         if to.node_id == self._node_id:
             with as_remote_errors():
-                reports = self._own.store_tombstones(to.ticket, tombstones)
+                reports = self._own.store_tombstones(to.ticket, tombstones, more_follow=more_follow)
                 await await_own_result(reports, on_progress or ignore_progress)
             return
         path, body = encoding.ADD_TOMBSTONES_PATH, encode_tombstones(tombstones)
-        async with self._client.request("POST", to, path, body=body, on_progress=on_progress) as response:
+        query = f"&{encoding.MORE_FOLLOW}=1" if more_follow else ""
+        async with self._client.request("POST", to, path, query=query, body=body, on_progress=on_progress) as response:
             if response.status == HTTPStatus.ACCEPTED:
                 await await_result(to, response, on_progress or ignore_progress)
 

@@ -276,7 +276,9 @@ class NodeServer:
     async def _add_tombstones(self, request: web.Request) -> web.StreamResponse:
         tombstones = await run_in_thread(decode_tombstones, await _read_body(request))
         shards = await self._wait_for_shards()
-        async with aclosing(shards.store_tombstones(_get_ticket(request), tombstones)) as reports:
+        more_follow = encoding.MORE_FOLLOW in request.query
+        reports = shards.store_tombstones(_get_ticket(request), tombstones, more_follow=more_follow)
+        async with aclosing(reports):
             return await _answer_write(request, reports)
 
     async def _list_tombstones(self, request: web.Request) -> web.StreamResponse:

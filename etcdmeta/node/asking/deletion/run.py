@@ -25,6 +25,7 @@ from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.routing import Route
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.node.asking.deletion.pausing import PAUSED_DELETION
 from etcdmeta.node.asking.deletion.request import DeletionRequest
 from etcdmeta.node.asking.deletion.results import DeletionResult, NodeFiles, RemainingFiles, warn_of_refused_writes
 from etcdmeta.node.asking.deletion.survey import NodeFindings, Survey, require_able_nodes
@@ -78,6 +79,7 @@ class Deletion:
         self._versions = versions
         self._request = request
         self._actor = request.actor or ACTING_FOR.get()
+        self._paused = PAUSED_DELETION.get()
         self._survey = Survey(store, peers, request, times)
         self._router: AsyncRouter[_Target] = AsyncRouter(store, self._send, send_timeout=times.send_timeout)
         self._targets: list[_Target] = []
@@ -99,6 +101,8 @@ class Deletion:
             await self._record_beginning(result)
             await self._write_tombstones()
             await self._record_end(result)
+            if self._paused is not None:
+                await self._paused.pause()
             await map_in_parallel(self._await_erasure, self._stored_on)
             # An owner may have become a former one meanwhile.
             nodes = await self._survey.ask_nodes(snapshot)
@@ -176,7 +180,8 @@ class Deletion:
     async def _send(self, to: Destination, targets: list[_Target]) -> None:
         (target,) = targets
         tombstones = [*target.newer_tombstones, target.tombstone]
-        await self._peers.add_tombstones(to, tombstones, partial(self._router.note_progress, to))
+        on_progress = partial(self._router.note_progress, to)
+        await self._peers.add_tombstones(to, tombstones, on_progress, more_follow=self._paused is not None)
         self._survey.note_answer(to.node_id)
         self._stored_on.append(to)
 

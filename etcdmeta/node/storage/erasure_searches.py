@@ -1,0 +1,67 @@
+"""Joins tombstones into a few searches, which together find all rows that the tombstones select."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from itertools import chain
+from typing import NamedTuple
+
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node.data.selection import CheckedKeys, Selection
+from etcdmeta.node.data.tombstones import Tombstone
+
+
+class Search(NamedTuple):
+    """The selected rows with ``start <= time < end``."""
+
+    selection: Selection
+    start: int
+    end: int
+
+
+class _Shape(NamedTuple):
+    """Selections with the same shape differ only in their values, so one with all these selects little else."""
+
+    measurement: str | None
+    tag_names: frozenset[str]
+    has_series: bool
+
+
+def plan_searches(tombstones: Iterable[Tombstone], limit: float) -> list[Search]:
+    """Returns a search for each shape. If those are more than ``limit``, it returns a single one."""
+    by_shape = defaultdict[_Shape, list[Tombstone]](list)
+    for tombstone in tombstones:
+        selection = tombstone.selection
+        shape = _Shape(selection.measurement, frozenset(selection.tags), selection.series is not None)
+        by_shape[shape].append(tombstone)
+    if len(by_shape) > limit:
+        return [_enclose(list(chain.from_iterable(by_shape.values())))]
+    return list(map(_enclose, by_shape.values()))
+
+
+def _enclose(tombstones: Sequence[Tombstone]) -> Search:
+    """The search has only those conditions that all the tombstones have, each with all their values."""
+    selections = [tombstone.selection for tombstone in tombstones]
+    measurements = {each.measurement for each in selections}
+    tag_names = set.intersection(*(set(each.tags) for each in selections))
+    series = _unite([each.series for each in selections])
+    selection = Selection(
+        measurements.pop() if len(measurements) == 1 else None,
+        tags={name: {value for each in selections for value in each.tags[name]} for name in sorted(tag_names)},
+        series=None if series is None else CheckedKeys(series),
+        fields=_unite([each.fields for each in selections]),
+    )
+    start = min(tombstone.start for tombstone in tombstones)
+    end = max(tombstone.end for tombstone in tombstones)
+    return Search(selection, max(MIN_TIME, start), min(MAX_TIME, end))
+
+
+def _unite(lists: Sequence[Sequence[str] | None]) -> list[str] | None:
+    """None stands for all names."""
+    names: set[str] = set()
+    for each in lists:
+        if each is None:
+            return None
+        names.update(each)
+    return sorted(names)
