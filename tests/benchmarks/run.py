@@ -36,7 +36,7 @@ from tests.benchmarks.ingest import deletions, last_value, queries, query_memory
 from tests.benchmarks.ingest import goals as ingest
 from tests.benchmarks.many_agents import goals as many_agents
 from tests.benchmarks.measure import FULL, QUICK, Result, Scale
-from tests.benchmarks.old_shards import blocks, moves, scans
+from tests.benchmarks.old_shards import blocks, dashboard, dead_hosts, many_series, moves, scans, week
 from tests.benchmarks.old_shards import goals as old_shards
 from tests.benchmarks.report import as_json, as_line, as_markdown
 from tests.benchmarks.small_writes import goals as small_writes
@@ -70,6 +70,10 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "old_shards_blocks": blocks.run,
     "old_shards_scans": scans.run,
     "old_shards_moves": moves.run,
+    "old_shards_dashboard": dashboard.run,
+    "old_shards_series": many_series.run,
+    "old_shards_deletions": dead_hosts.run,
+    "old_shards_week": week.run,
     "large_rows": large_rows.run,
     "overload": overload.run,
     "memory_gc": memory_gc.run,
@@ -89,8 +93,8 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
 
 
 def measure(scale: Scale, only: Sequence[str] = ()) -> Iterator[Result]:
-    """Runs all benchmarks, or the named ones, and yields their results."""
-    for name in only or BENCHMARKS:
+    """Runs the named benchmarks, and yields their results. By default it leaves out the week, which takes hours."""
+    for name in only or [name for name in BENCHMARKS if name != "old_shards_week"]:
         yield from BENCHMARKS[name](scale)
 
 

@@ -84,6 +84,10 @@ GOALS_OF_READING = {
     "old_shards_blocks": 7,
     "old_shards_scans": 4,
     "old_shards_moves": 4,
+    "old_shards_dashboard": 8,
+    "old_shards_series": 2,
+    "old_shards_deletions": 2,
+    "old_shards_week": 0,
 }
 """Benchmark → number of its goals. Each starts its own nodes, so one test for all would risk its timeout."""
 

@@ -55,6 +55,16 @@ class Baseline(ABC):
         files = (file.stat() for folder in ("data", "wal") for file in (self._folder / folder).rglob("*"))
         return sum(min(file.st_size, 512 * file.st_blocks) for file in files)
 
+    def keep_files(self, folder: Path) -> None:
+        """Stops the server, and copies its files to the new ``folder``."""
+        self._finish_writes()
+        self._server.stop()
+        shutil.copytree(self._folder, folder)
+
+    def place_files(self, folder: Path) -> None:
+        """Gives what `keep_files` has kept to a server that has not started yet."""
+        shutil.copytree(folder, self._folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("log"))
+
     def _launch(self, *arguments: str) -> None:
         # The user's variables would override the configuration.
         self._server.launch(["env", "-i", f"HOME={self._folder}", shutil.which(self.PROGRAM), *arguments], self._folder)

@@ -39,6 +39,12 @@ class Mean(NamedTuple):
     number: float
 
 
+class LastValue(NamedTuple):
+    group: str
+    time: int
+    number: float
+
+
 class Answer(NamedTuple):
     milliseconds: float
     rows: list
@@ -52,11 +58,17 @@ class NodeReader:
     def read_points(self, scope: Scope) -> Answer:
         return self.get("/read", spell_parameters(scope), parse_lines)
 
-    def average_minutes(self, scope: Scope) -> Answer:
+    def average_minutes(self, scope: Scope, minutes: int = 1) -> Answer:
         def parse(body: bytes) -> list[Mean]:
             return [Mean(row["time"], row["mean"]) for row in json.loads(body)]
 
-        return self.get("/aggregate", spell_parameters(scope) | MEAN_PARAMETERS, parse)
+        return self.get("/aggregate", spell_parameters(scope) | MEAN_PARAMETERS | {"every": f"{minutes}m"}, parse)
+
+    def find_last_values(self, scope: Scope, tag: str) -> Answer:
+        def parse(body: bytes) -> list[LastValue]:
+            return [LastValue(row["tag"], row["last_time"], row["last"]) for row in json.loads(body)]
+
+        return self.get("/aggregate", spell_parameters(scope) | {"field": FIELD, "function": "last", "by": tag}, parse)
 
     def list_tag_values(self, scope: Scope, tag: str) -> Answer:
         return self.get("/tag-values", spell_parameters(scope) | {"tag": tag})
@@ -82,11 +94,16 @@ class InfluxdReader:
         statements = (f"SELECT *::field FROM {name} WHERE {condition} GROUP BY *" for name in scope.measurements)
         return self._query(";".join(statements), parse)
 
-    def average_minutes(self, scope: Scope) -> Answer:
+    def average_minutes(self, scope: Scope, minutes: int = 1) -> Answer:
         (measurement,) = scope.measurements
         condition = self._spell_condition(scope)
-        statement = f"SELECT mean({FIELD}) FROM {measurement} WHERE {condition} GROUP BY time(1m) fill(none)"
+        statement = f"SELECT mean({FIELD}) FROM {measurement} WHERE {condition} GROUP BY time({minutes}m) fill(none)"
         return self._query(statement, lambda table: map(Mean._make, table["values"]))
+
+    def find_last_values(self, scope: Scope, tag: str) -> Answer:
+        (measurement,) = scope.measurements
+        statement = f'SELECT last({FIELD}) FROM {measurement} WHERE {self._spell_condition(scope)} GROUP BY "{tag}"'
+        return self._query(statement, lambda table: (LastValue(table["tags"][tag], *row) for row in table["values"]))
 
     def list_tag_values(self, scope: Scope, tag: str) -> Answer:
         """Lists them for the whole measurement, which influxd does from its index alone."""
@@ -112,7 +129,7 @@ class InfluxdReader:
 
 @dataclass(frozen=True)
 class VictoriaMetricsReader:
-    """For loads with one measurement and one field. It uses only routes that have no cache of answers."""
+    """For loads with one measurement and one field. No answer comes from its cache."""
 
     address: str
 
@@ -128,8 +145,7 @@ class VictoriaMetricsReader:
                     rows.append(Value(series, FIELD, milliseconds * 10**6, number))
             return sorted(rows)
 
-        labels = ",".join(f'{name}="{value}"' for name, value in scope.tags.items())
-        parameters = {"match[]": f"{measurement}_{FIELD}{{{labels}}}", **self._spell_range(scope)}
+        parameters = {"match[]": self._spell_series(scope), **self._spell_range(scope)}
         return _get(self.address, "/api/v1/export", parameters, parse)
 
     def list_times(self, scope: Scope) -> Answer:
@@ -142,6 +158,25 @@ class VictoriaMetricsReader:
         labels += (f'{name}="{value}"' for name, value in scope.tags.items())
         parameters = {"match[]": f"{{{','.join(labels)}}}", **self._spell_range(scope)}
         return _get(self.address, "/api/v1/export", parameters, parse)
+
+    def average_minutes(self, scope: Scope, minutes: int = 1) -> Answer:
+        """Like `find_last_values`, this is only for its cost. Its intervals and its rounding differ from the others."""
+        series = f"{self._spell_series(scope)}[{minutes}m]"
+        query = f"sum(sum_over_time({series})) / sum(count_over_time({series}))"
+        return self._query("/api/v1/query_range", {"query": query, "step": f"{minutes}m", **self._spell_range(scope)})
+
+    def find_last_values(self, scope: Scope, tag: str) -> Answer:
+        """It looks back five minutes, as Prometheus does, and so misses a group that has been silent for longer."""
+        query = f"max(last_over_time({self._spell_series(scope)}[5m])) by ({tag})"
+        return self._query("/api/v1/query", {"query": query, "time": scope.end // 10**9})
+
+    def _query(self, path: str, parameters: Mapping[str, object]) -> Answer:
+        return _get(self.address, path, {**parameters, "nocache": 1}, lambda body: json.loads(body)["data"]["result"])
+
+    def _spell_series(self, scope: Scope) -> str:
+        (measurement,) = scope.measurements
+        labels = ",".join(f'{name}="{value}"' for name, value in scope.tags.items())
+        return f"{measurement}_{FIELD}{{{labels}}}"
 
     def list_tag_values(self, scope: Scope, tag: str) -> Answer:
         path = f"/api/v1/label/{tag}/values"

@@ -52,10 +52,14 @@ class Load:
 
 def make_bodies(load: Load, lines_per_request: int = LINES_PER_REQUEST) -> list[bytes]:
     """The same load always has the same lines."""
+    return list(iterate_bodies(load, lines_per_request))
+
+
+def iterate_bodies(load: Load, lines_per_request: int = LINES_PER_REQUEST) -> Iterator[bytes]:
     lines = islice(_make_lines(load), load.points)
     if load.has_strings:
         lines = map(_add_string, lines, count(1))
-    return [b"".join(islice(lines, lines_per_request)) for _ in range(0, load.points, lines_per_request)]
+    return (b"".join(islice(lines, lines_per_request)) for _ in range(0, load.points, lines_per_request))
 
 
 def _make_lines(load: Load) -> Iterator[bytes]:

@@ -62,7 +62,7 @@ def run(scale: Scale) -> Iterator[Result]:
                 writing[kind.PROGRAM] = measure_writing(shard, baseline.address, baseline.pid).cpu_seconds
                 disk[kind.PROGRAM] = baseline.count_disk_bytes() / 1e6
         nodes = stack.enter_context(start_nodes(1))
-        add_absent_owner(nodes)
+        add_absent_owner(nodes.store, nodes.find_shard().id)
         servers[_NODE] = Server(nodes.address, lambda: min(nodes.pids), NodeReader(nodes.address).read_points)
         writing[_NODE] = measure_writing(shard, nodes.address, *nodes.pids).cpu_seconds
         disk[_NODE] = max(nodes.count_disk_bytes()) / 1e6

@@ -6,20 +6,22 @@ import statistics
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+from etcdmeta import MetaStore
 from etcdmeta.node.data.batches import join_batches
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.parquet.data_file import COMPACTED, GROUP_BYTES, FileStyle
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from tests.benchmarks import fleet
+from tests.benchmarks.ingest.baselines import Baseline
 from tests.benchmarks.ingest.client import CLIENTS, WRITE, connect, request
 from tests.benchmarks.ingest.nodes import Nodes, start_nodes
-from tests.benchmarks.ingest.tsbs import INTERVAL, START
+from tests.benchmarks.ingest.tsbs import INTERVAL, START, Load, iterate_bodies
 from tests.benchmarks.measure import seconds
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.processes import read_cpu_seconds
@@ -38,12 +40,19 @@ PROGRAMS = {"Parquet": REFERENCE_PROGRAM, "DuckDB": ("-c", _RUN_DUCKDB)}
 
 
 class OldShard(NamedTuple):
-    """So many ``hours`` of the fleet, in one of the `PROGRAMS`."""
+    """So many ``hours`` of the fleet, in one of the `PROGRAMS`.
+
+    With ``series``, it has so many of the regular load instead, with one field.
+    """
 
     storage: str
     hours: float
+    start: int = START
+    series: int = 0
 
     def __str__(self) -> str:
+        if self.series:
+            return f"{self.storage}, {self.series:,} series with {self.intervals} values each"
         return f"{self.storage}, {self.hours:g} hours of the fleet"
 
     @property
@@ -53,11 +62,21 @@ class OldShard(NamedTuple):
     @property
     def end(self) -> int:
         """No point is later. The missed reports are a matter of chance, so this leaves some room."""
-        return START + (self.intervals + 2) * INTERVAL
+        return self.start + (self.intervals + 2) * INTERVAL
+
+    @property
+    def size(self) -> str:
+        """For the names of folders."""
+        return f"{self.series}x{self.intervals}" if self.series else f"{self.hours:g}"
+
+    def make_bodies(self) -> Iterator[bytes]:
+        if self.series:
+            return iterate_bodies(Load(self.series * self.intervals, hosts=self.series, fields=1, start=self.start))
+        return islice(make_intervals(self.start), self.intervals)
 
     def find_folder(self, source: Path) -> Path:
         """``source``: the folder with the package that writes the files. The baselines cannot read blocks."""
-        return KEPT / f"{self.storage}-{self.hours:g}{'-with-blocks' if source == ROOT else ''}"
+        return KEPT / f"{self.storage}-{self.size}{'-with-blocks' if source == ROOT else ''}"
 
 
 class WriteCost(NamedTuple):
@@ -78,7 +97,7 @@ def make_intervals(start: int = START) -> Iterator[bytes]:
 def write_shard(shard: OldShard, source: Path) -> WriteCost:
     """Writes one copy with the package in ``source``, and keeps the files unless there are some already."""
     with start_nodes(1, source, PROGRAMS[shard.storage]) as nodes:
-        add_absent_owner(nodes)
+        add_absent_owner(nodes.store, nodes.find_shard().id)
         cost = measure_writing(shard, nodes.address, *nodes.pids)
         keep_files(nodes, shard.find_folder(source))
     return cost
@@ -86,7 +105,7 @@ def write_shard(shard: OldShard, source: Path) -> WriteCost:
 
 def measure_writing(shard: OldShard, address: str, pid: int) -> WriteCost:
     cpu_before = read_cpu_seconds(pid)
-    latencies = sorted(_write_all(address, islice(make_intervals(), shard.intervals)))
+    latencies = sorted(_write_all(address, shard.make_bodies()))
     cpu_seconds = wait_until_at_rest(pid) - cpu_before
     return WriteCost(cpu_seconds, 1000 * statistics.median(latencies), 1000 * latencies[len(latencies) * 99 // 100])
 
@@ -101,6 +120,18 @@ def place_files(shard: OldShard, source: Path, folders: Sequence[Path]) -> None:
             _encode_again(folder, COMPACTED._replace(group_bytes=GROUP_BYTES - 1000 * number))
 
 
+def place_baseline_files(shard: OldShard, baseline: Baseline) -> None:
+    """Like `place_files`, for a server that has not started yet."""
+    folder = KEPT / f"{baseline.PROGRAM}-{shard.size}"
+    if not folder.exists():
+        with ExitStack() as stack, fill_folder(folder) as unfinished:
+            writer = type(baseline)(stack)
+            writer.start()
+            measure_writing(shard, writer.address, writer.pid)
+            writer.keep_files(unfinished)
+    baseline.place_files(folder)
+
+
 def _encode_again(folder: Path, style: FileStyle) -> None:
     """Real owners compact independently. Equal files would save them the comparison."""
     storage = ParquetStorage(folder)
@@ -112,12 +143,13 @@ def _encode_again(folder: Path, style: FileStyle) -> None:
         pass
 
 
-def add_absent_owner(nodes: Nodes) -> None:
+def add_absent_owner(store: MetaStore, shard_id: int) -> int:
     """A node saves digests only if the shard has another owner. That one is down, so that it takes no core."""
-    (node,), shard_id = nodes.running, nodes.find_shard().id
-    absent = nodes.store.add_node("absent:8088")
-    nodes.store.begin_copy(shard_id, node.id, absent.id)
-    nodes.store.fail_owner(shard_id, absent.id, "it never runs")
+    (owner,) = store.read_consistent().shard(shard_id).owners
+    absent = store.add_node("absent:8088")
+    store.begin_copy(shard_id, owner.node_id, absent.id)
+    store.fail_owner(shard_id, absent.id, "it never runs")
+    return absent.id
 
 
 def _write_all(address: str, bodies: Iterator[bytes]) -> list[float]:
@@ -143,12 +175,22 @@ def keep_files(nodes: Nodes, folder: Path) -> None:
     (node,) = nodes.running
     shard_id = nodes.find_shard().id
     node.stop()
+    with fill_folder(folder) as unfinished:
+        unfinished.mkdir()
+        for path in node.shards.iterdir():
+            if path.stem == str(shard_id):
+                copy = shutil.copytree if path.is_dir() else shutil.copy
+                copy(path, unfinished / path.name)
+
+
+@contextmanager
+def fill_folder(folder: Path) -> Iterator[Path]:
+    """Yields the path of a folder to make. It becomes ``folder`` only when it is complete."""
     unfinished = folder.with_name(f"{folder.name}.unfinished-{os.getpid()}")
-    unfinished.mkdir(parents=True)
-    for path in node.shards.iterdir():
-        if path.stem == str(shard_id):
-            copy = shutil.copytree if path.is_dir() else shutil.copy
-            copy(path, unfinished / path.name)
-    with suppress(OSError):  # Another run was faster.
-        unfinished.rename(folder)
-    shutil.rmtree(unfinished, ignore_errors=True)
+    unfinished.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        yield unfinished
+        with suppress(OSError):  # Another run was faster.
+            unfinished.rename(folder)
+    finally:
+        shutil.rmtree(unfinished, ignore_errors=True)

@@ -66,7 +66,7 @@ class Owners:
         self._intervals = make_intervals(shard.end)
         self.store = store
         self.shard_id = 0
-        self._shard = shard
+        self.shard = shard
         self._command = command
         self._source = source
 
@@ -78,8 +78,8 @@ class Owners:
         self.shard_id = shard.id
         for node in owners:
             node.stop()
-        place_files(self._shard, writer, [node.shards for node in owners])
-        kept = self._shard.find_folder(writer)
+        place_files(self.shard, writer, [node.shards for node in owners])
+        kept = self.shard.find_folder(writer)
         assert [path.stem for path in kept.iterdir()] == [str(shard.id)], f"delete {kept}"
         self.launch(*self.nodes)
 
@@ -114,8 +114,8 @@ class Owners:
         return self._restart(end, self.take_interval())
 
     def miss_late_points(self) -> float:
-        step = (self._shard.end - START) // LATE_POINTS
-        times = range(START + step // 2, self._shard.end, step)
+        step = (self.shard.end - START) // LATE_POINTS
+        times = range(START + step // 2, self.shard.end, step)
         return self._restart(ReferenceNode.stop, b"".join(b"late,host=a value=1 %d\n" % time for time in times))
 
     def miss_nothing(self) -> float:

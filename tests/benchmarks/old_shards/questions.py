@@ -1,0 +1,56 @@
+"""What a dashboard asks about the fleet."""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from tests.benchmarks.ingest.readers import Answer, Reader, Scope, VictoriaMetricsReader
+
+MINUTE = 60 * 10**9
+
+
+class Moment(NamedTuple):
+    """The dashboard shows the times from ``start`` until before ``end``, which is just after the newest point."""
+
+    start: int
+    end: int
+    host: int
+
+    @property
+    def all_hosts(self) -> Scope:
+        return Scope(self.end, self.start)
+
+    @property
+    def one_host(self) -> Scope:
+        return Scope(self.end, self.start, tags={"host": f"host-{self.host:04}"})
+
+
+class Question(NamedTuple):
+    """``goal``: for the CPU ÷ influxd. ``per_round``: how often it is asked between two rounds of writes."""
+
+    title: str
+    ask: Callable[[Reader, Moment], Answer]
+    goal: float
+    per_round: int
+
+
+def ask_panel(reader: Reader, moment: Moment) -> Answer:
+    return reader.average_minutes(moment.one_host, 5)
+
+
+def ask_last_minutes(reader: Reader, moment: Moment) -> Answer:
+    scope = moment._replace(start=moment.end - 5 * MINUTE).one_host
+    return reader.list_times(scope) if isinstance(reader, VictoriaMetricsReader) else reader.read_points(scope)
+
+
+def ask_last_values(reader: Reader, moment: Moment) -> Answer:
+    return reader.find_last_values(moment.all_hosts, "host")
+
+
+def ask_means(reader: Reader, moment: Moment) -> Answer:
+    return reader.average_minutes(moment.all_hosts, 5)
+
+
+PANEL = Question("a panel: one field of a host, as means of five minutes", ask_panel, goal=15, per_round=4)
+LAST_MINUTES = Question("the last five minutes of a host's CPU fields", ask_last_minutes, goal=15, per_round=4)
+LAST_VALUES = Question("the last value of each host", ask_last_values, goal=5, per_round=1)
+MEANS = Question("the means over all hosts", ask_means, goal=2, per_round=1)

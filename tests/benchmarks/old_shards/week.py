@@ -1,0 +1,114 @@
+"""A shard with a whole week of the fleet, on two owners. It is built from the shard of 12 hours, without any write."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import NamedTuple
+
+from etcdmeta.demo.nodes import ReferenceNode
+from tests.benchmarks.fleet import LINES_PER_REPORT
+from tests.benchmarks.ingest.client import WRITE, connect, request, wait_until_idle
+from tests.benchmarks.ingest.readers import NodeReader
+from tests.benchmarks.ingest.tsbs import START
+from tests.benchmarks.measure import Result, Scale, Spread, seconds
+from tests.benchmarks.old_shards.building import HOUR, add_absent_owner
+from tests.benchmarks.old_shards.dashboard import ROW, Server, ask_all
+from tests.benchmarks.old_shards.goals import HOURS, choose_shards
+from tests.benchmarks.old_shards.idling import wait_until_at_rest
+from tests.benchmarks.old_shards.owners import Owners, launch_owners
+from tests.benchmarks.old_shards.questions import LAST_MINUTES, LAST_VALUES, PANEL, Moment, Question
+from tests.benchmarks.old_shards.repeating import repeat_shard
+from tests.benchmarks.processes import pid_of, read_cpu_seconds, read_peak_megabytes
+from tests.compat.versions import ROOT
+
+WEEK_HOURS = 167.5
+"""The last half hour of the shard group is left for the writes of the benchmark."""
+_MONDAY = START - 4 * 24 * HOUR
+"""The start of the shard group."""
+_WRITTEN_INTERVALS = 3
+
+
+def run(scale: Scale) -> Iterator[Result]:
+    with start_week(scale) as owners:
+        yield from measure(owners, scale.rounds)
+
+
+def measure(owners: Owners, rounds: int) -> Iterator[Result]:
+    """CPU is that of both owners."""
+
+    def report(what: str, values: Sequence[float], unit: str) -> Result:
+        return Result(ROW, what, str(owners.shard), Spread.of(values), unit)
+
+    first, second = owners.nodes
+    files = list((first.shards / str(owners.shard_id)).iterdir())
+    yield report(f"bytes on disk, in {len(files):,} files", [sum(path.stat().st_size for path in files) / 1e6], "MB")
+    yield report("peak memory of the node that has made the digests", [read_peak_megabytes(first)], "MB")
+    yield report("peak memory of the node that has copied the files", [read_peak_megabytes(second)], "MB")
+    starts = [_start_again(owners, node) for node in owners.nodes]
+    yield report("a start, until the node is live", [start.seconds for start in starts], "s")
+    yield report("its CPU", [start.cpu_seconds for start in starts], "s")
+    wait_until_at_rest(*map(pid_of, owners.nodes))
+
+    latencies, cpu_milliseconds = _write_small_requests(owners)
+    yield report("a small write to both owners, one at a time", latencies, "ms")
+    yield report("its CPU", [cpu_milliseconds], "ms")
+    for what, hours, question in (
+        (f"{PANEL.title}, over 12 hours", 12, PANEL),
+        (f"{PANEL.title}, over the week", WEEK_HOURS, PANEL),
+        (LAST_MINUTES.title, WEEK_HOURS, LAST_MINUTES),
+        (LAST_VALUES.title, WEEK_HOURS, LAST_VALUES),
+    ):
+        costs = [_ask(owners, question, hours, host) for host in range(rounds)]
+        yield report(f"CPU of {what}", costs, "ms")
+    yield report("peak memory of a node since its start", list(map(read_peak_megabytes, owners.nodes)), "MB")
+    for what, end in (("a stop", ReferenceNode.stop), ("a kill", ReferenceNode.kill)):
+        wait_until_at_rest(*map(pid_of, owners.nodes))
+        yield report(f"CPU of catching up 10 s after {what}", [owners.miss_ten_seconds(end)], "s")
+
+
+class _Start(NamedTuple):
+    seconds: float
+    cpu_seconds: float
+
+
+def _start_again(owners: Owners, node: ReferenceNode) -> _Start:
+    node.stop()
+    return _Start(seconds(partial(owners.launch, node)), read_cpu_seconds(pid_of(node)))
+
+
+def _write_small_requests(owners: Owners) -> tuple[list[float], float]:
+    """Returns the milliseconds of each request, and those of CPU for one."""
+    lines = b"".join(owners.take_interval() for _ in range(_WRITTEN_INTERVALS)).splitlines(keepends=True)
+    reports = [b"".join(lines[first : first + LINES_PER_REPORT]) for first in range(0, len(lines), LINES_PER_REPORT)]
+    pids = list(map(pid_of, owners.nodes))
+    cpu_before = read_cpu_seconds(*pids)
+    with connect(owners.nodes[0].host) as connection:
+        latencies = [1000 * seconds(partial(request, connection, WRITE, report)) for report in reports]
+    return latencies, 1000 * (wait_until_idle(*pids) - cpu_before) / len(reports)
+
+
+def _ask(owners: Owners, question: Question, hours: float, host: int) -> float:
+    """Returns the milliseconds of the first owner. The second one must have the same answer."""
+    moment = Moment(owners.next_time - round(hours * HOUR), owners.next_time, host)
+    pids = list(map(pid_of, owners.nodes))
+    servers = {node.host: Server(NodeReader(node.host), pids) for node in owners.nodes}
+    return ask_all(servers, partial(question.ask, moment=moment))[owners.nodes[0].host]
+
+
+@contextmanager
+def start_week(scale: Scale) -> Iterator[Owners]:
+    """The first owner saves the digests, and the second one copies them with the files. That halves the wait."""
+    _, short = choose_shards("Parquet", HOURS, scale)
+    _, week = choose_shards("Parquet", WEEK_HOURS, scale)
+    week = week._replace(start=_MONDAY)
+    repeat_shard(short, week)
+    with launch_owners(week, ROOT, writer=ROOT, count=1, spares=1) as owners:
+        store, shard_id = owners.store, owners.shard_id
+        first, second = owners.nodes
+        absent_id = add_absent_owner(store, shard_id)
+        wait_until_at_rest(pid_of(first))
+        store.begin_copy(shard_id, first.id, second.id)
+        store.wait_for(lambda now: now.shard(shard_id).owner(second.id).serves)
+        store.remove_owner(shard_id, absent_id)
+        owners.settle()
+        yield owners
