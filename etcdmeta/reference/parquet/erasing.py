@@ -97,11 +97,11 @@ class Eraser:
         for collected in _join_up_to(_find_keys(pages, file, loaded), self._file_bytes):
             # A key can be in several pages, and a row is compared only with the first one.
             keys = collected.sort_by([("version", "descending")])
-            kept = [_drop_rows(rows, keys) for rows in (loaded.read() if kept is None else kept)]
-        if kept is None or sum(map(len, kept)) == loaded.total_rows:
+            kept = _drop_rows(join_batches(loaded.read()) if kept is None else kept, keys)
+        if kept is None or len(kept) == loaded.total_rows:
             return [file]
-        if rows := join_batches(kept):
-            return [folder.rewrite(file, rows, COMPACTED)]
+        if kept:
+            return [folder.rewrite(file, kept, COMPACTED)]
         return folder.add([], COMPACTED, replaced=[file])
 
 
@@ -116,11 +116,13 @@ def _find_keys(pages: Sequence[_Page], file: ListedFile, loaded: DataFile) -> It
 
 def _join_up_to(batches: Iterable[pa.RecordBatch], max_bytes: int) -> Iterator[pa.RecordBatch]:
     waiting: list[pa.RecordBatch] = []
+    size = 0
     for batch in batches:
         waiting.append(batch)
-        if sum(each.nbytes for each in waiting) >= max_bytes:
+        size += batch.get_total_buffer_size()
+        if size >= max_bytes:
             yield join_batches(waiting)
-            waiting = []
+            waiting, size = [], 0
     if waiting:
         yield join_batches(waiting)
 
@@ -132,10 +134,12 @@ def _keep_series(keys: pa.RecordBatch, series: pa.StringArray) -> pa.RecordBatch
 
 def _drop_rows(rows: Batch, keys: pa.RecordBatch) -> Batch:
     """Leaves out each row that has one of these keys, and at most the version that comes with the key."""
-    # Matching keys is slow, and a compacted file has a series in few of its row groups.
-    keys = _keep_series(keys, rows["series"].dictionary)
-    if not keys or not rows:
+    # Matching keys is slow, so the series rule most rows out first.
+    series = rows["series"]
+    is_suspect = pc.is_in(series.dictionary, value_set=keys["series"].dictionary).take(series.indices)
+    if not is_suspect.true_count:
         return rows
-    erased_versions = keys["version"].take(match_keys(rows, keys))
-    is_erased = pc.less_equal(rows["version"], erased_versions).fill_null(FALSE)
-    return rows.filter(pc.invert(is_erased))
+    suspects = rows.select(keys.schema.names).filter(is_suspect)
+    erased_versions = keys["version"].take(match_keys(suspects, keys))
+    is_erased = pc.less_equal(suspects["version"], erased_versions).fill_null(FALSE)
+    return rows.filter(pc.invert(pc.replace_with_mask(is_suspect, is_suspect, is_erased)))
