@@ -396,7 +396,8 @@ class DatabaseNode(Agent):
 
         async with aclosing(self._read_pages_async(wanted)) as pages:
             async for page in pages:
-                for batch in await run_in_thread(shape, page):
+                # Without a layout, a page only loses a column, which is not worth a change of threads.
+                for batch in shape(page) if layout is None else await run_in_thread(shape, page):
                     yield batch
         for batch in shaper.finish():
             yield batch

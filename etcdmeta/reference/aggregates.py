@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict, Field, PositiveInt, ValidationError
 
 from etcdmeta.errors import InvalidQuery, QueriesUnsupported
 from etcdmeta.model.times import MIN_TIME
-from etcdmeta.node.data.batches import int64
+from etcdmeta.node.data.batches import int64, join_batches
 from etcdmeta.node.data.queries import EDGES, Edge, check_answer_size
 from etcdmeta.node.data.series_keys import SplitKeys
 from etcdmeta.node.storage.answer_memory import report_memory
@@ -36,6 +36,7 @@ _MERGED_BY = {"count": "sum", "sum": "sum", "min": "min", "max": "max", "first_t
 _COMPUTED_BY = _MERGED_BY | {"count": "count"}
 _FLOAT_COLUMNS = ("sum", "min", "max")
 _GROUPED_ROWS = 65_536
+_JOINED_BYTES = 300_000
 _EXCERPT_CHARACTERS = 80
 
 
@@ -83,7 +84,7 @@ class Aggregation(BaseModel):
         """A storage's answer. The rows may have any order. Raises `InvalidQuery`."""
         groups = SortedGroups(self._keys, self._merge)
         groups.add(self._make_summary_schema().empty_table())
-        for rows in batches:
+        for rows in _join_small(batches):
             for summary in self._summarize_batch(rows):
                 groups.add(summary)
                 check_answer_size(groups.merged_bytes)
@@ -161,8 +162,6 @@ class Aggregation(BaseModel):
 
     def _summarize_batch(self, rows: pa.RecordBatch) -> Iterator[pa.Table]:
         """Yields small summaries. Tags and values are spelled out only for each group, because they can be long."""
-        if not rows:
-            return
         inputs, tags = self._make_inputs(rows), self._find_tags(rows)
         for start in range(0, len(rows), _GROUPED_ROWS):
             some_inputs = {name: column.slice(start, _GROUPED_ROWS) for name, column in inputs.items()}
@@ -224,6 +223,31 @@ class Aggregation(BaseModel):
                 edge, times=inputs[time], values=inputs[edge], group_rows=group_rows, group_times=summary[time]
             )
         return summary
+
+
+def find_deciding_edges(aggregation: Aggregation) -> list[Edge]:
+    """Like `Aggregation.edges`, but the ends may be those of each group of series."""
+    if aggregation.every is not None or not set(aggregation.functions).issubset(EDGES):
+        return []
+    return [edge for edge in EDGES if edge in aggregation.functions]
+
+
+def _join_small(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """To group a batch has a fixed cost, which is that of thousands of rows."""
+    small: list[pa.RecordBatch] = []
+    size = 0
+    for rows in filter(None, batches):
+        rows_bytes = rows.get_total_buffer_size()
+        if small and (size + rows_bytes > _JOINED_BYTES or rows.schema != small[0].schema):
+            yield join_batches(small)
+            small, size = [], 0
+        if rows_bytes > _JOINED_BYTES:
+            yield rows
+        else:
+            small.append(rows)
+            size += rows_bytes
+    if small:
+        yield join_batches(small)
 
 
 def _to_arrays(table: pa.Table) -> dict[str, pa.Array]:

@@ -81,6 +81,8 @@ SELECTS_HEADER = "X-Selects"
 """Shows a client that the node knows selections. One of an earlier release ignores them."""
 
 _SLOW_CLIENT_SECONDS = 15.0
+_SMALL_ANSWER_BYTES = 20_000
+"""The event loop works on such an answer for hardly longer than it would take to pass it to a thread and back."""
 _LINES_TYPE = "text/plain; charset=utf-8"
 _CACHE_REMEDY = "add &consistent=false to read without etcd, and accept that points may be missing"
 _READING_PATHS = ("/read", "/aggregate", "/measurements", "/tags", "/tag-values", "/fields")
@@ -189,7 +191,7 @@ class Front:
         with self._answer_memory.open_place() as place:
             async with _answering(request, wanted), _giving_way(request, place):
                 await questions.refuse_operators()
-                tables = _fetch_in_threads(to_parts(await ask(questions)))
+                tables = await _begin_result(ask(questions), to_parts)
                 if as_arrow:
                     return await _stream(request, format_arrow_tables(tables), _make_headers(wanted, ARROW_TYPE))
                 return await _stream(request, format_json(tables, to_items), _make_headers(wanted, "application/json"))
@@ -245,6 +247,20 @@ async def _drop_slow_client(request: web.Request, place: Place) -> None:
 
 def _split_names(names: pa.Table) -> Iterator[pa.Table]:
     return split_groups(names) if names else iter([names])
+
+
+async def _begin_result(
+    asking: Awaitable[pa.Table], to_parts: Callable[[pa.Table], Iterator[pa.Table]]
+) -> AsyncIterator[pa.Table]:
+    """Only ``to_parts`` keeps the cluster's answer, so that it can free its memory bit by bit."""
+    answer = await asking
+    fetch = _fetch_at_once if answer.nbytes <= _SMALL_ANSWER_BYTES else _fetch_in_threads
+    return fetch(to_parts(answer))
+
+
+async def _fetch_at_once(tables: Iterator[pa.Table]) -> AsyncIterator[pa.Table]:
+    for table in tables:
+        yield table
 
 
 async def _fetch_in_threads(tables: Iterator[pa.Table]) -> AsyncIterator[pa.Table]:

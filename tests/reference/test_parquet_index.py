@@ -31,7 +31,9 @@ from etcdmeta.reference.parquet import (
     read_ahead,
     scanning,
     searching,
+    selecting,
     slicing,
+    small_files,
 )
 from etcdmeta.reference.parquet.data_file import COMPACTED, DataFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
@@ -69,8 +71,8 @@ def list_series(storage, query, only=""):
     return [(each["series"], field) for each in table.to_pylist() for field in each["fields"]]
 
 
-def find_edges(storage, query, *edges):
-    aggregation = Aggregation(functions=edges)
+def find_edges(storage, query, *edges, by=None):
+    aggregation = Aggregation(functions=edges, by=by)
     return aggregation.combine(storage.answer_query(replace(query, request=aggregation.encode()))).to_pylist()
 
 
@@ -141,6 +143,10 @@ def check_edges(storage, query, rows):
             for each in at_edge
         ]
         assert find_edges(storage, query, edge) == expected
+    for by, edges in (("host", ["last"]), ("zone", ["first"]), (("zone", "host"), ["first", "last"])):
+        plain = Aggregation(functions=edges, by=by)
+        expected = plain.combine(plain.summarize([from_rows(rows)])).to_pylist()
+        assert find_edges(storage, query, *edges, by=by) == expected
 
 
 def erase(storage, rows):
@@ -160,7 +166,7 @@ def take_steps(storage, most):
 @given(seed=st.integers())
 def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
     rng = Random(seed)
-    file_bytes = rng.choice([400, 1000, 2000, 4000])
+    file_bytes = rng.choice([400, 1000, 2000, 4000, 12_000])
     with (
         tempfile.TemporaryDirectory() as folder,
         patch.object(compaction, "COMPACTED", SMALL_GROUPS),
@@ -172,6 +178,10 @@ def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
         patch.object(block_index, "_BOUND_CHARACTERS", rng.choice([1, 100])),
         patch.object(scanning, "_SEARCH_SECONDS", rng.choice([0, 1000])),
         patch.object(searching, "_FEW_KEYS", rng.choice([0, 3, 100])),
+        patch.object(querying, "_FEW_ROWS_PER_FILE", rng.choice([0.01, 1, 100])),
+        patch.object(selecting, "_INDEX_GROUPS_PER_GROUP", rng.choice([1, 1000])),
+        patch.object(small_files, "_MAX_OWN_KEYS", rng.choice([0, 3])),
+        patch.object(small_files, "_KEPT_FILES", rng.choice([4, 1000])),
         patch.object(slicing, "_SLICES_PER_PASS", rng.choice([2, 8])),
         patch.object(read_ahead, "_STEP_SECONDS", 0),
     ):
@@ -254,6 +264,31 @@ def test_the_last_value_needs_only_the_newest_file_of_its_series(storage):
     with noting_loads() as loads:
         assert find_edges(storage, make_query(HOST_B), "last") == [{"last": "1i", "last_time": 7}]
     assert {time for time, _ in loads} == {4}
+
+
+def test_the_last_value_of_each_group_needs_only_the_newest_rows_of_that_group(storage):
+    with noting_loads() as loads:
+        found = find_edges(storage, make_query(), "last", by="host")
+    assert [(each["tag"], each["last_time"]) for each in found] == [("a", 11), ("b", 7), ("c", 11)]
+    assert loads == [(8, [0, 1]), (4, [0])]
+    with noting_loads() as loads:
+        assert len(find_edges(storage, make_query(), "first", by="host")) == 3
+    assert loads == [(0, [0, 1, 2])]
+
+
+def test_a_late_point_does_not_widen_the_search_for_last_values(storage):
+    write(storage, [row(time, "cpu,host=b", version=2, value="2i") for time in (0, 12)])
+    with noting_loads() as loads:
+        found = find_edges(storage, make_query(), "last", by="host")
+    assert [(each["last"], each["last_time"]) for each in found] == [("1i", 11), ("2i", 12), ("1i", 11)]
+    assert [time for time, _ in loads if time] == [8]
+
+
+def test_groups_are_told_apart_whatever_their_tags_contain(storage):
+    keys = ["cpu,a=1:x", "cpu,b=1:x", "cpu,a=-", "cpu,a=x,b=y", "cpu,a=x1:y", "cpu,a=xy"]
+    for time, key in enumerate(keys, 20):
+        write(storage, [row(time, key)])
+    assert len(find_edges(storage, make_query(), "last", by=("a", "b"))) == len(keys) + 1
 
 
 def test_only_the_rows_of_shared_times_are_merged(storage):

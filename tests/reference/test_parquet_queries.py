@@ -135,6 +135,8 @@ def test_a_query_can_run_at_each_step_of_a_compaction(storage):
 @pytest.mark.long
 @pytest.mark.parametrize("step", ["os.listdir", "pathlib.Path.read_bytes"])
 def test_a_compaction_can_follow_each_step_that_opens_a_query(storage, step):
+    """Only a storage that does not know the list yet looks at the whole folder."""
+
     def run_and_compact(path):
         patched.undo()
         result = pkgutil.resolve_name(step)(path)
@@ -143,7 +145,7 @@ def test_a_compaction_can_follow_each_step_that_opens_a_query(storage, step):
 
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(step, run_and_compact)
-        assert count(storage) == 8
+        assert count(storage if step == "pathlib.Path.read_bytes" else ParquetStorage(storage.folder)) == 8
     assert len(data_files(storage)) == 2
 
 

@@ -109,10 +109,18 @@ def find_tag(keys: pa.StringArray, name: str) -> pa.StringArray:
 
 def _correct_escaped(keys: pa.StringArray, results: pa.Array, compute: Callable[[pa.Array], pa.Array]) -> pa.Array:
     """Computes the results again for the keys that have a backslash. A few of them thus do not slow the others."""
+    if not _may_have_escapes(keys):
+        return results
     has_escapes = pc.match_substring_regex(keys, r"\\")
     if not has_escapes.true_count:
         return results
     return pc.replace_with_mask(results, has_escapes, compute(keys.filter(has_escapes)))
+
+
+def _may_have_escapes(keys: pa.StringArray) -> bool:
+    """It may be true for a slice that has no backslash. A pattern would take several times longer."""
+    *_, text = keys.buffers()
+    return text is not None and b"\\" in text.to_pybytes()
 
 
 def _extract_escaped(keys: pa.StringArray, name: str) -> pa.StringArray:
@@ -197,12 +205,7 @@ class SplitKeys:
 
     @cached_property
     def _has_escapes(self) -> bool:
-        """Whether any key has a backslash.
-
-        It may be true for a slice that has none. A pattern would take several times longer.
-        """
-        *_, text = self._keys.buffers()
-        return b"\\" in text.to_pybytes()
+        return _may_have_escapes(self._keys)
 
     @cached_property
     def _is_ambiguous(self) -> pa.BooleanArray | None:

@@ -221,6 +221,10 @@ class ColumnStorage(BaseStorage):
         files, because `shards` does not show that one of them is missing.
         """
 
+    def has_checked_queried_files(self, shard_id: int) -> bool:  # noqa: ARG002 - overrides use it
+        """Whether a query has noticed by itself any loss that would change its answer. That saves `check_files`."""
+        return False
+
     def take_compaction_step(self, shard_id: int) -> bool:  # noqa: ARG002 - overrides use it
         """Do a short part of the work that makes the shard smaller or quicker to read. Return whether more is due.
 

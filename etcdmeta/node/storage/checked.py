@@ -352,8 +352,14 @@ class CheckedShard:
         """Checks the files that a query has read by itself. It may have taken a missing one for an emptier shard."""
         if isinstance(failure, ShardDamaged) and not self.has_failed:
             raise self._report(failure.message)
-        self.check_each_file()
-        self.check_not_emptied()
+        storage = self.storage
+        if (
+            failure is not None
+            or not isinstance(storage, ColumnStorage)
+            or not storage.has_checked_queried_files(self.id)
+        ):
+            self.check_each_file()
+            self.check_not_emptied()
         if self.has_failed:
             raise ShardDamaged("that was found during the query", value=self.id)
 

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import reduce
 from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from etcdmeta.model.routing import series_key
 from etcdmeta.node.data.batches import NAMES, find_offsets, int64, string
 from etcdmeta.node.data.listings import (
     FIELDS,
@@ -91,11 +92,24 @@ class BlockIndex(CheckedFile):
         for condition in others:
             if len(places) > 1:  # To read the last one takes no longer than to rule it out.
                 places &= self._find_places(condition, measurement)
-        groups = defaultdict(list)
-        for place in sorted(places):
-            file, group = divmod(place, _PLACES_PER_FILE)
-            groups[file].append(group)
-        return dict(groups)
+        return _split_places(places)
+
+    def find_series_groups(
+        self, selection: Selection, is_wanted: Callable[[pa.StringArray], pa.BooleanArray], max_groups: float
+    ) -> dict[int, list[int]] | None:
+        """Like `find_groups`, for the selected series that are wanted. None if it would decode over ``max_groups``."""
+        indexes = self._find_series_of(selection.measurement)
+        if len(indexes) > max_groups:
+            return None
+        terms = self._read_terms(indexes, _SERIES, selection.measurement, ["value", "place", "fields"])
+        places: set[int] = set()
+        for batch in terms.to_batches():
+            series = batch.filter(selection.match_series(batch["value"]))
+            if series and (series := series.filter(is_wanted(series["value"]))):
+                fields = series["fields"]
+                with_field = pc.list_parent_indices(fields).filter(selection.match_fields(fields.flatten()))
+                places.update(series["place"].take(with_field).unique().to_pylist())
+        return _split_places(places)
 
     def list_values(self, name: str, measurement: str | None) -> pa.StringArray:
         """Returns those of the terms with this name. They may repeat."""
@@ -103,7 +117,7 @@ class BlockIndex(CheckedFile):
 
     def list_pairs(self, measurement: str | None) -> Iterator[pa.RecordBatch]:
         """Yields the series and their fields. They may repeat."""
-        for index in self._find_by_name(_SERIES):
+        for index in self._find_series_of(measurement):
             for terms in self._read_terms([index], _SERIES, measurement, ["value", "fields"]).to_batches():
                 fields = terms["fields"]
                 series = pa.DictionaryArray.from_arrays(pc.list_parent_indices(fields), terms["value"])
@@ -111,7 +125,8 @@ class BlockIndex(CheckedFile):
 
     def _find_places(self, condition: Condition, measurement: str | None) -> set[int]:
         indexes = []
-        for index, (first, last) in enumerate(self._footer.notes["bounds"]):
+        for index in self._find_by_name(condition.name):
+            first, last = self._footer.notes["bounds"][index]
             following = bisect_left(condition.bounds, _Bound(*first))
             if following < len(condition.bounds) and condition.bounds[following] <= _Bound(*last):
                 indexes.append(index)
@@ -123,6 +138,17 @@ class BlockIndex(CheckedFile):
     def _find_by_name(self, name: str) -> list[int]:
         bounds = enumerate(self._footer.notes["bounds"])
         return [index for index, ((first_name, _), (last_name, _)) in bounds if first_name <= name <= last_name]
+
+    def _find_series_of(self, measurement: str | None) -> list[int]:
+        """The keys of a measurement begin with its name, so they lie together."""
+        if measurement is None:
+            return self._find_by_name(_SERIES)
+        prefix = series_key(measurement, {}).decode()[:_BOUND_CHARACTERS]
+        indexes = []
+        for index, ((first_name, first_value), last) in enumerate(self._footer.notes["bounds"]):
+            if _Bound(first_name, first_value[: len(prefix)]) <= _Bound(_SERIES, prefix) <= _Bound(*last):
+                indexes.append(index)
+        return indexes
 
     def _read_terms(
         self,
@@ -175,6 +201,14 @@ class IndexWriter:
             group = terms.slice(start, _GROUP_TERMS)
             self._writer.add_group(group)
             self._bounds.append((_find_bound(group, 0), _find_bound(group, len(group) - 1)))
+
+
+def _split_places(places: Iterable[int]) -> dict[int, list[int]]:
+    groups = defaultdict(list)
+    for place in sorted(places):
+        file, group = divmod(place, _PLACES_PER_FILE)
+        groups[file].append(group)
+    return dict(groups)
 
 
 def _find_bound(terms: pa.Table, row: int) -> _Bound:

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from itertools import accumulate, pairwise
-from operator import attrgetter
+from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -30,7 +30,7 @@ from etcdmeta.node.data.batches import (
     time_range,
     to_batch,
 )
-from etcdmeta.node.data.queries import Edge, ShardQuery
+from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.rows import RowKey, key_before
 from etcdmeta.node.data.windows import TimeRange
 from etcdmeta.reference.parquet.file_list import Block, ListedFile, select_files
@@ -42,6 +42,8 @@ _PAGE_ROWS = 131_072
 _MAX_WAITING_FILES = 3
 _MERGES_PER_FILE = 20
 """Rows wait until they have the size of a full file divided by this, because each merge has a fixed cost."""
+_FEW_ROWS_PER_FILE = 10
+"""The rows of a block are few if they have at most the size of a full file divided by this."""
 
 _crowded_scan = threading.Lock()
 """Where many files share a time, a scan briefly needs the memory of several. So queries take turns there."""
@@ -56,33 +58,8 @@ class QueryReader:
         self._query = query
         self._file_bytes = file_bytes
 
-    def read(self, columns: Sequence[str], edges: Sequence[Edge] = ()) -> Iterator[pa.RecordBatch]:
-        """With ``edges``, it yields only the rows that have the first or the last time."""
-        if not edges:
-            yield from self._read_range(columns, self._query.start, self._query.end)
-        for time in {self._find_first_time() if edge == "first" else self._find_last_time() for edge in edges}:
-            if time is not None:
-                yield from self._read_range(columns, time, time + 1)
-
-    def _find_first_time(self) -> int | None:
-        found, start, end = None, self._query.start, self._query.end
-        for block in sorted(self._blocks, key=attrgetter("first_time")):
-            for file in self._selected.find_files(block, start, end - 1):
-                if file.first_time < end and (rows := self._read_file(file, (), start, end)):
-                    found, _ = time_range(rows)
-                    end = found
-        return found
-
-    def _find_last_time(self) -> int | None:
-        found, start, end = None, self._query.start, self._query.end
-        for block in sorted(self._blocks, key=attrgetter("last_time"), reverse=True):
-            for file in self._selected.find_files(block, start, end - 1):
-                if file.last_time >= start and (rows := self._read_file(file, (), start, end)):
-                    _, found = time_range(rows)
-                    start = found + 1
-        return found
-
-    def _read_range(self, columns: Sequence[str], start: int, end: int) -> Iterator[pa.RecordBatch]:
+    def read_range(self, columns: Sequence[str], start: int, end: int) -> Iterator[pa.RecordBatch]:
+        """The times must lie within those of the query. No batch is empty."""
         for rows in filter(None, self._read_or_scan(columns, start, end)):
             yield rows.select(columns)
 
@@ -95,7 +72,8 @@ class QueryReader:
         self, columns: Sequence[str], start: int, end: int
     ) -> Generator[pa.RecordBatch, None, TimeRange | None]:
         """Stops before times for which too many rows would wait, and returns those."""
-        blocks = sorted(select_files(self._blocks, start, end - 1), key=_find_turn)
+        in_range = select_files(self._blocks, start, end - 1)
+        blocks = sorted((block for block in in_range if self._may_have_rows(block, start, end)), key=_find_turn)
         # These are the first times of the blocks that are still unread, before each block and after the last.
         unread_times = list(accumulate(reversed([block.first_time for block in blocks]), min, initial=end))[::-1]
         waiting = _WaitingRows()
@@ -105,11 +83,17 @@ class QueryReader:
             if waiting.nbytes + shared_bytes > _MAX_WAITING_FILES * self._file_bytes:
                 yield waiting.take_before(unread_time)
                 return TimeRange(max(start, unread_time), min(end, max(waiting.last_time, block.last_time) + 1))
-            is_alone = waiting.last_time < block.first_time and min(block.last_time, end - 1) < next_time
+            own_times = TimeRange(waiting.last_time + 1, next_time)
+            is_alone = own_times.start <= block.first_time and min(block.last_time, end - 1) < own_times.end
+            # Neighbours mostly share only a moment, at which a few series rarely have a row.
+            is_probably_alone = self._selected.estimate_bytes(files) <= self._file_bytes // _FEW_ROWS_PER_FILE
             for file in files:
-                if is_alone:
-                    yield self._read_file(file, columns, start, end)
-                elif rows := self._read_file(file, ROW_SCHEMA.names, start, end):
+                if is_alone or is_probably_alone:
+                    rows = self._read_file(file, columns, start, end)
+                    if is_alone or _is_within(rows, own_times):
+                        yield rows
+                        continue
+                if rows := self._read_file(file, ROW_SCHEMA.names, start, end):
                     is_shared = waiting.add(rows, next_time)
                     yield rows.select(columns).filter(pc.invert(is_shared))
             waiting.end_block()
@@ -117,6 +101,10 @@ class QueryReader:
                 yield waiting.take_before(next_time)
         yield waiting.take_before(end)
         return None
+
+    def _may_have_rows(self, block: Block, start: int, end: int) -> bool:
+        raise_if_ended(self._query)
+        return bool(self._selected.find_files(block, start, end - 1))
 
     def _read_file(self, file: ListedFile, columns: Sequence[str], start: int, end: int) -> pa.RecordBatch:
         raise_if_ended(self._query)
@@ -144,10 +132,27 @@ def _find_turn(block: Block) -> int:
     return block.first_time if len(block.files) == 1 else block.last_time
 
 
+def _is_within(rows: pa.RecordBatch, times: TimeRange) -> bool:
+    if not rows:
+        return True
+    first_time, last_time = time_range(rows)
+    return times.start <= first_time and last_time < times.end
+
+
 def _estimate_bytes_from(files: Iterable[ListedFile], time: int) -> float:
     """Returns the memory of the rows from this time on, as if those of each file were spread evenly over its times."""
     later = (file for file in files if file.last_time >= time)
     return sum(file.memory_bytes * min(1, (file.last_time - time + 1) / (file.duration + 1)) for file in later)
+
+
+class _TimedRows(NamedTuple):
+    rows: Batch
+    first_time: int
+    last_time: int
+
+    @classmethod
+    def of(cls, rows: Batch) -> _TimedRows:
+        return cls(rows, *time_range(rows))
 
 
 class _WaitingRows:
@@ -156,17 +161,18 @@ class _WaitingRows:
     def __init__(self) -> None:
         self.last_time = MIN_TIME - 1
         self.nbytes = 0
-        self._batches: list[Batch] = []
-        self._added: list[Batch] = []
+        self._batches: list[_TimedRows] = []
+        self._added: list[_TimedRows] = []
         """Those of the block that is being read. Its other rows cannot have their keys."""
 
     def add(self, rows: pa.RecordBatch, next_time: int) -> pa.BooleanArray:
         """Returns for each row of a file whether it must wait. No later block begins before ``next_time``."""
         is_shared = pc.or_(self._find_known_keys(rows), pc.greater_equal(rows["time"], int64(next_time)))
         if shared := rows.filter(is_shared):
-            self._added.append(drop_unused_names(to_batch(shared)))
-            self.nbytes += self._added[-1].get_total_buffer_size()
-            self.last_time = max(self.last_time, pc.max(shared["time"]).as_py())
+            added = _TimedRows.of(drop_unused_names(to_batch(shared)))
+            self._added.append(added)
+            self.nbytes += added.rows.get_total_buffer_size()
+            self.last_time = max(self.last_time, added.last_time)
         return is_shared
 
     def end_block(self) -> None:
@@ -176,7 +182,8 @@ class _WaitingRows:
     def _find_known_keys(self, rows: pa.RecordBatch) -> pa.BooleanArray:
         # Times are quicker to compare than whole keys, and mostly leave few rows.
         first_time, last_time = time_range(rows)
-        rivals = join_batches([keep_times(batch, first_time, last_time + 1) for batch in self._batches])
+        near = [each.rows for each in self._batches if each.last_time >= first_time and each.first_time <= last_time]
+        rivals = join_batches([keep_times(each, first_time, last_time + 1) for each in near])
         is_known = pc.is_in(rows["time"], value_set=rivals["time"].unique())
         if not is_known.true_count:
             return is_known
@@ -187,17 +194,17 @@ class _WaitingRows:
         """Returns the newest row of each key."""
         due, later = [], []
         while self._batches:
-            rows = self._batches.pop()
-            is_due = pc.less(rows["time"], int64(time))
-            if not is_due.false_count:
-                due.append(rows)
-            elif not is_due.true_count:
-                later.append(rows)
+            waiting = self._batches.pop()
+            if waiting.last_time < time:
+                due.append(waiting.rows)
+            elif waiting.first_time >= time:
+                later.append(waiting)
             else:
-                due.append(drop_unused_names(rows.filter(is_due)))
-                later.append(rows.filter(pc.invert(is_due)))
+                is_due = pc.less(waiting.rows["time"], int64(time))
+                due.append(drop_unused_names(waiting.rows.filter(is_due)))
+                later.append(_TimedRows.of(waiting.rows.filter(pc.invert(is_due))))
         self._batches = later
-        self.nbytes = sum(rows.get_total_buffer_size() for rows in later)
+        self.nbytes = sum(waiting.rows.get_total_buffer_size() for waiting in later)
         return sort_newest(due, BY_TIME)
 
 

@@ -7,12 +7,13 @@ from collections.abc import Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.data.batches import FALSE, NO_ROWS, TRUE, drop_unused_names, join_batches, spread_over_rows
+from etcdmeta.node.data.batches import FALSE, NO_ROWS, TRUE, Batch, drop_unused_names, join_batches, spread_over_rows
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.reference.parquet.data_file import DataFile
 
 _FEW_KEYS = 100
 """Up to this number, to look keys up takes less time than to prepare the patterns that match them."""
+_MAX_LOOKED_UP_ROWS = 30_000
 _MAX_REMEMBERED_KEYS = 10_000
 
 
@@ -48,6 +49,16 @@ class Searcher:
             batches = [drop_unused_names(rows) if _has_many_keys(rows) else rows for rows in batches]
         return join_batches(batches)
 
+    def search_rows(self, rows: Batch, matches: pa.BooleanArray, columns: Sequence[str]) -> pa.RecordBatch:
+        """Like `search`, for decoded rows. ``matches`` is the result of `match_keys` for their dictionary."""
+        is_selected = matches.take(rows["series"].indices)
+        if self._selection.fields is not None:
+            is_selected = pc.and_(is_selected, self._match_fields(rows["field"]))
+        if "series" not in columns:
+            return rows.select(columns).filter(is_selected)
+        rows = rows.filter(is_selected)
+        return drop_unused_names(rows) if _has_many_keys(rows) else rows
+
     def _read_selected_groups(self, file: DataFile, columns: Sequence[str]) -> tuple[pa.Table, pa.BooleanArray]:
         """Returns the row groups with a selected series, and for each of their rows whether it has one.
 
@@ -71,12 +82,15 @@ class Searcher:
         return table, pa.concat_arrays([is_selected[rows] for rows in kept.values()])
 
     def _match_rows(self, series: pa.ChunkedArray) -> pa.BooleanArray:
-        matches = self._match_series(pa.concat_arrays([part.dictionary for part in series.chunks]))
+        matches = self.match_keys(pa.concat_arrays([part.dictionary for part in series.chunks]))
         if not matches.true_count:
             return pa.repeat(FALSE, len(series))
+        if not matches.false_count:
+            return pa.repeat(TRUE, len(series))
         return pa.concat_arrays(spread_over_rows(matches, series.chunks))
 
-    def _match_series(self, keys: pa.StringArray) -> pa.BooleanArray:
+    def match_keys(self, keys: pa.StringArray) -> pa.BooleanArray:
+        """Returns the result of `Selection.match_series`."""
         if len(keys) > _FEW_KEYS or len(self._matches) > _MAX_REMEMBERED_KEYS:
             return self._selection.match_series(keys)
         texts = keys.to_pylist()
@@ -90,7 +104,8 @@ class Searcher:
 
     def _match_fields(self, column: pa.DictionaryArray) -> pa.BooleanArray:
         is_wanted = self._selection.match_fields(column.dictionary)
-        if is_wanted.true_count == 1:  # To compare numbers is several times faster than to look them up.
+        # To compare numbers is several times faster than to look them up, but takes longer to prepare.
+        if is_wanted.true_count == 1 and len(column) > _MAX_LOOKED_UP_ROWS:
             return pc.equal(column.indices, pc.index(is_wanted, TRUE).cast(pa.int32()))
         return is_wanted.take(column.indices)
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import TypeVar
 
 import pyarrow as pa
 
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.data.batches import ROW_SCHEMA, Batch, keep_times, to_batch
+from etcdmeta.node.data.batches import NO_ROWS, ROW_SCHEMA, Batch, keep_times, to_batch
 from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.reference.parquet.block_index import BlockIndex, list_conditions
 from etcdmeta.reference.parquet.checked_file import FooterCache
@@ -16,11 +18,14 @@ from etcdmeta.reference.parquet.data_file import GROUP_BYTES
 from etcdmeta.reference.parquet.file_list import Block, ListedFile, select_files
 from etcdmeta.reference.parquet.searching import Searcher
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
+from etcdmeta.reference.parquet.small_files import DecodedFile, DecodedShard, SmallFiles
 
 T = TypeVar("T")
 
 _FOOTERS = FooterCache(200)
 """A file never changes, and its footer is checked each time. So all shards and storages can share these."""
+_INDEX_GROUPS_PER_GROUP = 4
+"""To decode so many row groups of an index takes as long as to decode one with rows."""
 
 
 class AllFiles:
@@ -50,7 +55,9 @@ class SelectedFiles(AllFiles):
     It adds to ``bad_indexes`` the names of those that it cannot read, and searches the files of their blocks instead.
     """
 
-    def __init__(self, folder: ShardFolder, selection: Selection, bad_indexes: set[str]) -> None:
+    def __init__(
+        self, folder: ShardFolder, selection: Selection, bad_indexes: set[str], small_files: SmallFiles
+    ) -> None:
         super().__init__(folder)
         self.selection = selection
         self._bad_indexes = bad_indexes
@@ -58,6 +65,10 @@ class SelectedFiles(AllFiles):
         self._conditions = list_conditions(selection)
         self._groups: dict[ListedFile, list[int]] = {}
         """Of the files whose index was asked, the row groups that may have a selected row."""
+        self._small_files = small_files
+        self._small = small_files.list_files(folder)
+        self._matches: pa.BooleanArray = pa.array([], pa.bool_())
+        """For the first of the keys that the small files share, whether they are selected."""
 
     def read_index(self, block: Block, read: Callable[[BlockIndex], T]) -> T | None:
         """Returns None if the block has no index that can be read."""
@@ -77,8 +88,19 @@ class SelectedFiles(AllFiles):
                 block, lambda index: index.find_groups(self._conditions, self.selection.measurement)
             )
             if found is not None:
-                self._groups |= {file: found.get(place, []) for place, file in enumerate(block.files)}
+                self._note_groups(block, found)
         return [file for file in files if self._groups.get(file) != []]
+
+    def narrow(self, block: Block, is_wanted: Callable[[pa.StringArray], pa.BooleanArray]) -> None:
+        """From now on, it may leave out the block's series that are not wanted. Call `find_files` first."""
+        known = [self._groups.get(file) for file in block.files]
+        max_groups = math.inf if None in known else _INDEX_GROUPS_PER_GROUP * sum(map(len, filter(None, known)))
+        found = self.read_index(block, lambda index: index.find_series_groups(self.selection, is_wanted, max_groups))
+        if found is not None:
+            self._note_groups(block, found)
+
+    def _note_groups(self, block: Block, groups: Mapping[int, list[int]]) -> None:
+        self._groups |= {file: groups.get(place, []) for place, file in enumerate(block.files)}
 
     def estimate_bytes(self, files: Sequence[ListedFile]) -> int:
         return sum(map(self._estimate_file, files))
@@ -95,10 +117,32 @@ class SelectedFiles(AllFiles):
         """These columns and the times. The values may be a dictionary, and dictionaries may have unused entries."""
         rows = self._search(file, sorted({"time", *columns}))
         is_inside = start <= file.first_time and file.last_time < end
-        return rows if is_inside else keep_times(rows, start, end)
+        return rows if is_inside or not rows else keep_times(rows, start, end)
 
     def _search(self, file: ListedFile, columns: Sequence[str]) -> pa.RecordBatch:
+        if file in self._small:
+            return self._search_decoded(file, columns)
         groups = self._groups.get(file)
         # A search of the whole file takes much longer than its footer, and there may be thousands of such files.
         with self.folder.open_file(file, None if groups is None else _FOOTERS) as opened:
             return self._searcher.search(opened, groups, columns)
+
+    def _search_decoded(self, file: ListedFile, columns: Sequence[str]) -> pa.RecordBatch:
+        decoded = self._decoded.read(self.folder, file)
+        matches = self._match_keys(decoded)
+        if not matches.true_count:
+            return NO_ROWS
+        self.folder.check_bytes(file, decoded.checksum)
+        return self._searcher.search_rows(decoded.rows, matches, columns)
+
+    def _match_keys(self, decoded: DecodedFile) -> pa.BooleanArray:
+        if decoded.key_numbers is None:
+            return self._searcher.match_keys(decoded.rows["series"].dictionary)
+        if len(self._matches) < len(self._decoded.keys):
+            new_keys = self._decoded.keys[len(self._matches) :]
+            self._matches = pa.concat_arrays([self._matches, self._searcher.match_keys(new_keys)])
+        return self._matches.take(decoded.key_numbers)
+
+    @cached_property
+    def _decoded(self) -> DecodedShard:
+        return self._small_files.open_shard(self.folder)

@@ -16,6 +16,7 @@ from __future__ import annotations
 import errno
 import io
 import os
+import zlib
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -70,9 +71,14 @@ class ShardFolder:
     Only the methods from `clean_up` on change files. The others may overlap a change if their files are pinned.
     `ReadAhead` keeps an object between calls without a pin, so it expects that a file may be gone.
     ``expected`` is the `file_list` of an earlier call. It only saves time.
+
+    A caller that ``is_selecting`` only reads a few files, and notices if one of these is missing. So the thousands of
+    others are not compared with the list, unless that differs from the expected one.
     """
 
-    def __init__(self, path: Path, shard_id: int, expected: FileList = EMPTY_LIST) -> None:
+    def __init__(
+        self, path: Path, shard_id: int, expected: FileList = EMPTY_LIST, *, is_selecting: bool = False
+    ) -> None:
         self.path = path
         self._prefix = f"{path}/"
         """The paths of files are plain strings. With `Path`, they would take a tenth of the time of a small write."""
@@ -82,10 +88,28 @@ class ShardFolder:
         self.known_damage: Collection[str] = ()
         """Those for which earlier calls have, as far as the caller knows."""
         self._checked: set[ListedFile] = set()
+        self._list = expected
+        self.missing_indexes: set[str] = set()
+        self._unlisted: set[str] = set()
+        self._unrenamed: set[str] = set()
+        self._missing: set[str] = set()
+        if not (is_selecting and expected.files and self._has_list(expected)):
+            self._compare_with_list()
+
+    def _read_list(self) -> FileList:
+        with noticing_damage(self.shard_id, f"its file {LIST_NAME}"):
+            return decode_list(self.shard_id, (self.path / LIST_NAME).read_bytes(), self._list)
+
+    def _has_list(self, expected: FileList) -> bool:
+        with suppress(ShardDamaged):  # The comparison names the cause more exactly.
+            found = self._read_list()
+            return found.files is expected.files and found.next_number == expected.next_number
+        return False
+
+    def _compare_with_list(self) -> None:
         # In this order, a query or another process does not take the node's latest file for a sign of an older list.
-        present = _list_names(path, shard_id)
-        with noticing_damage(shard_id, f"its file {LIST_NAME}"):
-            self._list = decode_list(shard_id, (path / LIST_NAME).read_bytes(), expected)
+        present = _list_names(self.path, self.shard_id)
+        self._list = self._read_list()
         self.missing_indexes = self._list.indexes - present
         self._unlisted = present - self._list.names - self._list.indexes - {LIST_NAME}
         absent = self._list.names - present
@@ -95,7 +119,7 @@ class ShardFolder:
         for name in filter(None, map(FileName.parse, self._unlisted)):
             # The numbers begin anew when a shard is created again, so a list from before that can have greater ones.
             if name.number >= self._list.next_number or self._missing:
-                raise ShardDamaged(f"its file {LIST_NAME} is older than its file {name}", value=shard_id)
+                raise ShardDamaged(f"its file {LIST_NAME} is older than its file {name}", value=self.shard_id)
 
     @property
     def file_list(self) -> FileList:
@@ -111,6 +135,15 @@ class ShardFolder:
     def check(self, file: ListedFile) -> None:
         if file not in self._checked:
             self.load(file)
+
+    def check_bytes(self, file: ListedFile, checksum: int) -> None:
+        """Like `check`, but quicker. ``checksum`` is the CRC-32 of all bytes, from a time when they were intact."""
+        if file in self._checked:
+            return
+        with suppress(OSError), open(self._prefix + file.name, "rb", buffering=0) as opened:
+            if zlib.crc32(opened.read(file.disk_bytes + 1)) == checksum:
+                self._checked.add(file)
+        self.check(file)
 
     def check_known_damage(self, files: Iterable[ListedFile]) -> None:
         """Call it before these files are decoded. To find the end of damage takes many tries, which must fail early."""

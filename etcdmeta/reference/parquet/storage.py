@@ -24,11 +24,12 @@ from etcdmeta.node.data.pages import split_pages
 from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.rows import is_intact
 from etcdmeta.node.data.selection import EVERYTHING, Selection
-from etcdmeta.reference.aggregates import Aggregation
+from etcdmeta.reference.aggregates import Aggregation, find_deciding_edges
 from etcdmeta.reference.parquet import whole_files
 from etcdmeta.reference.parquet.block_building import BlockBuilder, delete_staging, find_job
 from etcdmeta.reference.parquet.compaction import Compactor
 from etcdmeta.reference.parquet.data_file import FRESH, DataFile
+from etcdmeta.reference.parquet.edges import EdgeReader
 from etcdmeta.reference.parquet.erasing import Eraser
 from etcdmeta.reference.parquet.file_list import EMPTY_LIST, FileList
 from etcdmeta.reference.parquet.listing import list_series
@@ -38,6 +39,7 @@ from etcdmeta.reference.parquet.read_ahead import ReadAhead
 from etcdmeta.reference.parquet.scanning import Scanner
 from etcdmeta.reference.parquet.selecting import AllFiles, SelectedFiles
 from etcdmeta.reference.parquet.shard_folder import ShardFolder, load_file, make_empty_folder, read_intact_rows
+from etcdmeta.reference.parquet.small_files import SmallFiles
 from etcdmeta.reference.storage import Storage
 
 log = logging.getLogger("etcdmeta.node")
@@ -62,6 +64,7 @@ class ParquetStorage(ColumnStorage):
         self._sqlite = Storage(folder)
         self._scanner = Scanner(self.file_bytes)
         self._read_ahead = ReadAhead(self._scanner)
+        self._small_files = SmallFiles(self.file_bytes)
         self._known_damage: dict[int, set[str]] = {}
         """Files whose damage a caller was told of. Writes avoid them, because a shard's only copy must take writes."""
         self._erasers: dict[int, Eraser] = {}
@@ -117,7 +120,7 @@ class ParquetStorage(ColumnStorage):
     ) -> pa.RecordBatch | RowKey:
         if selection == EVERYTHING or _overrides(self, "scan"):
             return self.scan(shard_id, after, end, limit)
-        with self._open(shard_id) as folder:
+        with self._open(shard_id, is_selecting=True) as folder:
             return self._scanner.scan_selected(self._select(folder, selection), after, end, limit)
 
     def take_step_before_scan(self, shard_id: int, after: RowKey, end: int, limit: int, selection: Selection) -> bool:
@@ -132,7 +135,7 @@ class ParquetStorage(ColumnStorage):
             return False
         if not self._has_folder(shard_id):  # A subclass may keep this shard elsewhere.
             return False
-        with self._open(shard_id) as folder:
+        with self._open(shard_id, is_selecting=selection != EVERYTHING) as folder:
             selected = AllFiles(folder) if selection == EVERYTHING else self._select(folder, selection)
             return self._read_ahead.take_step(selected, after, end, limit)
 
@@ -197,11 +200,14 @@ class ParquetStorage(ColumnStorage):
     def answer_query(self, query: ShardQuery) -> pa.Table:
         aggregation = Aggregation.decode(query.request)
         columns = ["time", "series", "value"] if aggregation.by else ["time", "value"]
-        if aggregation.edges and query.shard_id is not None and not _overrides(self, "scan", "open_rows"):
-            with self._open_pinned(query.shard_id, query.selection) as selected:
-                return aggregation.summarize(
-                    QueryReader(selected, query, self.file_bytes).read(columns, aggregation.edges)
-                )
+        edges = find_deciding_edges(aggregation)
+        if edges and query.shard_id is not None and not _overrides(self, "scan", "open_rows"):
+            with self._open_pinned(query.shard_id) as folder:
+                readers = [
+                    EdgeReader(self._select(folder, query.selection), query, edge, aggregation.tags, self.file_bytes)
+                    for edge in edges
+                ]
+                return aggregation.summarize(rows for reader in readers for rows in reader.read(columns))
         with self.open_rows(query, columns) as rows:
             return aggregation.summarize(rows)
 
@@ -211,8 +217,8 @@ class ParquetStorage(ColumnStorage):
             return query.rows
 
         def read() -> Iterator[pa.RecordBatch]:
-            with self._open_pinned(shard_id, query.selection) as selected:
-                yield from list_series(selected, query, only)
+            with self._open_pinned(shard_id) as folder:
+                yield from list_series(self._select(folder, query.selection), query, only)
 
         return pa.RecordBatchReader.from_batches(NAME_SCHEMA if only else PAIR_SCHEMA, read())
 
@@ -222,8 +228,14 @@ class ParquetStorage(ColumnStorage):
         if query.shard_id is None or _overrides(self, "scan"):
             yield (rows.select(columns) for rows in query.rows)
             return
-        with self._open_pinned(query.shard_id, query.selection) as selected:
-            yield QueryReader(selected, query, self.file_bytes).read(columns)
+        with self._open_pinned(query.shard_id) as folder:
+            reader = QueryReader(self._select(folder, query.selection), query, self.file_bytes)
+            yield reader.read_range(columns, query.start, query.end)
+
+    def has_checked_queried_files(self, shard_id: int) -> bool:
+        if _overrides(self, "scan", "open_rows", "answer_query", "list_series", "check_files"):
+            return False
+        return bool(self._last_lists.get(shard_id, EMPTY_LIST).files)
 
     def check_files(self, shard_id: int) -> None:
         with self._open(shard_id) as folder:
@@ -290,11 +302,12 @@ class ParquetStorage(ColumnStorage):
         self._sqlite.drop_set_aside(shard_id)  # both kinds of files are in the same folder
 
     @contextmanager
-    def _open(self, shard_id: int) -> Iterator[ShardFolder]:
+    def _open(self, shard_id: int, *, is_selecting: bool = False) -> Iterator[ShardFolder]:
         if self._has_sqlite_file(shard_id) and self._has_folder(shard_id):
             # Release 0.3.0 does not see the folder. If it has run here, each of the two may lack rows of the other.
             raise ShardDamaged("it has both Parquet files and a SQLite file", value=shard_id)
-        folder = ShardFolder(self.shard_path(shard_id), shard_id, self._last_lists.get(shard_id, EMPTY_LIST))
+        expected = self._last_lists.get(shard_id, EMPTY_LIST)
+        folder = ShardFolder(self.shard_path(shard_id), shard_id, expected, is_selecting=is_selecting)
         self._last_lists[shard_id] = folder.file_list
         # If the shard is dropped under a query, this set is forgotten, along with what the query adds to it.
         known_damage = folder.known_damage = self._known_damage.setdefault(shard_id, set())
@@ -305,11 +318,11 @@ class ParquetStorage(ColumnStorage):
             raise
 
     @contextmanager
-    def _open_pinned(self, shard_id: int, selection: Selection) -> Iterator[SelectedFiles]:
+    def _open_pinned(self, shard_id: int) -> Iterator[ShardFolder]:
         """For a call that overlaps others."""
-        with pin_files(self.shard_path(shard_id)) as pin, self._open(shard_id) as folder:
+        with pin_files(self.shard_path(shard_id)) as pin, self._open(shard_id, is_selecting=True) as folder:
             pin.names = folder.file_list.names
-            yield self._select(folder, selection)
+            yield folder
 
     def _list_whole_files(self, shard_id: int) -> WholeFiles:
         with self._open(shard_id) as folder:
@@ -324,7 +337,8 @@ class ParquetStorage(ColumnStorage):
             return None if listed is None else folder.load(listed)
 
     def _select(self, folder: ShardFolder, selection: Selection) -> SelectedFiles:
-        return SelectedFiles(folder, selection, self._bad_indexes.setdefault(folder.shard_id, set()))
+        bad_indexes = self._bad_indexes.setdefault(folder.shard_id, set())
+        return SelectedFiles(folder, selection, bad_indexes, self._small_files)
 
     def _begin_block(self, folder: ShardFolder) -> BlockBuilder | None:
         shard_id, staging = folder.shard_id, self._staging_path(folder.shard_id)
@@ -357,6 +371,7 @@ class ParquetStorage(ColumnStorage):
         """Returns whether a query still needs a file that was replaced."""
         self._scanner.forget(folder.shard_id)
         self._read_ahead.forget(folder.shard_id)
+        self._small_files.forget(folder.shard_id)
         self._builders.pop(folder.shard_id, None)  # Its unfinished block may have the erased values.
         _delete(self.temporary_path(folder.shard_id))
         # Otherwise a power failure could bring deleted files back, also those of a block that was given up earlier.
@@ -367,6 +382,7 @@ class ParquetStorage(ColumnStorage):
     def _forget(self, shard_id: int) -> None:
         self._scanner.forget(shard_id)
         self._read_ahead.forget(shard_id)
+        self._small_files.forget(shard_id)
         self._builders.pop(shard_id, None)
         self._bad_indexes.pop(shard_id, None)
         self._known_damage.pop(shard_id, None)
