@@ -1,15 +1,16 @@
 """The searches of an erasure find all that its tombstones select."""
 
 import itertools
-import math
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from etcdmeta.node import Row, Selection
 from etcdmeta.node.data.batches import from_rows, keep_times, to_rows
+from etcdmeta.node.data.pages import PageBudget
+from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.data.tombstones import make_tombstone
-from etcdmeta.node.storage.erasure_searches import plan_searches
+from etcdmeta.node.storage.erasure_searches import merge_scans, plan_searches
 
 SERIES = ["".join(parts) for parts in itertools.product("mn", ["", ",a=x", ",a=y"], ["", ",b=x", ",b=y"])]
 ROWS = from_rows([Row(*key, 1, "1") for key in itertools.product(range(3), SERIES, "uv")])
@@ -43,6 +44,18 @@ def test_no_selected_row_is_missed(tombstones, limit):
 def test_the_values_of_one_tag_need_one_search_and_no_other_row():
     selections = [Selection("m", tags={"a": "x"}), Selection("n", tags={"b": "x"}), Selection("m", tags={"a": ""})]
     tombstones = [make_tombstone(selection, 0, 2, 1) for selection in selections]
-    searches = plan_searches(tombstones, math.inf)
+    searches = plan_searches(tombstones, 3)
     assert len(searches) == 2
     assert find_rows(searches) == find_rows(tombstones)
+
+
+@given(st.lists(st.tuples(st.sets(st.integers(0, 9)), st.integers(1, 4)), max_size=3))
+def test_the_storage_gets_the_keys_of_all_searches_in_order_and_once(searches):
+    def scan(times, page_rows):
+        rows = from_rows([Row(time, "m", "v", 1, "1") for time in sorted(times)])
+        for start in range(0, len(rows), page_rows):
+            yield from (WORKING, rows.slice(start, page_rows))
+
+    pages = merge_scans(itertools.starmap(scan, searches), PageBudget.AS_ROWS)
+    found = [row.time for page in pages if page is not WORKING for row in to_rows(page)]
+    assert found == sorted(set().union(*(times for times, _ in searches)))

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from enum import Enum, auto
-from itertools import chain
 
 from etcdmeta import clock
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
@@ -17,13 +15,13 @@ from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
 from etcdmeta.node.storage.checked import CheckedShard
-from etcdmeta.node.storage.erasure_searches import Search, plan_searches
+from etcdmeta.node.storage.erasure_searches import Search, merge_scans, plan_searches
 from etcdmeta.node.storage.scan_end import ScanEnd
 
 REPEAT_SECONDS = 0.1
 """A storage that asks for another call sooner than this is waiting for something, such as the end of a query."""
 _MAX_SEARCHES = 16
-"""Each opens the files again, so one wider search is cheaper than very many."""
+"""Each opens the files again, and has a page in memory. Beyond this number, one wider search replaces them."""
 
 
 class Step(Enum):
@@ -60,7 +58,8 @@ class Erasure:
     def _erase_shard(self) -> Iterator[Step]:
         shard = self._shard
         last_deleted = None
-        for page in chain.from_iterable(map(self._scan, self._plan_searches())):
+        searches = yield from self._plan_searches()
+        for page in merge_scans(map(self._scan, searches), shard.find_budget()):
             yield Step.GOES_ON
             if page is WORKING:
                 continue
@@ -80,14 +79,21 @@ class Erasure:
         self._file.note_erased(list(self._tombstones))
         yield Step.DONE
 
-    def _plan_searches(self) -> list[Search]:
+    def _plan_searches(self) -> Generator[Step, None, list[Search]]:
         storage = self._shard.form().storage
         if type(storage).scan_selected in (ColumnStorage.scan_selected, ShardStorage.scan_selected):
             return plan_searches(self._tombstones, limit=1)  # Each search would read all rows.
-        if self._adoptions:
-            # The source of the files has usually erased all these rows, so each search ends quickly.
-            return plan_searches(self._tombstones, limit=math.inf)
-        return plan_searches(self._tombstones, _MAX_SEARCHES)
+        if not self._adoptions:
+            return plan_searches(self._tombstones, _MAX_SEARCHES)
+        # The source of adopted files has usually erased the rows of all tombstones, and there may be very many.
+        with_rows = []
+        for tombstone in self._tombstones:
+            for page in self._scan(*plan_searches([tombstone], limit=1)):
+                yield Step.GOES_ON
+                if page is not WORKING and tombstone.selection.filter(page):
+                    with_rows.append(tombstone)
+                    break
+        return plan_searches(with_rows, _MAX_SEARCHES)
 
     def _look_for_kept_row(self) -> Iterator[Step]:
         """Lets the shard become empty, unless it keeps a row. An erasure must not hide the loss of such rows."""

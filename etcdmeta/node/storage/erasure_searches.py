@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import NamedTuple
 
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node.data.batches import NO_ROWS, Batch, count_until, join_batches, keep_newest, last_key
+from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.selection import CheckedKeys, Selection
+from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstones import Tombstone
 
 
@@ -28,7 +31,7 @@ class _Shape(NamedTuple):
     has_series: bool
 
 
-def plan_searches(tombstones: Iterable[Tombstone], limit: float) -> list[Search]:
+def plan_searches(tombstones: Iterable[Tombstone], limit: int) -> list[Search]:
     """Returns a search for each shape. If those are more than ``limit``, it returns a single one."""
     by_shape = defaultdict[_Shape, list[Tombstone]](list)
     for tombstone in tombstones:
@@ -38,6 +41,34 @@ def plan_searches(tombstones: Iterable[Tombstone], limit: float) -> list[Search]
     if len(by_shape) > limit:
         return [_enclose(list(chain.from_iterable(by_shape.values())))]
     return list(map(_enclose, by_shape.values()))
+
+
+def merge_scans(scans: Iterable[Iterator[Batch | Working]], budget: PageBudget) -> Iterator[Batch | Working]:
+    """Yields the rows of all scans in the order of their keys, which is how a storage must get them."""
+    waiting = dict.fromkeys(scans, NO_ROWS)
+    while waiting:
+        behind = next((scan for scan, rows in waiting.items() if not rows), None)
+        if behind is None:
+            yield from budget.split(_take_complete(waiting), budget.rows)
+        elif (page := next(behind, None)) is None:
+            del waiting[behind]
+        elif page is WORKING:
+            yield WORKING
+        else:
+            waiting[behind] = page
+            if len(waiting) > 1:
+                yield WORKING  # Writes must pass before the next scan reads its page.
+
+
+def _take_complete(waiting: dict[Iterator[Batch | Working], Batch]) -> Batch:
+    """Takes the rows up to the key that all scans have reached."""
+    reached = min(map(last_key, waiting.values()))
+    complete = []
+    for scan, rows in waiting.items():
+        count = count_until(rows, reached)
+        complete.append(rows[:count])
+        waiting[scan] = rows[count:]
+    return complete[0] if len(complete) == 1 else keep_newest(join_batches(complete))
 
 
 def _enclose(tombstones: Sequence[Tombstone]) -> Search:

@@ -20,9 +20,11 @@ from etcdmeta.node.data.batches import (
     drop_unused_names,
     join_batches,
     keep_times,
+    key_at,
+    last_key,
     match_keys,
-    time_range,
 )
+from etcdmeta.node.data.rows import RowKey
 from etcdmeta.reference.parquet.compressed_rows import compress, decompress
 from etcdmeta.reference.parquet.data_file import COMPACTED, DataFile
 from etcdmeta.reference.parquet.file_list import ListedFile, select_files
@@ -42,7 +44,7 @@ class _Page(NamedTuple):
     keys: pa.Buffer
     memory_bytes: int
     first_time: int
-    last_time: int
+    last: RowKey
 
 
 class Eraser:
@@ -51,6 +53,7 @@ class Eraser:
     def __init__(self, file_bytes: int) -> None:
         self._file_bytes = file_bytes
         self._pages: list[_Page] = []
+        """In order."""
         self._clean: set[ListedFile] = set()
         """The files that are known to have none of their rows."""
 
@@ -61,7 +64,7 @@ class Eraser:
                 return True
             self._pages = []
         if keys:
-            self._pages.append(_Page(compress(keys), keys.nbytes, *time_range(keys)))
+            self._pages.append(_Page(compress(keys), keys.nbytes, key_at(keys, 0).time, last_key(keys)))
             self._clean.clear()
         return False
 
@@ -70,14 +73,12 @@ class Eraser:
             return False
         if sum(page.keys.size for page in self._pages) >= _COMPRESSED_FILES * self._file_bytes:
             return False
-        return bool(keys)
+        return bool(keys) and key_at(keys, 0) > self._pages[-1].last
 
     def _replace_some_files(self, folder: ShardFolder) -> bool:
         """Erases the collected keys from files until the time of a step is over. Returns whether files remain."""
         deadline = monotonic() + _STEP_SECONDS
-        first_time = min(page.first_time for page in self._pages)
-        last_time = max(page.last_time for page in self._pages)
-        files = select_files(folder.files, first_time, last_time)
+        files = select_files(folder.files, self._pages[0].first_time, self._pages[-1].last.time)
         files = [file for file in files if file not in self._clean]
         while files:
             self._clean.update(self._replace_file(folder, files.pop()))
@@ -88,15 +89,13 @@ class Eraser:
     def _replace_file(self, folder: ShardFolder, file: ListedFile) -> list[ListedFile]:
         """Erases the collected keys from one file. Returns what has its other rows: itself, a new file, or none."""
         pages = [
-            page for page in self._pages if page.last_time >= file.first_time and page.first_time <= file.last_time
+            page for page in self._pages if page.last.time >= file.first_time and page.first_time <= file.last_time
         ]
         if not pages:
             return [file]
         limit_holes()
         loaded, kept = folder.load(file), None
-        for collected in _join_up_to(_find_keys(pages, file, loaded), self._file_bytes):
-            # A key can be in several pages, and a row is compared only with the first one.
-            keys = collected.sort_by([("version", "descending")])
+        for keys in _join_up_to(_find_keys(pages, file, loaded), self._file_bytes):
             kept = _drop_rows(join_batches(loaded.read()) if kept is None else kept, keys)
         if kept is None or len(kept) == loaded.total_rows:
             return [file]
