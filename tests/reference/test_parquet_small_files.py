@@ -5,12 +5,15 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
-from etcdmeta.errors import ShardDamaged
-from etcdmeta.node import Selection
+from etcdmeta.errors import ShardDamaged, ShardUnavailable
+from etcdmeta.node import DataPoint, Selection
 from etcdmeta.node.data.batches import from_rows, keep_newest
 from etcdmeta.node.data.rows import FIRST_KEY
+from etcdmeta.reference.aggregates import Aggregation
+from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.parquet.data_file import DataFile
 from tests.reference.test_parquet import (
     SHARD,
@@ -21,6 +24,7 @@ from tests.reference.test_parquet import (
     write,
 )
 from tests.reference.test_parquet_queries import count, make_query, select
+from tests.rigs.nodes import NOW, NodeRig
 
 HOST_7 = Selection(tags={"host": "7"})
 
@@ -83,3 +87,23 @@ def test_the_memory_is_bounded_with_many_shards_and_with_series_that_come_and_go
         storage.merge(shard_id, keep_newest(from_rows(report(step, range(400 * step, 400 * step + 400)))))
         assert not storage.scan_selected(shard_id, FIRST_KEY._replace(time=step), step + 1, 9, Selection("mem"))
         assert pa.total_allocated_bytes() - before < 8 * file_bytes
+
+
+class ReadsFilesItself(ParquetStorage):
+    def answer_query(self, query):
+        return pq.read_table(list(self.shard_path(query.shard_id).glob("*.parquet")), columns=["time"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", [ParquetStorage, ReadsFilesItself])
+def test_a_lost_file_fails_a_query_whoever_has_read_the_files(etcd_cluster, etcd_prefix, tmp_path, kind):
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as rig:
+        (node,) = rig.start_nodes(1, storage=kind, verify_every=None)
+        database, request = rig.create_database(replicas=1), Aggregation(functions=("count",)).encode()
+        for time in (NOW, NOW + 1):
+            node.write(database, [DataPoint(time, "cpu", {}, {"v": "1"})])
+        assert node.query(database, request)
+        (shard_id,) = node.storage.shards()
+        data_files(node.storage, shard_id)[-1].unlink()
+        with pytest.raises(ShardUnavailable):
+            node.query(database, request)
