@@ -64,7 +64,7 @@ async def delete_points(node: DatabaseNode, request: web.Request) -> web.Respons
     try:
         await deleter.execute(deletions)
     except EtcdMetaError as error:
-        return _encode_failure(error, deleter.results, len(deletions), is_half_done=deleter.may_have_deleted(error))
+        return _encode_failure(error, deleter, len(deletions))
     return encode_results(request, form, deleter.results)
 
 
@@ -122,6 +122,7 @@ class _Deleter:
     dry_run: bool
     actor: str
     has_acknowledged_part: bool = False
+    tried_statements: int = 0
     results: list[StatementResult] = field(default_factory=list)
 
     async def execute(self, deletions: Sequence[DeletionScope]) -> None:
@@ -130,6 +131,7 @@ class _Deleter:
         with ExitStack() as stack:
             try:
                 for deletion in deletions:
+                    self.tried_statements += 1
                     parts = [await self._begin(stack, deletion, name) for name in _list_measurements(deletion)]
                     begun.append(parts)
             except EtcdMetaError:
@@ -195,14 +197,15 @@ def _to_row(files: RemainingFiles) -> list[object]:
     return [files.node_id, ",".join(map(str, files.shard_ids)), until]
 
 
-def _encode_failure(
-    error: EtcdMetaError, finished: Sequence[StatementResult], statements: int, *, is_half_done: bool
-) -> web.Response:
+def _encode_failure(error: EtcdMetaError, deleter: _Deleter, statements: int) -> web.Response:
     """InfluxDB would answer 200, which a script that checks only the status takes for a complete deletion."""
-    results: list[StatementResult | str] = [*finished, str(error)]
-    if is_half_done:
+    finished = deleter.results
+    # If the node stops during the erasure, several statements have been tried and have no result.
+    results: list[StatementResult | str] = [*finished, *[str(error)] * (deleter.tried_statements - len(finished))]
+    if deleter.may_have_deleted(error):
+        failed = len(finished) + 1
         error = DeletionIncomplete(
-            f"statement {len(results)} of {statements} failed, and the query may have deleted a part of its points",
+            f"statement {failed} of {statements} failed, and the query may have deleted a part of its points",
             rule=str(error),
             remedy="send the query again",
         )

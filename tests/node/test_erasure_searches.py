@@ -1,6 +1,7 @@
 """The searches of an erasure find all that its tombstones select."""
 
 import itertools
+from unittest.mock import patch
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,6 +11,7 @@ from etcdmeta.node.data.batches import from_rows, keep_times, to_rows
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.data.tombstones import make_tombstone
+from etcdmeta.node.storage import erasure_searches
 from etcdmeta.node.storage.erasure_searches import merge_scans, plan_searches
 
 SERIES = ["".join(parts) for parts in itertools.product("mn", ["", ",a=x", ",a=y"], ["", ",b=x", ",b=y"])]
@@ -34,9 +36,10 @@ def find_rows(searches):
     return {row for each in searches for row in to_rows(each.selection.filter(keep_times(ROWS, each.start, each.end)))}
 
 
-@given(st.lists(TOMBSTONES, min_size=1, max_size=4), st.integers(1, 4))
-def test_no_selected_row_is_missed(tombstones, limit):
-    searches = plan_searches(tombstones, limit)
+@given(st.lists(TOMBSTONES, min_size=1, max_size=4), st.integers(1, 4), st.sampled_from([1, 100]))
+def test_no_selected_row_is_missed(tombstones, limit, names):
+    with patch.object(erasure_searches, "_MAX_JOINED_NAMES", names):
+        searches = plan_searches(tombstones, limit)
     assert len(searches) <= limit
     assert find_rows(searches) >= find_rows(tombstones)
 

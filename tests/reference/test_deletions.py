@@ -11,6 +11,7 @@ from influxdb import InfluxDBClient
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.errors import DeletionIncomplete, ShardUnavailable, StoreClosed
 from etcdmeta.node import RowKey
+from etcdmeta.node.asking.deletion.run import Deletion
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.agent.http_client import ask
@@ -249,6 +250,17 @@ def test_a_failure_half_way_is_no_success(database, monkeypatch, query, error, e
     assert [result.get("error") for result in document["results"]] == errors
     assert database.read() == left
     assert all(len(result["series"]) == 1 for result in document["results"] if "error" not in result)
+
+
+@pytest.mark.long
+def test_a_statement_whose_erasure_is_interrupted_does_not_count_as_not_executed(database, monkeypatch):
+    async def stop(*_):
+        raise StoreClosed("stopping")
+
+    monkeypatch.setattr(Deletion, "_await_erasure", stop)
+    answer = database.ask(q="DELETE FROM cpu; DELETE FROM mem")
+    assert (answer.status, answer.headers["X-Reason"]) == (503, "DELETION_INCOMPLETE")
+    assert [result["error"] for result in json.loads(answer.text)["results"]] == ["stopping", "stopping"]
 
 
 @pytest.mark.long

@@ -181,7 +181,7 @@ def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
         patch.object(querying, "_FEW_ROWS_PER_FILE", rng.choice([0.01, 1, 100])),
         patch.object(selecting, "_INDEX_GROUPS_PER_GROUP", rng.choice([1, 1000])),
         patch.object(small_files, "_MAX_OWN_KEYS", rng.choice([0, 3])),
-        patch.object(small_files, "_KEPT_FILES", rng.choice([4, 1000])),
+        patch.object(small_files, "_KEPT_FILES", rng.choice([4, 10_000])),
         patch.object(slicing, "_SLICES_PER_PASS", rng.choice([2, 8])),
         patch.object(read_ahead, "_STEP_SECONDS", 0),
     ):

@@ -14,6 +14,9 @@ from etcdmeta.node.data.selection import CheckedKeys, Selection
 from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstones import Tombstone
 
+_MAX_JOINED_NAMES = 20_000
+"""A storage prepares a selection for each page, while writes wait. With more names, the search omits the condition."""
+
 
 class Search(NamedTuple):
     """The selected rows with ``start <= time < end``."""
@@ -76,10 +79,11 @@ def _enclose(tombstones: Sequence[Tombstone]) -> Search:
     selections = [tombstone.selection for tombstone in tombstones]
     measurements = {each.measurement for each in selections}
     tag_names = set.intersection(*(set(each.tags) for each in selections))
+    tags = {name: _unite([each.tags[name] for each in selections]) for name in sorted(tag_names)}
     series = _unite([each.series for each in selections])
     selection = Selection(
         measurements.pop() if len(measurements) == 1 else None,
-        tags={name: {value for each in selections for value in each.tags[name]} for name in sorted(tag_names)},
+        tags={name: values for name, values in tags.items() if values is not None},
         series=None if series is None else CheckedKeys(series),
         fields=_unite([each.fields for each in selections]),
     )
@@ -95,4 +99,5 @@ def _unite(lists: Sequence[Sequence[str] | None]) -> list[str] | None:
         if each is None:
             return None
         names.update(each)
-    return sorted(names)
+    longest = max(len(each or ()) for each in lists)
+    return sorted(names) if len(names) <= max(longest, _MAX_JOINED_NAMES) else None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 import zlib
+from collections.abc import Callable
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -20,7 +21,7 @@ from etcdmeta.reference.parquet.shard_folder import ShardFolder
 
 _KEPT_FILES = 4
 """All shards together keep as much as so many full files. The small files of one fill up to one and a half."""
-_OVERHEAD_BYTES = 3000
+_OVERHEAD_BYTES = 10_000
 """About the memory of the objects for one file."""
 _MAX_OWN_KEYS = 100
 """To match so few keys takes less time than to find them in the shared list."""
@@ -38,13 +39,14 @@ class DecodedFile(NamedTuple):
 class DecodedShard:
     """The small files of one shard. Any thread may use it."""
 
-    def __init__(self, folder: ShardFolder, max_bytes: int) -> None:
+    def __init__(self, folder: ShardFolder, max_bytes: int, on_growth: Callable[[], None]) -> None:
         self.keys: pa.StringArray = pa.array([], pa.string())
         """It only grows."""
         self.nbytes = 0
         self._files: dict[ListedFile, DecodedFile] = {}
         self._first_files = frozenset(folder.file_list.loose)
         self._max_bytes = max_bytes
+        self._on_growth = on_growth
         self._lock = threading.Lock()
 
     def is_outdated(self, folder: ShardFolder) -> bool:
@@ -65,6 +67,7 @@ class DecodedShard:
             if self.nbytes + decoded.nbytes <= self._max_bytes:
                 self._files[file] = decoded
                 self.nbytes += decoded.nbytes
+        self._on_growth()
         return decoded
 
     def _number_keys(self, keys: pa.StringArray) -> pa.Int32Array | None:
@@ -84,6 +87,7 @@ class SmallFiles:
 
     def __init__(self, file_bytes: int) -> None:
         self._file_bytes = file_bytes
+        self._max_bytes = _KEPT_FILES * file_bytes
         self._shards: dict[int, DecodedShard] = {}
         """The one that was used last is at the end."""
         self._lock = threading.Lock()
@@ -92,17 +96,19 @@ class SmallFiles:
         return {file for file in folder.file_list.loose if not is_large(file, self._file_bytes)}
 
     def open_shard(self, folder: ShardFolder) -> DecodedShard:
-        """The result may grow after the others have made room. So the memory can briefly be twice the limit."""
-        max_bytes = _KEPT_FILES * self._file_bytes
         with self._lock:
             shard = self._shards.pop(folder.shard_id, None)
             if shard is None or shard.is_outdated(folder):
-                shard = DecodedShard(folder, max_bytes)
+                shard = DecodedShard(folder, self._max_bytes, self._make_room)
             self._shards[folder.shard_id] = shard
-            excess = sum(each.nbytes for each in self._shards.values()) - max_bytes
-            while excess > 0 and len(self._shards) > 1:
-                excess -= self._shards.pop(next(iter(self._shards))).nbytes
         return shard
+
+    def _make_room(self) -> None:
+        """A running read keeps the shard that it has opened."""
+        with self._lock:
+            excess = sum(shard.nbytes for shard in self._shards.values()) - self._max_bytes
+            while excess > 0 and self._shards:
+                excess -= self._shards.pop(next(iter(self._shards))).nbytes
 
     def forget(self, shard_id: int) -> None:
         with self._lock:
