@@ -33,6 +33,9 @@ from etcdmeta.reference.parquet.checked_file import CheckedBytes, CheckedFile, C
 from etcdmeta.reference.parquet.data_file import DataFile
 from etcdmeta.reference.parquet.file_list import INDEX_SUFFIX
 
+KeyFilter = Callable[[pa.StringArray], pa.BooleanArray]
+"""Returns for each series key whether it is wanted."""
+
 _SERIES = "series"
 _SCHEMA = pa.schema(
     {
@@ -94,18 +97,18 @@ class BlockIndex(CheckedFile):
                 places &= self._find_places(condition, measurement)
         return _split_places(places)
 
-    def find_series_groups(
-        self, selection: Selection, is_wanted: Callable[[pa.StringArray], pa.BooleanArray], max_groups: float
-    ) -> dict[int, list[int]] | None:
-        """Like `find_groups`, for the selected series that are wanted. None if it would decode over ``max_groups``."""
+    def count_series_groups(self, measurement: str | None) -> int:
+        """Returns how many of its own row groups `find_series_groups` decodes."""
+        return len(self._find_series_of(measurement))
+
+    def find_series_groups(self, selection: Selection, is_wanted: KeyFilter) -> dict[int, list[int]]:
+        """Like `find_groups`, for the selected series that are wanted."""
         indexes = self._find_series_of(selection.measurement)
-        if len(indexes) > max_groups:
-            return None
         terms = self._read_terms(indexes, _SERIES, selection.measurement, ["value", "place", "fields"])
         places: set[int] = set()
-        for batch in terms.to_batches():
-            series = batch.filter(selection.match_series(batch["value"]))
-            if series and (series := series.filter(is_wanted(series["value"]))):
+        for batch in terms.combine_chunks().to_batches():
+            series = batch.filter(is_wanted(batch["value"]))
+            if series and (series := series.filter(selection.match_series(series["value"]))):
                 fields = series["fields"]
                 with_field = pc.list_parent_indices(fields).filter(selection.match_fields(fields.flatten()))
                 places.update(series["place"].take(with_field).unique().to_pylist())

@@ -47,6 +47,7 @@ class EdgeReader:
         self._begun: list[Block] = []
         """The blocks of earlier spans that may reach into the next one."""
         self._settled: pa.StringArray = pa.array([], pa.string())
+        self._recent_settled_keys: pa.StringArray = pa.array([], pa.string())
 
     def read(self, columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """Yields these columns of some rows. With tags, ``series`` must be one of them."""
@@ -94,12 +95,18 @@ class EdgeReader:
         """Leaves out the row groups of settled series. Returns about the bytes of the others."""
         raise_if_ended(self._query)
         first_time, last_time = self._rest.start, self._rest.end - 1
-        if self._settled and self._selected.find_files(block, first_time, last_time):
+        if self._settled and select_files([block], first_time, last_time):
             self._selected.narrow(block, self._find_unsettled)
         return self._selected.estimate_bytes(self._selected.find_files(block, first_time, last_time))
 
     def _find_unsettled(self, keys: pa.StringArray) -> pa.BooleanArray:
-        return pc.invert(pc.is_in(self._name_groups(keys), value_set=self._settled))
+        """Block after block has much the same keys, and to find their tags takes longer than to look them up."""
+        is_unsettled = pc.invert(pc.is_in(keys, value_set=self._recent_settled_keys))
+        if is_unsettled.true_count:
+            is_settled = pc.is_in(self._name_groups(keys.filter(is_unsettled)), value_set=self._settled)
+            is_unsettled = pc.replace_with_mask(is_unsettled, is_unsettled, pc.invert(is_settled))
+            self._recent_settled_keys = keys.filter(pc.invert(is_unsettled))
+        return is_unsettled
 
     def _name_groups(self, keys: pa.StringArray) -> pa.StringArray:
         """Returns a text for each key. Two are equal only if all the tags are, because each value has its length."""

@@ -12,7 +12,7 @@ import pyarrow as pa
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import NO_ROWS, ROW_SCHEMA, Batch, keep_times, to_batch
 from etcdmeta.node.data.selection import EVERYTHING, Selection
-from etcdmeta.reference.parquet.block_index import BlockIndex, list_conditions
+from etcdmeta.reference.parquet.block_index import BlockIndex, KeyFilter, list_conditions
 from etcdmeta.reference.parquet.checked_file import FooterCache
 from etcdmeta.reference.parquet.data_file import GROUP_BYTES
 from etcdmeta.reference.parquet.file_list import Block, ListedFile, select_files
@@ -64,7 +64,7 @@ class SelectedFiles(AllFiles):
         self._searcher = Searcher(selection)
         self._conditions = list_conditions(selection)
         self._groups: dict[ListedFile, list[int]] = {}
-        """Of the files whose index was asked, the row groups that may have a selected row."""
+        """Of the files for which that is known, the row groups that may have a selected row."""
         self._small_files = small_files
         self._small = small_files.list_files(folder)
         self._matches: pa.BooleanArray = pa.array([], pa.bool_())
@@ -91,13 +91,35 @@ class SelectedFiles(AllFiles):
                 self._note_groups(block, found)
         return [file for file in files if self._groups.get(file) != []]
 
-    def narrow(self, block: Block, is_wanted: Callable[[pa.StringArray], pa.BooleanArray]) -> None:
-        """From now on, it may leave out the block's series that are not wanted. Call `find_files` first."""
-        known = [self._groups.get(file) for file in block.files]
-        max_groups = math.inf if None in known else _INDEX_GROUPS_PER_GROUP * sum(map(len, filter(None, known)))
-        found = self.read_index(block, lambda index: index.find_series_groups(self.selection, is_wanted, max_groups))
-        if found is not None:
+    def narrow(self, block: Block, is_wanted: KeyFilter) -> None:
+        """From now on, it may leave out the block's series that are not wanted."""
+        file, *_ = block.files
+        if file in self._small:
+            self._narrow_small_file(file, is_wanted)
+        else:
+            self._narrow_by_index(block, is_wanted)
+
+    def _narrow_small_file(self, file: ListedFile, is_wanted: KeyFilter) -> None:
+        decoded = self._decoded.read(self.folder, file)
+        keys = decoded.rows["series"].dictionary.filter(self._match_keys(decoded))
+        if not keys or not is_wanted(keys).true_count:
+            self._groups[file] = []
+
+    def _narrow_by_index(self, block: Block, is_wanted: KeyFilter) -> None:
+        """Lists the series only if that is cheaper than to read the selected row groups."""
+
+        def find_groups(index: BlockIndex) -> dict[int, list[int]] | None:
+            cost = index.count_series_groups(self.selection.measurement) / _INDEX_GROUPS_PER_GROUP
+            is_cheaper = cost <= 1 or cost <= self._count_groups(block)
+            return index.find_series_groups(self.selection, is_wanted) if is_cheaper else None
+
+        if (found := self.read_index(block, find_groups)) is not None:
             self._note_groups(block, found)
+
+    def _count_groups(self, block: Block) -> float:
+        """Returns infinity if the index cannot tell how many are selected."""
+        files = self.find_files(block, block.first_time, block.last_time)
+        return sum(len(self._groups[file]) if file in self._groups else math.inf for file in files)
 
     def _note_groups(self, block: Block, groups: Mapping[int, list[int]]) -> None:
         self._groups |= {file: groups.get(place, []) for place, file in enumerate(block.files)}
