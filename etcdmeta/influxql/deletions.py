@@ -144,8 +144,9 @@ class _ConditionParser:
         if len(parts) == 1:
             return parts[0]
         alternatives = [comparison for part in parts for comparison in self._as_alternatives(part)]
-        if len({comparison.name.text for comparison in alternatives}) > 1:
-            raise _refusal("OR between different names")
+        first, *others = dict.fromkeys(quote_identifier(comparison.name.text) for comparison in alternatives)
+        if others:
+            raise _refusal(f"OR between {first} and {others[0]}")
         return [alternatives]
 
     def _conjunction(self) -> _Expression:

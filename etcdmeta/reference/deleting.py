@@ -186,7 +186,7 @@ def _summarize(parts: Sequence[DeletionResult], *, dry_run: bool) -> StatementRe
         tables.append(Series("refuses_writes", ["until"], [[format_time(until)]]))
         warnings += dict.fromkeys(part.warning for part in refusing)
     if not parts:
-        warnings.append("no point can match: the range of time is empty, or one tag must have two values")
+        warnings.append("no point can match: the range of time is empty, or AND joins two values of a tag; use OR")
     elif not values:
         warnings.append("no point matches; if some should, check the times; names after WHERE are tags, never fields")
     return StatementResult(tables, tuple(warnings))

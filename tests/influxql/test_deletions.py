@@ -96,6 +96,7 @@ REFUSED_CONDITIONS = {
         *("v::string = ''", "\"\"::tag = ''", "time != 1", "time > 1.5", "time > now(1)", "time > later()"),
         *("time > -now()", "time > now() - 1h * 2"),
     ],
+    "between host and hots": ["host = 'x' OR host = 'y' OR hots = 'z'"],
     "binds more tightly": ["a = 'x' OR a = 'y' AND time < now()", "a = 'x' AND b = 'x' OR a = 'y'"],
     "single quotes": ['host = "a"', "a = a", "1 = 1", "'a' = 'a'", "(a = 'x') = 'x'", 'time > "2026-01-05"'],
     "v::tag = ''": ["v = ''", "'' = v", "v = 'x' OR v = ''"],
