@@ -164,8 +164,8 @@ def overlook_lost_files():
         files.create(shard_id)
         return original(files, shard_id)
 
-    def open_folder(original, folder, *arguments):
-        original(folder, *arguments)
+    def open_folder(original, folder, *arguments, **options):
+        original(folder, *arguments, **options)
         folder._list = folder._list.remove([file for file in folder.files if file.name in folder._missing])
         folder._missing.clear()
 
