@@ -5,7 +5,8 @@ import time
 from tests.benchmarks.processes import read_cpu_seconds
 
 _LOOK_SECONDS = 5.0
-_IDLE_SHARE_OF_CORE = 0.04
+_IDLE_SHARE_OF_CORE = 0.1
+"""A node with a week of points needs 0.04 for its regular looks at the files. Work in the background needs over 0.3."""
 _REST_SECONDS = 45.0
 """Longer than a node waits before it saves the digest of a window, or makes a shard's last block."""
 _TIMEOUT = 7200
