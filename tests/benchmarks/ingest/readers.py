@@ -163,7 +163,9 @@ class VictoriaMetricsReader:
         """Like `find_last_values`, this is only for its cost. Its intervals and its rounding differ from the others."""
         series = f"{self._spell_series(scope)}[{minutes}m]"
         query = f"sum(sum_over_time({series})) / sum(count_over_time({series}))"
-        return self._query("/api/v1/query_range", {"query": query, "step": f"{minutes}m", **self._spell_range(scope)})
+        # It names an interval by its end.
+        times = {name: seconds + 60 * minutes for name, seconds in self._spell_range(scope).items()}
+        return self._query("/api/v1/query_range", {"query": query, "step": f"{minutes}m", **times})
 
     def find_last_values(self, scope: Scope, tag: str) -> Answer:
         """It looks back five minutes, as Prometheus does, and so misses a group that has been silent for longer."""
