@@ -253,3 +253,8 @@ def test_owner_refuses_a_condition_that_it_does_not_know(site):
     (owner,) = shard.owners
     response, _ = owner.request("POST", f"{encoding.SELECT_PATH}?ticket={shard.ticket(owner)}", b'{"like": "a%"}')
     assert response.status == 400
+
+
+@pytest.mark.parametrize("convert", [list, lambda keys: pa.array(keys, pa.large_string())], ids=["list", "large"])
+def test_find_tag_takes_keys_in_other_forms(convert):
+    assert find_tag(convert(["m,a=x", "m"]), "a").to_pylist() == ["x", None]

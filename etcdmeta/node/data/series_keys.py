@@ -109,7 +109,8 @@ def find_tag(keys: pa.StringArray, name: str) -> pa.StringArray:
 
 def _correct_escaped(keys: pa.StringArray, results: pa.Array, compute: Callable[[pa.Array], pa.Array]) -> pa.Array:
     """Computes the results again for the keys that have a backslash. A few of them thus do not slow the others."""
-    if not _may_have_escapes(keys):
+    # A program may pass `find_tag` anything that Arrow's functions take, such as a list.
+    if isinstance(keys, pa.StringArray) and not _may_have_escapes(keys):
         return results
     has_escapes = pc.match_substring_regex(keys, r"\\")
     if not has_escapes.true_count:
