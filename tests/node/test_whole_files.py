@@ -426,6 +426,29 @@ def test_a_verification_finds_a_changed_byte_and_the_healing_decodes_only_its_fi
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("early_files", [0, 1], ids=["empty", "tiny"])
+def test_a_verification_decodes_no_file_that_a_copy_brings_meanwhile(start, monkeypatch, early_files):
+    async def begin_before_the_files_come(files, *arguments):
+        check = await begin_check(files, *arguments)
+        if check is None:
+            has_chosen_rows.set()
+            await asyncio.to_thread(scene.shard.wait_until_all_serve)
+        return check
+
+    scene, begin_check, has_chosen_rows = start(), LocalFiles.begin_check, threading.Event()
+    monkeypatch.setattr("etcdmeta.node.data.whole_files.MIN_BYTES", 2 * scene.files(scene.source)[0].stat().st_size)
+    monkeypatch.setattr(LocalFiles, "begin_check", begin_before_the_files_come)
+    with noting_decoded_hours() as hours:
+        with holding(LocalFiles, "adopt", after_calls=early_files) as wait_for_hold:
+            scene.begin_copy()
+            wait_for_hold()
+            verification = scene.rig.background.submit(scene.verify)
+            wait_until(has_chosen_rows.is_set, lambda: "the target has not begun its push")
+        assert not verification.result(TIMEOUT).differences
+    assert hours == set()
+
+
+@pytest.mark.long
 def test_a_healing_after_a_deletion_keeps_the_damaged_files_aside(start):
     scene = start(2)
     scene.delete(hour=0)

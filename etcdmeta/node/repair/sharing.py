@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from collections import Counter
 from contextlib import aclosing
 from functools import partial, reduce
@@ -110,17 +111,31 @@ class RowSharing:
         Other damage of this node's copy is only reported, and the owners get all its intact rows.
         """
         sent_tombstones = await self._share_tombstones()
-        await self._compare_files()
-        async with aclosing(self._shards.valid_pages(self._intact)) as pages:
-            async for rows in pages:
-                await self._share_rows(self._find_key_before(rows), rows)
-                self.last_key = last_key(rows)
+        while not await self._try_to_share_scanned_rows():
+            self.last_key = FIRST_KEY
+            self._waiting.clear()
+            self._withheld.clear()
         if self._job.compare_with:
             async with aclosing(self._shards.skipped_pages(self._intact)) as pages:
                 async for rows in pages:
                     await self._share_rows(None, rows)
         await self._repair_waiting_pages()
         return ShareResult(dict(+self._sent), dict(+self._withheld), sent_tombstones)
+
+    async def _try_to_share_scanned_rows(self) -> bool:
+        """Returns False if it must begin again, because a file has arrived while it went without files.
+
+        A shard can be empty or tiny at first, and the scan would then decode all that a running copy brings.
+        """
+        intact = self._intact
+        adoptions = intact.shard.known.adoptions
+        await self._compare_files()
+        intact.max_adoptions = math.inf if self.have_owners_checked_all else adoptions
+        async with aclosing(self._shards.valid_pages(intact)) as pages:
+            async for rows in pages:
+                await self._share_rows(self._find_key_before(rows), rows)
+                self.last_key = last_key(rows)
+        return not intact.has_ended_early
 
     async def _compare_files(self) -> None:
         """Leaves only the times to read that whole files cannot vouch for."""

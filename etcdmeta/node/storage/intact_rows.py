@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import TypeAlias, TypeVar
 
@@ -36,6 +37,9 @@ class IntactRows:
         self.shard = shard
         self.ranges: Sequence[TimeRange] = [ALL_TIMES]
         """The times that `scan` reads, in their order. A caller may narrow them before it begins."""
+        self.max_adoptions: float = math.inf
+        """`scan` ends early once `ShardState.adoptions` is greater."""
+        self.has_ended_early = False
         self._range_end = MIN_TIME
         self._page_rows = page_rows
         self._end = ScanEnd(shard)
@@ -75,7 +79,7 @@ class IntactRows:
 
         Near damage, and before each range, pages may be empty.
         """
-        self._reached = FIRST_KEY
+        self._reached, self.has_ended_early = FIRST_KEY, False
         for times in self.ranges:
             self._reached, self._range_end = max(self._reached, key_before(times.start)), times.end
             yield NO_ROWS  # The caller can now take the steps for the range's first page.
@@ -83,6 +87,9 @@ class IntactRows:
 
     def _scan_range(self) -> Iterator[Batch]:
         while self._has_more_to_scan():
+            if self._has_new_files():
+                self.has_ended_early = True
+                return
             self._end.narrow()
             rows = yield from self._scan_page()
             if not rows:
@@ -93,10 +100,15 @@ class IntactRows:
 
     def take_step_before_scan(self) -> bool:
         """See `CheckedShard.take_step_before_scan`. It is for the next page of `scan`."""
-        return self._has_more_to_scan() and self.shard.take_step_before_scan(self._reached, self._range_end)
+        if not self._has_more_to_scan() or self._has_new_files():
+            return False
+        return self.shard.take_step_before_scan(self._reached, self._range_end)
 
     def _has_more_to_scan(self) -> bool:
         return self._reached.time < min(self._end.time, self._range_end)
+
+    def _has_new_files(self) -> bool:
+        return self.shard.known.adoptions > self.max_adoptions
 
     def read_skipped(self) -> BlockingPages:
         """Yields what `read_all` adds to a finished `scan`, without the times that were scanned without an error."""
