@@ -83,8 +83,8 @@ class Scene:
         self.begin_copy()
         self.shard.wait_until_all_serve()
 
-    def verify(self):
-        result = admin.verify_shards(self.rig.store, [self.shard.id], timeout=TIMEOUT)
+    def verify(self, **options):
+        result = admin.verify_shards(self.rig.store, [self.shard.id], timeout=TIMEOUT, **options)
         assert result.is_complete, result
         return result
 
@@ -415,12 +415,17 @@ def test_the_notes_of_digests_outlast_a_restart(start):
 
 
 def test_a_verification_finds_a_changed_byte_and_the_healing_decodes_only_its_file(start):
+    def wait_until_healed(_progress):
+        """A verification does not wait for that. Its first report comes after its requests to the nodes."""
+        scene.rig.wait_for(lambda now: now.shard(scene.shard.id).last_attempt > 0)
+        scene.shard.wait_until_all_serve()
+
     scene = start_with_other_files(start)
     scene.verify()
     expected, victim = scene.values(scene.source), scene.owners[1]
     scene.change_a_byte(victim, hour=3)
     with noting_decoded_hours() as hours:
-        assert scene.verify().healed == [scene.shard.id]
+        assert scene.verify(report=wait_until_healed).healed == [scene.shard.id]
     assert hours <= {3, 4}  # The search for the end of the damage finds the first row behind it.
     assert scene.values(victim) == expected
 
