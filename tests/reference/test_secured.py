@@ -211,6 +211,19 @@ def test_rights_of_clients(install):
 
 
 @pytest.mark.long
+def test_a_user_drops_several_hosts_in_one_request(install):
+    site = install(2)
+    site.start()
+    create_database(site)
+    first, second = site.machines
+    write_to_all_owners(first.as_client(), first, "".join(f"air,host={host} v=1i 1\n" for host in "abcd"))
+    statements = quote("DROP SERIES WHERE host = 'a' OR host = 'b'; DROP SERIES WHERE host = 'b' OR host = 'c'")
+    answer = ask(site.client(), first.page, f"{QUERY}&q={statements}", "", user="admin")
+    assert [result["series"][0]["values"] for result in json.loads(answer.text)["results"]] == [[[2, 2]], [[1, 1]]]
+    assert ask(first.as_client(), second.node.host, READ) == Answer(200, "air,host=d v=1i 1\n")
+
+
+@pytest.mark.long
 def test_renewed_certificates_need_no_restart(install):
     """With a new authority, too, so that no connection can succeed with an old file on either side."""
     site = install(2)
