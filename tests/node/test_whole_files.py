@@ -17,6 +17,7 @@ from etcdmeta.node import ColumnStorage, DataPoint, Row, Selection, WholeFile, W
 from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.data.whole_files import CheckedWindow
 from etcdmeta.node.data.windows import Windows
+from etcdmeta.node.repair import file_comparison
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.deletions import LocalDeletions
@@ -101,6 +102,10 @@ class Scene:
         path = self.files(node)[hour]
         path.write_bytes(path.read_bytes().replace(b"cpu", b"cpv", 1))
 
+    def wait_until_healed(self):
+        self.rig.wait_for(lambda now: now.shard(self.shard.id).last_attempt > 0)
+        self.shard.wait_until_all_serve()
+
     def find_failure(self):
         self.rig.wait_for(lambda now: now.shard(self.shard.id).owner(self.target.node_id).status == "failed")
         return self.shard.record().owner(self.target.node_id)
@@ -116,7 +121,9 @@ def start(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
             stack.enter_context(each)
 
         def start(replicas=1, *, saves_digests=False, progress=0, **storages):
-            times = patient_times(quiet_window=QUIET_SECONDS if saves_digests else NEVER, settle=0, progress=progress)
+            quiet_window = QUIET_SECONDS if saves_digests else NEVER
+            # A search for vanished files could come just while a test swaps a folder.
+            times = patient_times(quiet_window=quiet_window, settle=0, progress=progress, file_search=NEVER)
             rig = stack.enter_context(NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=times))
             return Scene(rig, replicas, **storages)
 
@@ -415,17 +422,13 @@ def test_the_notes_of_digests_outlast_a_restart(start):
 
 
 def test_a_verification_finds_a_changed_byte_and_the_healing_decodes_only_its_file(start):
-    def wait_until_healed(_progress):
-        """A verification does not wait for that. Its first report comes after its requests to the nodes."""
-        scene.rig.wait_for(lambda now: now.shard(scene.shard.id).last_attempt > 0)
-        scene.shard.wait_until_all_serve()
-
     scene = start_with_other_files(start)
     scene.verify()
     expected, victim = scene.values(scene.source), scene.owners[1]
     scene.change_a_byte(victim, hour=3)
     with noting_decoded_hours() as hours:
-        assert scene.verify(report=wait_until_healed).healed == [scene.shard.id]
+        # A verification does not wait for a healing. Its first report comes after its requests to the nodes.
+        assert scene.verify(report=lambda _: scene.wait_until_healed()).healed == [scene.shard.id]
     assert hours <= {3, 4}  # The search for the end of the damage finds the first row behind it.
     assert scene.values(victim) == expected
 
@@ -441,9 +444,9 @@ def test_a_verification_decodes_no_file_that_a_copy_brings_meanwhile(start, monk
         return check
 
     scene, begin_check, has_chosen_rows = start(), LocalFiles.begin_check, threading.Event()
-    monkeypatch.setattr("etcdmeta.node.data.whole_files.MIN_BYTES", 2 * scene.files(scene.source)[0].stat().st_size)
     monkeypatch.setattr(LocalFiles, "begin_check", begin_before_the_files_come)
-    with noting_decoded_hours() as hours:
+    bytes_of_two_files = 2 * scene.files(scene.source)[0].stat().st_size
+    with patch("etcdmeta.node.data.whole_files.MIN_BYTES", bytes_of_two_files), noting_decoded_hours() as hours:
         with holding(LocalFiles, "adopt", after_calls=early_files) as wait_for_hold:
             scene.begin_copy()
             wait_for_hold()
@@ -454,14 +457,29 @@ def test_a_verification_decodes_no_file_that_a_copy_brings_meanwhile(start, monk
 
 
 @pytest.mark.long
+def test_a_push_that_outlasts_the_healing_decodes_no_file_of_the_new_copy(start, monkeypatch):
+    async def check_after_the_healing(shards, check, answers, job):
+        is_push = bool(job.send_to)  # The healing itself compares, too.
+        if is_push and job.send_to[0].node_id == scene.source.node_id:
+            await asyncio.to_thread(scene.wait_until_healed)
+        return await check_alongside(shards, check, answers, job)
+
+    scene, check_alongside = start(2), file_comparison._check_alongside
+    scene.change_a_byte(scene.owners[1], hour=3)
+    monkeypatch.setattr(file_comparison, "_check_alongside", check_after_the_healing)
+    with noting_decoded_hours() as hours:
+        assert scene.verify(report=lambda _: scene.wait_until_healed()).healed == [scene.shard.id]
+    assert hours <= {3, 4}
+
+
+@pytest.mark.long
 def test_a_healing_after_a_deletion_keeps_the_damaged_files_aside(start):
     scene = start(2)
     scene.delete(hour=0)
     victim = scene.owners[1]
     scene.files(victim)[3].unlink()
     scene.rig.run(f"node ok-to-stop {scene.source.node_id}")
-    scene.rig.wait_for(lambda now: now.shard(scene.shard.id).last_attempt > 0)
-    scene.shard.wait_until_all_serve()
+    scene.wait_until_healed()
     assert scene.values(victim) == scene.values(scene.source)
     assert list(victim.storage.folder.glob("*.damaged/*/*.parquet"))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
+from typing import NamedTuple
 
 from etcdmeta.copies.sharing import ShareJob
 from etcdmeta.errors import ShardDamaged
@@ -14,6 +15,16 @@ from etcdmeta.node.owner.whole_files import CheckedWindows
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.storage.window_check import CheckRequest, WindowCheck
 from etcdmeta.node.wire.peers import Peers
+
+
+class FileComparison(NamedTuple):
+    """``ranges``: the times that are left, after this node and the owners have checked their whole copies.
+
+    It is None if one of them cannot do that by its files. ``lacks_own_files``: this node has too few for it now.
+    """
+
+    ranges: list[TimeRange] | None = None
+    lacks_own_files: bool = False
 
 
 class _Answer:
@@ -36,29 +47,28 @@ class _Answer:
         return True
 
 
-async def compare_files(shards: LocalShards, peers: Peers, job: ShareJob, windows: Windows) -> list[TimeRange] | None:
-    """Returns the times that are left. By then, this node and the owners have checked their whole copies.
-
-    Returns None if one of them cannot do that by its files. Damage of this node's copy is only reported.
-    """
+async def compare_files(shards: LocalShards, peers: Peers, job: ShareJob, windows: Windows) -> FileComparison:
+    """Damage of this node's copy is only reported."""
     check = None
     with suppress(ShardDamaged):
         check = await shards.files.begin_check(job.shard_id, windows)
     if check is None:
-        return None
+        return FileComparison(lacks_own_files=True)
     request = CheckRequest(windows, check.fingerprints, is_urgent=job.is_requested)
     async with AsyncExitStack() as stack:
         streams = [aclosing(peers.files.check(owner, request)) for owner in job.compare_with]
         answers = [_Answer(await stack.enter_async_context(stream)) for stream in streams]
         if not await _check_alongside(shards, check, answers, job) or not check.explains_damage:
-            return None
+            return FileComparison()
+    if check.is_outdated:
+        return FileComparison(lacks_own_files=True)
     await shards.digests.write_file()
     differing = [
         index
         for index, ours in enumerate(check.results)
         if not all(ours.is_within(answer.results[index]) for answer in answers)
     ]
-    return windows.join_neighbours(differing)
+    return FileComparison(windows.join_neighbours(differing))
 
 
 async def _check_alongside(shards: LocalShards, check: WindowCheck, answers: Sequence[_Answer], job: ShareJob) -> bool:

@@ -115,6 +115,7 @@ class RowSharing:
             self.last_key = FIRST_KEY
             self._waiting.clear()
             self._withheld.clear()
+            await self._job.report(0)
         if self._job.compare_with:
             async with aclosing(self._shards.skipped_pages(self._intact)) as pages:
                 async for rows in pages:
@@ -123,19 +124,13 @@ class RowSharing:
         return ShareResult(dict(+self._sent), dict(+self._withheld), sent_tombstones)
 
     async def _try_to_share_scanned_rows(self) -> bool:
-        """Returns False if it must begin again, because a file has arrived while it went without files.
-
-        A shard can be empty or tiny at first, and the scan would then decode all that a running copy brings.
-        """
-        intact = self._intact
-        adoptions = intact.shard.known.adoptions
+        """Returns False if the push must begin again, because a file has arrived."""
         await self._compare_files()
-        intact.max_adoptions = math.inf if self.have_owners_checked_all else adoptions
-        async with aclosing(self._shards.valid_pages(intact)) as pages:
+        async with aclosing(self._shards.valid_pages(self._intact)) as pages:
             async for rows in pages:
                 await self._share_rows(self._find_key_before(rows), rows)
                 self.last_key = last_key(rows)
-        return not intact.has_ended_early
+        return not self._intact.has_ended_early
 
     async def _compare_files(self) -> None:
         """Leaves only the times to read that whole files cannot vouch for."""
@@ -143,9 +138,12 @@ class RowSharing:
         if found is None:
             return
         group, _ = found
-        ranges = await compare_files(self._shards, self._peers, self._job, Windows.of_group(group.start, group.end))
-        if ranges is not None:
-            self._intact.ranges = ranges
+        adoptions = self._intact.shard.known.adoptions
+        result = await compare_files(self._shards, self._peers, self._job, Windows.of_group(group.start, group.end))
+        # A shard can be empty or tiny at first. Its scan must not go on to decode all files that a running copy brings.
+        self._intact.max_adoptions = adoptions if result.lacks_own_files else math.inf
+        if result.ranges is not None:
+            self._intact.ranges = result.ranges
             self.have_owners_checked_all = True
 
     def _find_key_before(self, rows: Batch) -> RowKey:

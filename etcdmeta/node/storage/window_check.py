@@ -63,12 +63,17 @@ class WindowCheck:
         """False if the copy is damaged in a way that no window shows."""
         return bool(self._damaged) or not self._shard.has_failed
 
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a healing or a drop has removed the listed files."""
+        return self._shard.known.files is not self._files_state
+
     def take_step(self, stop: int, wants_digest: WantsDigest) -> int:
         """Works on the windows before ``stop``, and reads one file or page at most. Returns the rows of that file.
 
         After `ShardDamaged`, further steps may follow. The damaged windows then stay unknown.
         """
-        if self._shard.known.files is not self._files_state:  # A healing or a drop has removed the listed files.
+        if self.is_outdated:
             self.results += [CheckedWindow()] * (stop - len(self.results))
         for index in range(len(self.results), stop):
             if self._unchecked and self._windows.index_at(self._unchecked[0].first_time) <= index:
