@@ -12,7 +12,7 @@ import pytest
 
 from etcdmeta import admin
 from etcdmeta.demo.shard_files import read_parquet_values
-from etcdmeta.errors import ShardUnavailable
+from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.node import ColumnStorage, DataPoint, Row, Selection, WholeFile, WholeFiles
 from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.data.whole_files import CheckedWindow
@@ -492,6 +492,19 @@ def test_a_check_that_outlasts_the_healing_finds_no_damage_in_the_new_copy(tmp_p
     shard.discard()
     check.take_step(2, lambda _: True)
     assert (reports, check.results) == ([], [CheckedWindow()] * 2)
+
+
+def test_a_check_names_damage_that_another_reader_has_found(tmp_path):
+    storage = Files(tmp_path)
+    shard = CheckedShard(ShardCatalog(storage, print), 1)
+    shard.merge(from_rows([Row(NOW, "cpu", "load", 1, "1")]))
+    check = WindowCheck(shard, shard.list_whole_files(), Windows(NOW, HOUR, 2))
+    assert check.unexplained_damage is None
+    (path,) = storage.shard_path(1).glob("*.parquet")
+    path.unlink()
+    with pytest.raises(ShardDamaged):
+        shard.check_each_file()
+    assert check.unexplained_damage == f"its file {path.name} is missing"
 
 
 @pytest.mark.long

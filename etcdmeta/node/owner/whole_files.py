@@ -71,8 +71,8 @@ class GuardedFiles:
             known, began = len(check.results), clock.monotonic()
             async with resume():
                 await files.continue_check(shard_id, check, request.windows.total, wants_digest)
-            if not check.explains_damage:
-                raise ShardDamaged("that was found during the comparison", value=shard_id)
+            if (damage := check.unexplained_damage) is not None:
+                raise ShardDamaged(f"shard {shard_id} is damaged: {damage}", value=shard_id)
             yield check.results[known:] or WORKING
             if not request.is_urgent:
                 await self._rest(clock.monotonic() - began)

@@ -58,7 +58,7 @@ async def compare_files(shards: LocalShards, peers: Peers, job: ShareJob, window
     async with AsyncExitStack() as stack:
         streams = [aclosing(peers.files.check(owner, request)) for owner in job.compare_with]
         answers = [_Answer(await stack.enter_async_context(stream)) for stream in streams]
-        if not await _check_alongside(shards, check, answers, job) or not check.explains_damage:
+        if not await _check_alongside(shards, check, answers, job) or check.unexplained_damage is not None:
             return FileComparison()
     if check.is_outdated:
         return FileComparison(lacks_own_files=True)

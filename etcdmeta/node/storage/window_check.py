@@ -59,9 +59,9 @@ class WindowCheck:
         return len(self.results) == self._windows.total
 
     @property
-    def explains_damage(self) -> bool:
-        """False if the copy is damaged in a way that no window shows."""
-        return bool(self._damaged) or not self._shard.has_failed
+    def unexplained_damage(self) -> str | None:
+        """The reason, if the copy is damaged in a way that no window shows."""
+        return None if self._damaged else self._shard.known.files.damage
 
     @property
     def is_outdated(self) -> bool:
