@@ -18,9 +18,10 @@ from etcdmeta.node.wire.peers import Peers
 
 
 class FileComparison(NamedTuple):
-    """``ranges``: the times that are left, after this node and the owners have checked their whole copies.
+    """What is left to compare after this node and the owners have checked the files of their whole copies.
 
-    It is None if one of them cannot do that by its files. ``lacks_own_files``: this node has too few for it now.
+    - ``ranges``: the times whose rows may differ. None if one of the nodes could not check its copy by its files.
+    - ``lacks_own_files``: that node is this one, because it has no usable files now.
     """
 
     ranges: list[TimeRange] | None = None
@@ -48,7 +49,7 @@ class _Answer:
 
 
 async def compare_files(shards: LocalShards, peers: Peers, job: ShareJob, windows: Windows) -> FileComparison:
-    """Damage of this node's copy is only reported."""
+    """Compares this node's files with those of the owners. Damage of its own copy is only reported."""
     check = None
     with suppress(ShardDamaged):
         check = await shards.files.begin_check(job.shard_id, windows)
