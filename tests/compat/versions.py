@@ -30,6 +30,7 @@ def _read_number(file):
 RELEASES = [file.stem for file in sorted(SURFACES.glob("*.txt"), key=lambda file: (_read_number(file), file.stem))]
 """The commits, from the oldest to the newest."""
 FIRST, V0_1, V0_2, V0_3, V0_4, V0_5 = "7e1ce21", "88be9b4", "db753f9", "c2861b2", "a45ab2f", "8d797aa"
+V0_6 = "d184e96"
 NEWEST = RELEASES[-1]
 
 _RUNNERS = {}
