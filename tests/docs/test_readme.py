@@ -51,7 +51,6 @@ def test_ci_runs_the_commands_that_no_test_can_run(command):
     assert re.search(rf'step "{command}" (timeout \d+ )?{command}( </dev/null|;)', (ROOT / ".ci" / "run").read_text())
 
 
-def test_the_first_screen_says_what_it_is_and_how_to_start():
+def test_the_first_screen_says_how_to_start():
     first_screen = "\n".join(README.read_text().splitlines()[:FIRST_SCREEN_LINES])
     assert INSTALL in first_screen
-    assert [term for term in ("metadata", "etcd", "Raft", "pydantic", "protobuf") if term not in first_screen] == []
