@@ -2,7 +2,7 @@
 
 This is a three-way merge of the stored JSON, what the model writes before the change, and what it writes afterwards.
 A part that the change has left alone stays as it is stored. A changed object keeps its unknown fields, wherever it is
-moved or copied. A new object gets those of the one that it replaces, unless it has another name.
+moved or copied. A new object gets those of the one that it replaces, if their ids or else their names agree.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pydantic import BaseModel, ValidationError
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.json_parts import NOT_STORED, Part, note_stored, split_model
 from etcdmeta.model.json_values import check_reads_back, dump_model, format_json, is_same_json, parse_model, spell_json
-from etcdmeta.model.list_origins import find_changed_origins, select_id_and_name
+from etcdmeta.model.list_origins import find_changed_origins, may_be_same_item
 
 log = logging.getLogger("etcdmeta.records")
 
@@ -97,7 +97,7 @@ class _Origins:
             if key in before and self._is_new_model(part, before[key]):
                 if self._has_fields_to_give(before[key]):
                     self.guesses.add(_NEW_OBJECT)
-                if select_id_and_name(part.plain) != select_id_and_name(before[key].plain):
+                if not may_be_same_item(before[key].plain, part.plain):
                     del before[key]
         return before
 

@@ -109,7 +109,11 @@ def test_nothing_is_logged_if_nothing_is_at_stake(update, caplog):
     ("old", "new", "inherits"),
     [
         ({"id": 1, "name": "ann"}, {"id": 2, "name": "ann"}, False),
-        ({"id": 1, "name": "ann"}, {"id": 1, "name": "bob"}, False),
+        ({"id": 1, "name": "ann"}, {"id": 1, "name": "bob"}, True),
+        ({"ID": "x", "name": "ann"}, {"ID": "x", "name": "bob"}, True),
+        ({"id": None, "name": "ann"}, {"id": None, "name": "bob"}, False),
+        ({"id": "", "name": "ann"}, {"id": "", "name": "bob"}, False),
+        ({"user": "a"}, {"user": "b"}, False),
         ({"role": "dev", "name": "ann"}, {"role": "dev", "name": "bob"}, False),
         ({"role": "dev", "name": "ann"}, {"role": "ops", "name": "ann"}, True),
         ({"role": "dev", "username": "ann"}, {"role": "dev", "username": "bob"}, False),
@@ -126,6 +130,29 @@ def test_what_names_an_item(update, old, new, inherits):
     item = create_model("Item", **{field: type(value) for field, value in old.items()})
     (result,) = update(list[item], [old | {"admin": True}], lambda _: [item(**new)])
     assert result == (new | {"admin": True} if inherits else new)
+
+
+class Task(BaseModel):
+    id: int | None = None
+    name: str
+
+
+def test_an_equal_id_is_the_same_item_whatever_its_name_and_place(update):
+    first, second = {"id": 1, "name": "a", "quota": 5}, {"id": 2, "name": "b", "quota": 7}
+    renamed = first | {"name": "c"}
+    assert update(list[Task], [first, second], lambda tasks: [Task(id=1, name="c"), tasks[1]]) == [renamed, second]
+    swapped = update(list[Task], [first, second], lambda _: [Task(id=2, name="a"), Task(id=1, name="b")])
+    assert swapped == [second | {"name": "a"}, first | {"name": "b"}]
+    assert update(Task, first, lambda _: Task(id=1, name="c")) == renamed
+    assert update(dict[str, Task], {"k": first}, lambda _: {"k": Task(id=1, name="c")}) == {"k": renamed}
+    assert update(Task, first, lambda _: Task(id=2, name="a")) == {"id": 2, "name": "a"}
+    assert update(Task, {"name": "a", "quota": 5}, lambda _: Task(name="c")) == {"id": None, "name": "c"}
+
+
+def test_items_that_share_an_id_are_told_apart_by_their_names(update):
+    stored = [{"id": 0, "name": "a", "quota": 5}, {"id": 0, "name": "b", "quota": 7}]
+    changed = update(list[Task], stored, lambda _: [Task(id=0, name="b"), Task(id=0, name="c")])
+    assert changed == [stored[1], {"id": 0, "name": "c"}]
 
 
 def test_a_dataclass_keeps_unknown_fields_unless_its_name_differs(update):
