@@ -8,11 +8,11 @@ each other by id, never by name, so that renaming changes one record.
 """
 
 # No `from __future__ import annotations`: pydantic would compile the annotation of each field at every start.
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
 from enum import StrEnum
 from functools import cached_property
 from types import MappingProxyType
-from typing import Annotated, Protocol, TypeVar
+from typing import Annotated, Any, Protocol, TypeVar
 
 from pydantic import VERSION, AfterValidator, BaseModel, ConfigDict, Field, PlainSerializer
 
@@ -52,6 +52,11 @@ class FrozenModel(BaseModel):
     model_config = ConfigDict(
         frozen=True, extra="forbid", arbitrary_types_allowed=True, ser_json_bytes="base64", defer_build=DEFER_BUILD
     )
+
+    def __iter__(self) -> Generator[tuple[str, Any], None, None]:
+        """Only the fields, so that the class accepts ``dict(model)``. pydantic would add cached properties."""
+        fields = type(self).model_fields
+        return ((name, value) for name, value in super().__iter__() if name in fields)
 
 
 class Record(FrozenModel):

@@ -316,3 +316,13 @@ def test_setting_a_copy_to_active_by_hand_names_finish_copy(etcd_store):
     assert "finish_copy" in changed.notices[0]
     stored = etcd_store.snapshot().shard(shard)
     assert (stored, stored.notices) == (changed, ())
+
+
+def test_a_result_has_notices_but_not_as_a_field(etcd_store):
+    shard = create_shard(etcd_store)
+    begun = etcd_store.begin_copy(shard, 1, 2)
+    changed = etcd_store.set_owner_status(shard, 2, "active")
+    node, shared = etcd_store.drain_node(2), etcd_store.snapshot().node(1)
+    assert (begun.notices, len(changed.notices), shared.notices) == ((), 1, ())
+    for result in (begun, changed, node, shared):
+        assert type(result)(**dict(result)) == result
