@@ -126,8 +126,8 @@ class Strategy(Protocol):
     ) -> ReadResult:
         """Reads a key or a range. The read is linearizable, unless ``revision`` pins it to a past revision.
 
-        Without ``endpoint``, one member after the other is tried until the deadline. Raises `Compacted`,
-        `FutureRevision`.
+        Without ``endpoint``, one member after the other is tried until the deadline. With ``keys_only``, the values
+        are empty, and etcd 3.7 also leaves out the leases. Raises `Compacted`, `FutureRevision`.
         """
 
     def list(

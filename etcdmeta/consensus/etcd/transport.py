@@ -137,7 +137,13 @@ class EtcdTransport(Transport):
         of a lasting error there.
         """
         call = self.start_call(endpoint, "range_stream", request, deadline)
-        receive = uninterrupted(lambda: next(call, None))
+
+        @uninterrupted
+        def receive() -> Any:
+            # Only the wait is observed. The time that the caller spends on a chunk says nothing about the member.
+            with self.watchdog.observing(endpoint):
+                return next(call, None)
+
         try:
             while (chunk := receive()) is not None:
                 if chunk.range_response.kvs:
