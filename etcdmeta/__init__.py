@@ -10,6 +10,7 @@ import os
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from etcdmeta import etcd3_hook as _etcd3_hook
 from etcdmeta._compat import finder as _finder
 from etcdmeta.version import __version__ as __version__
 
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")
 
 _finder.install()
+_etcd3_hook.install()
 
 __all__ = [
     "Agent",

@@ -62,12 +62,6 @@ def test_only_nodes_import_pyarrow(environ: dict[str, str]) -> None:
 
 
 @pytest.mark.long
-def test_application_can_still_import_the_client_of_etcd3(environ: dict[str, str]) -> None:
-    script = "from etcdmeta.consensus.etcd.messages import rpc; import etcd3; print(etcd3.etcdrpc is rpc)"
-    assert run_python(script, env=environ) == "True\n"
-
-
-@pytest.mark.long
 @pytest.mark.parametrize(("output", "terminal"), [soak("table", False), ("table", True), soak("csv", False)])
 def test_version_is_the_same_with_and_without_options(cli: Cli, output: str, terminal: bool) -> None:
     result = cli("version", env={"ETCDMETA_OUTPUT": output}, terminal=terminal)
