@@ -13,10 +13,9 @@ from itertools import compress
 from operator import itemgetter
 from typing import Final, Generic, Protocol, TypeAlias, TypeVar, cast
 
-from fnv_c import fnv1a_64
-
 from etcdmeta.errors import PointsRefused
 from etcdmeta.model.entities import Shard, ShardGroup, ShardOwner
+from etcdmeta.model.fnv import fnv1a_64
 from etcdmeta.model.names import text_to_bytes
 
 T = TypeVar("T")
@@ -239,8 +238,7 @@ def may_be_series_key(text: str) -> bool:
 
 def point_hash(measurement: str, tags: Mapping[str, str]) -> int:
     """InfluxDB's hash of a series: the 64-bit FNV-1a of its `series_key`. It is the same in every process."""
-    result: int = fnv1a_64(series_key(measurement, tags))
-    return result
+    return fnv1a_64(series_key(measurement, tags))
 
 
 def to_series_hash(series: AnySeries) -> int:
@@ -258,15 +256,14 @@ def to_series_hash(series: AnySeries) -> int:
             rule="a series is its key, as bytes or str and not empty, or its hash, as an int from 0 to 2**64 - 1",
             remedy="pass the result of series_key() or point_hash(); convert a signed hash with `% 2**64`",
         )
-    result: int = fnv1a_64(key)
-    return result
+    return fnv1a_64(key)
 
 
 def to_series_hashes(given: Sequence[AnySeries]) -> Iterable[int]:
     """`to_series_hash` for each. If all have the same type, they are checked at once, which saves a call for each."""
     types = set(map(type, given))
     if types == {bytes} and all(given):
-        return map(fnv1a_64, given)
+        return map(fnv1a_64, cast("Sequence[bytes]", given))
     if types == {str} and all(given):
         texts = cast("Sequence[str]", given)
         if all(map(str.isascii, texts)):
