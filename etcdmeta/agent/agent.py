@@ -74,6 +74,7 @@ from etcdmeta.errors import (
     Unavailable,
     WaitTimedOut,
 )
+from etcdmeta.green_threads import find_green_library
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.clocks import is_clock_suspect
 from etcdmeta.model.entities import NodeLoad, StorageProblem, StorageProblemKind
@@ -150,6 +151,13 @@ class Agent:
         ``jobs``: each `Job` runs on one of the nodes that have it, whichever services they run. The agent must belong
         to a node. ``times`` is for etcdmeta's own tests.
         """
+        if library := find_green_library():
+            raise ConfigurationInvalid(
+                f"an agent cannot run in this process, because {library} has replaced its threads",
+                value=library,
+                rule="gRPC's server for asyncio needs real threads",
+                remedy="start `etcdmeta agent run` as a process of its own, and open a MetaStore here",
+            )
         self._own_jobs = check_jobs(jobs)
         if self._own_jobs and config.data_dir is None:
             raise ConfigurationInvalid(

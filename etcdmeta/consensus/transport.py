@@ -29,6 +29,7 @@ from etcdmeta.consensus.channels import (
     may_be_tls_refusal,
     open_channel,
 )
+from etcdmeta.consensus.grpc_gevent import prepare_for_green_threads
 from etcdmeta.consensus.grpc_threads import starting_call
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.errors import (
@@ -90,6 +91,7 @@ class Transport(ABC):
     """What to do if no server answers."""
 
     def __init__(self, addresses: Mapping[str, Endpoint], tls: ClientTls) -> None:
+        prepare_for_green_threads()
         self.endpoints = tuple(addresses)
         self.picker = EndpointPicker(self.endpoints)
         self.streams: set[GrpcWatchStream] = set()

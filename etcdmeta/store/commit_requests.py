@@ -35,6 +35,11 @@ from etcdmeta.store.operations import Operation, Outcome, describe_commands
 _MADE_UP_IDS = range(2**62, 2**63)
 
 
+def _new_lock() -> threading.Lock:
+    """It looks up the class now, because gevent may have replaced it since the import."""
+    return threading.Lock()
+
+
 def _new_locked_lock() -> threading.Lock:
     lock = threading.Lock()
     lock.acquire()
@@ -55,7 +60,7 @@ class CommitRequest:
     """The outcomes of the operations, or the error for the caller. None while the request is not decided."""
     answered: threading.Lock = field(default_factory=_new_locked_lock)
     """Released when there is a result, and the local cache shows it."""
-    decision: threading.Lock = field(default_factory=threading.Lock)
+    decision: threading.Lock = field(default_factory=_new_lock)
     """Held while a transaction with this request is on its way. A caller that acquires it has withdrawn the request:
     nothing of it is sent any more."""
     ids: dict[str, list[int]] = field(default_factory=dict)

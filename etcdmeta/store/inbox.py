@@ -4,21 +4,28 @@ from __future__ import annotations
 
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import TypeVar
+from typing import Generic, TypeVar
+
+from etcdmeta.green_threads import make_queue
 
 T = TypeVar("T")
 
 
-class Inbox(SimpleQueue[T]):
+class Inbox(Generic[T]):
     """``put`` is one step, so an interrupt of its caller cannot leave a lock behind."""
+
+    def __init__(self) -> None:
+        self._items: SimpleQueue[T] = make_queue()
+        self.put = self._items.put
+        self.qsize = self._items.qsize
 
     def take_all(self, timeout: float | None) -> list[T]:
         """All items. Waits up to ``timeout`` seconds for the first one."""
         items: list[T] = []
         with suppress(Empty):
-            items.append(self.get() if timeout is None else self._get_within(timeout))
-            while not self.empty():
-                items.append(self.get_nowait())
+            items.append(self._items.get() if timeout is None else self._get_within(timeout))
+            while not self._items.empty():
+                items.append(self._items.get_nowait())
         return items
 
     def _get_within(self, timeout: float) -> T:
@@ -26,6 +33,6 @@ class Inbox(SimpleQueue[T]):
         the negative rest as "no limit". ``get_nowait`` uses up that wake-up.
         """
         try:
-            return self.get_nowait()
+            return self._items.get_nowait()
         except Empty:
-            return self.get(timeout=timeout)
+            return self._items.get(timeout=timeout)

@@ -24,6 +24,7 @@ import grpc
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.consensus.transport import ServerChannel
 from etcdmeta.errors import EtcdMetaError, StoreClosed
+from etcdmeta.green_threads import make_queue
 from etcdmeta.supervision import Supervisor
 
 log = logging.getLogger("etcdmeta.members")
@@ -88,7 +89,7 @@ class MemberWatchdog:
         """Connections of its own, because on a shared one the answer could be stuck behind a large page of a list."""
         self._slow_since = self._slow_until = -math.inf
         self._is_idle = True
-        self._wakeups: SimpleQueue[None] = SimpleQueue()
+        self._wakeups: SimpleQueue[None] = make_queue()
         self._first_call = threading.Lock()
         self._thread: threading.Thread | None = None
 
@@ -179,7 +180,7 @@ class MemberWatchdog:
 
     def _compare(self) -> tuple[str | None, set[str]]:
         """The first member that serves a read, or None; and the members that have not answered it."""
-        answers: SimpleQueue[tuple[str, grpc.StatusCode]] = SimpleQueue()
+        answers: SimpleQueue[tuple[str, grpc.StatusCode]] = make_queue()
         probes = self._start_probes(answers)
         serving, silent = None, set(probes)
         deadline = time.monotonic() + FIRST_ANSWER_SECONDS
