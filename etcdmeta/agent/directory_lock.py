@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import errno
-import fcntl
+import logging
 import os
 import threading
 from pathlib import Path
 
 from etcdmeta.durable_files import is_out_of_space, sync_folder
 from etcdmeta.errors import NodeAlreadyRunning
+from etcdmeta.file_locks import FileLock
+from etcdmeta.threads import Threads
+
+log = logging.getLogger("etcdmeta.agent")
 
 _PID_BYTES = 20
 """All releases read so many bytes for the pid."""
@@ -26,11 +30,12 @@ class DirectoryLock:
     def __init__(self, path: Path, *, keeps_note: bool) -> None:
         self.found_note = ""
         self._path = path
+        self._sync_thread = Threads("lock", 1)
         self._mutex = threading.Lock()
         """A write must not use the descriptor after `release`, when its number may be that of another file."""
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         try:
-            _lock(descriptor, path)
+            self._lock = _lock(descriptor, path)
             if keeps_note:
                 self.found_note = _read_note(descriptor)
             _write_unless_full(descriptor, self.found_note)
@@ -40,33 +45,39 @@ class DirectoryLock:
         self._descriptor: int | None = descriptor
 
     def keep_note(self, note: str) -> None:
-        """Returns when it survives a power failure. Raises OSError."""
+        """Writes the note, and syncs it in the background. Raises OSError.
+
+        A power failure can therefore bring back the previous note. In exchange, a slow sync holds up no caller, and so
+        neither the stop of the node nor its next start.
+        """
         with self._mutex:
             if self._descriptor is None:
                 raise OSError(errno.ESHUTDOWN, "the agent has stopped")
             _write(self._descriptor, note)
-            descriptor = os.dup(self._descriptor)
+        self._sync_thread.submit(self._sync)
+
+    def _sync(self) -> None:
         try:
-            os.fsync(descriptor)  # It may hang, and `release` must not wait for that.
-        finally:
-            os.close(descriptor)
-        sync_folder(self._path.parent)
+            with self._path.open("rb") as file:
+                os.fsync(file.fileno())
+            sync_folder(self._path.parent)
+        except OSError as error:
+            log.warning("cannot sync %s: %s; check that disk", self._path, error.strerror)
 
     def release(self) -> None:
         """May be called again."""
         with self._mutex:
             descriptor, self._descriptor = self._descriptor, None
         if descriptor is not None:
-            # Closing the file releases the lock. The file is not deleted: otherwise another process could create a new
-            # one, and two agents could each lock a file of that name.
+            # The file is not deleted: otherwise another process could create a new one, and two agents could each lock
+            # a file of that name.
+            self._lock.release()
             os.close(descriptor)
 
 
-def _lock(descriptor: int, path: Path) -> None:
-    # flock instead of lockf: it also separates two agents of one process, and closing another descriptor of the file
-    # does not release it.
+def _lock(descriptor: int, path: Path) -> FileLock:
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return FileLock(descriptor)
     except BlockingIOError:
         holder = os.pread(descriptor, _PID_BYTES, 0).decode("ascii", "replace").strip()
         raise NodeAlreadyRunning(

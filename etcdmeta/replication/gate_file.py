@@ -12,7 +12,6 @@ is away, it refuses requests until it reaches etcd.
 from __future__ import annotations
 
 import errno
-import fcntl
 import hashlib
 import json
 import logging
@@ -23,6 +22,7 @@ from typing import BinaryIO, NamedTuple
 
 from etcdmeta.durable_files import is_out_of_space, replace_file, sync_folder
 from etcdmeta.errors import ConfigurationInvalid, NodeAlreadyRunning
+from etcdmeta.file_locks import FileLock
 from etcdmeta.reading import decode_text, parse_json
 
 log = logging.getLogger("etcdmeta.replication")
@@ -63,14 +63,14 @@ class GateFile:
         self._absolute_folder = path.parent.absolute()
         self._lock_path = path.with_name(f"{path.name}.lock")
         try:
-            self._lock = self._lock_path.open("ab")
-            self._lock_status = os.fstat(self._lock.fileno())
+            self._lock_file = self._lock_path.open("ab")
+            self._lock_status = os.fstat(self._lock_file.fileno())
         except OSError as error:
             raise self._unusable(error) from None
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._lock = FileLock(self._lock_file.fileno())
         except BlockingIOError:
-            self._lock.close()
+            self._lock_file.close()
             raise NodeAlreadyRunning(
                 f"another gate uses {path}",
                 value=str(path),
@@ -79,7 +79,10 @@ class GateFile:
             ) from None
 
     def close(self) -> None:
-        self._lock.close()
+        """May be called again."""
+        if not self._lock_file.closed:
+            self._lock.release()
+            self._lock_file.close()
 
     def sync(self) -> None:
         """Syncs this file, its folder, and the folders of markers beside it. Logs a failure.

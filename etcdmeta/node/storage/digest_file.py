@@ -38,7 +38,11 @@ class Entry(NamedTuple):
 
 
 class NoteKeeper(Protocol):
-    """Keeps a short text in a file from which earlier releases remove it. Its method returns when that is durable."""
+    """Keeps a short text in a file from which earlier releases remove it.
+
+    The gate's method returns when the text is durable. That of the agent's lock need not: its note only changes with
+    the token, and an earlier token does not match the gate's.
+    """
 
     @property
     def found_note(self) -> str:
