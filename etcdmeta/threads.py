@@ -2,23 +2,28 @@
 
 Use `run_in_thread`, unless the work needs a limit or must be awaited at a shutdown. Then give it `Threads` of its own.
 
-All threads are daemons. The interpreter waits at exit for those of an executor, so a disk or a peer that hangs would
-keep the process alive.
+The package uses none of Python's executors, and so neither ``asyncio.to_thread``. They refuse work once the main thread
+has returned, although the program may go on in other threads. The interpreter also waits at exit for their threads, so
+a disk or a peer that hangs would keep the process alive. The threads here are daemons.
 """
 
 from __future__ import annotations
 
-import asyncio
 import math
 import os
 import threading
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
+
+from etcdmeta.green_threads import make_queue
+
+if TYPE_CHECKING:
+    import asyncio
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -34,6 +39,8 @@ class Threads:
 
     An idle thread ends by itself, so `close` is optional, and the work gets the context variables of its caller. With
     ``are_kept``, a thread and its variables stay until `close`, because users' code may keep a connection in them.
+
+    A ``with`` block ends with `shut_down`.
     """
 
     def __init__(self, name: str, limit: float = math.inf, *, are_kept: bool = False) -> None:
@@ -42,9 +49,15 @@ class Threads:
         self._are_kept = are_kept
         self._lock = threading.Lock()
         self._threads: set[threading.Thread] = set()
-        self._calls: SimpleQueue[Call | None] = SimpleQueue()
+        self._calls: SimpleQueue[Call | None] = make_queue()
         self._unfinished: set[Future[Any]] = set()
         self._is_closed = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.shut_down()
 
     def submit(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Begins the work. It can be cancelled only while it waits for a thread.
@@ -73,8 +86,25 @@ class Threads:
         return future
 
     def run(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
-        """Begins the work like `submit`, for the running event loop. Cancelling the result does not interrupt it."""
-        return asyncio.wrap_future(self.submit(work, *args, **kwargs))
+        """Begins the work like `submit`, for the running event loop. Cancelling the result does not interrupt it.
+
+        If the work raises `StopIteration` or a ``CancelledError``, the result has a RuntimeError with that cause.
+        """
+        import asyncio  # noqa: PLC0415 - a store without an event loop need not pay for this import
+
+        def run_for_loop() -> T:
+            try:
+                return work(*args, **kwargs)
+            except (StopIteration, CancelledError, asyncio.CancelledError) as error:
+                # asyncio would take these for signals: the caller would wait for ever, succeed, or seem cancelled.
+                raise RuntimeError(f"a function has raised {type(error).__name__}") from error
+
+        return asyncio.wrap_future(self.submit(run_for_loop))
+
+    def map(self, work: Callable[..., T], *arguments: Iterable[Any]) -> list[T]:
+        """Like the built-in ``map``, but the calls run at the same time. Raises the first error in their order."""
+        futures = [self.submit(work, *values) for values in zip(*arguments, strict=True)]
+        return [future.result() for future in futures]
 
     def close(self) -> None:
         """Refuses further work. The threads end when they have done what was submitted."""
@@ -92,6 +122,12 @@ class Threads:
         """Blocks until the threads have ended. Call `close` first."""
         for thread in self._threads.copy():
             thread.join()
+
+    def shut_down(self) -> None:
+        """Refuses further work, cancels the work that has no thread yet, and blocks until the threads have ended."""
+        self.close()
+        self.cancel_waiting()
+        self.join()
 
     def _start_thread(self) -> None:
         thread = threading.Thread(target=self._serve, name=self.name, daemon=True)

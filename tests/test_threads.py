@@ -5,6 +5,8 @@ import contextvars
 import subprocess
 import sys
 import threading
+from concurrent.futures import CancelledError
+from unittest.mock import Mock
 
 import pytest
 
@@ -56,6 +58,33 @@ def test_work_has_the_context_of_its_caller_and_passes_on_any_error():
 
     assert asyncio.run(ask()) == "mine"
     assert isinstance(Threads("test").submit(sys.exit).exception(TIMEOUT), SystemExit)
+
+
+class OwnEnd(StopIteration):
+    """asyncio accepts a subclass, and would take it for the result."""
+
+
+@pytest.mark.parametrize("kind", [StopIteration, OwnEnd, CancelledError, asyncio.CancelledError])
+def test_an_error_that_is_a_signal_to_asyncio_arrives_as_a_failure(kind):
+    async def fail():
+        await asyncio.wait_for(run_in_thread(Mock(side_effect=kind)), TIMEOUT)
+
+    with pytest.raises(RuntimeError, match=kind.__name__) as caught:
+        asyncio.run(fail())
+    assert isinstance(caught.value.__cause__, kind)
+
+
+def test_map_runs_its_calls_together_and_keeps_their_order():
+    together = threading.Barrier(3)
+
+    def add(left, right):
+        together.wait(TIMEOUT)
+        return left + right
+
+    with Threads("test") as threads:
+        assert threads.map(add, "abc", "xyz") == ["ax", "by", "cz"]
+    with pytest.raises(RuntimeError, match="closed"):
+        threads.submit(print)
 
 
 def test_a_kept_thread_keeps_its_own_context():

@@ -3,24 +3,25 @@
 `etcdmeta.node.DatabaseNode` has replaced it. Both speak the same wire, so they can share a cluster.
 """
 
-import asyncio
 import json
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 
-from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, web
+from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, TCPConnector, web
 from aiohttp.typedefs import Handler
 
 from etcdmeta import AsyncMetaStore, errors
 from etcdmeta._compat.reference_parts import MAX_ROWS_BYTES, Point, collect_batches, decompress, format_line, parse_rows
 from etcdmeta._compat.reference_storage import Row
+from etcdmeta.agent.resolver import Resolver
 from etcdmeta.copies.copying import CopyJob, ShardTransfer
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.reference.bodies import MAX_WRITE_BYTES
 from etcdmeta.reference.line_protocol import parse
 from etcdmeta.reference.storage import Storage
 from etcdmeta.replication import Admission, AsyncRouter, Destination, Gate, ShardRead, remote_error
+from etcdmeta.threads import run_in_thread
 
 SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
 
@@ -51,7 +52,7 @@ class Node:
     async def write(self, request: web.Request) -> web.Response:
         body = decompress(await request.read(), request.headers.get("Content-Encoding", ""))
         lines = parse(body, request.query.get("precision") or "ns", time.time_ns())
-        batches = await asyncio.to_thread(collect_batches, lines)
+        batches = await run_in_thread(collect_batches, lines)
         failures: list[tuple[Sequence[Point], errors.EtcdMetaError]] = []
         for done, batch in enumerate(batches, 1):
             try:
@@ -94,7 +95,7 @@ class Node:
     async def write_shard(self, request: web.Request) -> web.Response:
         rows = parse_rows(await request.clone(client_max_size=MAX_ROWS_BYTES).read())
         async with self.gate.admit(request.query.get("ticket", "")) as shard_id:
-            await asyncio.to_thread(self.storage.merge, shard_id, rows)  # type: ignore[arg-type]
+            await run_in_thread(self.storage.merge, shard_id, rows)  # type: ignore[arg-type]
         return web.Response(status=204)
 
     async def read_shard(self, request: web.Request) -> web.StreamResponse:
@@ -109,7 +110,7 @@ class Node:
             response, pages = web.StreamResponse(), self.storage.pages(shard_id, start, end)  # type: ignore[attr-defined]
             with suppress(ConnectionError):  # the receiver has gone
                 await response.prepare(request)
-                while rows := await asyncio.to_thread(lambda: next(pages, None)):
+                while rows := await run_in_thread(lambda: next(pages, None)):
                     await response.write(encode_page(json.dumps(rows).encode()))
                 await response.write(encode_page(b""))
         return response
@@ -123,10 +124,11 @@ class Transfer(ShardTransfer):
 
     async def copy(self, job: CopyJob) -> None:
         done = 0
-        async with ClientSession() as session:  # its own, because copies run in another event loop
+        connector = TCPConnector(resolver=Resolver())
+        async with ClientSession(connector=connector) as session:  # its own, because copies run in another event loop
             async for page in download(session, f"http://{job.source.host}/shard/export?ticket={job.ticket}"):
                 # Merge, never replace: routers already write to this node.
-                await asyncio.to_thread(self.storage.merge, job.shard.id, json.loads(page))
+                await run_in_thread(self.storage.merge, job.shard.id, json.loads(page))
                 done += len(page)
                 await job.report(done, None)
 

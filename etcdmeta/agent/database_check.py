@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 import aiohttp
 
+from etcdmeta.agent.resolver import Resolver
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.callbacks import needs_await
 from etcdmeta.threads import Threads
@@ -135,7 +136,11 @@ def _exhaust(generator: Generator[object, None, object]) -> object:
 
 async def _get(url: str) -> str:
     """Uses a new connection each time: an old one can work although the database accepts no others."""
-    async with aiohttp.ClientSession() as session, session.get(url, allow_redirects=False) as response:
+    connector = aiohttp.TCPConnector(resolver=Resolver())
+    async with (
+        aiohttp.ClientSession(connector=connector) as session,
+        session.get(url, allow_redirects=False) as response,
+    ):
         return "" if 200 <= response.status < 300 else f"HTTP status {response.status}"
 
 

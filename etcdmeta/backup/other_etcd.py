@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import NamedTuple
 
@@ -25,6 +24,7 @@ from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import KeyValue
 from etcdmeta.rpc.pb import agent_pb2
 from etcdmeta.store.agent_status import MAX_CONCURRENT_CALLS
+from etcdmeta.threads import Threads
 
 log = logging.getLogger("etcdmeta.backup")
 
@@ -74,8 +74,8 @@ def compare_etcds(
             log.debug("cannot read the cluster at %s: %s", address, error.message)
             return None
 
-    with ThreadPoolExecutor(MAX_CONCURRENT_CALLS, thread_name_prefix="etcdmeta-agents") as pool:
-        answers = dict(zip(connect, pool.map(ask, connect), strict=True))
+    with Threads("agents", MAX_CONCURRENT_CALLS) as threads:
+        answers = dict(zip(connect, threads.map(ask, connect), strict=True))
     # A restore of the caller's own etcd between two reads must not look like another etcd.
     after = _read_content(strategy, keyspace, time.monotonic() + timeout)
     others = {

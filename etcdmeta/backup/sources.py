@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -33,6 +32,7 @@ from etcdmeta.rpc.pb import agent_pb2
 from etcdmeta.store.agent_status import read_agent_statuses
 from etcdmeta.store.cache_file import CHANGES_SUFFIX, changes_file_of, is_cache_file, parse_cache_file
 from etcdmeta.store.operations import operation_time
+from etcdmeta.threads import Threads
 
 MAX_CONCURRENT_FETCHES: Final = 4
 """Each one has a complete snapshot in memory."""
@@ -260,14 +260,14 @@ def ask_agents(
     running += [node for file in files if file.state for node in list_running_nodes(file.state.snapshot)]
     node_ids = dict.fromkeys(addresses, 0)
     sources: dict[str, RecoverySource] = {}
-    with ThreadPoolExecutor(MAX_CONCURRENT_FETCHES, thread_name_prefix="etcdmeta-agents") as pool:
+    with Threads("agents", MAX_CONCURRENT_FETCHES) as threads:
         while True:
             node_ids |= {node.agent_address: node.node_id for node in running if node.agent_address}
             pending = [address for address in node_ids if address not in sources]
             if not pending:
                 break
             statuses = read_agent_statuses(pending, timeout=timeout, ca=ca, cert=cert, key=key)
-            sources |= {source.name: source for source in pool.map(fetch, statuses, statuses.values())}
+            sources |= {source.name: source for source in threads.map(fetch, statuses, statuses.values())}
             running = [node for state in states.values() for node in list_running_nodes(state.snapshot)]
     found = [replace(source, node_id=source.node_id or node_ids[name]) for name, source in sources.items()]
     answered = {source.node_id for source in found if source.generation} - {0}  # perhaps at a new address

@@ -356,7 +356,8 @@ class Snapshot:
                 rule="it is a function that returns the series key or the hash of a point",
                 remedy="for example series=lambda point: point.key",
             )
-        return to_series_hashes(list(map(series, points)))
+        # map would take a StopIteration from the program's function for the end of the points.
+        return to_series_hashes([series(point) for point in points])
 
     def _route_to(self, group: ShardGroup, shard: Shard) -> Route:
         owners = [owner for owner in shard.owners if owner.takes_writes and self.is_live(owner.node_id) is not False]

@@ -4,6 +4,11 @@ pyarrow does not declare which NumPy it needs. So pip installs its newest versio
 """
 
 import sys
+from contextlib import suppress
+
+# pyarrow imports this at its first use of pandas. By then the main thread may have returned, and the import would fail.
+with suppress(RuntimeError):
+    import concurrent.futures.thread  # noqa: F401 - only the import matters
 
 try:
     import pyarrow  # noqa: F401 - only the attempt matters

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from functools import partial
@@ -25,6 +25,7 @@ from etcdmeta.records import keys
 from etcdmeta.rpc.pb.agent_pb2 import Freshness
 from etcdmeta.store import MetaStore
 from etcdmeta.store.agent_status import read_agent_statuses
+from etcdmeta.threads import Threads
 
 EMPTY_DATABASE = "empty"
 """A node is ready when it can read this database."""
@@ -60,7 +61,7 @@ class Stage:
         self._deadline = time.monotonic() + max(timeout - _CLEAN_UP_SECONDS, timeout / 2)
         self._resources = resources
         # The threads end last, when the nodes for which they wait are gone.
-        self._threads = resources.enter_context(ThreadPoolExecutor(thread_name_prefix="etcdmeta-node-test"))
+        self._threads = resources.enter_context(Threads("node-test"))
         self._etcd = resources.enter_context(Cluster(1, unsafe_no_fsync=True))
         self.store = resources.enter_context(self._open_store())
         self.store.init_cluster()

@@ -1,8 +1,5 @@
 """Receives the bodies of writes in bounded memory, and parses them in threads."""
 
-import asyncio
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from io import BytesIO
 from typing import Any
 
@@ -13,6 +10,7 @@ from etcdmeta.agent.http.body import read_body
 from etcdmeta.node.asking.intake import SMALL_BYTES, AdmittedWrite
 from etcdmeta.reference.line_protocol import TimeScale
 from etcdmeta.reference.parsing import join_pieces, parse_pieces
+from etcdmeta.threads import Threads
 
 MAX_WRITE_BYTES = 25_000_000
 """Of a body, before and after decompression."""
@@ -45,16 +43,16 @@ class ParserThreads:
     """The event loop must not parse, because it must keep answering other nodes."""
 
     def __init__(self) -> None:
-        self._for_small = ThreadPoolExecutor(1, thread_name_prefix="etcdmeta-parser")
-        self._for_large = ThreadPoolExecutor(_PARSER_THREADS, thread_name_prefix="etcdmeta-parser")
+        self._for_small = Threads("parser", 1)
+        self._for_large = Threads("parser", _PARSER_THREADS)
 
     async def parse(self, body: bytes, scale: TimeScale) -> pa.Table:
         """Raises `PointsRefused`."""
         remaining = parse_pieces(body, scale)
         if len(body) <= SMALL_BYTES:
-            return join_pieces(await asyncio.wrap_future(self._for_small.submit(list, remaining)))
+            return join_pieces(await self._for_small.run(list, remaining))
         # Large bodies take turns piece by piece, and a node that stops waits only for one piece.
         pieces = []
-        while piece := await asyncio.wrap_future(self._for_large.submit(partial(next, remaining, None))):
+        while piece := await self._for_large.run(next, remaining, None):
             pieces.append(piece)
         return join_pieces(pieces)

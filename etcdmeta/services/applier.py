@@ -14,7 +14,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Generator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -47,6 +46,7 @@ from etcdmeta.services.scheduler import PlanScheduler, RetryPolicy, ScheduledSte
 from etcdmeta.store import Fence, MetaStore, SystemClock
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.operations import Clock
+from etcdmeta.threads import Threads
 from etcdmeta.throttle import Throttle
 
 log = logging.getLogger(__name__)
@@ -128,7 +128,7 @@ class PlanApplier:
     def rounds(self, until_settled: int | None = None) -> Generator[bool]:
         """`run` without its calls of `wait`. Each round does what is due, and yields whether more is under way."""
         unsubscribe = self._store.internal.tap(self._on_publication)
-        pool = ThreadPoolExecutor(-(-self._max_steps // MAX_STEPS_PER_TRANSACTION), "etcdmeta-applier")
+        pool = Threads("applier", -(-self._max_steps // MAX_STEPS_PER_TRANSACTION), are_kept=True)
         try:
             while True:
                 with self._condition:
@@ -145,7 +145,7 @@ class PlanApplier:
                 yield bool(self._in_flight or self._changes.any)
         finally:
             unsubscribe()
-            pool.shutdown(wait=True, cancel_futures=True)
+            pool.shut_down()
 
     # --- Changes of the metadata, and results of commits
 
@@ -244,7 +244,7 @@ class PlanApplier:
 
     # --- Committing steps
 
-    def _send_steps(self, snapshot: Snapshot, pool: ThreadPoolExecutor) -> None:
+    def _send_steps(self, snapshot: Snapshot, pool: Threads) -> None:
         now = self._monotonic()
         unchecked = [scheduler for scheduler in self._schedulers.values() if scheduler.must_check_targets]
         if unchecked and self._next_target_check <= now:
@@ -266,7 +266,7 @@ class PlanApplier:
             if scheduler.is_finished and self._next_finish_try.get(plan_id, (0.0, 0))[0] <= now:
                 self._finish_plan(pool, scheduler, now)
 
-    def _finish_plan(self, pool: ThreadPoolExecutor, scheduler: PlanScheduler, now: float) -> None:
+    def _finish_plan(self, pool: Threads, scheduler: PlanScheduler, now: float) -> None:
         """End a plan whose moves are settled, unless a follow-up plan has more to do."""
         plan = scheduler.plan
         finish = _SentCommand(plan.id, None, FinishPlan(plan_id=plan.id))
@@ -324,13 +324,13 @@ class PlanApplier:
             targets = targets[size:]
         return True
 
-    def _send_note(self, pool: ThreadPoolExecutor, plan: MovePlan, text: str) -> None:
+    def _send_note(self, pool: Threads, plan: MovePlan, text: str) -> None:
         """Store why the plan cannot continue."""
         note = "".join(c if c.isprintable() else " " for c in text).encode()[:MAX_REASON_BYTES].decode(errors="ignore")
         if note and plan.note != note:
             self._send(pool, _SentCommand(plan.id, None, NotePlan(plan_id=plan.id, note=note)))
 
-    def _send(self, pool: ThreadPoolExecutor, *batch: _SentCommand) -> None:
+    def _send(self, pool: Threads, *batch: _SentCommand) -> None:
         self._in_flight += len(batch)
         pool.submit(self._commit_and_report, batch)
 

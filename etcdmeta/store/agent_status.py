@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.rpc.pb import agent_pb2 as pb
+from etcdmeta.threads import Threads
 
 MAX_CONCURRENT_CALLS: Final = 128
 """Further agents wait. Each of them still gets the full timeout, so 1,000 that hang take eight timeouts."""
@@ -45,7 +45,5 @@ def read_agent_statuses(
         finally:
             strategy.close()
 
-    if not addresses:
-        return {}
-    with ThreadPoolExecutor(min(MAX_CONCURRENT_CALLS, len(addresses)), thread_name_prefix="etcdmeta-agents") as pool:
-        return dict(zip(addresses, pool.map(read_status, addresses), strict=True))
+    with Threads("agents", MAX_CONCURRENT_CALLS) as threads:
+        return dict(zip(addresses, threads.map(read_status, addresses), strict=True))

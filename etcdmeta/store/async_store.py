@@ -60,7 +60,7 @@ class AsyncMetaStore(AsyncMethods):
                 threads.close()
                 threads.join()
 
-        await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, close_and_join))
+        await asyncio.shield(run_in_thread(close_and_join))
 
     def changes(self, since: Snapshot | None = None, *, timeout: float | None = None) -> AsyncIterator[Change | Lagged]:
         """Like `MetaStore.changes`, for ``async for``. It also ends when its task is cancelled."""

@@ -19,7 +19,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -73,6 +72,7 @@ from etcdmeta.store.listeners import (
 )
 from etcdmeta.store.shared_read import SharedRead
 from etcdmeta.supervision import describe_error, find_supervisor
+from etcdmeta.threads import Threads
 
 log = logging.getLogger("etcdmeta.follower")
 
@@ -150,7 +150,7 @@ class LocalCache:
         self._state_changed = Signal()
         self._streams: dict[int, WatchStream | None] = {}
         self._watch_threads: set[threading.Thread] = set()
-        self._read_threads = ThreadPoolExecutor(2, thread_name_prefix="etcdmeta-read")
+        self._read_threads = Threads("read", 2, are_kept=True)
         self._timer_changed = threading.Condition()
         self._wake_at = float("inf")
         self._is_watch_late = False
@@ -187,7 +187,7 @@ class LocalCache:
         self.waiters.close()
         self.listeners.close()
         self._strategy.close()
-        self._read_threads.shutdown(wait=True, cancel_futures=True)
+        self._read_threads.shut_down()
         for thread in (self._timer, *watch_threads):
             if thread is not threading.current_thread():
                 thread.join(_JOIN_TIMEOUT_SECONDS)

@@ -16,7 +16,6 @@ import getpass
 import os
 import platform
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
@@ -77,6 +76,7 @@ from etcdmeta.store.ownership_stream import OwnershipStream
 from etcdmeta.store.passwords import is_valid_text
 from etcdmeta.store.preparation import before_commit
 from etcdmeta.store.record_methods import RecordMethods
+from etcdmeta.threads import Threads
 
 if TYPE_CHECKING:
     from etcdmeta.influxql.results import StatementResult
@@ -724,5 +724,5 @@ def read_member_statuses(
             return error
 
     endpoints = [endpoint for endpoint in strategy.endpoints if endpoint != without]
-    with ThreadPoolExecutor(len(endpoints), thread_name_prefix="etcdmeta-status") as pool:
-        return dict(zip(endpoints, pool.map(read_status, endpoints), strict=True))
+    with Threads("status") as threads:
+        return dict(zip(endpoints, threads.map(read_status, endpoints), strict=True))

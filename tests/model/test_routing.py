@@ -220,3 +220,11 @@ def test_huge_series_are_routed_but_not_remembered():
     assert hashes.find("m", {"tag": "x" * 5000}) == point_hash("m", {"tag": "x" * 5000})
     assert hashes.find("m", {"tag": "x"}) == point_hash("m", {"tag": "x"})
     assert list(hashes.entries) == [("m", "tag", "x")]
+
+
+def test_a_stop_iteration_from_series_is_not_taken_for_the_end_of_the_points() -> None:
+    with MetaStore.open("local://", timeout=60) as store:
+        store.add_node("db-1:8088")
+        store.create_database("metrics")
+        with pytest.raises(StopIteration):
+            store.snapshot().route_all("metrics", "", [Point(0, "cpu", {})], series=lambda _: next(iter(())))

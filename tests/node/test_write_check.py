@@ -20,6 +20,7 @@ from tests.rigs.waiting import wait_until
 pytestmark = pytest.mark.xdist_group("write-check")
 
 GOOD, REFUSED, UNAVAILABLE, FAULTY, BLOCKING = "1", "400", "503", "500", "408"
+NO_MATCH = "404"
 
 
 class Check:
@@ -40,6 +41,8 @@ class Check:
             raise Unavailable("etcd is away")
         if FAULTY in values:
             raise ZeroDivisionError
+        if NO_MATCH in values:
+            next(iter(()))
 
 
 @pytest.fixture(scope="module")
@@ -101,6 +104,14 @@ def test_no_route_gets_past_it(node, database, tmp_path, value, status):
     with pytest.raises((PointsRefused, Unavailable, ZeroDivisionError)):
         restore_points(node, database, tmp_path / "backup")
     assert not list(node.read(database))
+
+
+def test_a_stop_iteration_fails_the_write_and_frees_its_thread(node, database, monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.asking.check_threads.THREADS_PER_DATABASE", 1)
+    with pytest.raises(RuntimeError, match="StopIteration"):
+        node.write(database, make_points(1, value=NO_MATCH), timeout=TIMEOUT)
+    node.write(database, make_points(1, first=1), timeout=TIMEOUT)
+    assert times(node.read(database)) == [NOW + 1]
 
 
 def test_a_table_of_several_pieces_is_stored_whole_or_not_at_all(node, database, check, monkeypatch):

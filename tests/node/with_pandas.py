@@ -100,3 +100,12 @@ def test_a_time_without_a_zone_or_out_of_range_is_refused(node, database, time):
 def test_other_durations_are_refused(node, duration):
     with pytest.raises(InvalidDuration):
         node.store.create_database("other", duration=duration)
+
+
+def test_a_long_frame_is_written_while_executors_refuse_work(node, database, monkeypatch):
+    """They do once the main thread has returned. pyarrow would take one for many rows, if it has several cores."""
+    monkeypatch.setattr("concurrent.futures.thread._shutdown", True)
+    monkeypatch.setattr("pyarrow.cpu_count", lambda: 2)
+    frame = pd.DataFrame({"time": pd.to_datetime(np.arange(1000), unit="ns", utc=True), "host": "a", "load": 0.5})
+    node.write_columns(database, frame, layout=CPU, timeout=TIMEOUT)
+    assert len(list(node.read(database))) == 1000

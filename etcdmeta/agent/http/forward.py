@@ -21,6 +21,7 @@ from etcdmeta.agent.http.body import CHUNK_BYTES
 from etcdmeta.agent.http.refusal_reasons import ERROR_HEADER
 from etcdmeta.agent.http.server import find_connection_limit
 from etcdmeta.agent.http.write_v2 import WRITE_V2_PATH
+from etcdmeta.agent.resolver import Resolver
 from etcdmeta.errors import Unavailable
 
 log = logging.getLogger("etcdmeta.agent")
@@ -57,7 +58,7 @@ class _Pool(aiohttp.TCPConnector):
     """
 
     def __init__(self) -> None:
-        super().__init__(limit=find_connection_limit())
+        super().__init__(limit=find_connection_limit(), resolver=Resolver())
         self._opening = asyncio.Semaphore(_MAX_OPENING_CONNECTIONS)
         self._connected_at = 0.0
 

@@ -22,6 +22,7 @@ from operator import attrgetter
 from aiohttp import web
 
 from etcdmeta.agent.http.connection import ChooseTls, Connection, find_connection
+from etcdmeta.agent.resolver import find_listening_addresses
 from etcdmeta.throttle import Throttle
 
 log = logging.getLogger("etcdmeta.agent")
@@ -80,9 +81,10 @@ class Listener:
         return self._port
 
     async def _bind(self, host: str, port: int) -> None:
-        """asyncio resolves the host and binds its addresses. It lends its sockets only as duplicates."""
+        """asyncio binds the addresses of the host. It lends its sockets only as duplicates."""
         loop = asyncio.get_running_loop()
-        unused_server = await loop.create_server(asyncio.Protocol, host or None, port, start_serving=False)
+        addresses = await find_listening_addresses(host, port)
+        unused_server = await loop.create_server(asyncio.Protocol, addresses, port, start_serving=False)
         try:
             self._sockets = [bound.dup() for bound in unused_server.sockets]
         finally:

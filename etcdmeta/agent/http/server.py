@@ -13,7 +13,6 @@ To serve more, add routes in `Agent._http_routes`. A handler may raise any `Etcd
 
 from __future__ import annotations
 
-import asyncio
 import ipaddress
 import json
 import logging
@@ -47,6 +46,7 @@ from etcdmeta.errors import (
     Refused,
     Unauthenticated,
 )
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -198,7 +198,7 @@ def monitoring_routes(registry: CollectorRegistry, health: HealthMonitor) -> lis
     async def metrics(request: web.Request) -> web.Response:
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
         # In a thread, because collecting them takes a while in large clusters.
-        return web.Response(body=await asyncio.to_thread(encode, registry), headers={"Content-Type": content_type})
+        return web.Response(body=await run_in_thread(encode, registry), headers={"Content-Type": content_type})
 
     def report(create: Callable[[], tuple[bool, dict[str, Any]]]) -> Handler:
         async def respond(_: web.Request) -> web.Response:

@@ -16,7 +16,7 @@ import math
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NoReturn, ParamSpec, TypeVar
@@ -59,6 +59,7 @@ from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.rpc.pb import node_pb2
 from etcdmeta.store import MetaStore
 from etcdmeta.store.operations import ACTING_FOR
+from etcdmeta.threads import Threads
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -194,7 +195,7 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
         self.info = info
         self.limits = limits
         self._authorizer = authorizer
-        self._threads = ThreadPoolExecutor(self.limits.max_requests, thread_name_prefix="etcdmeta-request")
+        self._threads = Threads("request", self.limits.max_requests, are_kept=True)
         self._log_throttle = LogThrottle()
 
     # --- limits
@@ -230,7 +231,8 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
 
     def close(self) -> None:
         """Does not wait for threads whose clients are gone. They end at their deadline, or with the store."""
-        self._threads.shutdown(wait=False, cancel_futures=True)
+        self._threads.close()
+        self._threads.cancel_waiting()
 
     # --- calls
 

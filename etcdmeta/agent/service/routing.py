@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 
 from etcdmeta.agent.limits import Limits
@@ -22,6 +21,7 @@ from etcdmeta.rpc.pb import node_pb2 as pb
 from etcdmeta.rpc.shard_map import encode_update, map_version
 from etcdmeta.store import MetaStore
 from etcdmeta.store.local_cache import is_other_history
+from etcdmeta.threads import run_in_thread
 
 
 class RoutingMethods:
@@ -72,7 +72,7 @@ class RoutingMethods:
         self, call: Call, before: Snapshot | None, after: Snapshot, groups: set[int] | None
     ) -> None:
         pieces = encode_update(before, after, groups, self._limits.piece_bytes)
-        while piece := await asyncio.to_thread(next, pieces, b""):
+        while piece := await run_in_thread(next, pieces, b""):
             self._watch_cache.check_open()
             await call.write_chunk(piece)
 

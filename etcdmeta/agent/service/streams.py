@@ -26,6 +26,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.rpc.position import decode_position, encode_position
+from etcdmeta.threads import run_in_thread
 
 
 class StreamingMethods:
@@ -247,7 +248,7 @@ class EncodedSnapshot:
     async def chunks(self) -> AsyncIterator[bytes]:
         for index in itertools.count():
             if index == len(self._chunks):  # all chunks before this one are complete
-                self._chunks.append(asyncio.create_task(asyncio.to_thread(next, self._source, None)))
+                self._chunks.append(asyncio.create_task(run_in_thread(next, self._source, None)))
             chunk = await asyncio.shield(self._chunks[index])
             if chunk is None:
                 return

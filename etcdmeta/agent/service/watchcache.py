@@ -32,6 +32,7 @@ from etcdmeta.rpc.position import encode_position
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.local_cache import is_other_history
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -483,7 +484,7 @@ class FreshnessCheck:
             if self._result is None or self._read_at < asked_at:
                 read_at = time.monotonic()
                 try:
-                    self._result = await asyncio.to_thread(self._read_revisions, read_at + self._limits.patience)
+                    self._result = await run_in_thread(self._read_revisions, read_at + self._limits.patience)
                 except EtcdMetaError as error:
                     self._result = error
                 self._read_at = read_at

@@ -37,7 +37,8 @@ def load_table(table: Any) -> pa.Table:
         return open_stream(table).read_all()
     try:
         # By default, an index of evenly spaced times would not become a column.
-        return pa.Table.from_pandas(table, preserve_index=True)
+        # For several threads, pyarrow takes an executor, which fails once the program's main thread has returned.
+        return pa.Table.from_pandas(table, preserve_index=True, nthreads=1)
     except (ValueError, TypeError, OverflowError, NotImplementedError) as error:
         raise _refuse_conversion(table, error, "each column has its own name, and values of one Arrow type") from error
 

@@ -24,6 +24,7 @@ from aiohttp.http import HttpProcessingError
 from pydantic import ValidationError
 
 from etcdmeta import clock
+from etcdmeta.agent.resolver import Resolver
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
 from etcdmeta.model.outages import Silence, note_silence
@@ -80,7 +81,8 @@ class NodeClient:
         self.unanswered_since: dict[int, float] = {}
         """By node id, the time of the first request since that node's last answer."""
         self._certificates = certificates
-        self._session = ClientSession(connector=TCPConnector(limit=0), timeout=_SILENCE, cookie_jar=DummyCookieJar())
+        connector = TCPConnector(limit=0, resolver=Resolver())
+        self._session = ClientSession(connector=connector, timeout=_SILENCE, cookie_jar=DummyCookieJar())
 
     async def close(self) -> None:
         await self._session.close()

@@ -239,7 +239,7 @@ def test_callers_that_are_ahead_share_one_read_of_etcd(agents: Agents, client: C
     all_started, original = threading.Event(), link.read
 
     def counting_read(key: bytes, **more: Any) -> Any:
-        if threading.current_thread().name.startswith("asyncio") and key.endswith(keys.GENERATION):
+        if threading.current_thread().name.startswith("etcdmeta-background") and key.endswith(keys.GENERATION):
             reads.append(key)
             all_started.wait(SECONDS)
         return original(key, **more)

@@ -59,7 +59,7 @@ class Listener:
 class Connector(BaseConnector):
     """Replaces aiohttp's connector for TCP."""
 
-    def __init__(self, ports, **options):
+    def __init__(self, ports, resolver, **options):
         super().__init__(**options)
         self._ports = ports
 
