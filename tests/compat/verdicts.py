@@ -132,9 +132,6 @@ STATES = {
     "warnings-of-a-node": State(report_problems(*WARNINGS), 0, 0),
     "failing-writes": State(report_problems("unreachable", "writes-fail"), 0, 10),
 }
-UNSEEN_BY_NEWEST = {("failing-writes", "health"): 10, ("failing-writes", "shard status"): 10}
-UNSEEN_BY_NEWEST["failing-writes", "check --any-version"] = 1
-"""That release says ok although clients keep failing, which is wrong."""
 UNSEEN_BY_0_2 = ("all-storage-hangs", "all-copies-damaged")
 """That release counts an unavailable shard, but cannot read the fields that say so here. Its verdict is wrong."""
 WITH_LENIENT = ("health", "check --any-version")
@@ -155,7 +152,7 @@ def test_exit_codes_in_each_state(new, check_out):
 
     commands = (*WITH_LENIENT, *OTHER_VERDICTS)
     strict, lenient = run(new, commands), run(new, WITH_LENIENT, "--lenient")
-    assert strict == run(replace(new, path=check_out(NEWEST)), commands) | UNSEEN_BY_NEWEST
+    assert strict == run(replace(new, path=check_out(NEWEST)), commands)
     corrected = {(name, command): strict[name, command] for name in UNSEEN_BY_0_2 for command in WITH_LENIENT}
     assert lenient == run(replace(new, path=check_out(V0_2)), WITH_LENIENT) | corrected
     found = {name: (lenient[name, "health"], strict[name, "health"]) for name in STATES}
