@@ -13,7 +13,8 @@ from etcdmeta.node.data.rows import Row, compute_checksum
 from etcdmeta.reference.schema import TIME_CHECK
 from tests.compat.counting_node import count_stored_rows, counting_program
 from tests.compat.mixed_nodes import MixedNodes, make_lines, open_sqlite, read_parquet
-from tests.compat.versions import REFERENCE_PROGRAM, ROOT, SECONDS, V0_2, V0_3, V0_4, V0_5
+from tests.compat.upgrade import Upgrade
+from tests.compat.versions import REFERENCE_PROGRAM, ROOT, SECONDS, V0_2, V0_3, V0_4, V0_5, V0_6
 from tests.docs.pages import read_blocks
 from tests.sizes import soak
 
@@ -40,7 +41,7 @@ def test_reference_nodes_side_by_side(release, old, new):
             steps.go_back_from_parquet()
 
 
-@pytest.mark.parametrize("release", [V0_4, soak(V0_5)])
+@pytest.mark.parametrize("release", [V0_4, soak(V0_5), V0_6])
 def test_nodes_with_parquet_and_deletions_side_by_side(release, old, new):
     """Each version opens the other's Parquet shards, tombstones, backups of points and sizes."""
     with (
@@ -60,6 +61,27 @@ def test_nodes_with_parquet_and_deletions_side_by_side(release, old, new):
         steps.exchange_versions()
         steps.restore_each_others_backups()
         steps.compare_sizes()
+
+
+@pytest.mark.parametrize("release", [V0_6])
+def test_upgraded_nodes_use_what_the_release_has_stored(old, new):
+    """Version 2 of Parquet shards, and version 1 of saved digests, of the records of jobs, and of ``versions.json``."""
+    with (
+        reference_nodes(2, new.directory) as nodes,
+        MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store,
+    ):
+        upgrade = Upgrade(old, new, store, nodes)
+        upgrade.start_the_release()
+        upgrade.store_blocks_and_digests()
+        upgrade.store_runs_and_a_pause()
+        upgrade.store_a_version_that_is_ahead()
+        upgrade.stop_the_release()
+        upgrade.check_indexes()
+        upgrade.start_todays_nodes()
+        upgrade.check_digests()
+        upgrade.check_points()
+        upgrade.check_versions()
+        upgrade.check_jobs()
 
 
 class Steps:
