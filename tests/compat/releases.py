@@ -42,7 +42,7 @@ from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
 from tests.compat.surface import read_surface
-from tests.compat.versions import FIRST, NEWEST, ROOT, SECONDS, V0_1, V0_2, V0_3, V0_4, V0_5
+from tests.compat.versions import FIRST, NEWEST, RELEASES, ROOT, SECONDS, V0_1, V0_2, V0_3, V0_4, V0_5
 from tests.docs.pages import is_own_server, read_blocks, read_program, read_steps
 from tests.docs.reference import NOT_RUN, parse
 from tests.influxdb.fixture_files import FIXTURES
@@ -187,7 +187,9 @@ def has_snapshot(store):
         return False
 
 
+@only(*(soak(each) if each == V0_5 else each for each in RELEASES))
 def test_stored_data(old, new):
+    """Release 0.5.0 stores all of this in the same formats as 0.6.0."""
     with old.agent("db-1", "--services", "none") as older:
         old.run(*FILL)
         # The agent saves what it has when it stops, and on a busy machine it can lag behind the last commits.
