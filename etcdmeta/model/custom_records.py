@@ -69,16 +69,18 @@ class CustomRecord(Record):
 
         - itself, if it was changed, renamed or moved;
         - its original, if ``model_copy`` has made it;
-        - the one with the same ``id`` (or ``_id``), if it is new, whatever their names are;
-        - the one that it replaces, if it is new, has no other id, and has the same name or no name;
-        - nothing, if it is new and has another id, or no id and another name.
+        - the one with the same ``id`` (or ``_id``) in the same list or field, if it is new, whatever their names are;
+        - the one that it replaces, if it is new and has the same name, or no name;
+        - nothing, if it is new and has another name.
 
-        An id that is null or empty counts as none, and so does one that several items of a list share.
+        The rule for an equal id does not hold for one that is null, empty, a model's default, or shared by several
+        items of the list.
 
-        Two objects have the same name if their JSON has the same ``name``. Without an id and a name, items of a list
-        must agree in ``kind``, in ``type``, and in the first key that ends in ``_id``, ``Id``, ``uid``, ``name``,
-        ``login`` or ``email``. Models must also agree in their first string beside ``kind`` and ``type``. A dict or a
-        dataclass in a list counts as new, unless it is the very object that `update_record` has passed.
+        Two objects have the same name if their JSON has the same ``id`` and the same ``name``, or lacks the same one.
+        Without both, items of a list must agree in ``kind``, in ``type``, and in the first key that ends in ``_id``,
+        ``Id``, ``uid``, ``name``, ``login`` or ``email``. Models must also agree in their first string beside ``kind``
+        and ``type``. A dict or a dataclass in a list counts as new, unless it is the very object that `update_record`
+        has passed.
 
         The logger ``etcdmeta.records`` warns of these guesses:
 

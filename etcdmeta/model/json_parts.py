@@ -11,7 +11,7 @@ from pydantic import AliasChoices, BaseModel, OnErrorOmit, RootModel, TypeAdapte
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.json_values import dump_model, spell_json
-from etcdmeta.model.list_origins import find_equal_origins, find_stored_origins
+from etcdmeta.model.list_origins import find_equal_origins, find_stored_origins, spell_id
 from etcdmeta.model.parse_marks import find_mark
 
 NOT_STORED: Final = object()
@@ -41,6 +41,14 @@ class Part:
         yield self
         for part in self.parts.values():
             yield from part.iterate()
+
+    def spell_own_id(self) -> str:
+        """Empty unless the object has an id that was stored or passed to it. Any other object has the default, too."""
+        defaults = []
+        if isinstance(self.source, BaseModel):
+            fields, given = type(self.source).model_fields.items(), self.source.model_fields_set
+            defaults = [info.serialization_alias or name for name, info in fields if name not in given]
+        return spell_id(self.plain, defaults)
 
 
 # --- The Python objects behind the JSON

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,7 +17,6 @@ _Marks = Mapping[int, Hashable]
 """What the items of a list are recognised by, for each place."""
 
 _ID_FIELDS = ("id", "_id")
-_ID_AND_NAME = (*_ID_FIELDS, "name")
 _ENDS_LIKE_A_NAME = re.compile(r"(_id|Id|ID|uid|[nN]ame|login|email)$")
 _KIND_FIELDS = ("kind", "type")
 
@@ -46,14 +45,20 @@ def _add_matches(origins: dict[int, int], old: _Marks, new: _Marks) -> None:
 # --- A list that a program has changed
 
 
+def find_origins_by_id(old_ids: _Marks, new_ids: _Marks, known: Mapping[int, int]) -> dict[int, int]:
+    """Adds to the ``known`` origins. The ids are those of `spell_id`. One that several items share tells nothing."""
+    origins = dict(known)
+    _add_matches(origins, _keep_unique(old_ids), _keep_unique(new_ids))
+    return origins
+
+
 def find_changed_origins(
     old: Sequence[Any], new: Sequence[Any], known: Mapping[int, int], *, are_copies_known: bool
 ) -> dict[int, int]:
-    """Completes the ``known`` origins. An item is recognised by all of it, by its id, by its name, or by its place.
+    """Completes the ``known`` origins. An item is recognised by all of it, then by its name, and last by its place.
 
-    Unless it has the same id, it never stems from an item with another name. An id that several items of a list share,
-    such as a default, does not tell them apart. The first text of an item may be a name, or a state that was edited. So
-    another text counts as another name only if the item is certainly not a copy.
+    It never stems from an item with another name. Its first text may be a name, or a state that was edited. So another
+    text counts as another name only if the item is certainly not a copy.
     """
     origins = dict(known)
     if len(origins) == len(new):
@@ -61,7 +66,6 @@ def find_changed_origins(
     old_texts, new_texts = _mark(old, spell_json), _mark(new, spell_json)
     _add_unmoved(origins, old_texts, new_texts)
     _add_matches(origins, old_texts, new_texts)
-    _add_matches(origins, _keep_unique(_mark(old, _spell_id)), _keep_unique(_mark(new, _spell_id)))
     _add_matches(origins, _keep_unique(_mark(old, _spell_key)), _keep_unique(_mark(new, _spell_key)))
     spell_name = partial(_spell_name, counts_first_text=are_copies_known)
     _add_matches(origins, _add_places(_mark(old, spell_name)), _add_places(_mark(new, spell_name)))
@@ -85,28 +89,31 @@ def _keep_unique(marks: _Marks) -> _Marks:
     return {place: mark for place, mark in marks.items() if mark != "" and counts[mark] == 1}
 
 
-def may_be_same_item(old: Any, new: Any) -> bool:
-    """Whether two objects outside of a list have the same id, or else agree in all of id and name that they have."""
-    has_same_id = _spell_id(old) == _spell_id(new) != ""
-    return has_same_id or _select(old, _ID_AND_NAME) == _select(new, _ID_AND_NAME)
+def select_id_and_name(item: Any) -> dict[str, Any]:
+    return _select_ids(item) | _select(item, ("name",))
 
 
-def _select(item: Any, wanted: Sequence[str]) -> dict[str, Any]:
+def spell_id(item: Any, defaults: Collection[str]) -> str:
+    """Empty for an item without an id. ``defaults``: the keys whose values only the model has supplied."""
+    ids = {field: value for field, value in _select_ids(item).items() if field not in defaults}
+    return spell_json(ids) if ids else ""
+
+
+def _select_ids(item: Any) -> dict[str, Any]:
+    """Null and an empty string stand for an id that has not been given yet."""
+    return {field: value for field, value in _select(item, _ID_FIELDS).items() if value not in (None, "")}
+
+
+def _select(item: Any, wanted: Collection[str]) -> dict[str, Any]:
     fields = item if isinstance(item, dict) else {}
     return {field: value for field, value in fields.items() if field.lower() in wanted}
-
-
-def _spell_id(item: Any) -> str:
-    """Empty for an item without an id. Null and an empty string stand for one that has not been given yet."""
-    ids = {field: value for field, value in _select(item, _ID_FIELDS).items() if value not in (None, "")}
-    return spell_json(ids) if ids else ""
 
 
 def _spell_name(item: Any, counts_first_text: bool = True) -> str:
     """Empty for an item without a name."""
     if not isinstance(item, dict):
         return ""
-    if name := _select(item, _ID_AND_NAME):
+    if name := select_id_and_name(item):
         return spell_json(name)
     naming = [field for field in item if _ENDS_LIKE_A_NAME.search(field)][:1]
     if counts_first_text:

@@ -18,7 +18,7 @@ from pydantic import BaseModel, ValidationError
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.json_parts import NOT_STORED, Part, note_stored, split_model
 from etcdmeta.model.json_values import check_reads_back, dump_model, format_json, is_same_json, parse_model, spell_json
-from etcdmeta.model.list_origins import find_changed_origins, may_be_same_item
+from etcdmeta.model.list_origins import find_changed_origins, find_origins_by_id, select_id_and_name
 
 log = logging.getLogger("etcdmeta.records")
 
@@ -97,7 +97,7 @@ class _Origins:
             if key in before and self._is_new_model(part, before[key]):
                 if self._has_fields_to_give(before[key]):
                     self.guesses.add(_NEW_OBJECT)
-                if not may_be_same_item(before[key].plain, part.plain):
+                if not _may_be_same_item(before[key], part):
                     del before[key]
         return before
 
@@ -105,7 +105,8 @@ class _Origins:
         places = {part.identity: place for place, part in old.parts.items() if part in self._remaining}
         known = {place: places[part.identity] for place, part in new.parts.items() if part.identity in places}
         has_marks = any(isinstance(part.source, BaseModel) for part in old.parts.values())
-        origins = find_changed_origins(old.plain, new.plain, known, are_copies_known=has_marks)
+        by_id = find_origins_by_id(_list_ids(old), _list_ids(new), known)
+        origins = find_changed_origins(old.plain, new.plain, by_id, are_copies_known=has_marks)
         before = {place: old.parts[origin] for place, origin in origins.items()}
         self._note_new_items(old, new, before)
         self._note_equal_items(old, {before[place] for place in before if place not in known})
@@ -243,6 +244,15 @@ class _Merge:
             elif by_stored_place[place] in kept:
                 predecessor = by_stored_place[place]
         return unknown_after
+
+
+def _may_be_same_item(old: Part, new: Part) -> bool:
+    has_same_id = old.spell_own_id() == new.spell_own_id() != ""
+    return has_same_id or select_id_and_name(old.plain) == select_id_and_name(new.plain)
+
+
+def _list_ids(items: Part) -> dict[int, str]:
+    return {place: part.spell_own_id() for place, part in items.parts.items()}
 
 
 def _is_set(part: Part) -> bool:

@@ -114,6 +114,7 @@ def test_nothing_is_logged_if_nothing_is_at_stake(update, caplog):
         ({"id": None, "name": "ann"}, {"id": None, "name": "bob"}, False),
         ({"id": "", "name": "ann"}, {"id": "", "name": "bob"}, False),
         ({"user": "a"}, {"user": "b"}, False),
+        ({"id": None, "user": "a"}, {"id": None, "user": "b"}, False),
         ({"role": "dev", "name": "ann"}, {"role": "dev", "name": "bob"}, False),
         ({"role": "dev", "name": "ann"}, {"role": "ops", "name": "ann"}, True),
         ({"role": "dev", "username": "ann"}, {"role": "dev", "username": "bob"}, False),
@@ -147,6 +148,15 @@ def test_an_equal_id_is_the_same_item_whatever_its_name_and_place(update):
     assert update(dict[str, Task], {"k": first}, lambda _: {"k": Task(id=1, name="c")}) == {"k": renamed}
     assert update(Task, first, lambda _: Task(id=2, name="a")) == {"id": 2, "name": "a"}
     assert update(Task, {"name": "a", "quota": 5}, lambda _: Task(name="c")) == {"id": None, "name": "c"}
+
+
+@pytest.mark.parametrize("stored_id", [{}, {"id": 0}])
+def test_the_default_of_an_id_names_no_item(update, stored_id):
+    item, stored = create_model("Item", id=(int, 0), name=str), stored_id | ANN
+    assert update(list[item], [stored], lambda _: [item(name="bob")]) == [{"id": 0, "name": "bob"}]
+    assert update(item, stored, lambda _: item(name="bob")) == {"id": 0, "name": "bob"}
+    assert update(list[item], [stored], lambda _: [item(name="ann")]) == [{"id": 0} | ANN]
+    assert update(list[item], [{"id": 0} | ANN], lambda _: [item(id=0, name="bob")]) == [ANN | {"id": 0, "name": "bob"}]
 
 
 def test_items_that_share_an_id_are_told_apart_by_their_names(update):
