@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
+from typing import Any
 
 _GENERATED_MODULES = {"etcd3.etcdrpc.kv_pb2", "etcd3.etcdrpc.auth_pb2", "etcd3.etcdrpc.rpc_pb2"}
 
@@ -19,21 +20,27 @@ def install() -> None:
 
 
 class _Finder:
-    """It is also the loader of what it finds."""
+    def find_spec(self, name: str, path: Sequence[str] | None, _target: ModuleType | None = None) -> ModuleSpec | None:
+        """Python holds its lock for all imports meanwhile, so an import here could deadlock with another thread's."""
+        spec = PathFinder.find_spec(name, path) if name in _GENERATED_MODULES else None
+        if spec is not None:
+            spec.loader = _Loader(spec.loader)  # type: ignore[assignment]  # importlib.abc takes long to import
+        return spec
 
-    def find_spec(self, name: str, _path: Sequence[str] | None, _target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in _GENERATED_MODULES:
-            return None
-        from etcdmeta.etcd3_schemas import ETCD3_VERSION, find_installed_version  # noqa: PLC0415 - it imports protobuf
 
-        if find_installed_version() != ETCD3_VERSION:
-            return None  # Another version brings modules of its own.
-        return ModuleSpec(name, self)  # type: ignore[arg-type]  # importlib.abc takes long to import
+class _Loader:
+    """Leaves the work to the module's own loader if another version of etcd3 is installed."""
 
-    def create_module(self, spec: ModuleSpec) -> ModuleType:
-        from etcdmeta.etcd3_schemas import build_modules  # noqa: PLC0415 - as above
+    def __init__(self, own_loader: Any) -> None:
+        self._own_loader = own_loader
+        self._is_replaced = False
 
-        return build_modules()[spec.name]
+    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
+        from etcdmeta.etcd3_schemas import ETCD3_VERSION, build_modules, find_installed_version  # noqa: PLC0415
 
-    def exec_module(self, _module: ModuleType) -> None:
-        """The module is complete already."""
+        self._is_replaced = find_installed_version() == ETCD3_VERSION
+        return build_modules()[spec.name] if self._is_replaced else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        if not self._is_replaced:
+            self._own_loader.exec_module(module)

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import ast
 import re
+import threading
 from functools import cache
 from importlib import metadata, util
 from pathlib import Path
@@ -49,6 +50,8 @@ _ADDED_FIELDS = (
 _REPEATED = {"errors"}
 _SCHEMA_LITERAL = re.compile(r"serialized_pb=_b\(('(?:[^'\\\n]++|\\.)*+')\)")
 """The string literal with a module's schema. Parsing the whole module would take a tenth of a second at every start."""
+
+_building = threading.Lock()
 
 
 def _read_schemas(folder: Path) -> Iterator[tuple[str, descriptor_pb2.FileDescriptorProto]]:
@@ -108,9 +111,17 @@ def find_package_folder() -> Path:
     return Path(spec.origin).parent
 
 
-@cache
 def build_modules() -> Mapping[str, ModuleType]:
-    """The replacements of etcd3's generated modules, by their full names. Raises ImportError."""
+    """The replacements of etcd3's generated modules, by their full names. Raises ImportError.
+
+    All calls return the same ones, also if one thread imports etcd3 while another opens the first store.
+    """
+    with _building:
+        return _build_once()
+
+
+@cache
+def _build_once() -> Mapping[str, ModuleType]:
     pool, modules = descriptor_pool.DescriptorPool(), {}
     for name, schema in _read_schemas(find_package_folder() / "etcdrpc"):
         _add_missing_fields(schema)

@@ -17,7 +17,7 @@ PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("moment", ["before", "after"])
+@pytest.mark.parametrize("moment", ["before", "during", "after"])
 def test_the_client_of_etcd3_works_beside_a_store(run_program, moment):
     assert run_program("own_etcd3", moment) == ["created: metrics", "read: mine"]
 
