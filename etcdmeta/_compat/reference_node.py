@@ -21,9 +21,10 @@ from etcdmeta.reference.bodies import MAX_WRITE_BYTES
 from etcdmeta.reference.line_protocol import parse
 from etcdmeta.reference.storage import Storage
 from etcdmeta.replication import Admission, AsyncRouter, Destination, Gate, ShardRead, remote_error
-from etcdmeta.threads import run_in_thread
+from etcdmeta.threads import Threads
 
 SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
+_threads = Threads("reference", 8)
 
 
 class Node:
@@ -52,7 +53,7 @@ class Node:
     async def write(self, request: web.Request) -> web.Response:
         body = decompress(await request.read(), request.headers.get("Content-Encoding", ""))
         lines = parse(body, request.query.get("precision") or "ns", time.time_ns())
-        batches = await run_in_thread(collect_batches, lines)
+        batches = await _threads.run(collect_batches, lines)
         failures: list[tuple[Sequence[Point], errors.EtcdMetaError]] = []
         for done, batch in enumerate(batches, 1):
             try:
@@ -95,7 +96,7 @@ class Node:
     async def write_shard(self, request: web.Request) -> web.Response:
         rows = parse_rows(await request.clone(client_max_size=MAX_ROWS_BYTES).read())
         async with self.gate.admit(request.query.get("ticket", "")) as shard_id:
-            await run_in_thread(self.storage.merge, shard_id, rows)  # type: ignore[arg-type]
+            await _threads.run(self.storage.merge, shard_id, rows)  # type: ignore[arg-type]
         return web.Response(status=204)
 
     async def read_shard(self, request: web.Request) -> web.StreamResponse:
@@ -110,7 +111,7 @@ class Node:
             response, pages = web.StreamResponse(), self.storage.pages(shard_id, start, end)  # type: ignore[attr-defined]
             with suppress(ConnectionError):  # the receiver has gone
                 await response.prepare(request)
-                while rows := await run_in_thread(lambda: next(pages, None)):
+                while rows := await _threads.run(lambda: next(pages, None)):
                     await response.write(encode_page(json.dumps(rows).encode()))
                 await response.write(encode_page(b""))
         return response
@@ -128,7 +129,7 @@ class Transfer(ShardTransfer):
         async with ClientSession(connector=connector) as session:  # its own, because copies run in another event loop
             async for page in download(session, f"http://{job.source.host}/shard/export?ticket={job.ticket}"):
                 # Merge, never replace: routers already write to this node.
-                await run_in_thread(self.storage.merge, job.shard.id, json.loads(page))
+                await _threads.run(self.storage.merge, job.shard.id, json.loads(page))
                 done += len(page)
                 await job.report(done, None)
 

@@ -60,7 +60,16 @@ class AsyncMetaStore(AsyncMethods):
                 threads.close()
                 threads.join()
 
-        await asyncio.shield(run_in_thread(close_and_join))
+        async def wait_until_closed() -> None:
+            closed = Threads("close").submit(close_and_join)
+            try:
+                await asyncio.wrap_future(closed)
+            except asyncio.CancelledError:
+                # The loop is ending. The process may end next, so the cache file must be saved first.
+                await asyncio.wrap_future(closed)
+                raise
+
+        await asyncio.shield(wait_until_closed())
 
     def changes(self, since: Snapshot | None = None, *, timeout: float | None = None) -> AsyncIterator[Change | Lagged]:
         """Like `MetaStore.changes`, for ``async for``. It also ends when its task is cancelled."""

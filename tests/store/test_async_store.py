@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import socket
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -86,6 +87,31 @@ def test_opening_does_not_block_the_loop_and_can_be_cancelled() -> None:
         silent.setblocking(False)
         asyncio.run(main(silent))
     wait_until(lambda: running_threads() <= before, "no thread is left")
+
+
+def test_a_cancelled_close_ends_before_the_loop_does(meta_store: MetaStore, monkeypatch) -> None:
+    """Otherwise the process could end before the cache file is saved."""
+    loop_is_ending, close = threading.Event(), meta_store.close
+
+    def close_late() -> None:
+        loop_is_ending.wait(TIMEOUT)
+        close()
+
+    async def note_end() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            loop_is_ending.set()
+
+    async def main() -> None:
+        tasks = [asyncio.create_task(AsyncMetaStore(meta_store).close()), asyncio.create_task(note_end())]
+        await asyncio.wait(tasks, timeout=0)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(meta_store, "close", close_late)
+        asyncio.run(main())
+    with pytest.raises(errors.StoreClosed):
+        meta_store.snapshot()
 
 
 def test_another_thread_stops_changes(etcd_store: MetaStore) -> None:

@@ -46,12 +46,14 @@ from etcdmeta.errors import (
     Refused,
     Unauthenticated,
 )
-from etcdmeta.threads import run_in_thread
+from etcdmeta.threads import Threads
 
 log = logging.getLogger("etcdmeta.agent")
 
 MAX_CONNECTIONS = 4096
 """Open connections, if the limit of open files allows so many. Each collector keeps one."""
+_MAX_METRICS_THREADS = 4
+"""Further scrapes wait. All share the interpreter lock, and each needs the memory for its answer."""
 IDLE_TIMEOUT_SECONDS = 10.0
 """Time for the first request of a connection to arrive, and for the next part of a body."""
 KEEP_ALIVE_SECONDS = 330.0
@@ -194,11 +196,12 @@ def error_response(error: EtcdMetaError) -> web.Response:
 
 def monitoring_routes(registry: CollectorRegistry, health: HealthMonitor) -> list[web.RouteDef]:
     """``/metrics`` with the metrics in ``registry``, and the probes ``/health``, ``/ready`` and ``/caught-up``."""
+    threads = Threads("metrics", _MAX_METRICS_THREADS)
 
     async def metrics(request: web.Request) -> web.Response:
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
         # In a thread, because collecting them takes a while in large clusters.
-        return web.Response(body=await run_in_thread(encode, registry), headers={"Content-Type": content_type})
+        return web.Response(body=await threads.run(encode, registry), headers={"Content-Type": content_type})
 
     def report(create: Callable[[], tuple[bool, dict[str, Any]]]) -> Handler:
         async def respond(_: web.Request) -> web.Response:

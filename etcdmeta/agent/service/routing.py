@@ -21,7 +21,10 @@ from etcdmeta.rpc.pb import node_pb2 as pb
 from etcdmeta.rpc.shard_map import encode_update, map_version
 from etcdmeta.store import MetaStore
 from etcdmeta.store.local_cache import is_other_history
-from etcdmeta.threads import run_in_thread
+from etcdmeta.threads import Threads
+
+_MAX_ENCODING_THREADS = 4
+"""A change wakes all watching clients at once. A thread for each would only compete for the interpreter lock."""
 
 
 class RoutingMethods:
@@ -32,6 +35,7 @@ class RoutingMethods:
         self._watch_cache = watch_cache
         self._limits = limits
         self._whole_maps = 0
+        self._encoders = Threads("shard-map", _MAX_ENCODING_THREADS)
 
     async def watch_shard_map(self, call: Call, _: pb.WatchShardMapRequest) -> None:
         """Each update leads to the newest snapshot, so a slow client skips versions and needs no queue."""
@@ -72,7 +76,7 @@ class RoutingMethods:
         self, call: Call, before: Snapshot | None, after: Snapshot, groups: set[int] | None
     ) -> None:
         pieces = encode_update(before, after, groups, self._limits.piece_bytes)
-        while piece := await run_in_thread(next, pieces, b""):
+        while piece := await self._encoders.run(next, pieces, b""):
             self._watch_cache.check_open()
             await call.write_chunk(piece)
 
