@@ -19,6 +19,16 @@ def run_callback(name: str, function: Callable[P, T], /, *args: P.args, **kwargs
     return require_has_run(name, function(*args, **kwargs))
 
 
+def run_without_exit(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """For a call in a thread. Raises RuntimeError in place of `SystemExit` and its like, which would end the node."""
+    try:
+        return function(*args, **kwargs)
+    except Exception:
+        raise
+    except BaseException as error:
+        raise RuntimeError(f"a function has raised {type(error).__name__}") from error
+
+
 async def await_callback(name: str, call: Awaitable[T]) -> T:
     """Awaits the call of an async function, and checks its result with `require_has_run`."""
     return require_has_run(name, await call)

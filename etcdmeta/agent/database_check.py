@@ -25,7 +25,7 @@ import aiohttp
 
 from etcdmeta.agent.resolver import Resolver
 from etcdmeta.agent.times import AgentTimes
-from etcdmeta.callbacks import needs_await
+from etcdmeta.callbacks import needs_await, run_without_exit
 from etcdmeta.threads import Threads
 
 log = logging.getLogger("etcdmeta.agent")
@@ -88,13 +88,16 @@ class DatabaseMonitor:
         try:
             async with timeout:
                 return await (_get(self._check) if isinstance(self._check, str) else self._call(self._check))
-        except Exception as error:  # noqa: BLE001 - whatever the user's function raises is its result
+        except (Exception, SystemExit, asyncio.CancelledError) as error:  # The user's function may raise any of these.
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise
             return f"no answer within {self._timeout:g} s" if timeout.expired() else _describe_error(error)
 
     async def _call(self, check: Callable[[], object]) -> str:
         def call() -> object:
             try:
-                return check()
+                return run_without_exit(check)
             finally:
                 self._free_threads.release()
 
@@ -144,7 +147,7 @@ async def _get(url: str) -> str:
         return "" if 200 <= response.status < 300 else f"HTTP status {response.status}"
 
 
-def _describe_error(error: Exception) -> str:
+def _describe_error(error: BaseException) -> str:
     """Leaves out the error's message, which may contain a password. Every reader of the metadata sees the result."""
     if isinstance(error, (ssl.SSLError, aiohttp.ClientSSLError)):
         return "the TLS handshake failed"

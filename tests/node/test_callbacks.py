@@ -94,3 +94,16 @@ def test_a_check_of_the_database_is_run(function):
 
 def test_a_check_of_the_database_may_return_the_rows_of_a_query():
     assert find_database_problem(lambda: (row for row in [False, 1])) == ""
+
+
+@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, StopIteration, asyncio.CancelledError])
+def test_a_check_of_the_database_fails_with_any_error(error):
+    assert find_database_problem(Mock(side_effect=error)) == "the check failed with RuntimeError"
+
+
+@pytest.mark.parametrize("error", [SystemExit, asyncio.CancelledError])
+def test_an_async_check_of_the_database_fails_with_a_signal(error):
+    async def check():
+        raise error
+
+    assert find_database_problem(check) == f"the check failed with {error.__name__}"

@@ -20,7 +20,7 @@ from tests.rigs.waiting import wait_until
 pytestmark = pytest.mark.xdist_group("write-check")
 
 GOOD, REFUSED, UNAVAILABLE, FAULTY, BLOCKING = "1", "400", "503", "500", "408"
-NO_MATCH = "404"
+NO_MATCH, EXITING = "404", "410"
 
 
 class Check:
@@ -43,6 +43,8 @@ class Check:
             raise ZeroDivisionError
         if NO_MATCH in values:
             next(iter(()))
+        if EXITING in values:
+            raise SystemExit
 
 
 @pytest.fixture(scope="module")
@@ -106,10 +108,11 @@ def test_no_route_gets_past_it(node, database, tmp_path, value, status):
     assert not list(node.read(database))
 
 
-def test_a_stop_iteration_fails_the_write_and_frees_its_thread(node, database, monkeypatch):
+@pytest.mark.parametrize(("value", "error"), [(NO_MATCH, "StopIteration"), (EXITING, "SystemExit")])
+def test_a_signal_fails_only_the_write_and_frees_its_thread(node, database, monkeypatch, value, error):
     monkeypatch.setattr("etcdmeta.node.asking.check_threads.THREADS_PER_DATABASE", 1)
-    with pytest.raises(RuntimeError, match="StopIteration"):
-        node.write(database, make_points(1, value=NO_MATCH), timeout=TIMEOUT)
+    with pytest.raises(RuntimeError, match=error):
+        node.write(database, make_points(1, value=value), timeout=TIMEOUT)
     node.write(database, make_points(1, first=1), timeout=TIMEOUT)
     assert times(node.read(database)) == [NOW + 1]
 

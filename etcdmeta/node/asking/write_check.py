@@ -10,7 +10,7 @@ from weakref import WeakSet
 
 import pyarrow as pa
 
-from etcdmeta.callbacks import run_callback
+from etcdmeta.callbacks import run_callback, run_without_exit
 from etcdmeta.errors import EtcdMetaError, NotFound, WaitTimedOut
 from etcdmeta.node.asking.batch_router import WriteOptions
 from etcdmeta.node.asking.check_threads import CheckThreads
@@ -60,7 +60,7 @@ class WriteChecker:
         if rows := make_rows():
             self._require_policy(options)
             try:
-                run_callback("check_write", self._check, options.database, rows)
+                run_without_exit(run_callback, "check_write", self._check, options.database, rows)
             except EtcdMetaError as error:
                 _ERRORS_OF_CHECKS.add(error)
                 raise
