@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import queue
 import sys
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 
 def find_green_library() -> Literal["gevent", "eventlet"] | None:
@@ -23,9 +23,23 @@ def find_green_library() -> Literal["gevent", "eventlet"] | None:
 
 def make_queue() -> queue.SimpleQueue[Any]:
     """A queue between the threads of this process, whether those are real or green."""
-    kind = queue.SimpleQueue
+    if find_green_library() is not None:
+        # A SimpleQueue waits in C, unless it was replaced as well. A Queue has the same methods, and uses green locks.
+        return cast("queue.SimpleQueue[Any]", queue.Queue())
     gevent = sys.modules.get("gevent.monkey")
-    if gevent is not None and find_green_library() is None:
-        # gevent also replaces the queues if it is told to leave the threads alone. Its own cannot wake a real thread.
-        kind = gevent.get_original("queue", "SimpleQueue")
+    # gevent also replaces the queues if it is told to leave the threads alone. Its own cannot wake a real thread.
+    kind = queue.SimpleQueue if gevent is None else gevent.get_original("queue", "SimpleQueue")
     return kind()
+
+
+def is_event_loop_taken() -> bool:
+    """Whether a new thread could run no event loop. asyncio allows one in each real thread, which green ones share."""
+    if find_green_library() is None:
+        return False
+    import asyncio  # noqa: PLC0415 - a store without an event loop need not pay for this import
+
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

@@ -159,12 +159,16 @@ def _run(future: Future[T], work: Callable[[], T]) -> None:
             future.set_exception(error)
 
 
-_shared = Threads("background")
+_shared: Threads | None = None
+"""It is created at its first use, because gevent may replace locks and queues after the import."""
 _replacement: Callable[[Threads, Call], None] | None = None
 
 
 async def run_in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Runs blocking work in threads that the process shares. They have no limit, so no work waits for another."""
+    global _shared
+    if _shared is None:
+        _shared = Threads("background")
     return await _shared.run(work, *args, **kwargs)
 
 
@@ -181,7 +185,7 @@ def replace_threads(replacement: Callable[[Threads, Call], None]) -> Iterator[No
 
 def _forget_threads_of_parent() -> None:
     global _shared
-    _shared = Threads("background")
+    _shared = None
 
 
 os.register_at_fork(after_in_child=_forget_threads_of_parent)

@@ -29,6 +29,7 @@ from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.copies.times import DEFAULT_TIMES, MAX_RETRY_DELAY_SECONDS, CopyTimes
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
 from etcdmeta.errors import ConfigurationInvalid
+from etcdmeta.green_threads import is_event_loop_taken
 from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
@@ -117,7 +118,13 @@ class Copying:
         return self._thread.is_alive()
 
     def start(self) -> None:
-        """Start the thread. Call this once."""
+        """Start the thread. Call this once. Raises `ConfigurationInvalid` if green threads have a loop already."""
+        if is_event_loop_taken():
+            raise ConfigurationInvalid(
+                "Copying cannot start, because this process has green threads, and runs an event loop already",
+                rule="all green threads together can run one event loop of asyncio, and each Copying needs its own",
+                remedy="start one Copying in each process, or let gevent leave the threads alone with thread=False",
+            )
         self._thread.start()
 
     def stop(self, timeout: float = 10.0) -> None:

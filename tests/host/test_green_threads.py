@@ -10,14 +10,14 @@ from tests.sizes import soak
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("way", ["first", "after-import", soak("own-init")])
+@pytest.mark.parametrize("way", ["first", "after-import", soak("own-init"), soak("real-queues")])
 def test_with_gevent_a_store_works_and_an_agent_refuses(run_program, way):
     assert run_program("green_threads", way) == ["databases: 20", "agent: gevent True"]
 
 
 @pytest.mark.long
 def test_both_work_if_gevent_leaves_the_threads_alone(run_program):
-    assert run_program("green_threads", "real-threads") == ["databases: 20", "agent: runs"]
+    assert run_program("green_threads", "real-threads") == ["databases: 20", "started: both", "agent: runs"]
 
 
 def test_with_the_threads_of_eventlet_a_store_refuses(etcd_cluster, etcd_prefix, monkeypatch):
