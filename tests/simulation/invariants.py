@@ -33,6 +33,8 @@ class Invariants:
         gate, local = program._gate, program._serving.shards._shards
         if local is not self._local:
             self._local, self._summaries = local, {}
+            # The jobs begin before the node serves, so their first turns can have ended before the first check.
+            self._had_turns = set(local._catalog._states)
         try:
             self._check_gate(gate)
             self._digests.check(local.digests.saved)
