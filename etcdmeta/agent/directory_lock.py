@@ -54,6 +54,7 @@ class DirectoryLock:
             if self._descriptor is None:
                 raise OSError(errno.ESHUTDOWN, "the agent has stopped")
             _write(self._descriptor, note)
+        self._sync_thread.cancel_waiting()  # The newest sync covers all notes, so none pile up behind one that hangs.
         self._sync_thread.submit(self._sync)
 
     def _sync(self) -> None:

@@ -11,18 +11,23 @@ from typing import Any
 
 from aiohttp.abc import AbstractResolver, ResolveResult
 
-from etcdmeta.threads import run_in_thread
+from etcdmeta.threads import Threads, run_in_thread
 
 _NUMERIC_ADDRESS = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
+_MAX_THREADS = 16
+"""While the name server is slow, a node would otherwise have a thread for each of its peers."""
 
 
 class Resolver(AbstractResolver):
-    """Give one to each connector of aiohttp. It need not be closed."""
+    """Resolves host names for a connector of aiohttp. It need not be closed."""
+
+    def __init__(self) -> None:
+        self._threads = Threads("resolver", _MAX_THREADS)
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
-        return await run_in_thread(_look_up, host, port, family, socket.AI_ADDRCONFIG)
+        return await self._threads.run(_look_up, host, port, family, socket.AI_ADDRCONFIG)
 
     async def close(self) -> None:
         """There is nothing to release."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, is_dataclass
+from dataclasses import Field, dataclass, field, is_dataclass
+from dataclasses import fields as list_fields
 from functools import lru_cache
 from typing import Any, Final, get_args
 
@@ -43,12 +44,8 @@ class Part:
             yield from part.iterate()
 
     def spell_own_id(self) -> str:
-        """Empty unless the object has an id that was stored or passed to it. Any other object has the default, too."""
-        defaults = []
-        if isinstance(self.source, BaseModel):
-            fields, given = type(self.source).model_fields.items(), self.source.model_fields_set
-            defaults = [info.serialization_alias or name for name, info in fields if name not in given]
-        return spell_id(self.plain, defaults)
+        """Returns the object's id as JSON. It is empty for a default, which unrelated objects have, too."""
+        return spell_id(self.plain, _find_default_keys(self.source))
 
 
 # --- The Python objects behind the JSON
@@ -72,6 +69,22 @@ def _make_part(plain: Any, source: Any, omits_errors: bool) -> Part:
         omitting = _find_omitting_fields(type(source))
     parts = {key: _make_part(item, sources.get(key), key in omitting) for key, item in items.items()}
     return Part(plain, source, parts, _identify(source), omits_errors)
+
+
+def _find_default_keys(source: Any) -> Collection[str]:
+    """Returns the keys that have their default. A dataclass does not record which values were passed to it."""
+    if isinstance(source, BaseModel):
+        fields = type(source).model_fields.items()
+        return [info.serialization_alias or name for name, info in fields if name not in source.model_fields_set]
+    if is_dataclass(source):
+        return [each.name for each in list_fields(source) if _is_default(source, each)]
+    return ()
+
+
+def _is_default(source: Any, declared: Field[Any]) -> bool:
+    """Only simple values are compared, because the ``==`` of others, such as arrays, may not return a bool."""
+    value = getattr(source, declared.name, None)
+    return isinstance(value, int | str) and value == declared.default
 
 
 def _identify(source: Any) -> Hashable:

@@ -159,6 +159,16 @@ def test_the_default_of_an_id_names_no_item(update, stored_id):
     assert update(list[item], [{"id": 0} | ANN], lambda _: [item(id=0, name="bob")]) == [ANN | {"id": 0, "name": "bob"}]
 
 
+def test_the_default_id_of_a_dataclass_names_no_item(update):
+    @dataclass
+    class Item:
+        name: str
+        id: int = 0
+
+    assert update(list[Item], [ANN], lambda _: [Item("bob")]) == [{"id": 0, "name": "bob"}]
+    assert update(list[Item], [{"id": 1} | ANN], lambda _: [Item("bob", 1)]) == [ANN | {"id": 1, "name": "bob"}]
+
+
 def test_items_that_share_an_id_are_told_apart_by_their_names(update):
     stored = [{"id": 0, "name": "a", "quota": 5}, {"id": 0, "name": "b", "quota": 7}]
     changed = update(list[Task], stored, lambda _: [Task(id=0, name="b"), Task(id=0, name="c")])
