@@ -20,13 +20,16 @@ def run_callback(name: str, function: Callable[P, T], /, *args: P.args, **kwargs
 
 
 def run_without_exit(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """For a call in a thread. Raises RuntimeError in place of `SystemExit` and its like, which would end the node."""
+    """Calls a function, and turns an error that is not an `Exception` into a RuntimeError.
+
+    Otherwise `SystemExit` would end the node. Do not use this in the main thread, where it would hide Ctrl-C.
+    """
     try:
         return function(*args, **kwargs)
     except Exception:
         raise
     except BaseException as error:
-        raise RuntimeError(f"a function has raised {type(error).__name__}") from error
+        raise RuntimeError(f"a function of the program has raised {type(error).__name__}") from error
 
 
 async def await_callback(name: str, call: Awaitable[T]) -> T:

@@ -21,7 +21,7 @@ def install() -> None:
 
 class _Finder:
     def find_spec(self, name: str, path: Sequence[str] | None, _target: ModuleType | None = None) -> ModuleSpec | None:
-        """Python holds its lock for all imports meanwhile, so an import here could deadlock with another thread's."""
+        # Import nothing here. Python holds its global import lock, so that could deadlock with another thread.
         spec = PathFinder.find_spec(name, path) if name in _GENERATED_MODULES else None
         if spec is not None:
             spec.loader = _Loader(spec.loader)  # type: ignore[assignment]  # importlib.abc takes long to import
@@ -29,7 +29,7 @@ class _Finder:
 
 
 class _Loader:
-    """Leaves the work to the module's own loader if another version of etcd3 is installed."""
+    """Loads the replacement of a generated module. With another version of etcd3, it loads the original."""
 
     def __init__(self, own_loader: Any) -> None:
         self._own_loader = own_loader

@@ -104,7 +104,7 @@ def find_installed_version() -> str | None:
 
 
 def find_package_folder() -> Path:
-    """Finds it without importing etcd3. Raises ImportError."""
+    """Returns etcd3's folder without importing the package. Raises ImportError."""
     spec = util.find_spec("etcd3")
     if spec is None or spec.origin is None:
         raise ImportError("etcd3 is installed without its modules; reinstall it")

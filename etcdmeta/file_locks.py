@@ -20,7 +20,7 @@ class FileLock:
         self._pid = os.getpid()
 
     def release(self) -> None:
-        """Call this once, before the descriptor is closed.
+        """Unlocks the file. Call this once, before the descriptor is closed.
 
         Closing alone would leave the file locked while a duplicate of the descriptor is open, such as that of a child
         which the program has forked.

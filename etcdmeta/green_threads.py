@@ -27,13 +27,16 @@ def make_queue() -> queue.SimpleQueue[Any]:
         # A SimpleQueue waits in C, unless it was replaced as well. A Queue has the same methods, and uses green locks.
         return cast("queue.SimpleQueue[Any]", queue.Queue())
     gevent = sys.modules.get("gevent.monkey")
-    # gevent also replaces the queues if it is told to leave the threads alone. Its own cannot wake a real thread.
+    # Even with thread=False, gevent replaces SimpleQueue. The replacement cannot wake a real thread.
     kind = queue.SimpleQueue if gevent is None else gevent.get_original("queue", "SimpleQueue")
     return kind()
 
 
 def is_event_loop_taken() -> bool:
-    """Whether a new thread could run no event loop. asyncio allows one in each real thread, which green ones share."""
+    """Whether this process has green threads, and one of them runs an event loop.
+
+    No other green thread can start a loop then, because asyncio allows only one in each real thread.
+    """
     if find_green_library() is None:
         return False
     import asyncio  # noqa: PLC0415 - a store without an event loop need not pay for this import

@@ -2,9 +2,9 @@
 
 Use `run_in_thread`, unless the work needs a limit or must be awaited at a shutdown. Then give it `Threads` of its own.
 
-The package uses none of Python's executors, and so neither ``asyncio.to_thread``. They refuse work once the main thread
-has returned, although the program may go on in other threads. The interpreter also waits at exit for their threads, so
-a disk or a peer that hangs would keep the process alive. The threads here are daemons.
+The package does not use Python's executors, or ``asyncio.to_thread``, which needs one. Executors refuse work once the
+main thread has returned, although the program may go on in other threads. The interpreter also waits at exit for their
+threads, so a disk or a peer that hangs would keep the process alive. The threads here are daemons.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Threads:
                 return work(*args, **kwargs)
             except (StopIteration, CancelledError, asyncio.CancelledError) as error:
                 # asyncio would take these for signals: the caller would wait for ever, succeed, or seem cancelled.
-                raise RuntimeError(f"a function has raised {type(error).__name__}") from error
+                raise RuntimeError(f"a function in a thread has raised {type(error).__name__}") from error
 
         return asyncio.wrap_future(self.submit(run_for_loop))
 
@@ -160,7 +160,7 @@ def _run(future: Future[T], work: Callable[[], T]) -> None:
 
 
 _shared: Threads | None = None
-"""It is created at its first use, because gevent may replace locks and queues after the import."""
+"""The threads of `run_in_thread`. They are created at the first use, because gevent may patch after the import."""
 _replacement: Callable[[Threads, Call], None] | None = None
 
 

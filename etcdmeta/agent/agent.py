@@ -156,7 +156,7 @@ class Agent:
                 f"an agent cannot run in this process, because {library} has replaced its threads",
                 value=library,
                 rule="gRPC's server for asyncio needs real threads",
-                remedy="start `etcdmeta agent run` as a process of its own, and open a MetaStore here",
+                remedy="start `etcdmeta agent run` as a process of its own, or patch with thread=False",
             )
         self._own_jobs = check_jobs(jobs)
         if self._own_jobs and config.data_dir is None:

@@ -10,7 +10,7 @@ from etcdmeta.green_threads import find_green_library
 
 
 def prepare_for_green_threads() -> None:
-    """Call this before a channel is opened. Raises `ConfigurationInvalid`."""
+    """Adapts gRPC to gevent, if needed, before a channel is opened. With eventlet, raises `ConfigurationInvalid`."""
     library = find_green_library()
     if library == "eventlet":
         raise ConfigurationInvalid(

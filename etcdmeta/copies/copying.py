@@ -121,9 +121,9 @@ class Copying:
         """Start the thread. Call this once. Raises `ConfigurationInvalid` if green threads have a loop already."""
         if is_event_loop_taken():
             raise ConfigurationInvalid(
-                "Copying cannot start, because this process has green threads, and runs an event loop already",
+                "Copying cannot start: a green thread of this process already runs an event loop",
                 rule="all green threads together can run one event loop of asyncio, and each Copying needs its own",
-                remedy="start one Copying in each process, or let gevent leave the threads alone with thread=False",
+                remedy="start one Copying in each process, or patch with thread=False",
             )
         self._thread.start()
 

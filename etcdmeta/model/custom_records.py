@@ -73,10 +73,10 @@ class CustomRecord(Record):
         - the one that it replaces, if it is new and has the same name, or no name;
         - nothing, if it is new and has another name.
 
-        The rule for an equal id does not hold for one that is null, empty, a model's default, or shared by several
-        items of the list.
+        The rule for an equal id does not hold for one that is null, empty, a default, or shared by several items of the
+        list.
 
-        Two objects have the same name if their JSON has the same ``id`` and the same ``name``, or lacks the same one.
+        In the last two rules, an object's name consists of its ``id`` and its ``name``, as far as it has these.
         Without both, items of a list must agree in ``kind``, in ``type``, and in the first key that ends in ``_id``,
         ``Id``, ``uid``, ``name``, ``login`` or ``email``. Models must also agree in their first string beside ``kind``
         and ``type``. A dict or a dataclass in a list counts as new, unless it is the very object that `update_record`

@@ -54,7 +54,7 @@ class FrozenModel(BaseModel):
     )
 
     def __iter__(self) -> Generator[tuple[str, Any], None, None]:
-        """Only the fields, so that the class accepts ``dict(model)``. pydantic would add cached properties."""
+        """Yields only the fields, so that the class accepts ``dict(model)``. pydantic would add cached properties."""
         fields = type(self).model_fields
         return ((name, value) for name, value in super().__iter__() if name in fields)
 

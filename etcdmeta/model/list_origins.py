@@ -46,7 +46,7 @@ def _add_matches(origins: dict[int, int], old: _Marks, new: _Marks) -> None:
 
 
 def find_origins_by_id(old_ids: _Marks, new_ids: _Marks, known: Mapping[int, int]) -> dict[int, int]:
-    """Adds to the ``known`` origins. The ids are those of `spell_id`. One that several items share tells nothing."""
+    """Returns the ``known`` origins, and those of the items whose id is unique in both lists."""
     origins = dict(known)
     _add_matches(origins, _keep_unique(old_ids), _keep_unique(new_ids))
     return origins
@@ -94,13 +94,13 @@ def select_id_and_name(item: Any) -> dict[str, Any]:
 
 
 def spell_id(item: Any, defaults: Collection[str]) -> str:
-    """Empty for an item without an id. ``defaults``: the keys whose values only the model has supplied."""
+    """Returns an item's id as JSON, or an empty string. The keys in ``defaults`` do not count."""
     ids = {field: value for field, value in _select_ids(item).items() if field not in defaults}
     return spell_json(ids) if ids else ""
 
 
 def _select_ids(item: Any) -> dict[str, Any]:
-    """Null and an empty string stand for an id that has not been given yet."""
+    """Returns the fields with an id. Null and an empty string count as no id."""
     return {field: value for field, value in _select(item, _ID_FIELDS).items() if value not in (None, "")}
 
 

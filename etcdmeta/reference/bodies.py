@@ -51,7 +51,7 @@ class ParserThreads:
         remaining = parse_pieces(body, scale)
         if len(body) <= SMALL_BYTES:
             return join_pieces(await self._for_small.run(list, remaining))
-        # Large bodies take turns piece by piece, and a node that stops waits only for one piece.
+        # Large bodies take turns piece by piece, and a cancelled request ends after its current piece.
         pieces = []
         while piece := await self._for_large.run(next, remaining, None):
             pieces.append(piece)

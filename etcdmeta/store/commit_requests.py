@@ -36,7 +36,7 @@ _MADE_UP_IDS = range(2**62, 2**63)
 
 
 def _new_lock() -> threading.Lock:
-    """It looks up the class now, because gevent may have replaced it since the import."""
+    """Creates a lock of the current class, which gevent may have replaced since the import."""
     return threading.Lock()
 
 
