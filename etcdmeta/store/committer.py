@@ -34,11 +34,12 @@ from etcdmeta.store.listeners import acquire_reporting_delay, seconds_until
 from etcdmeta.store.local_cache import LocalCache, is_other_history
 from etcdmeta.store.operations import Clock, Operation, Outcome, new_operation_id
 from etcdmeta.store.outcome_resolver import deadline_passed, resolution_deadline, unknown_outcome
-from etcdmeta.store.passwords import UNKNOWN_USER_HASH, PasswordVerifier, verify_password
+from etcdmeta.store.passwords import UNKNOWN_USER_HASH, PasswordVerifier
 
 TEMPORARY_PROBLEMS = (Unavailable, LimitReached, ConflictPersists, ClusterRestored)
 """With these errors, this submission was not committed. They say nothing about another one with the same operation id,
 so the outcome of a repeatable operation is unknown."""
+_UNKNOWN_USER_ID = 0
 
 
 class Committer(Protocol):
@@ -150,10 +151,11 @@ class EtcdCommitter:
 
     def verify_password(self, name: str, password: str, deadline: float) -> bool:
         user = self._cache.read_consistent(deadline).find_user(name)
-        if user is None:
-            return verify_password(password, UNKNOWN_USER_HASH)
-        kvs = self._strategy.read(self._keyspace.absolute(keys.secret(user.id)), deadline=deadline).kvs
-        return self._passwords.verify(user.id, password, decode_secret(kvs[0].value) if kvs else UNKNOWN_USER_HASH)
+        # An unknown user takes the same steps, so that their duration does not reveal whether a user exists.
+        user_id = _UNKNOWN_USER_ID if user is None else user.id
+        kvs = self._strategy.read(self._keyspace.absolute(keys.secret(user_id)), deadline=deadline).kvs
+        stored_hash = decode_secret(kvs[0].value) if kvs and user is not None else UNKNOWN_USER_HASH
+        return self._passwords.verify(user_id, name, password, stored_hash)
 
     def prune(self, actor: str, deadline: float, fence: Fence | None = None, now: int | None = None) -> PruneResult:
         def raise_floor(floor: int) -> Snapshot:

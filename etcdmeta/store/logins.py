@@ -112,13 +112,17 @@ class Logins:
         return _Login(digest, snapshot.position.epoch, snapshot.generation)
 
     def _verify(self, name: str, password: str, login: _Login) -> User | None:
-        user = self._store.snapshot().find_user(name) or self._store.read_consistent().find_user(name)
+        user = self._store.snapshot().find_user(name)
         try:
             is_correct = self._store.verify_password(name, password)
         except (Unavailable, LimitReached, WaitTimedOut):
             if self._store.freshness().age > self._grace or self.find_earlier(name, password) is None:
                 raise
             return user
+        if user is None and is_correct:
+            # The cache lacked this new user. Asking etcd earlier would make the refusal of an unknown name slower.
+            is_known_now = self._store.read_consistent().find_user(name) is not None
+            return self._verify(name, password, login) if is_known_now else None
         current = self._store.snapshot().find_user(name)
         if user is None or current is None or current.id != user.id:
             return None

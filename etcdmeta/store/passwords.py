@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import hmac
 import secrets
+import threading
+from collections import OrderedDict
 
 import bcrypt
 
@@ -18,6 +20,8 @@ MAX_PASSWORD_BYTES = 72
 UNKNOWN_USER_HASH = b"$2a$10$......................OOOOOOOOOOOOOOOOOOOOOOOOOOOOOOO"
 """A well-formed hash that no password matches. Verifying a password against it takes as long as against a real hash, so
 the duration does not reveal whether a user exists."""
+MAX_WRONG_PASSWORDS = 10_000
+"""So many are remembered. Collectors keep sending an old password, and each may have its own user."""
 
 
 def is_valid_text(password: str) -> bool:
@@ -54,15 +58,29 @@ def verify_password(password: str, stored_hash: bytes) -> bool:
 
 
 class PasswordVerifier:
-    """Like `verify_password`, but remembers the last correct password of each user until the stored hash changes."""
+    """Like `verify_password`, but remembers its results until the stored hash changes. Threads may share it."""
 
     def __init__(self) -> None:
         self._key = secrets.token_bytes(32)
         self._correct: dict[int, bytes] = {}
+        self._wrong: OrderedDict[bytes, None] = OrderedDict()
+        """The one that was sent last is at the end. They are kept apart, so that guesses displace no correct one."""
+        self._lock = threading.Lock()
 
-    def verify(self, user_id: int, password: str, stored_hash: bytes) -> bool:
-        digest = hmac.digest(self._key + stored_hash, password.encode(), "sha256")
-        if hmac.compare_digest(self._correct.get(user_id, b""), digest) or verify_password(password, stored_hash):
+    def verify(self, user_id: int, name: str, password: str, stored_hash: bytes) -> bool:
+        """The name is a part of what is remembered, because all unknown users have the same id and hash.
+
+        Otherwise a quick refusal would show that a second name is unknown, too.
+        """
+        digest = hmac.digest(self._key + stored_hash, ascii((name, password)).encode(), "sha256")
+        if hmac.compare_digest(self._correct.get(user_id, b""), digest):
+            return True
+        if digest not in self._wrong and verify_password(password, stored_hash):
             self._correct[user_id] = digest
             return True
+        with self._lock:
+            self._wrong[digest] = None
+            self._wrong.move_to_end(digest)
+            if len(self._wrong) > MAX_WRONG_PASSWORDS:
+                self._wrong.popitem(last=False)
         return False

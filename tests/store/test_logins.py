@@ -114,3 +114,27 @@ def test_a_password_that_was_changed_during_one_outage_is_invalid_in_the_next(
         proxy.heal()
         wait_until(lambda: not logins.find_earlier("changed", "pw"), "the change is noticed")
         assert (logins.find_earlier("kept", "pw") is None) is is_large
+
+
+def test_a_wrong_password_is_hashed_once_and_works_as_soon_as_it_is_set(local, checks):
+    store = local.open()
+    store.init_cluster()
+    store.create_user("ann", "one")
+    logins = Logins(store)
+    for _ in range(2):
+        assert [logins.check(name, "two") for name in ("ann", "bob", "eve")] == [None] * 3
+    assert checks.call_count == 3  # With fewer, the time of a refusal would show that bob and eve are both unknown.
+    store.set_password("ann", "two")
+    store.create_user("bob", "two")
+    assert [logins.check(name, "two").name for name in ("ann", "bob")] == ["ann", "bob"]
+
+
+@pytest.mark.long
+def test_guesses_displace_no_password_that_keeps_coming(local, checks, monkeypatch):
+    monkeypatch.setattr("etcdmeta.store.passwords.MAX_WRONG_PASSWORDS", 2)
+    store = local.open()
+    store.init_cluster()
+    store.create_user("ann", "right")
+    for password in ("right", "old", "guess 1", "old", "guess 2", "old", "right", "guess 1"):
+        assert store.verify_password("ann", password) is (password == "right")
+    assert [call.args[0] for call in checks.call_args_list] == [b"right", b"old", b"guess 1", b"guess 2", b"guess 1"]
