@@ -157,6 +157,7 @@ def _run(future: Future[T], work: Callable[[], T]) -> None:
             future.set_result(work())
         except BaseException as error:  # noqa: BLE001 - raised again in the caller
             future.set_exception(error)
+            del future  # The error refers to this frame. That cycle would keep the work's data until a collection.
 
 
 _shared: Threads | None = None

@@ -13,7 +13,7 @@ from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
 from etcdmeta.commands.user import DropUser, GrantPrivilege, RevokePrivilege, SetAdmin
 from etcdmeta.errors import InvalidQuery, MessageTooLarge
 from etcdmeta.influxql.clauses import ClauseParser
-from etcdmeta.influxql.scanner import REDACTED, Scanner, format_duration, quote_string
+from etcdmeta.influxql.scanner import REDACTED, QueryLimits, Scanner, format_duration, quote_string
 from etcdmeta.influxql.scanner import quote_identifier as quote
 from etcdmeta.influxql.show import PRIVILEGE_NAMES
 from etcdmeta.influxql.statements import DataAccess, DropShard, NewContinuousQuery, NewPassword, Show, Statement
@@ -40,15 +40,17 @@ def parse_query(
     *,
     limit: int | None = None,
     max_tokens: int | None = None,
+    max_token_characters: int | None = None,
+    max_repeated_characters: int | None = None,
     may_be_joined: bool = False,
 ) -> list[Statement]:
     """Parses statements that are separated by semicolons. Raises `InvalidQuery`, which never shows a password.
 
     ``database``: for statements that name none. ``parameters``: the values for ``$name``. After ``limit``
-    statements or ``max_tokens`` tokens it raises `MessageTooLarge`, without reading the rest.
+    statements, or beyond another of the `QueryLimits`, it raises `MessageTooLarge`, without reading the rest.
     ``may_be_joined``: the text may have lost the ends of its lines, as with ``curl -d @FILE``.
     """
-    scanner = Scanner(text, parameters or {}, max_tokens)
+    scanner = Scanner(text, parameters or {}, QueryLimits(max_tokens, max_token_characters, max_repeated_characters))
     parser, statements = _Parser(scanner, database), list[Statement]()
     while not scanner.accept("EOF"):
         if not scanner.accept(";"):
@@ -84,8 +86,13 @@ class _Parser:
     def __init__(self, scanner: Scanner, database: str) -> None:
         self._scanner = scanner
         self._database = database
-        # In the order in which InfluxDB's errors list the keywords.
-        self._rules: dict[str, Callable[[str], Statement]] = {
+
+    def _list_rules(self) -> dict[str, Callable[[str], Statement]]:
+        """In the order in which InfluxDB's errors list the keywords.
+
+        They are not kept, because that cycle would hold the text of the query until a garbage collection.
+        """
+        return {
             "SELECT": self._select,
             "DELETE": self._delete,
             "SHOW CONTINUOUS QUERIES": self._show_continuous_queries,
@@ -129,14 +136,14 @@ class _Parser:
         }
 
     def statement(self) -> Statement:
-        head = ""
-        while head not in self._rules:
+        head, rules = "", self._list_rules()
+        while head not in rules:
             if head == "SHOW" and self._scanner.accept_word("SERVERS"):  # from InfluxDB 0.9; not a keyword in 1.x
                 return self._show("SHOW SERVERS")
             prefix = head and head + " "
-            keywords = (rule.removeprefix(prefix).split()[0] for rule in self._rules if rule.startswith(prefix))
+            keywords = (rule.removeprefix(prefix).split()[0] for rule in rules if rule.startswith(prefix))
             head = prefix + self._scanner.expect(*dict.fromkeys(keywords))
-        return self._rules[head](head)
+        return rules[head](head)
 
     def _name_on_database(self, head: str, name: str = "") -> tuple[str, str, str]:
         """Parses ``name ON database``. Also returns the text of the statement so far."""

@@ -43,6 +43,10 @@ _TOKEN: Final = re.compile(
     re.VERBOSE,
 )
 _REGEX: Final = re.compile(r"/(?:\\/|[^/\n])*+/")
+_ESCAPES: Final = (("\\\\", "\0"), ("\\n", "\n"), ('\\"', '"'), ("\\'", "'"), ("\0", "\\"))
+"""In the order of their replacement. NUL, which no query has, stands for a backslash meanwhile."""
+_MAX_MASKED_CHARACTERS: Final = 2**16
+"""An error hides a longer token whole, because finding the secrets in it can take much memory."""
 _TYPED_EXAMPLES: Final = {"duration": '"1d"', "identifier": '"name"', "integer": "1", "string": '"text"'}
 
 
@@ -59,18 +63,33 @@ class Token(NamedTuple):
     parameter: str = ""
 
 
+class QueryLimits(NamedTuple):
+    """They bound the memory and the time that a server spends on a client's query."""
+
+    tokens: int | None = None
+    token_characters: int | None = None
+    """Of one token, or of the value of a parameter."""
+    repeated_characters: int | None = None
+    """What parameters add to the query by being used more than once."""
+
+
+_NO_LIMITS: Final = QueryLimits()
+
+
 class Scanner:
     """Reads tokens one by one. ``next`` is the first one that is not consumed yet. Methods raise `InvalidQuery`."""
 
-    def __init__(self, text: str, parameters: Mapping[str, object], max_tokens: int | None = None) -> None:
-        """After ``max_tokens`` tokens, the methods raise `MessageTooLarge`."""
+    def __init__(self, text: str, parameters: Mapping[str, object], limits: QueryLimits = _NO_LIMITS) -> None:
+        """Beyond the ``limits``, the methods raise `MessageTooLarge`."""
         self.hides_tokens = False
         """Whether errors must not show the text, because it may be part of a password."""
         self.last_comment = ""
         """The latest text between two tokens that has two hyphens, as a comment up to the end of its line does."""
-        self._max_tokens = max_tokens
+        self._limits = limits
         self._tokens = 0
-        self._text = _check_text(re.sub(r"\r\n?", "\n", text))
+        self._repeated = 0
+        self._used_parameters: set[str] = set()
+        self._text = _check_text(text.replace("\r\n", "\n").replace("\r", "\n"))
         self._parameters = parameters
         self._start = self._end = self._depth = 0
         self.previous = self.next = self._scan()
@@ -134,7 +153,8 @@ class Scanner:
     def unexpected(self, *expected: str, found: Token | None = None) -> InvalidQuery:
         """The error for a token, by default the next one, that is none of the expected ones."""
         found = found or self.next
-        shown = REDACTED if self.hides_tokens and found.kind != "EOF" else mask_destination(found.value)[:255]
+        is_hidden = (self.hides_tokens and found.kind != "EOF") or len(found.value) > _MAX_MASKED_CHARACTERS
+        shown = REDACTED if is_hidden else mask_destination(found.value)[:255]
         hint = ""
         wanted = next((kind for kind in expected if kind in _TYPED_EXAMPLES), None)
         if found.parameter and wanted and not self.hides_tokens:
@@ -151,15 +171,34 @@ class Scanner:
 
     def _count_token(self) -> None:
         self._tokens += 1
-        if self._max_tokens is not None and self._tokens > self._max_tokens:
-            rule = f"the limit is {self._max_tokens:,} words, values and signs"
+        if _exceeds(self._tokens, self._limits.tokens):
+            rule = f"the limit is {self._limits.tokens:,} words, values and signs"
             raise MessageTooLarge("the query is too long", rule=rule, remedy="split it")
+
+    def _check_length(self, characters: int) -> None:
+        if _exceeds(characters, self._limits.token_characters):
+            raise MessageTooLarge(
+                f"a name or value in the query has {characters:,} characters",
+                value=characters,
+                rule=f"the limit is {self._limits.token_characters:,}",
+                remedy="check its quotes, or select by shorter ones",
+            )
+
+    def _count_parameter(self, token: Token) -> None:
+        self._check_length(len(token.value))
+        if token.parameter in self._used_parameters:
+            self._repeated += len(token.value)
+        self._used_parameters.add(token.parameter)
+        if _exceeds(self._repeated, self._limits.repeated_characters):
+            rule = f"parameters that are used more than once may add {self._limits.repeated_characters:,} characters"
+            raise MessageTooLarge("the query is too long with its parameters", rule=rule, remedy="split it")
 
     def _scan(self) -> Token:
         space = _SPACE.match(self._text, self._end)
         assert space  # Both patterns match everywhere.
         match = _TOKEN.match(self._text, space.end())
         assert match
+        self._check_length(match.end() - match.start())
         if "--" in space[0]:
             self.last_comment = space[0]
         last = self._text[self._start : self._end]
@@ -173,7 +212,9 @@ class Scanner:
             case "quoted":
                 return _unquote(match)
             case "parameter":
-                return self._bind(text[1:], start)._replace(parameter=text[1:])
+                token = self._bind(text[1:], start)._replace(parameter=text[1:])
+                self._count_parameter(token)
+                return token
             case "EOF":  # InfluxDB has read one character too many after a word
                 return Token(kind, kind, start + bool(re.fullmatch(_WORD, last) and self._text.endswith(last)))
             case "ILLEGAL":
@@ -208,8 +249,14 @@ class Scanner:
         raise self.error(f"{problem}: {REDACTED if self.hides_tokens else name}")
 
 
+def _exceeds(amount: int, limit: int | None) -> bool:
+    return limit is not None and amount > limit
+
+
 def _unquote(match: re.Match[str]) -> Token:
-    value = re.sub(r"\\(.)", lambda escape: "\n" if escape[1] == "n" else escape[1], match["content"])
+    value = match["content"]
+    for escape, character in _ESCAPES:
+        value = value.replace(escape, character)
     before = max(0, match.start() - 1)
     match match["close"]:
         case '"':

@@ -113,14 +113,15 @@ class Statement:
         """Raises `PermissionDenied`, with InfluxDB's message."""
         if user.admin:
             return
-        missing = [
+        lacking = (
             f"{privilege.name} on {database}"
             for privilege, database in self.privileges or ()
             if not snapshot.allows(user, privilege, database)
-        ]
+        )
+        missing = next(lacking, "")  # All of them would take the memory of a long name for each measurement.
         if missing or self.privileges is None:
             raise PermissionDenied(
                 f"error authorizing query: {user.name} not authorized to execute statement '{self.text}', "
-                f"requires {missing[0] if missing else 'admin privilege'}",
+                f"requires {missing or 'admin privilege'}",
                 value=user.name,
             )
