@@ -38,6 +38,7 @@ from etcdmeta.agent.disk_watch import DiskWatch
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.agent.http.auth import Authenticator
+from etcdmeta.agent.http.auth_refusals import AuthRefusals
 from etcdmeta.agent.http.body import with_decompression
 from etcdmeta.agent.http.query import InfluxApi
 from etcdmeta.agent.http.server import HttpServer, discovery_route, monitoring_routes
@@ -191,9 +192,11 @@ class Agent:
         self._membership: NodeMembership | None = None
         self._incident_files: IncidentFiles | None = None
         self._certificates: ServerCertificates | None = None
-        self._authenticator = Authenticator(config, lambda: self.store)
+        refusals = AuthRefusals()
+        self._metrics.registry.register(refusals)
+        self._authenticator = Authenticator(config, lambda: self.store, refusals)
         self._influx_api = InfluxApi(
-            lambda: self.store, self._info, self._authenticator, config.data_url, self._database_tls
+            lambda: self.store, self._info, self._authenticator, refusals, config.data_url, self._database_tls
         )
         self._http_server: HttpServer | None = None
         self._server: AgentServer | None = None

@@ -25,10 +25,6 @@ async def receive_body(request: web.Request, write: AdmittedWrite) -> bytes:
         return body.getvalue()
 
 
-def has_left(request: web.Request) -> bool:
-    return request.transport is None or request.transport.is_closing()
-
-
 class _CountedBody(BytesIO):
     def __init__(self, write: AdmittedWrite) -> None:
         super().__init__()

@@ -4,21 +4,21 @@ It checks no privileges. The node's port has checked the client's certificate, o
 it forwarded the request. Statements and their errors must not be logged, because a tag can name a person.
 """
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 
 from aiohttp import web
 
+from etcdmeta.agent.http.forms import Form, read_form
 from etcdmeta.agent.http.query_forms import (
     MAX_STATEMENTS,
     NOT_EXECUTED,
     encode_results,
-    is_dry_run,
     parse_form,
-    read_form,
 )
 from etcdmeta.commands.query import ONLY_STORED_NOTICE
 from etcdmeta.errors import (
@@ -43,22 +43,44 @@ from etcdmeta.threads import run_in_thread
 
 _MAX_TOKENS = 200 * MAX_STATEMENTS
 """Parsing costs time for each token. This is enough for about 50 tags in each of the most statements."""
+_SMALL_FORM_BYTES = 2**20
 
 
-async def delete_points(node: DatabaseNode, request: web.Request) -> web.Response:
-    """Checks the whole request, and only then executes its statements, up to the first that fails."""
+async def delete_points(node: DatabaseNode, large_forms: asyncio.Lock, request: web.Request) -> web.Response:
+    """Checks the whole request, and only then executes its statements, up to the first that fails.
+
+    ``large_forms``: lets one large request run at a time, because each takes several times its size in memory.
+    """
     if is_from_web_page(request):
         refusal = PermissionDenied("a web page cannot delete points at this port", remedy="use a program such as curl")
         return encode_error(refusal, HTTPStatus.FORBIDDEN)
     actor = find_actor(request)  # The certificate is no longer known once the client has disconnected.
-    form = await read_form(request)
+    async with AsyncExitStack() as turn:
+        if _may_be_large(request):
+            await turn.enter_async_context(large_forms)
+        posted = await read_form(request)
+        if sum(map(len, posted.parameters.values())) <= _SMALL_FORM_BYTES:
+            await turn.aclose()
+        return await _delete(node, request, posted, actor)
+
+
+def _may_be_large(request: web.Request) -> bool:
+    if not request.body_exists:
+        return False
+    if request.content_length is None or "Content-Encoding" in request.headers:
+        return True
+    return request.content_length > _SMALL_FORM_BYTES
+
+
+async def _delete(node: DatabaseNode, request: web.Request, posted: Form, actor: str) -> web.Response:
+    form = posted.parameters
     deletions = await run_in_thread(_parse, node, form)
     check_deletion_parameters(form)
     deleter = _Deleter(
         node,
         database=get_database(form),
         min_copies=get_min_copies(form),
-        dry_run=await is_dry_run(request),
+        dry_run=posted.is_dry_run(),
         actor=actor,
     )
     try:
@@ -96,8 +118,8 @@ def _parse_statement(statement: Statement, now: int, has_groups_before: Callable
             f"the reference node has no {statement.action.name}",
             value=statement.action.name,
             rule="its only statements about points are DELETE, DROP SERIES and DROP MEASUREMENT",
-            remedy="read points with /read?db=NAME or /aggregate, at the port of --host; "
-            "it lists names at /measurements, /tags, /tag-values and /fields",
+            remedy="read points with /read?db=NAME or /aggregate, "
+            "and list names at /measurements, /tags, /tag-values and /fields",
         )
     scope = find_scope(statement, now, has_groups_before)
     # The node would refuse tags that are too large only after the earlier statements have deleted.

@@ -18,12 +18,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from http import HTTPStatus
-from typing import Any
 
 import pyarrow as pa
 from aiohttp import web
 
 from etcdmeta.agent.http.connection import find_connection
+from etcdmeta.agent.http.cuts import cancelled_if_client_leaves, has_left
+from etcdmeta.agent.http.reads import INCOMPLETE_HEADER, READ_PATHS, SELECTS_HEADER
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, get_write_parameters
 from etcdmeta.errors import (
     ClusterDestroyed,
@@ -44,7 +45,7 @@ from etcdmeta.node.owner.write_queue import LOOK_SECONDS
 from etcdmeta.node.storage.answer_memory import AnswerMemory, Place
 from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.reference.arrow_bodies import ARROW_TYPE, format_arrow, write_arrow
-from etcdmeta.reference.bodies import ParserThreads, has_left, receive_body
+from etcdmeta.reference.bodies import ParserThreads, receive_body
 from etcdmeta.reference.deleting import delete_points
 from etcdmeta.reference.formatting import (
     ToItems,
@@ -75,18 +76,13 @@ log = logging.getLogger("etcdmeta.reference")
 
 CHUNK_CHARACTERS = 1_000_000
 """Of an answer. Its status is sent only with the first chunk, so that an early error can still change it."""
-INCOMPLETE_HEADER = "X-May-Be-Incomplete"
-"""In the answer to a read that has found its shards in the cache."""
-SELECTS_HEADER = "X-Selects"
-"""Shows a client that the node knows selections. One of an earlier release ignores them."""
 
 _SLOW_CLIENT_SECONDS = 15.0
 _SMALL_ANSWER_BYTES = 20_000
 """The event loop works on such an answer for hardly longer than it would take to pass it to a thread and back."""
 _LINES_TYPE = "text/plain; charset=utf-8"
 _CACHE_REMEDY = "add &consistent=false to read without etcd, and accept that points may be missing"
-_READING_PATHS = ("/read", "/aggregate", "/measurements", "/tags", "/tag-values", "/fields")
-_METHODS = {WRITE_PATH: "POST", WRITE_V2_PATH: "POST"} | dict.fromkeys(_READING_PATHS, "GET")
+_METHODS = {WRITE_PATH: "POST", WRITE_V2_PATH: "POST"} | dict.fromkeys(READ_PATHS, "GET")
 _USAGE = (
     "use POST /write?db=NAME, GET /read?db=NAME or GET /aggregate?db=NAME&field=NAME, "
     "or list names with GET /measurements, /tags, /tag-values or /fields"
@@ -104,7 +100,8 @@ def make_routes(node: DatabaseNode) -> list[web.RouteDef]:
         web.get("/tags", partial(front.list_names, "tags")),
         web.get("/tag-values", front.list_tag_values),
         web.get("/fields", partial(front.list_names, "fields")),
-        web.post("/query", partial(delete_points, node)),  # A certificate that may only read can send any GET.
+        # Only POST deletes, because a certificate that may only read can send any GET.
+        web.post("/query", partial(delete_points, node, asyncio.Lock())),
         web.route("*", "/query", _refuse_query),
         web.route("*", r"/{path:[\s\S]*}", _refuse_other_request),  # aiohttp's own refusals are not JSON
     ]
@@ -203,24 +200,14 @@ class Front:
 @asynccontextmanager
 async def _answering(request: web.Request, wanted: WantedRows) -> AsyncIterator[None]:
     """Ends the work of the block if the client leaves, and adds advice to the errors of etcd."""
-    watching = asyncio.create_task(_cancel_when_client_leaves(request, asyncio.current_task()))
     try:
-        yield
+        with cancelled_if_client_leaves(request):
+            yield
     except (Unavailable, WaitTimedOut, ClusterDestroyed) as error:
         needs_etcd = wanted.consistent and not isinstance(error, ShardUnavailable | QueryTimedOut)
         if needs_etcd:
             raise _offer_cache(error) from error
         raise
-    finally:
-        watching.cancel()
-
-
-async def _cancel_when_client_leaves(request: web.Request, handler: asyncio.Task[Any] | None) -> None:
-    """aiohttp tells a handler of that only when it writes, and a search may write nothing for a long time."""
-    while not has_left(request):
-        await asyncio.sleep(LOOK_SECONDS)
-    if handler is not None:
-        handler.cancel()
 
 
 @asynccontextmanager

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 import urllib.request
-from contextlib import closing
+from contextlib import ExitStack, closing
 from gzip import compress
 from http.client import HTTPConnection, IncompleteRead
 from pathlib import Path
@@ -68,6 +68,32 @@ def test_python_client(cluster, gzip):
         client.write_points(points, time_precision="s")
     lines = [f'cpu,host=h\\ {n} cores=8i,load=0.5,note="a \\"b\\"",up=True 10{n}000000000\n' for n in (1, 2)]
     assert request(f"{two}/read?db=python{gzip}&start=101000000000&end=103000000000") == (200, "".join(lines))
+
+
+def test_the_agent_passes_on_reads_as_the_node_answers_them(cluster):
+    one, _, port = cluster
+    request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE same")
+    assert request(f"{one}/write?db=same", "m,host=é+1 v=1 1\nm,host=b v=3 2".encode())[0] == 204
+
+    def fetch(host, method, target):
+        with closing(HTTPConnection(host, timeout=60)) as connection:
+            connection.request(method, target)
+            answer = connection.getresponse()
+            names = ("Content-Type", "Content-Length", "X-Selects", "X-May-Be-Incomplete", "X-Reason")
+            return answer.status, [answer.headers[name] for name in names], answer.read()
+
+    for method, target, status in [
+        ("GET", "/read?db=same&tag.host=%C3%A9%2B1&tag.host=b", 200),
+        ("GET", "/read?db=same&format=arrow&consistent=false", 200),
+        ("GET", "/read?db=same&end=now+1h", 200),
+        ("HEAD", "/read?db=same", 200),
+        ("GET", "/aggregate?db=same&field=v&function=min&function=last&by=host", 200),
+        *(("GET", f"{path}db=same", 200) for path in ("/measurements?", "/tags?", "/tag-values?tag=host&", "/fields?")),
+        ("GET", "/read?db=same&tag.host!=b", 400),
+        ("GET", "/read?db=missing", 404),
+    ]:
+        answer = fetch(f"127.0.0.1:{port}", method, target)
+        assert (answer[0], answer) == (status, fetch(one, method, target)), target
 
 
 def test_client_of_influxdb_2_at_both_ports(cluster):
@@ -206,8 +232,9 @@ def test_read_that_fails_is_never_taken_for_complete(cluster, folder, etcd_clust
         file.unlink()
     status, text = request(f"{one}/read?db=cut&start=5")
     assert (status, f"cannot read shard {shard.id}" in text) == (503, True)
-    with pytest.raises((ConnectionResetError, IncompleteRead)):
-        request(f"{one}/read?db=cut")
+    for host in (one, f"127.0.0.1:{port}"):
+        with pytest.raises((ConnectionResetError, IncompleteRead)):
+            request(f"{host}/read?db=cut")
     host, _, node_port = one.partition(":")
     with socket.create_connection((host, int(node_port)), timeout=60) as old_client, old_client.makefile("rb") as file:
         old_client.sendall(b"GET /read?db=cut HTTP/1.0\r\n\r\n")
@@ -247,3 +274,28 @@ def test_large_bodies_need_little_memory(etcd_cluster, etcd_prefix, tmp_path, un
             assert request(f"{node.host}/write?db=d", body)[0] == status
         assert request(f"{node.host}/read?db=d&end=3") == (200, f"m v=1 1\nm {fields.decode()} 2\n")
         assert find_peak_megabytes(node) - before < 120
+
+
+@pytest.mark.long
+def test_an_answer_in_http_1_0_ends_normally_only_if_it_is_whole(etcd_cluster, etcd_prefix, tmp_path):
+    """A proxy such as nginx speaks it. The system closes the sockets of a killed process."""
+    lines = "".join(f'm v="{"x" * 100_000}" {n}\n' for n in range(200)).encode()
+    with reference_nodes(1, tmp_path) as (node,), ExitStack() as stack:
+        node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60")
+        with MetaStore.open(etcd_cluster.endpoints[0], cluster=etcd_prefix) as store:
+            store.create_database("d")
+        assert request(f"{node.host}/write?db=d", lines)[0] == 204
+
+        def begin_read():
+            host, _, port = node.host.partition(":")
+            connection = stack.enter_context(socket.create_connection((host, int(port)), timeout=60))
+            connection.sendall(b"GET /read?db=d HTTP/1.0\r\n\r\n")
+            file = stack.enter_context(connection.makefile("rb"))
+            assert b" 200 " in file.readline()
+            return file
+
+        assert begin_read().read().endswith(lines)
+        cut = begin_read()
+        node.kill()
+        with pytest.raises(ConnectionResetError):
+            cut.read()

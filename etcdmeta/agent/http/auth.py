@@ -14,6 +14,7 @@ from functools import cached_property
 from aiohttp import web
 
 from etcdmeta.agent.config import AgentConfig
+from etcdmeta.agent.http.auth_refusals import AuthRefusals
 from etcdmeta.agent.http.cluster_state import require_created_cluster
 from etcdmeta.errors import PermissionDenied, TooManyRequests, Unauthenticated
 from etcdmeta.model.entities import User
@@ -35,8 +36,11 @@ MAX_WAITING_CHECKS_PER_ADDRESS = 32
 class Authenticator:
     """Authenticates the requests of one HTTP server. Use it only on the server's event loop."""
 
-    def __init__(self, config: AgentConfig, store: Callable[[], MetaStore]) -> None:
+    def __init__(
+        self, config: AgentConfig, store: Callable[[], MetaStore], refusals: AuthRefusals | None = None
+    ) -> None:
         """``store`` returns the agent's store, or raises `Unavailable` while the agent starts."""
+        self._refusals = refusals or AuthRefusals()
         self._config = config
         self._requires_login = config.requires_login
         self._known_admin: User | None = None
@@ -59,23 +63,35 @@ class Authenticator:
         Raises `Unauthenticated`, `PermissionDenied`, `TooManyRequests` and `Unavailable`, which `HttpServer` turns into
         responses. The messages are InfluxDB's where it has one.
         """
-        _refuse_other_sites(request)
-        self._check_connection(request)
-        if not self._requires_login:
-            return None
+        try:
+            _refuse_other_sites(request)
+            self._check_connection(request)
+            if not self._requires_login:
+                return None
+            self._require_admin()
+            name, password = _credentials(request)
+        except PermissionDenied as error:
+            self._refusals.note_not_allowed(request, error)
+            raise
+        except Unauthenticated:
+            self._refusals.note_missing_credentials(request)
+            raise
+        user = self._logins.find(name, password) or await self._share_check(name, password, request.remote or "")
+        if user is None:
+            self._refusals.note_wrong_credentials(request, self._store().latest().find_user(name))
+            raise Unauthenticated("authorization failed")
+        if admin and not user.admin:
+            self._refusals.note_missing_privilege(request, user)
+            raise PermissionDenied(f"{user.name} is not authorized to see this, requires admin privilege", value=name)
+        return user
+
+    def _require_admin(self) -> None:
         if not self._has_admin(require_created_cluster(self._store().snapshot())):
             raise PermissionDenied(
                 "error authorizing query: create admin user first or disable authentication",
                 rule="the first admin cannot be created over HTTP",
                 remedy="`etcdmeta user create admin --admin`",
             )
-        name, password = _credentials(request)
-        user = self._logins.find(name, password) or await self._share_check(name, password, request.remote or "")
-        if user is None:
-            raise Unauthenticated("authorization failed")
-        if admin and not user.admin:
-            raise PermissionDenied(f"{user.name} is not authorized to see this, requires admin privilege", value=name)
-        return user
 
     def _has_admin(self, snapshot: Snapshot) -> bool:
         """Looks first at the admin of the last request, so that a request does not cost more with each user."""

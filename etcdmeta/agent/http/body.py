@@ -39,6 +39,11 @@ async def decompress_request(request: web.Request) -> None:
         request._read_bytes = body.getvalue()  # noqa: SLF001 - aiohttp has no public way to replace a body
 
 
+def forget_body(request: web.Request) -> None:
+    """Frees what ``read`` and ``post`` have kept. An idle connection holds its last request."""
+    request._read_bytes, request._post = b"", None  # noqa: SLF001 - aiohttp has no public way for this either
+
+
 async def read_body(
     request: web.Request, into: IO[bytes], limit: int, may_pause: Callable[[], bool] = lambda: False
 ) -> None:

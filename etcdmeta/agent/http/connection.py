@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import cast
 
-from aiohttp import web
+from aiohttp import HttpVersion11, web
 from aiohttp.typedefs import Handler
 
 log = logging.getLogger("etcdmeta.agent")
@@ -20,6 +20,7 @@ log = logging.getLogger("etcdmeta.agent")
 _TLS_HANDSHAKE = b"\x16"
 """The first byte of a TLS connection (RFC 8446, 5.1). No HTTP request begins with it."""
 _CLOSE_WITH_RESET = struct.pack("ii", 1, 0)
+_CLOSE_NORMALLY = struct.pack("ii", 0, 0)
 
 ChooseTls = Callable[[bool], ssl.SSLContext | None]
 """Gets whether the client begins with a handshake. Returns None for plain HTTP."""
@@ -87,10 +88,13 @@ class Connection(asyncio.Protocol):
             self._opening.cancel()
             return
         if self.request is not None or self._transport.is_closing():
-            # In HTTP/1.0, which many proxies speak, a connection that closes normally ends a complete answer.
-            with suppress(OSError):  # the socket is closed already
-                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _CLOSE_WITH_RESET)
+            self._set_way_of_closing(_CLOSE_WITH_RESET)
         self._transport.abort()
+
+    def _set_way_of_closing(self, linger: bytes) -> None:
+        """In HTTP/1.0, which many proxies speak, a connection that closes normally ends a complete answer."""
+        with suppress(OSError):  # the socket is closed already
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
 
     def note_activity(self) -> None:
         self.active_at = time.monotonic()
@@ -98,6 +102,8 @@ class Connection(asyncio.Protocol):
     def begin_request(self, request: web.Request) -> None:
         self.request = request
         self._stop_first_request_timer()
+        if request.version < HttpVersion11:  # The system closes the socket by itself if this process is killed.
+            self._set_way_of_closing(_CLOSE_WITH_RESET)
 
     def end_request(self) -> None:
         self.request = None
@@ -165,6 +171,8 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._stop_first_request_timer()
+        if error is None and self.request is None and not self.is_dropped:
+            self._set_way_of_closing(_CLOSE_NORMALLY)  # asyncio closes the socket after this call.
         self._on_closed(self)
         if self._transport is not None:
             self._protocol.connection_lost(error)

@@ -1,14 +1,17 @@
-"""Passes requests about data to the database at ``--data-url``. Its answers are streamed."""
+"""Passes requests about data to the database at ``--data-url``. Its answers are streamed.
+
+If an answer breaks off, the methods raise an error, for which `reset_cut_responses` resets the client's connection.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import base64
-import logging
 import re
 import ssl
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
 from http import HTTPStatus
 from typing import IO, Any
 from urllib.parse import quote
@@ -18,13 +21,13 @@ from aiohttp import web
 from aiohttp.connector import Connection
 
 from etcdmeta.agent.http.body import CHUNK_BYTES
+from etcdmeta.agent.http.cuts import cancelled_if_client_leaves
+from etcdmeta.agent.http.reads import INCOMPLETE_HEADER, SELECTS_HEADER, encode_read_parameters
 from etcdmeta.agent.http.refusal_reasons import ERROR_HEADER
 from etcdmeta.agent.http.server import find_connection_limit
 from etcdmeta.agent.http.write_v2 import WRITE_V2_PATH
 from etcdmeta.agent.resolver import Resolver
 from etcdmeta.errors import Unavailable
-
-log = logging.getLogger("etcdmeta.agent")
 
 CONNECT_TIMEOUT_SECONDS = 10.0
 SILENCE_TIMEOUT_SECONDS = 600.0
@@ -42,6 +45,8 @@ _RESPONSE_HEADERS = (
     ERROR_HEADER,
     "Retry-After",
     "X-Reason",
+    INCOMPLETE_HEADER,
+    SELECTS_HEADER,
 )
 _NO_DATABASE = re.compile(rb'{\s*("results":\s*\[\s*{\s*"statement_id":\s*0,\s*)?"error":\s*"database not found')
 _START_BYTES = 256
@@ -102,6 +107,45 @@ class DataForwarder:
 
         The metadata has the databases of the request. A file is sent from its start up to its position.
         """
+        headers = _select(request.headers, _REQUEST_HEADERS)
+        if actor:
+            headers[ACTOR_HEADER] = quote(actor, safe="@:", errors="replace")
+        is_v2 = request.path == WRITE_V2_PATH
+        if is_v2:
+            _translate_to_v1(headers)
+        if not isinstance(body, Mapping):
+            headers["Content-Length"] = str(body.tell())
+        data = body if isinstance(body, Mapping) else _read_file(body)
+        async with self._ask(request, "POST", path, headers, params=parameters, data=data) as answer:
+            start = await self._read_start(answer)
+            if is_v2 and answer.status >= HTTPStatus.BAD_REQUEST:  # The port must add to its body.
+                refusal = start + await _read_up_to(answer, _MAX_REFUSAL_BYTES)
+                return web.Response(status=answer.status, headers=self._make_headers(answer), body=refusal)
+            response = await self._begin_response(request, answer)
+            await response.write(start)
+            async for chunk in answer.content.iter_any():
+                await response.write(chunk)
+        return response
+
+    async def forward_read(self, request: web.Request, path: str, authorize: Callable[[], None]) -> web.StreamResponse:
+        """Passes on a GET or HEAD with the client's parameters and credentials. Raises `Unavailable`.
+
+        ``authorize`` is called before each part of the answer, because a client can take any time to fetch it.
+        """
+        target = f"{path}?{encode_read_parameters(request)}"
+        with cancelled_if_client_leaves(request):  # The database then stops its work, too.
+            async with self._ask(request, request.method, target, _select(request.headers, _REQUEST_HEADERS)) as answer:
+                response = await self._begin_response(request, answer)
+                async for chunk in answer.content.iter_any():
+                    authorize()
+                    await response.write(chunk)
+        return response
+
+    @asynccontextmanager
+    async def _ask(
+        self, request: web.Request, method: str, target: str, headers: Mapping[str, str], **options: Any
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Raises `Unavailable`, also if the answer breaks off during the block. ``options`` are aiohttp's."""
         if request.headers.get("Via") == _VIA:
             raise Unavailable("--data-url leads to an agent", remedy="use the address of the database")
         if self._session is None:
@@ -112,46 +156,31 @@ class DataForwarder:
                 skip_auto_headers=["Accept-Encoding"],
                 cookie_jar=aiohttp.DummyCookieJar(),
             )
-        headers = {"Via": _VIA, **_select(request.headers, _REQUEST_HEADERS)}
-        if actor:
-            headers[ACTOR_HEADER] = quote(actor, safe="@:", errors="replace")
-        is_v2 = request.path == WRITE_V2_PATH
-        if is_v2:
-            _translate_to_v1(headers)
-        if not isinstance(body, Mapping):
-            headers["Content-Length"] = str(body.tell())
-        data = body if isinstance(body, Mapping) else _read_file(body)
-        response = web.StreamResponse(headers=self._headers)
         try:
-            async with self._session.post(
-                self._url + path,
-                params=parameters,
-                data=data,
-                headers=headers,
+            async with self._session.request(
+                method,
+                self._url + target,
+                headers={"Via": _VIA, **headers},
                 allow_redirects=False,
                 ssl=self._tls() or True,
+                **options,
             ) as answer:
-                start = await self._read_start(answer)
-                response.set_status(answer.status)
-                response.headers.update(_select(answer.headers, _RESPONSE_HEADERS))
-                if is_v2 and answer.status >= HTTPStatus.BAD_REQUEST:  # The port must add to its body.
-                    refusal = start + await _read_up_to(answer, _MAX_REFUSAL_BYTES)
-                    return web.Response(status=answer.status, headers=response.headers, body=refusal)
-                await response.prepare(request)
-                await response.write(start)
-                async for chunk in answer.content.iter_any():
-                    await response.write(chunk)
+                yield answer
         except (aiohttp.ClientError, OSError, zlib.error) as error:
             # Only the name of the error, because its text may contain the URL with a password.
             problem = f"no complete answer from the database at {self._url}: {type(error).__name__}"
-            if not response.prepared:
-                was_sent = not isinstance(error, aiohttp.ClientConnectorError)
-                rule = "it may have executed the request, or a part of it" if was_sent else None
-                raise Unavailable(problem, value=self._url, rule=rule, remedy=_find_remedy(error)) from None
-            if request.transport is not None and not request.transport.is_closing():
-                log.warning("%s", problem)
-                request.transport.abort()  # so that the client does not take a part for the whole
+            may_have_changed = method == "POST" and not isinstance(error, aiohttp.ClientConnectorError)
+            rule = "it may have executed the request, or a part of it" if may_have_changed else None
+            raise Unavailable(problem, value=self._url, rule=rule, remedy=_find_remedy(error)) from None
+
+    async def _begin_response(self, request: web.Request, answer: aiohttp.ClientResponse) -> web.StreamResponse:
+        response = web.StreamResponse(status=answer.status, headers=self._make_headers(answer))
+        response.content_length = answer.content_length
+        await response.prepare(request)
         return response
+
+    def _make_headers(self, answer: aiohttp.ClientResponse) -> dict[str, str]:
+        return {**self._headers, **_select(answer.headers, _RESPONSE_HEADERS)}
 
     async def _read_start(self, answer: aiohttp.ClientResponse) -> bytes:
         """The first bytes of an answer. Raises `Unavailable` if they contradict the metadata."""

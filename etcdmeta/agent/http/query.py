@@ -1,7 +1,8 @@
 """The HTTP API of InfluxDB 1.x: ``/ping``, ``/query``, ``/write`` and ``/api/v2/write``.
 
-The agent executes statements about metadata. It passes the others, and points, to the database at ``--data-url``. It
-checks the user's privileges for those too, because the database may trust everything that comes from its own machine.
+The agent executes statements about metadata. It passes the others, points, and the reference node's reads to the
+database at ``--data-url``. It checks the user's privileges for those too, because the database may trust everything
+that comes from its own machine.
 """
 
 from __future__ import annotations
@@ -21,18 +22,20 @@ from typing import IO, TypeVar
 from aiohttp import web
 
 from etcdmeta.agent.http.auth import Authenticator
+from etcdmeta.agent.http.auth_refusals import AuthRefusals
 from etcdmeta.agent.http.body import CHUNK_BYTES, read_body
 from etcdmeta.agent.http.cluster_state import is_fault_of_statement, make_request_error, require_created_cluster
+from etcdmeta.agent.http.cuts import has_begun_response
+from etcdmeta.agent.http.forms import Form, check_url_encoding, read_form
 from etcdmeta.agent.http.forward import DataForwarder
 from etcdmeta.agent.http.query_forms import (
     NOT_EXECUTED,
     encode_results,
-    is_dry_run,
     make_response,
     parse_form,
-    read_form,
     wants_csv,
 )
+from etcdmeta.agent.http.reads import READ_PATHS, get_read_database
 from etcdmeta.agent.http.refusal_reasons import ERROR_HEADER, format_error_header
 from etcdmeta.agent.http.server import Handler, error_response
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, get_write_parameters
@@ -86,6 +89,7 @@ class InfluxApi:
         store: Callable[[], MetaStore],
         info: AgentInfo,
         authenticator: Authenticator,
+        refusals: AuthRefusals,
         data_url: str | None,
         data_tls: Callable[[], ssl.SSLContext | None],
     ) -> None:
@@ -93,19 +97,23 @@ class InfluxApi:
         self._store = store
         self._info = info
         self._authenticator = authenticator
+        self._refusals = refusals
         self._forwarder = None if data_url is None else DataForwarder(data_url, _HEADERS, data_tls)
         self._running = asyncio.Semaphore(MAX_RUNNING_QUERIES)
         self._open: set[asyncio.Task[object]] = set()
         self._writes = 0
 
     def routes(self) -> list[web.RouteDef]:
-        return [
+        routes = [
             web.get("/ping", _as_influxdb(self._ping)),
             web.get("/query", _as_influxdb(self._query), allow_head=False),
             web.post("/query", _as_influxdb(self._query)),
             web.post(WRITE_PATH, _as_influxdb(self._write)),
             web.post(WRITE_V2_PATH, _as_influxdb(self._write)),
         ]
+        if self._forwarder is not None:
+            routes += [web.get(path, _as_influxdb(partial(self._read, self._forwarder, path))) for path in READ_PATHS]
+        return routes
 
     async def close(self) -> None:
         if self._forwarder is not None:
@@ -129,10 +137,29 @@ class InfluxApi:
         if await self._find_missing([database]):
             raise DatabaseNotFound(f"database not found: {json.dumps(database, ensure_ascii=False)}", value=database)
         if user is not None and not self._store().snapshot().allows(user, Privilege.WRITE, database):
+            self._refusals.note_missing_privilege(request, user)
             raise PermissionDenied(f'"{user.name}" user is not authorized to write to database "{database}"')
         with self._open_buffer() as body:
             await read_body(request, body, MAX_WRITE_BYTES)
             return await self._forwarder.forward(request, WRITE_PATH, parameters, body)
+
+    async def _read(self, forwarder: DataForwarder, path: str, request: web.Request) -> web.StreamResponse:
+        user = await self._authenticator.authenticate(request)
+        check_url_encoding(request)
+        authorize = partial(self._authorize_read, request, user, get_read_database(request))
+        authorize()
+        return await forwarder.forward_read(request, path, authorize)
+
+    def _authorize_read(self, request: web.Request, user: User | None, database: str) -> None:
+        """Refuses a missing database in the same words as a foreign one, so that a user learns no other names."""
+        if user is None or self._store().latest().allows(user, Privilege.READ, database):
+            return
+        self._refusals.note_missing_privilege(request, user)
+        raise PermissionDenied(
+            f'"{user.name}" user is not authorized to read from this database',
+            value=database,
+            remedy="check the name in db, or ask an admin for GRANT READ on it",
+        )
 
     @contextmanager
     def _open_buffer(self) -> Iterator[IO[bytes]]:
@@ -153,13 +180,19 @@ class InfluxApi:
 
     async def _query(self, request: web.Request) -> web.StreamResponse:
         user = await self._authenticator.authenticate(request)
-        form = await read_form(request)
-        statements = await self._run_in_thread(partial(self._parse, form, user))
+        posted = await read_form(request)
+        form = posted.parameters
+        try:
+            statements = await self._run_in_thread(partial(self._parse, form, user))
+        except PermissionDenied:
+            assert user is not None  # Otherwise no privilege is checked.
+            self._refusals.note_missing_privilege(request, user)
+            raise
         # Some clients of InfluxDB make changes with GET. But so could an image in any web page.
         is_browser = request.headers.get("User-Agent", "").startswith("Mozilla/")
         if is_browser and request.method == "GET" and not all(statement.is_read_only for statement in statements):
             raise PermissionDenied("a browser cannot change anything with GET", remedy="use POST")
-        await _check_dry_run(request, form, statements)
+        _check_dry_run(posted, statements)
         for_database = [isinstance(statement.action, DataAccess) for statement in statements]
         if self._forwarder is None or not any(for_database):
             return await self._run_in_thread(
@@ -238,15 +271,15 @@ def _name_client(request: web.Request, user: User | None) -> str:
     return f"{user.name if user else 'anonymous'}@{request.remote}"
 
 
-async def _check_dry_run(request: web.Request, form: Mapping[str, str], statements: Sequence[Statement]) -> None:
+def _check_dry_run(form: Form, statements: Sequence[Statement]) -> None:
     """Somebody who knows ``dry_run`` from ``DROP MEASUREMENT`` must not lose a database by trying it there."""
     if any(statement.deletes_points for statement in statements):
-        await is_dry_run(request)  # The database cannot check this, because it gets only one value of each parameter.
+        form.is_dry_run()  # The database cannot check this, because it gets only one value of each parameter.
     changes_metadata = any(not (each.is_read_only or isinstance(each.action, DataAccess)) for each in statements)
-    if changes_metadata and form.get("dry_run", "false") != "false":
+    if changes_metadata and form.parameters.get("dry_run", "false") != "false":
         raise InvalidInput(
             "statements about metadata have no dry run over HTTP",
-            value=form["dry_run"],
+            value=form.parameters["dry_run"],
             rule="dry_run is for DELETE, DROP SERIES and DROP MEASUREMENT",
             remedy="use --dry-run on the command line: `etcdmeta query --help`",
         )
@@ -259,6 +292,8 @@ def _as_influxdb(handler: Handler) -> Handler:
         try:
             response = await handler(request)
         except EtcdMetaError as error:
+            if has_begun_response(request):
+                raise
             message, is_csv, pretty = str(error), wants_csv(request), request.query.get("pretty") == "true"
             text = format_csv([message]) if is_csv else format_json({"error": message}, pretty=pretty)
             response = error_response(error)

@@ -30,6 +30,7 @@ from prometheus_client.exposition import choose_encoder
 
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.http.connection import follow_request
+from etcdmeta.agent.http.cuts import reset_cut_responses
 from etcdmeta.agent.http.listener import Listener
 from etcdmeta.agent.http.refusal_page import adapt_to_browser
 from etcdmeta.agent.http.refusal_reasons import add_reasons
@@ -65,7 +66,8 @@ _SHUTDOWN_TIMEOUT_SECONDS = 0.5
 _REMEMBERED_HOSTS = 32
 _USAGE = (
     "use POST /write?db=NAME or /api/v2/write?bucket=NAME for points, /query for InfluxQL such as CREATE DATABASE, "
-    "and /health or /metrics for monitoring; a node's own routes, such as /read, are at the port of --host"
+    "and /health or /metrics for monitoring; with --data-url, the agent also passes on GET /read?db=NAME, /aggregate "
+    "and the lists of names; a node's other routes are only at the port of --host"
 )
 
 _STATUSES = (
@@ -108,7 +110,7 @@ class HttpServer:
         """The port on which the server listens. 0 before the start."""
         self._host_names = frozenset(host_names)
         self._certificates = certificates
-        app = web.Application(middlewares=[follow_request, add_reasons, self._check_request])
+        app = web.Application(middlewares=[follow_request, add_reasons, self._check_request, reset_cut_responses])
         app.add_routes(routes)
         self._runner = web.AppRunner(
             app,
