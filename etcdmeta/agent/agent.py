@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 import ssl
 import threading
@@ -413,7 +414,7 @@ class Agent:
             self._incident_files = IncidentFiles(self.store, self._directory.path)
             self._keep_running("saving lost metadata", partial(self._keep_incident_files, self._incident_files))
         self._keep_running("reporting restores", partial(report_restores, self.store))
-        if self._info.snapshot() is not None and not config.is_local:  # A local cluster can answer at once.
+        if self.store.internal.has_loaded_cache_file and self._info.snapshot() is not None:
             freshness = self.store.freshness()
             log.warning(
                 "serving data from the cache file, %.1f s old, until the agent is up to date",
@@ -543,7 +544,7 @@ class Agent:
                 actor=config.host or None,
                 max_age=config.max_age,
                 clock=self._clock,
-                cache_file=None if self._directory is None else self._directory.cache_file,
+                cache_file=self._find_own_cache_file(),
                 follower=FollowerConfig(
                     fallback_endpoints=int(PEERS_ENDPOINT in strategy.endpoints), reconnect_delay=config.reconnect_delay
                 ),
@@ -555,6 +556,17 @@ class Agent:
         store.internal.clock = self._clock
         self._metrics.observe(store)
         self._info.store = store
+
+    def _find_own_cache_file(self) -> Path | None:
+        """The file with which the store starts, if the node has joined and has saved one.
+
+        Otherwise the store gets a file only when the cluster has accepted the node. A refused start would save the
+        metadata of a cluster to which the node does not belong, and the next start would take that for lost data.
+        """
+        if self._directory is None or self._membership is None or not self._membership.identity.node_id:
+            return None
+        path = self._directory.cache_file
+        return path if os.path.lexists(path) else None
 
     async def _start_server(self) -> None:
         """Starts to serve clients, if that has not happened yet."""
@@ -587,6 +599,9 @@ class Agent:
             # A join takes several answers of etcd. If those are slow, only a longer attempt can succeed.
             timeouts = (self._times.attempt * min(number, _LONGEST_JOIN_IN_ATTEMPTS) for number in count(1, 2))
             await self._retry(lambda: membership.join(store, next(timeouts)), "the node has not joined yet")
+        if self._directory is not None:
+            await run_in_thread(partial(store.internal.keep_cache_file, self._directory.cache_file))
+            self._targets.start_saving()
         await self._start_server()
         if membership is not None and self._directory is not None:
             node_id = self._info.node_id = membership.identity.node_id

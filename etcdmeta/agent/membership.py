@@ -11,6 +11,7 @@ from pathlib import Path
 
 from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.datadir import DataDirectory, NodeIdentity, save_identity
+from etcdmeta.agent.found_cache import FoundCache
 from etcdmeta.agent.heartbeat import LEASE_EXPIRY_GRACE_SECONDS, MAX_TTL_SECONDS, lease_seconds
 from etcdmeta.agent.join import join_node, join_through_agents
 from etcdmeta.agent.logs import log_fields
@@ -97,6 +98,7 @@ class NodeMembership:
                 rule="local:// is a new cluster at each start",
                 remedy="use an empty directory; to restart a node, let it join another agent that has local://",
             )
+        self._found_cache = None if self.identity.node_id else FoundCache.read(directory.cache_file, config.cluster)
 
     def is_up_to_date(self, snapshot: Snapshot) -> bool:
         """Whether a current snapshot already shows this node as configured, so that it need not join again."""
@@ -165,16 +167,18 @@ class NodeMembership:
         return self._join(store, timeout, is_for_weight=not self.identity.node_id)
 
     def _join(self, store: MetaStore | None, timeout: float, *, is_for_weight: bool) -> pb.JoinResponse:
-        config = self._config
+        config, found = self._config, self._found_cache
         for warning in find_label_warnings(config.labels):
             log.warning("%s", warning)
+        if found is not None and store is not None:
+            found.require_in(store.read_consistent(timeout))
         request = pb.JoinRequest(
             cluster=config.cluster,
             host=config.host,
             labels=config.labels,
             secret=self.identity.secret,
             node_id=self.identity.node_id,
-            cluster_id=self.identity.cluster_id,
+            cluster_id=self.identity.cluster_id if found is None else found.cluster_id,
             operation_id=self._operation_id,
             delegate=config.delegate or store is not None,  # with a store, the answer need not contain etcd's addresses
             weight=config.weight,
@@ -184,8 +188,11 @@ class NodeMembership:
         except NodeAlreadyRunning:
             raise  # the identity was accepted
         except (NodeIdentityRefused, WrongCluster) as refusal:
+            is_other_name = refusal.value == config.cluster
+            if found is not None and isinstance(refusal, WrongCluster) and not is_other_name:
+                raise found.make_refusal() from refusal
             raise self._name_identity_file(refusal) from None
-        self._live_elsewhere_since = None
+        self._live_elsewhere_since = self._found_cache = None
         if request.node_id:
             # An older agent may have ignored the weight. The join that adds it is another operation.
             self._operation_id = new_operation_id()

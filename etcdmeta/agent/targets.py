@@ -35,6 +35,7 @@ class ScrapeTargets:
         self._addresses = self._saved  # by node id; it is replaced, never changed, so that readers need no lock
         self._snapshot: Snapshot | None = None
         self._save_lock = threading.Lock()
+        self._is_saving = False
 
     def observe(self, publication: Publication) -> None:
         """Takes note of the liveness records in a new snapshot. Runs in the store's thread."""
@@ -65,9 +66,13 @@ class ScrapeTargets:
         others = (known.get(node.id, "") for node in snapshot.nodes() if node.id != own_node_id)
         return sorted({own_address, *filter(_is_address, others)})
 
+    def start_saving(self) -> None:
+        """Call it once the cluster has accepted the node. Until then, the addresses may be those of another cluster."""
+        self._is_saving = True
+
     @property
     def has_unsaved_changes(self) -> bool:
-        return self._file is not None and self._addresses is not self._saved
+        return self._is_saving and self._file is not None and self._addresses is not self._saved
 
     def save(self) -> None:
         """Writes the file if an address has changed. Logs a failure: the agent can work without the file."""

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from etcdmeta.commands.base import Command
@@ -67,6 +68,15 @@ class StoreInternals:
     def has_snapshot(self) -> bool:
         """False while the store is starting."""
         return self._cache.has_snapshot
+
+    @property
+    def has_loaded_cache_file(self) -> bool:
+        """Whether the store has started with the snapshot of a cache file."""
+        return self._cache.has_loaded_file
+
+    def keep_cache_file(self, path: Path) -> None:
+        """See `LocalCache.keep_file`."""
+        self._cache.keep_file(path)
 
     def read_with_liveness(self, timeout: float | None = None) -> Snapshot:
         """Like `MetaStore.read_consistent`, but it also shows each node that has started or stopped before the call."""

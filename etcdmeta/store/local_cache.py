@@ -132,16 +132,8 @@ class LocalCache:
         )
         self._mutex = threading.RLock()
         """Held while the follower works: it handles one input at a time."""
-        self._saver: CacheSaver | None = None
-        if cache_file is not None:
-            self._saver = CacheSaver(
-                cache_file,
-                keyspace.cluster,
-                self._find_snapshot_to_save,
-                self._mutex,
-                self.supervisor,
-                has_file=cached is not None,
-            )
+        self.has_loaded_file = cached is not None
+        self._saver = None if cache_file is None else self._make_saver(cache_file)
         self._pid = os.getpid()
         self._snapshot = self._follower.snapshot
         self._closed = False
@@ -168,6 +160,27 @@ class LocalCache:
         if self._saver is not None:
             self._saver.start()
         self._handle(messages.Start())
+
+    @uninterrupted
+    def keep_file(self, path: Path) -> None:
+        """From now on, keep a cache file, which replaces any at this path. Does nothing if the cache has one."""
+        with self._mutex:
+            if self._saver is not None or self._closed:
+                return
+            self._saver = self._make_saver(path)
+            if self._snapshot is not None:
+                self._saver.on_published(self._snapshot, ())
+            self._saver.start()
+
+    def _make_saver(self, path: Path) -> CacheSaver:
+        return CacheSaver(
+            path,
+            self._keyspace.cluster,
+            self._find_snapshot_to_save,
+            self._mutex,
+            self.supervisor,
+            has_file=self.has_loaded_file,
+        )
 
     @uninterrupted
     def close(self) -> None:
