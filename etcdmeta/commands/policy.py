@@ -32,7 +32,7 @@ class CreatePolicy(Command):
 
     Compares: ``create(db/D/name/E)=0``, ``create(db/D/info)``; for a default policy ``mod(db/D/info)`` instead.
     Writes: ``db/D/name/E``, ``rp/P/info``; for a default policy also ``db/D/info``.
-    Result: ``database_id``, ``policy_id``.
+    Result: ``database_id``, ``policy_id``. For the notice of a new default, see `SetDefaultPolicy`.
     Errors: `DatabaseNotFound`, `PolicyExists`, `InvalidName`, `ReplicationFactorTooLow`, `DurationTooLow`,
     `IncompatibleDurations`, `InvalidInput` (shards per group), `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE RETENTION POLICY.
@@ -62,14 +62,16 @@ class CreatePolicy(Command):
         builder.require_absent(name_key)
         builder.put(name_key, encode_name_ref(policy_id))
         builder.put(keys.policy_info(database.id, policy_id), encode_record(policy))
+        notices = []
         if self.default:
-            _set_default(builder, database, policy_id)
+            notices = _change_default(builder, database, policy_id)
         else:
             builder.require_create_revision(keys.database_info(database.id), database.create_revision)
         default = "default " if self.default else ""
         return builder.build(
             f"created {default}policy {describe_policy(policy)} in database {self.database!r}",
             {"database_id": database.id, "policy_id": policy_id},
+            notices=notices,
         )
 
     def _check_existing(self, existing: PolicyView, policy: RetentionPolicy) -> PreparedTransaction:
@@ -87,7 +89,7 @@ class CreatePolicy(Command):
                 f"policy {self.name!r} already exists in database {self.database!r}, but it is not the default",
                 value=self.name,
                 rule="creating a policy again does not make it the default",
-                remedy=f"`etcdmeta rp set-default {quote_arguments(format_policy(self.database, self.name))}`",
+                remedy=f"`{_format_set_default(existing)}`",
             )
         return unchanged(
             f"policy {self.name!r} already exists",
@@ -107,6 +109,7 @@ class AlterPolicy(Command):
     Writes: ``rp/P/info``; for a new name it deletes ``name/E1`` and writes ``name/E2``; for a new default
     ``db/D/info``.
     Result: ``database_id``, ``policy_id``. A notice says if longer groups keep the new durations from taking effect.
+    For that of a new default, see `SetDefaultPolicy`.
     Errors: `DatabaseNotFound`, `PolicyNotFound`, `PolicyExists` (the new name is taken), and those of `CreatePolicy`.
     Source: InfluxDB 1.x, ALTER RETENTION POLICY, and the rename in its meta client.
     """
@@ -132,17 +135,17 @@ class AlterPolicy(Command):
             self._rename(builder, policy, self.new_name)
             update["name"] = self.new_name
         changed = [f"{field.replace('_', ' ')}: {_format_value(field, value)}" for field, value in update.items()]
+        notices = []
         if self.default and not policy.is_default:
-            _set_default(builder, database, policy.id)
+            notices += _change_default(builder, database, policy.id)
             changed.append("default")
         result = {"database_id": database.id, "policy_id": policy.id}
         if not changed:
             return unchanged(f"policy {self.name!r} already has these settings", result)
         if update:
             builder.update(keys.policy_info(database.id, policy.id), policy.record, **update)
-        notices = []
         if "duration" in update or "group_duration" in update:
-            notices = _describe_long_groups(policy, policy.record.model_copy(update=update), context.now)
+            notices += _describe_long_groups(policy, policy.record.model_copy(update=update), context.now)
         summary = f"altered policy {self.name!r} of database {self.database!r}: {', '.join(changed)}"
         return builder.build(summary, result, notices=notices)
 
@@ -211,7 +214,8 @@ class SetDefaultPolicy(Command):
 
     Compares: ``mod(db/D/info)``, ``mod(rp/P/info)``.
     Writes: ``db/D/info``.
-    Result: ``database_id``, ``policy_id``.
+    Result: ``database_id``, ``policy_id``. A notice says if the old default has shard groups, which those requests no
+    longer reach.
     Errors: `DatabaseNotFound`, `PolicyNotFound`.
     Source: InfluxDB 1.x, ALTER RETENTION POLICY … DEFAULT.
     """
@@ -229,8 +233,9 @@ class SetDefaultPolicy(Command):
             return unchanged(f"policy {self.name!r} is already the default", result)
         builder = TransactionBuilder()
         builder.require_mod_revision(keys.policy_info(database.id, policy.id), policy.mod_revision)
-        _set_default(builder, database, policy.id)
-        return builder.build(f"made policy {self.name!r} the default of database {self.database!r}", result)
+        notices = _change_default(builder, database, policy.id)
+        summary = f"made policy {self.name!r} the default of database {self.database!r}"
+        return builder.build(summary, result, notices=notices)
 
 
 class DropPolicy(Command):
@@ -264,8 +269,7 @@ class DropPolicy(Command):
         builder.delete_range(*keys.progress_range(database.id, policy.id))
         notices = []
         if policy.is_default:
-            _set_default(builder, database, 0)
-            notices.append(f"database {self.database!r} has no default policy any more")
+            notices = _remove_default(builder, database)
         return builder.build(
             f"dropped policy {self.name!r} of database {self.database!r} with all its contents",
             {"database_id": database.id, "policy_id": policy.id},
@@ -341,9 +345,34 @@ def _settings(policy: RetentionPolicy) -> tuple[Duration, int, Duration]:
     return policy.duration, policy.replicas, policy.group_duration
 
 
-def _set_default(builder: TransactionBuilder, database: DatabaseView, policy_id: int) -> None:
-    """Sets the default policy of a database. 0 means that it has none."""
+def _change_default(builder: TransactionBuilder, database: DatabaseView, policy_id: int) -> list[str]:
+    """Makes another policy the default. Returns a notice if reads of the database lose sight of points."""
     builder.update(keys.database_info(database.id), database.record, default_policy_id=policy_id)
+    old = database.default_policy
+    if old is None or not (count := old.group_count()):
+        return []
+    return [
+        f"reads that name no policy no longer find the points in {old.name!r}, which was the default and has "
+        f"{pluralize(count, 'shard group')}; name it in those reads, or go back: `{_format_set_default(old)}`"
+    ]
+
+
+def _remove_default(builder: TransactionBuilder, database: DatabaseView) -> list[str]:
+    """Leaves the database without a default policy. Returns a notice."""
+    builder.update(keys.database_info(database.id), database.record, default_policy_id=0)
+    other = next((policy for policy in database.policies() if not policy.is_default), None)
+    way_out = "`etcdmeta rp create --help` shows how to create one"
+    if other is not None:
+        way_out = f"choose one, for example with `{_format_set_default(other)}`"
+    return [
+        f"database {database.name!r} has no default policy any more, so reads and writes that name no policy fail; "
+        f"{way_out}"
+    ]
+
+
+def _format_set_default(policy: PolicyView) -> str:
+    policy_argument = quote_arguments(format_policy(policy.database.name, policy.name))
+    return f"etcdmeta rp set-default {policy_argument}"
 
 
 def _format_value(field: str, value: object) -> str:

@@ -308,7 +308,7 @@ class AsyncMethods:
         """Drop a retention policy with its shard groups and subscriptions. Raises `PolicyNotFound`."""
 
     async def set_default_policy(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:
-        """Make this the policy for points that name none. Raises `PolicyNotFound`."""
+        """Make this the policy for reads and writes that name none. Raises `PolicyNotFound`."""
 
     async def create_shard_group(
         self, database: str, policy: str, at: AnyTime, *, timeout: float | None = None

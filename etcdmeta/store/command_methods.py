@@ -195,7 +195,7 @@ class CommandMethods(ABC):
         return self.execute(commands.DropPolicy(database=database, name=name), timeout=timeout)
 
     def set_default_policy(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:
-        """Make this the policy for points that name none. Raises `PolicyNotFound`."""
+        """Make this the policy for reads and writes that name none. Raises `PolicyNotFound`."""
         return self.execute(commands.SetDefaultPolicy(database=database, name=name), timeout=timeout)
 
     # --- Shard groups.

@@ -17,7 +17,7 @@ from etcdmeta.commands.database import DropDatabase
 from etcdmeta.commands.group import DeleteShardGroup
 from etcdmeta.commands.hold import ReleaseFiles
 from etcdmeta.commands.leftovers import DiscardShardFiles, MarkShardDropped
-from etcdmeta.commands.policy import AlterPolicy, DropPolicy
+from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy
 from etcdmeta.commands.query import ONLY_STORED_NOTICE, DropContinuousQuery
 from etcdmeta.commands.subscription import NOT_FORWARDED_NOTICE, CreateSubscription
 from etcdmeta.commands.user import CreateUser, SetPassword
@@ -92,7 +92,7 @@ class StatementExecutor:
                 check_same_password(self.store.verify_password, action.user, action.password, timeout)
             case CreateSubscription() if not changed:  # the only CREATE that InfluxDB does not let one repeat
                 raise SubscriptionExists(outcomes[0].summary, value=action.name, remedy="drop it first")
-            case AlterPolicy():
+            case CreatePolicy() | AlterPolicy() | DropPolicy():
                 warnings = outcomes[0].notices
             case NewContinuousQuery():
                 warnings = (ONLY_STORED_NOTICE,)  # An outcome from an older agent lacks this notice.

@@ -32,8 +32,16 @@ USERS = """CREATE DATABASE d; CREATE DATABASE e; CREATE USER nobody WITH PASSWOR
 
 
 def add_our_warning(query: str, answer: Answer) -> Answer:
-    """InfluxDB runs the continuous queries and subscriptions that it accepts. etcdmeta must say that it does not."""
-    notices = {"CREATE CONTINUOUS": ONLY_STORED_NOTICE, "CREATE SUBSCRIPTION": NOT_FORWARDED_NOTICE}
+    """InfluxDB runs the continuous queries and subscriptions that it accepts. etcdmeta must say that it does not.
+
+    It also warns if a database loses its default policy.
+    """
+    notices = {
+        "CREATE CONTINUOUS": ONLY_STORED_NOTICE,
+        "CREATE SUBSCRIPTION": NOT_FORWARDED_NOTICE,
+        "DROP RETENTION POLICY AUTOGEN ON E": "database 'e' has no default policy any more, so reads and writes that "
+        "name no policy fail; `etcdmeta rp create --help` shows how to create one",
+    }
     notice = next((text for words, text in notices.items() if words in query.upper()), None)
     if notice is None:
         return answer

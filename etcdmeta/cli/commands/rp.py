@@ -164,7 +164,7 @@ def drop(session: CliSession, policy: Policy) -> None:
 def set_default(session: CliSession, policy: Policy) -> None:
     """Make a policy the default of its database.
 
-    Points that are written without a policy go to the default policy.
+    Reads and writes that name no policy use the default. The points of the old default stay in that policy.
     """
     database, name = parse_full_policy(policy)
     command = SetDefaultPolicy(database=database, name=name)
