@@ -9,10 +9,12 @@ import pytest
 
 from etcdmeta import MetaStore
 from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.errors import NodeExists, WrongCluster
 from etcdmeta.store.cache_file import load_snapshot, save_snapshot
 from tests.docs.pages import CommandLine
 from tests.rigs.waiting import TIMEOUT, wait_until
+from tests.sizes import soak
 
 
 class Site:
@@ -63,6 +65,26 @@ def test_an_emptied_folder_joins_once_the_cluster_is_removed(site):
     assert {file.name for file in (site.folder / "emptied").iterdir()} <= {"lock", "node.json", "members.json"}
     site.remove_cluster()
     assert site.run("emptied")[0] == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("program", ["etcdmeta.reference", soak("etcdmeta agent run")])
+def test_the_same_with_the_programs(site, tmp_path, program):
+    with reference_nodes(1, tmp_path, program=("-m", *program.split())) as (node,):
+
+        def start(words):
+            node.start("--endpoints", site.etcd.endpoints[0], "--cluster", site.cluster, wait=False)
+            wait_until(lambda: words in node.output() or "no current data" in node.output(), node.output)
+            assert words in node.output()
+            assert "from the cache file" not in node.output()
+
+        start("ready: serving")
+        node.stop()
+        shutil.rmtree(node.folder)
+        start("already registered as node 1")
+        wait_until(lambda: node.exit_code == 4, node.output)
+        site.remove_cluster()
+        start("ready: serving")
 
 
 @pytest.mark.long

@@ -22,7 +22,7 @@ from etcdmeta import MetaStore
 from etcdmeta.demo.writer import ask_node
 from etcdmeta.errors import PermissionDenied
 from etcdmeta.model.durations import DAY
-from tests.docs.pages import ROOT, CommandLine
+from tests.docs.pages import ROOT, CommandLine, read_blocks
 from tests.reference.guide import ETCD_USER, PASSWORDS, SECONDS, ask, find_block, install_site, start_etcd
 from tests.reference.test_secured import SecuredWriter
 from tests.store.worlds import wait_until
@@ -174,6 +174,48 @@ def test_the_trial_restore_needs_a_role_that_agents_do_not_get(tmp_path, etcd_cl
         be_refused(CommandLine(site.variables(ETCD_USER)))
         real = store.read_consistent()
         assert (real.cluster.epoch, [database.name for database in real.databases()]) == (epoch, ["weather"])
+
+
+@pytest.mark.long
+def test_a_removed_cluster_leaves_nothing_and_spares_its_neighbour(tmp_path, etcd_cluster_factory):
+    blocks = [block.text for block in read_blocks(ROOT / "etcdmeta" / "docs" / "operating.md")]
+
+    def step(words):
+        [block] = [text for text in blocks if words in text]
+        return block
+
+    with install_site(tmp_path, etcd_cluster_factory, 1) as site:
+        [machine] = site.machines
+
+        def remove_cluster():
+            machine.node.stop()  # instead of systemctl
+            assert "live" not in site.open_terminal().run("etcdmeta node list").split()
+            site.administer_etcd(step("etcdctl del "))
+            machine.run(step("-delete"))
+
+        site.etcd.etcdctl("role", "add", "neighbour")
+        site.etcd.etcdctl("user", "grant-role", "operator", "neighbour")
+        with site.open_store("root", cluster="prod-again") as neighbour:
+            neighbour.init_cluster()
+            neighbour.create_database("stays")
+        keys_of_neighbour = site.etcd.etcdctl("get", "--prefix", "", "--keys-only")
+        site.start()
+        site.operate("etcdmeta db create weather")
+        assert ask(machine.as_client(), machine.node.host, "/write?db=weather", "air v=1").status == 204
+
+        remove_cluster()
+        site.start()
+        with site.open_store() as store:
+            assert (len(store.snapshot().nodes()), list(store.snapshot().databases())) == (1, [])
+
+        remove_cluster()
+        site.administer_etcd(step("role delete"))
+        assert site.etcd.etcdctl("user", "get", "operator").split()[-2:] == ["Roles:", "neighbour"]
+        site.administer_etcd(step("user delete"))
+        assert site.etcd.etcdctl("get", "--prefix", "", "--keys-only") == keys_of_neighbour
+        assert set(site.etcd.etcdctl("role", "list").split()) - {"root"} == {"neighbour"}
+        assert site.etcd.etcdctl("user", "list").split() == ["root"]
+        assert list((machine.etc / "state" / "etcdmeta").iterdir()) == []
 
 
 def install_backup_of_points(machine):
