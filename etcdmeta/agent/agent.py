@@ -80,6 +80,7 @@ from etcdmeta.green_threads import find_green_library
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.clocks import is_clock_suspect
 from etcdmeta.model.entities import NodeLoad, StorageProblem, StorageProblemKind
+from etcdmeta.model.outages import describe_age
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.services.jobs import JobService, JobSettings
@@ -417,8 +418,8 @@ class Agent:
         if self.store.internal.has_loaded_cache_file and self._info.snapshot() is not None:
             freshness = self.store.freshness()
             log.warning(
-                "serving data from the cache file, %.1f s old, until the agent is up to date",
-                freshness.age,
+                "serving data from the cache file, %s, until the agent is up to date",
+                describe_age(freshness.age),
                 extra=log_fields(generation=freshness.generation, revision=freshness.revision),
             )
             await self._start_server()

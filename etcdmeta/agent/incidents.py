@@ -7,7 +7,6 @@ file gets the restored state as soon as an operator has accepted one, even if th
 from __future__ import annotations
 
 import logging
-import math
 import threading
 from pathlib import Path
 
@@ -45,8 +44,7 @@ class IncidentFiles:
             path = self._directory / f"incident-{snapshot.generation}-{snapshot.position.epoch:016x}.cache"
             try:
                 if not path.exists():
-                    age = self._store.freshness().age
-                    save_snapshot(path, self._store.cluster_name, snapshot, age=age if math.isfinite(age) else 0)
+                    save_snapshot(path, self._store.cluster_name, snapshot, age=self._store.freshness().age)
                     log.warning("etcd was emptied or restored; generation %d is kept in %s", snapshot.generation, path)
             except OSError as error:
                 if not self._has_failed:

@@ -238,8 +238,10 @@ class UpstreamFreshness:
 
     def on_list_page(self, page: ReadResult, now: float) -> None:
         self.list_epoch = page.epoch
-        if page.age is not None:  # None: the page comes from etcd
+        if page.age is not None:
             self.current_at = now - page.age
+        elif page.epoch is not None:  # The page comes from an agent, whose data may be of any age.
+            self.current_at = -math.inf
 
     def on_watch_response(self, response: RawWatchResponse, now: float) -> None:
         if not isinstance(response, AgentWatchResponse):

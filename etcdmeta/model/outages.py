@@ -86,7 +86,11 @@ def combine_failures(failures: Mapping[str, EtcdMetaError], server: str, remedy:
     return kind(f"{summary}: {details}", value=",".join(failures), rule=cause.rule, remedy=remedy)
 
 
+def describe_age(age: float) -> str:
+    """``24 s old``. An infinite age belongs to data that was never known to be current."""
+    return f"{format_seconds(age)} old" if math.isfinite(age) else "of unknown age"
+
+
 def describe_old_data(age: float, problem: str) -> str:
     """``the data shown is 24 s old: etcd has no majority``."""
-    how_old = f"{format_seconds(age)} old" if math.isfinite(age) else "of unknown age"
-    return f"the data shown is {how_old}" + (f": {problem}" if problem else "")
+    return f"the data shown is {describe_age(age)}" + (f": {problem}" if problem else "")

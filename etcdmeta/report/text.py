@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
@@ -83,6 +84,11 @@ def format_period_start(start: int) -> str:
 def format_age(seconds: float) -> str:
     """``0.1 s``, ``40 s``, ``6 min``: below 10 seconds with one decimal."""
     return f"{seconds:.1f} s" if seconds < 10 else format_seconds(seconds)
+
+
+def describe_lag(seconds: float) -> str:
+    """``0.1 s behind``, for the age of a snapshot, which is infinite if it is unknown."""
+    return f"{format_age(seconds)} behind" if math.isfinite(seconds) else "age unknown"
 
 
 def _to_datetime(nanoseconds: int) -> datetime:

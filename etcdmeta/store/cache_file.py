@@ -19,6 +19,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import math
 import os
 import struct
 import time
@@ -30,6 +31,7 @@ from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.cache.diff import list_records, relative_key
 from etcdmeta.durable_files import replace_file
 from etcdmeta.errors import ConfigurationInvalid
+from etcdmeta.model.durations import DAY
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.reading import MAX_BACKUP_BYTES, MAX_SETTINGS_BYTES, read_file
 from etcdmeta.records import keys
@@ -54,7 +56,7 @@ class CachedSnapshot(NamedTuple):
 
     snapshot: Snapshot
     age: float
-    """Seconds since the snapshot was last known to be current."""
+    """Seconds since the snapshot was last known to be current; infinite if it never was."""
 
 
 class ParsedCacheFile(NamedTuple):
@@ -170,7 +172,8 @@ def _encode_changes(snapshot: Snapshot, rows: Mapping[RecordRef, Any]) -> bytes:
 
 
 def _describe(cluster: str, snapshot: Snapshot, age: float) -> dict[str, Any]:
-    return {"cluster": cluster, "revision": snapshot.revision, "provenAt": time.time_ns() - int(age * 1e9)}
+    current_at = time.time_ns() - int(age * 1e9) if math.isfinite(age) else 0
+    return {"cluster": cluster, "revision": snapshot.revision, "provenAt": current_at}
 
 
 def _encode_header(fields: Mapping[str, Any], size: int, sha256: str) -> bytes:
@@ -257,7 +260,8 @@ def parse_cache_file(raw: bytes, changes_file: Path | None = None) -> ParsedCach
         loader = SnapshotLoader(0)
         loader.add(record for record in _decode(base.body) if record.key not in changed)
         loader.add(record for record in changed.values() if record.version)
-        age = max(0.0, (time.time_ns() - current_at) / 1e9)
+        # For "never", older releases write a time shortly after 0.
+        age = math.inf if current_at < DAY else max(0.0, (time.time_ns() - current_at) / 1e9)
     except _PARSE_ERRORS:
         return None
     return ParsedCacheFile(name, CachedSnapshot(loader.finish(revision), age), warning)

@@ -658,7 +658,7 @@ class LocalCache:
         snapshot = self.snapshot_before_restore() or self._snapshot
         if snapshot is None or snapshot.cluster is None or snapshot.restores:
             return None
-        return CachedSnapshot(snapshot, min(self._follower.last_good_age(time.monotonic()), time.time()))
+        return CachedSnapshot(snapshot, self._follower.last_good_age(time.monotonic()))
 
 
 def is_other_history(before: Snapshot, after: Snapshot) -> bool:

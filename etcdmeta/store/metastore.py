@@ -13,6 +13,7 @@ A command such as ``store.create_database("metrics")`` takes this path:
 from __future__ import annotations
 
 import getpass
+import math
 import os
 import platform
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -232,7 +233,7 @@ class MetaStore(CommandMethods, RecordMethods):
             age = self._cache.freshness().age
             if age > self._max_age:
                 raise TooStale(
-                    f"the local cache is {age:.1f} s old",
+                    f"the local cache is {age:.1f} s old" if math.isfinite(age) else "the local cache has no known age",
                     value=age,
                     rule=f"this store accepts at most {self._max_age:g} s",
                     remedy="find out why etcd cannot be reached: `etcdmeta health`",

@@ -19,7 +19,7 @@ Inputs of the follower::
     wait 3                      3 seconds pass, followed by a tick
     list                        the complete answer to the follower's list, in one page
     list page 1 of 2            one page of it; also `list end`, `list compacted`, `list fails`, `list denied`
-    list from agent 7           the complete answer of an agent whose snapshot is 7 s old
+    list from agent 7           the complete answer of an agent whose snapshot is 7 s old, or `unknown`
     read                        the answer to the oldest unanswered read
     read fails                  an error instead
     watch created               etcd confirms the watch
@@ -163,6 +163,8 @@ class CaseRunner:
         match arguments:
             case []:
                 self.send(messages.ListPage(request_id, ReadResult(header, kvs)))
+            case ["from", "agent", "unknown"]:
+                self.send(messages.ListPage(request_id, ReadResult(header, kvs, epoch=1)))
             case ["from", "agent", age]:
                 self.send(messages.ListPage(request_id, ReadResult(header, kvs, age=float(age))))
             case ["end"]:

@@ -25,7 +25,7 @@ from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth
 from etcdmeta.report.etcd_warnings import QUOTA_WARNING_FRACTION
 from etcdmeta.report.health_check import collect_health
 from etcdmeta.report.printed_commands import add_connection_flags
-from etcdmeta.report.text import format_age
+from etcdmeta.report.text import describe_lag
 from etcdmeta.report.verdicts import Trouble, TroubleKind, judge, list_reasons, list_warnings
 
 app = single_command()
@@ -106,7 +106,7 @@ def describe_health(found: ClusterHealth, troubles: Sequence[Trouble]) -> tuple[
     if not found.are_agents:
         facts += [f"{member.endpoint} is the leader" for member in found.answering if member.is_leader]
         facts += [f"{member.endpoint} is a learner" for member in found.answering if member.is_learner]
-    facts.append(f"cache {found.cache.state}, {format_age(found.cache.age)} behind")
+    facts.append(f"cache {found.cache.state}, {describe_lag(found.cache.age)}")
     facts += found.unchecked
     facts += found.nodes.describe()
     return status, ", ".join(facts)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import Annotated, Literal
 
@@ -164,7 +165,7 @@ def info(session: CliSession) -> None:
             ("Prefix", item.prefix),
             ("Generation", info.generation),
             ("Revision", info.revision),
-            ("Behind", f"{info.age:.1f} s"),
+            ("Behind", f"{info.age:.1f} s" if math.isfinite(info.age) else "unknown"),
             ("Read only", "yes" if item.read_only else "no"),
             *([("Held", held)] if item.held else []),
             ("Nodes", item.nodes),

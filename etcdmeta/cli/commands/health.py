@@ -22,7 +22,7 @@ from etcdmeta.report.health_check import collect_health
 from etcdmeta.report.health_listing import make_health_listing
 from etcdmeta.report.listing import SnapshotInfo
 from etcdmeta.report.shard_troubles import ShardTrouble
-from etcdmeta.report.text import format_age
+from etcdmeta.report.text import describe_lag
 from etcdmeta.report.verdicts import judge, list_reasons, list_steps
 
 app = single_command()
@@ -83,10 +83,10 @@ def _format_facts(found: ClusterHealth) -> Iterator[str]:
     else:
         yield "cluster unknown" if math.isinf(cache.age) else "no cluster"
     yield f"{found.running} of {len(found.members)} endpoints answer"
-    if math.isinf(cache.age):
+    if math.isinf(cache.age) and cache.cluster_id is None:
         yield "cache empty"
     else:
-        yield f"cache {cache.state}, generation {cache.generation}, {format_age(cache.age)} behind"
+        yield f"cache {cache.state}, generation {cache.generation}, {describe_lag(cache.age)}"
     yield from found.nodes.describe()
     # These two are shown here only if the reasons below do not name them, such as in a maintenance period.
     if found.damaged_copies and not found.shard_troubles.get(ShardTrouble.DAMAGED_COPY):

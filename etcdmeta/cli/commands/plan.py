@@ -42,8 +42,9 @@ from etcdmeta.commands.plan import AbortPlan, NotePlan, PausePlan, StartPlan
 from etcdmeta.errors import PlanConflict
 from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import ZONE_LABEL
-from etcdmeta.model.health import Health, format_seconds
+from etcdmeta.model.health import Health
 from etcdmeta.model.names import list_some, pluralize
+from etcdmeta.model.outages import describe_age
 from etcdmeta.model.plans import MovePlan, PlanState, name_kind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_replication, plan_undo
@@ -392,7 +393,7 @@ def verify_lines(
     first, *more = wrap_text(headline, options.width)
     lines = [options.paint(verdict_text, HEALTH_COLOURS[verdict]) + first[len(verdict_text) :], *more]
     if verdict is Health.UNKNOWN:
-        lines += wrap_text(f"the data is {format_seconds(info.age)} old", options.width)
+        lines += wrap_text(f"the data is {describe_age(info.age)}", options.width)
     if unserved:
         noun = "shard" if len(unserved) == 1 else "shards"
         lines += wrap_text(f"no owner serves {noun} {list_some(unserved, 10)}", options.width)

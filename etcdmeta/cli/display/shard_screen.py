@@ -48,7 +48,7 @@ from etcdmeta.report.shard_status import StatusView
 from etcdmeta.report.size_text import format_data_size, format_size_cell
 from etcdmeta.report.text import (
     describe_copy,
-    format_age,
+    describe_lag,
     format_optional_time,
     format_owner_words,
     format_period,
@@ -113,7 +113,7 @@ def _header(view: StatusView, options: RenderOptions) -> list[str]:
     summary, info = view.summary, view.snapshot_info
     facts = [f"cluster {info.cluster_id}", f"generation {info.generation}", *_describe_nodes(summary)]
     if isfinite(info.age) or not view.problem:
-        facts.append(f"{format_age(info.age)} behind")
+        facts.append(describe_lag(info.age))
     if view.snapshot.cluster is not None and view.snapshot.cluster.is_read_only_by_operator:
         facts.append("read-only")
     facts += map(options.complete, view.describe_causes())

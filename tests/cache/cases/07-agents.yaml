@@ -127,6 +127,12 @@
   published: []
   counters: {restores: 0, older: 1}
 
+- name: another history is not taken from an agent whose data has no known age
+  given: {history: [init, database metrics, database logs], after: [follow, watch fails, wait 1]}
+  inputs: ["etcd: restore 3", agent created disconnected, read, list from agent unknown, read]
+  published: []
+  counters: {restores: 0, older: 1}
+
 - name: another history is taken from an agent that is current
   given: {history: [init, database metrics, database logs], after: [follow, watch fails, wait 1]}
   inputs: ["etcd: restore 3", agent created, read, list from agent 0, read]
