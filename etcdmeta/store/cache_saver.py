@@ -89,6 +89,10 @@ class CacheSaver:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="etcdmeta-save", daemon=True)
 
+    def save_first(self) -> None:
+        """Write the file in the calling thread. Only before `start`."""
+        self._save(whole=True)
+
     def start(self) -> None:
         self._thread.start()
 

@@ -161,16 +161,20 @@ class LocalCache:
             self._saver.start()
         self._handle(messages.Start())
 
-    @uninterrupted
     def keep_file(self, path: Path) -> None:
-        """From now on, keep a cache file, which replaces any at this path. Does nothing if the cache has one."""
+        """Write a cache file, which replaces any at this path, and keep it current from now on.
+
+        Does nothing if the cache has a file already. A failure is logged, and the save is repeated later.
+        """
+        if self._saver is not None or self._closed:
+            return
+        saver = self._make_saver(path)
+        saver.save_first()
         with self._mutex:
-            if self._saver is not None or self._closed:
-                return
-            self._saver = self._make_saver(path)
-            if self._snapshot is not None:
-                self._saver.on_published(self._snapshot, ())
-            self._saver.start()
+            if not self._closed:
+                self._saver = saver
+                saver.save_whole_soon()  # It has not been told of the changes during the first save.
+                saver.start()
 
     def _make_saver(self, path: Path) -> CacheSaver:
         return CacheSaver(

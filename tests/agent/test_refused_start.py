@@ -59,7 +59,7 @@ def paste_way_out(refusal):
 def test_an_emptied_folder_joins_once_the_cluster_is_removed(site):
     with site.agent("member", metrics_listen="127.0.0.1:0") as member:
         member.store.wait_for(lambda now: now.is_live(1), TIMEOUT)
-        wait_until((site.folder / "member" / "picture.cache").exists)
+        assert (site.folder / "member" / "picture.cache").exists()
         with pytest.raises(NodeExists):
             site.run("emptied", metrics_listen="127.0.0.1:0")
     assert {file.name for file in (site.folder / "emptied").iterdir()} <= {"lock", "node.json", "members.json"}
