@@ -8,21 +8,19 @@ change. Existing connections are not affected.
 from __future__ import annotations
 
 import logging
-import os
 import ssl
 import stat
-import tempfile
 import threading
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 import grpc
 
 from etcdmeta.agent.certificate_expiry import find_expiries, read_file
 from etcdmeta.consensus.channels import file_stamps
+from etcdmeta.consensus.tls_files import load_authority, load_certificate
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
 from etcdmeta.quoting import quote_path
 from etcdmeta.reading import read_pem
@@ -149,19 +147,15 @@ def _load_certificates(tls: ServerTls, contexts: Sequence[ssl.SSLContext]) -> An
     Loads them with OpenSSL first, because gRPC does not report what is wrong with a file.
     """
     what = f"the certificate {tls.cert} with the key {tls.key}"
-    authority = None
+    pair = authority = None
     try:
         mode = tls.key.stat().st_mode
-        pair = read_pem(tls.key), read_pem(tls.cert)
         for context in contexts:
-            with _plain_file(tls.key, pair[0]) as key, _plain_file(tls.cert, pair[1]) as cert:
-                context.load_cert_chain(cert, key, password=_refuse_encrypted_key)
+            pair = load_certificate(context, tls.cert, tls.key)
         if tls.client_ca is not None:
             what = f"the client authority {tls.client_ca}"
-            authority = read_pem(tls.client_ca)
             for context in contexts:
-                with _plain_file(tls.client_ca, authority) as client_ca:
-                    context.load_verify_locations(cafile=client_ca)
+                authority = load_authority(context, tls.client_ca)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
         raise ConfigurationInvalid(
@@ -178,25 +172,3 @@ def _load_certificates(tls: ServerTls, contexts: Sequence[ssl.SSLContext]) -> An
             remedy=f"chmod 600 {quote_path(tls.key)}; {KUBERNETES_REMEDY}",
         )
     return grpc.ssl_server_certificate_configuration([pair], authority)
-
-
-@contextmanager
-def _plain_file(path: Path, pem: bytes) -> Iterator[Path]:
-    """A file with ``pem``, the decoded content of ``path``: `ssl` loads keys only from files, and decodes nothing.
-
-    A copy has no name in any directory, and on Linux it is only in memory.
-    """
-    with path.open("rb") as original:
-        is_plain = original.read(len(pem) + 1) == pem
-    if is_plain:
-        yield path
-        return
-    with open(os.memfd_create("pem"), "w+b") if hasattr(os, "memfd_create") else tempfile.TemporaryFile() as copy:
-        copy.write(pem)
-        copy.flush()
-        copy.seek(0)
-        yield Path(f"/dev/fd/{copy.fileno()}")
-
-
-def _refuse_encrypted_key() -> NoReturn:
-    raise ValueError("the key is encrypted, and an agent cannot ask for a password")

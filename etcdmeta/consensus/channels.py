@@ -166,7 +166,7 @@ class ClientTls:
                 start, end = max(periods)
                 state = f"expired at {format_time(end)}" if end < now else f"is not valid before {format_time(start)}"
                 message = f"the {name} certificate {path} {state}"
-                return Unavailable(message, value=endpoint, rule=_VALIDITY_RULE, remedy=f"renew {path}, {_CHECK_CLOCK}")
+                return Unavailable(message, value=endpoint, rule=VALIDITY_RULE, remedy=f"renew {path}, {CHECK_CLOCK}")
         return None
 
     def stamp(self) -> tuple[tuple[int, int], ...]:
@@ -284,16 +284,16 @@ class EndpointPicker:
 # --- gRPC's errors
 
 _NOT_GRPC = re.compile(r"Failed parsing HTTP/2|http1\.x server|Expected SETTINGS frame|Missing :status")
-_CERTIFICATE_REFUSED = re.compile(r"CERTIFICATE_VERIFY_FAILED: ([^:]+)|(Peer name \S+ is not in peer certificate)")
-"""Found in the message if the server's certificate is not valid. The group that matched has the reason."""
-_COULD_NOT_CONNECT = re.compile(r"failed to connect to all addresses|errors resolving|DNS resolution failed")
-_TLS_FAILED = re.compile(r"TSI_|SSL|[Hh]andshake")
+_COULD_NOT_CONNECT = re.compile(
+    r"failed to connect to all addresses|errors resolving|DNS resolution failed|empty address list"
+)
+"""gRPC 1.76 says the last one if it cannot use the certificate files."""
+_NO_WAY = re.compile(r"timed out|Timeout|FD [Ss]hutdown|No route to host|errors resolving|DNS resolution failed")
 _CLOSED = re.compile(r"Socket closed|reset by peer|Broken pipe|End of TCP stream")
-"""With TLS 1.3, a server refuses a client's certificate only after the handshake. The client may see just this."""
 _SILENT = re.compile(r"before receiving SETTINGS|Handshake read failed \(Endpoint closing\)|Handshake timed out")
 """The client has given up, without TLS or during its handshake. The operating system had accepted the connection."""
-_VALIDITY_RULE = "TLS refuses a certificate outside its period of validity"
-_CHECK_CLOCK = "or correct this machine's clock"
+VALIDITY_RULE = "TLS refuses a certificate outside its period of validity"
+CHECK_CLOCK = "or correct this machine's clock"
 _FIRST_START_ENDPOINTS = ("localhost:2379", "127.0.0.1:2379")
 
 
@@ -317,37 +317,27 @@ def could_not_connect(error: grpc.RpcError) -> bool:
     return code is grpc.StatusCode.UNAVAILABLE and _COULD_NOT_CONNECT.search(message) is not None
 
 
-def may_be_tls_refusal(error: grpc.RpcError) -> bool:
-    """Whether a certificate can be the cause."""
+def may_be_tls_fault(error: grpc.RpcError) -> bool:
+    """Whether `TlsProbes` should look. gRPC's words only save it from waiting for a server that is silent.
+
+    A refused connection proves nothing: gRPC reports only one of a name's addresses, such as ::1 for localhost.
+    """
     message = code_and_message(error)[1]
-    if _SILENT.search(message):
-        return False
-    is_closed = could_not_connect(error) and _CLOSED.search(message)
-    return bool(is_closed or _TLS_FAILED.search(message)) and "WRONG_VERSION_NUMBER" not in message
+    return could_not_connect(error) and not _NO_WAY.search(message) and not _SILENT.search(message)
 
 
 def connection_error(error: grpc.RpcError, endpoint: str, who: str, server: str) -> Unavailable:
     """The exception for a call that may be repeated and got no answer from the server.
 
     ``who`` names the server at this endpoint in messages, and ``server`` is what should be running there.
+    `TlsProbes` explains the faults of TLS.
     """
     code, message = code_and_message(error)
     text = f"{who}: {message.rpartition('last error: ')[2].removeprefix('etcdserver: ') or code.name}"
     rule: str | None = None
     remedy: str | None = None
-    certificate = _CERTIFICATE_REFUSED.search(message)
-    if certificate is not None:
-        text = f"the certificate of {who} is not valid: {certificate[1] or certificate[2]}"
-        rule = "a server's certificate must be signed by the CA in --cacert and valid for the host in the endpoint"
-        remedy = "give the right --cacert, or an endpoint with a host name that the certificate contains"
-        if re.search("expired|not yet valid", certificate[1] or ""):
-            rule, remedy = _VALIDITY_RULE, f"renew the certificate of that {server}, {_CHECK_CLOCK}"
-    elif message.endswith("etcdserver: no leader"):
+    if message.endswith("etcdserver: no leader"):
         return no_leader(endpoint)
-    elif "WRONG_VERSION_NUMBER" in message:
-        text = f"{who} does not speak TLS"
-        rule = "https://, agents:// and --cacert require TLS"
-        remedy = f"use http:// or agent:// if the {server} listens without TLS"
     elif code is grpc.StatusCode.DEADLINE_EXCEEDED or code is grpc.StatusCode.CANCELLED:
         return timed_out(f"{who} did not answer in time", endpoint)
     elif "Connection refused" in message:
@@ -355,7 +345,7 @@ def connection_error(error: grpc.RpcError, endpoint: str, who: str, server: str)
         if endpoint in _FIRST_START_ENDPOINTS:
             remedy += " Name yours with --endpoints, or start one for trying out: `etcdmeta etcd run --port 2379`"
             return note_silence(Unavailable(text, value=endpoint, remedy=remedy), Silence.FIRST_START)
-    elif may_be_tls_refusal(error):
+    elif could_not_connect(error) and _CLOSED.search(message):
         text = f"{who} closed the connection immediately"
         rule = f"an {server} with TLS may require a client certificate that its CA has signed and that has not expired"
         remedy = "use https:// or agents:// with TLS, http:// or agent:// without; give --cacert, --cert and --key"

@@ -9,6 +9,7 @@ and how errors are converted into exceptions.
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import threading
@@ -26,12 +27,13 @@ from etcdmeta.consensus.channels import (
     EndpointPicker,
     could_not_connect,
     drop_traceback,
-    may_be_tls_refusal,
+    may_be_tls_fault,
     open_channel,
 )
 from etcdmeta.consensus.grpc_gevent import prepare_for_green_threads
 from etcdmeta.consensus.grpc_threads import starting_call
 from etcdmeta.consensus.interrupts import uninterrupted
+from etcdmeta.consensus.tls_probe import TlsProbes
 from etcdmeta.errors import (
     EtcdMetaError,
     ForkedProcess,
@@ -99,6 +101,7 @@ class Transport(ABC):
         self.supervisor = Supervisor()
         self._addresses = dict(addresses)
         self._tls = tls
+        self._tls_probes = TlsProbes(tls, self.server)
         self._pid = _grpc_process_id()
         self._lock = threading.Lock()
         self._channels: dict[str, ServerChannel] = {}
@@ -143,7 +146,7 @@ class Transport(ABC):
             response = self.start_call(endpoint, method, request, deadline)
         except grpc.RpcError as error:
             drop_traceback(error)
-            raise self.record_failure(error, endpoint, repeatable=repeatable) from error
+            raise self.record_failure(error, endpoint, repeatable=repeatable, deadline=deadline) from error
         self.record_answer(endpoint)
         return response
 
@@ -241,16 +244,20 @@ class Transport(ABC):
         """Whether servers that have failed may be tried again."""
         return True
 
-    def explain_failure(self, error: grpc.RpcError, endpoint: str, *, repeatable: bool) -> Exception:
-        """`to_exception`, unless a certificate of this client is the cause. gRPC's errors do not tell that."""
+    def explain_failure(
+        self, error: grpc.RpcError, endpoint: str, *, repeatable: bool, deadline: float = math.inf
+    ) -> Exception:
+        """`to_exception`, unless TLS is the cause. Finding that out takes a moment, at most until ``deadline``."""
         exception = self.to_exception(error, endpoint, repeatable=repeatable)
-        if type(exception) is Unavailable and self._addresses[endpoint].tls and may_be_tls_refusal(error):
-            return self._tls.find_invalid_certificate(endpoint) or exception
+        if type(exception) is Unavailable and may_be_tls_fault(error):
+            return self._tls_probes.find_error(self._addresses[endpoint], endpoint, deadline) or exception
         return exception
 
-    def record_failure(self, error: grpc.RpcError, endpoint: str, *, repeatable: bool = True) -> Exception:
+    def record_failure(
+        self, error: grpc.RpcError, endpoint: str, *, repeatable: bool = True, deadline: float = math.inf
+    ) -> Exception:
         """Converts the error of a call into an exception, and remembers whether the server is reachable."""
-        exception = self.explain_failure(error, endpoint, repeatable=repeatable)
+        exception = self.explain_failure(error, endpoint, repeatable=repeatable, deadline=deadline)
         if not isinstance(exception, Ambiguous | Unavailable | LimitReached):
             self.record_answer(endpoint)  # it answered with a refusal
             return exception
@@ -366,6 +373,7 @@ class Transport(ABC):
         for stream in tuple(self.streams):
             stream.cancel()
         self._closed.set()
+        self._tls_probes.close()
         with self._lock:
             channels = [*self._channels.values(), *self._retired_channels]
             self._channels.clear()

@@ -216,8 +216,6 @@ def test_exceptions_of_a_strategy_are_decoded() -> None:
 @pytest.mark.parametrize(
     ("details", "words"),
     [
-        ("failed to connect to all addresses; x: CERTIFICATE_VERIFY_FAILED: self signed: y", "--cacert"),
-        ("failed to connect to all addresses; x: WRONG_VERSION_NUMBER", "agent://"),
         ("failed to connect to all addresses; last error: x: Socket closed", "--cert"),
         ("failed to connect to all addresses; last error: x: Connection refused", "running"),
         ("last error: UNKNOWN: x: connection attempt timed out before receiving SETTINGS frame", "is it paused"),

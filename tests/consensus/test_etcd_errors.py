@@ -143,18 +143,6 @@ MESSAGES = [
         "h:1 is another kind of server, not etcd",
     ),
     (
-        f"{CONNECT}UNKNOWN: ipv4:127.0.0.1:1: Tls handshake failed (TSI_PROTOCOL_FAILURE): SSL_ERROR_SSL: "
-        "error:100000f7:SSL routines:OPENSSL_internal:WRONG_VERSION_NUMBER: Invalid certificate",
-        errors.Unavailable,
-        "h:1 does not speak TLS",
-    ),
-    (
-        f"{CONNECT}UNKNOWN: ipv4:127.0.0.1:1: Tls handshake failed (TSI_PROTOCOL_FAILURE): SSL_ERROR_SSL: "
-        "error:1000007d:SSL routines:OPENSSL_internal:CERTIFICATE_VERIFY_FAILED: self signed certificate: OK",
-        errors.Unavailable,
-        "the certificate of h:1 is not valid: self signed certificate",
-    ),
-    (
         f"{CONNECT}UNKNOWN: ipv4:127.0.0.1:1: Failed to connect to remote host: Connection refused",
         errors.Unavailable,
         "h:1 refused the connection",

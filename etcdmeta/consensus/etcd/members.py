@@ -214,7 +214,7 @@ class MemberSync:
             # Not `call`, which would make this member the one that gets the next transaction.
             answer = decode_member_list(transport.start_call(name, "member_list", rpc.MemberListRequest(), deadline))
         except grpc.RpcError as error:
-            self._record_failure(endpoint, transport.to_exception(error, name, repeatable=True))
+            self._record_failure(endpoint, transport.explain_failure(error, name, repeatable=True))
         except EtcdMetaError as error:
             self._record_failure(endpoint, error)
         else:

@@ -133,7 +133,7 @@ class TokenKeeper:
                     return self.token  # even if it equals the refused one, as a JWT can
             elif renewal.endpoint == endpoint:
                 if isinstance(renewal.error, grpc.RpcError):
-                    raise self._transport.record_failure(renewal.error, endpoint) from renewal.error
+                    raise self._transport.record_failure(renewal.error, endpoint, deadline=deadline) from renewal.error
                 raise renewal.error
 
     def _wait_for(self, renewal: _Renewal, deadline: float) -> bool:
