@@ -15,6 +15,8 @@ from typing import cast
 from aiohttp import HttpVersion11, web
 from aiohttp.typedefs import Handler
 
+from etcdmeta.consensus.tls_faults import classify_tls_error, describe_tls_error
+
 log = logging.getLogger("etcdmeta.agent")
 
 _TLS_HANDSHAKE = b"\x16"
@@ -31,6 +33,7 @@ class Connection(asyncio.Protocol):
 
     ``timeout``: seconds for the first byte, and as many for the head of the first request. A handshake has asyncio's
     minute, because a busy server needs long for thousands at once. ``on_closed`` is called at least once.
+    ``on_tls_failed`` gets why a handshake has failed.
     """
 
     def __init__(
@@ -41,6 +44,7 @@ class Connection(asyncio.Protocol):
         timeout: float | None,
         on_request_ended: Callable[[Connection], object],
         on_closed: Callable[[Connection], object],
+        on_tls_failed: Callable[[str], object],
     ) -> None:
         self.request: web.Request | None = None
         """The one whose handler is running."""
@@ -54,6 +58,7 @@ class Connection(asyncio.Protocol):
         self._first_request_timer: asyncio.TimerHandle | None = None
         self._on_request_ended = on_request_ended
         self._on_closed = on_closed
+        self._on_tls_failed = on_tls_failed
         self._transport: asyncio.Transport | None = None
         self._is_answer_stuck = False
         self._opening = asyncio.create_task(self._open(choose_tls))
@@ -120,6 +125,8 @@ class Connection(asyncio.Protocol):
             self.note_activity()
             await asyncio.get_running_loop().connect_accepted_socket(lambda: self, self._socket, ssl=context)
         except OSError as error:  # also timeouts and failed handshakes
+            if isinstance(error, ssl.SSLError) and classify_tls_error(error) is not None:
+                self._on_tls_failed(describe_tls_error(error))
             log.debug("closed a connection before its first request: %r", error)
 
     async def _peek(self) -> bytes:

@@ -16,6 +16,7 @@ import logging
 import socket
 import time
 from collections.abc import Iterable, Iterator
+from functools import partial
 from itertools import islice
 from operator import attrgetter
 
@@ -67,6 +68,7 @@ class Listener:
         self._next_search_at = 0.0
         self._pause: asyncio.TimerHandle | None = None
         self._warnings = Throttle(shortest=_LOG_INTERVAL_SECONDS)
+        self._handshake_warnings = Throttle(shortest=_LOG_INTERVAL_SECONDS)
 
     async def start(self, host: str, port: int) -> int:
         """An empty host means all addresses, port 0 any free port. Returns the port. Raises OSError, UnicodeError."""
@@ -140,7 +142,7 @@ class Listener:
             self._pause_accepting()
         for _ in range(room):
             try:
-                accepted, _address = listening.accept()
+                accepted, address = listening.accept()
             except (BlockingIOError, ConnectionError):  # nobody is waiting, or the client has left
                 return
             except OSError as error:
@@ -150,9 +152,22 @@ class Listener:
             accepted.setblocking(False)
             server = self._runner.server
             assert server is not None  # since `start`
-            self._connections.add(
-                Connection(accepted, server, self._choose_tls, self._timeout, self._admitted.discard, self._forget)
+            connection = Connection(
+                accepted,
+                server,
+                self._choose_tls,
+                self._timeout,
+                on_request_ended=self._admitted.discard,
+                on_closed=self._forget,
+                on_tls_failed=partial(self._warn_of_handshake, address[0]),
             )
+            self._connections.add(connection)
+
+    def _warn_of_handshake(self, client: str, why: str) -> None:
+        """asyncio sends the client no alert, so only this end knows the reason."""
+        if not self._handshake_warnings.is_resting:
+            self._handshake_warnings.rest_after(0)
+            log.warning("the TLS handshake of %s at port %d has failed: %s", client, self._port, why)
 
     def _forget(self, connection: Connection) -> None:
         self._connections.discard(connection)

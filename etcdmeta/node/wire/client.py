@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
@@ -10,8 +9,6 @@ from http import HTTPStatus
 from typing import TypeVar
 
 from aiohttp import (
-    ClientConnectorCertificateError,
-    ClientConnectorDNSError,
     ClientConnectorError,
     ClientError,
     ClientResponse,
@@ -24,6 +21,7 @@ from aiohttp.http import HttpProcessingError
 from pydantic import ValidationError
 
 from etcdmeta import clock
+from etcdmeta.agent.client_errors import explain_client_error
 from etcdmeta.agent.resolver import Resolver
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
@@ -38,6 +36,7 @@ from etcdmeta.replication import Destination, remote_error
 _SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
 _WHILE_ROUTER_WAITS = ClientTimeout(sock_connect=5)
 JSON_TYPE = "application/json"
+_NOT_A_NODE = "it refuses the names in the client certificate; see --allow-join"
 _MAX_ERROR_BYTES = 4096
 _UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
 _SELECTING_PATHS = (encoding.SELECT_PATH, encoding.QUERY_PATH, encoding.LIST_SERIES_PATH)
@@ -94,7 +93,7 @@ class NodeClient:
             async with self._session.get(url, ssl=tls, allow_redirects=False) as response:
                 return self._note_answer(node_id, response)
         except (ClientError, OSError) as error:
-            return _describe(error)
+            return explain_client_error(error, uses_tls=self._certificates is not None).cause
 
     def _address(self, host: str, path: str) -> tuple[str, ssl.SSLContext | bool]:
         """Returns the URL, and aiohttp's argument ``ssl``."""
@@ -108,7 +107,7 @@ class NodeClient:
         if answering.isdecimal() and answering != str(node_id):
             return f"n{answering} answers there"
         if response.status == HTTPStatus.FORBIDDEN:
-            return "it refuses the access"
+            return "it refuses the access" if self._certificates is None else _NOT_A_NODE
         self.unanswered_since.pop(node_id, None)
         return ""
 
@@ -177,7 +176,8 @@ class NodeClient:
                 raise PathUnknown from error
             if body_type == encoding.COLUMNS_TYPE and was_turned_away:
                 raise ColumnsUnknown from error
-            failure = ShardUnavailable(f"no complete answer from {to.host}: {_describe(error)}")
+            cause, remedy = explain_client_error(error, uses_tls=self._certificates is not None, has_answer=has_answer)
+            failure = ShardUnavailable(f"no complete answer from {to.host}: {cause}", remedy=remedy)
             raise note_silence(failure, Silence.NO_CONNECTION) from error
 
 
@@ -261,19 +261,3 @@ def as_remote_errors(convert: _ConvertError = remote_error) -> Iterator[None]:
         yield
     except EtcdMetaError as error:
         raise convert(error.reason, encoding.format_error(error)) from error
-
-
-def _describe(error: Exception) -> str:
-    if isinstance(error, ClientConnectorCertificateError):
-        return f"its certificate is not accepted ({getattr(error.certificate_error, 'verify_message', 'invalid')})"
-    if isinstance(error, ssl.SSLError):
-        return "the TLS handshake failed; all nodes need the same authority in --tls-client-ca"
-    if isinstance(error, ClientConnectorDNSError):
-        return "the name cannot be resolved"
-    if isinstance(error, TimeoutError):
-        return "it is silent"
-    if isinstance(error, EOFError):
-        return "the answer is cut off"
-    if isinstance(error, OSError) and error.errno is not None and error.errno > 0:
-        return os.strerror(error.errno).lower()
-    return type(error).__name__
