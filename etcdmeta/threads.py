@@ -157,7 +157,8 @@ def _run(future: Future[T], work: Callable[[], T]) -> None:
             future.set_result(work())
         except BaseException as error:  # noqa: BLE001 - raised again in the caller
             future.set_exception(error)
-            del future  # The error refers to this frame. That cycle would keep the work's data until a collection.
+            # The error refers to this frame. In a cycle, the work's arguments would stay until a garbage collection.
+            del future
 
 
 _shared: Threads | None = None

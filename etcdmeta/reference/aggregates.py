@@ -13,9 +13,10 @@ from typing import Annotated, Literal, Self
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from pydantic import BaseModel, ConfigDict, Field, PositiveInt, ValidationError
+from pydantic import ConfigDict, Field, PositiveInt
 
 from etcdmeta.errors import InvalidQuery, QueriesUnsupported
+from etcdmeta.model.bounded_json import BoundedModel
 from etcdmeta.model.times import MIN_TIME
 from etcdmeta.node.data.batches import int64, join_batches
 from etcdmeta.node.data.queries import EDGES, Edge, check_answer_size
@@ -40,7 +41,7 @@ _JOINED_BYTES = 300_000
 _EXCERPT_CHARACTERS = 80
 
 
-class Aggregation(BaseModel):
+class Aggregation(BoundedModel):
     """Computes ``functions`` of values, for each interval of ``every`` nanoseconds and each value of the tag ``by``.
 
     The value of that tag is in the column ``tag``. If ``by`` is a tuple of names, each has a column ``tag.NAME``.
@@ -61,7 +62,7 @@ class Aggregation(BaseModel):
         """Raises `QueriesUnsupported`, because another owner may have a storage that knows the request."""
         try:
             return cls.model_validate_json(request)
-        except ValidationError:
+        except ValueError:
             raise QueriesUnsupported(
                 "the storage does not know this request",
                 rule="the storages of the reference node answer only an Aggregation",

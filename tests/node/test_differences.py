@@ -280,7 +280,7 @@ def test_only_an_old_source_that_hangs_up_is_copied_in_full(site, monkeypatch, i
     [source], [target] = shard.owners, shard.others
     target.store.wait_for(lambda now: now.verification(source.node_id) is not None)
 
-    async def hang_up(request):
+    async def hang_up(request, *_):
         request.transport.abort()
         raise errors.Unavailable("it has hung up")
 

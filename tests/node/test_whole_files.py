@@ -345,6 +345,17 @@ def test_rows_travel_between_storages_that_differ(start, source, target):
 
 
 @pytest.mark.long
+def test_rows_travel_if_the_request_for_files_would_be_refused_as_too_large(start):
+    scene = start()
+    with (
+        patch("etcdmeta.node.wire.file_peers.is_within_limits", return_value=False),
+        patch.object(Files, "adopt_whole_file", side_effect=AssertionError),
+    ):
+        scene.copy()
+    assert len(list(scene.target.read(scene.shard.database))) == HOURS * POINTS_PER_HOUR
+
+
+@pytest.mark.long
 def test_a_new_owner_takes_over_the_digests_of_windows_with_exactly_the_sources_files(start):
     scene = start(2, saves_digests=True)
     wait_for_digests([node.storage.folder for node in scene.owners], scene.shard.id, HOURS)

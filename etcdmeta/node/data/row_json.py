@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from typing import Annotated
 
-from pydantic import FailFast, Field, TypeAdapter
+from pydantic import Field, RootModel
 
 from etcdmeta import errors
-from etcdmeta.node.data.batches import Batch, from_rows, to_checked_rows, to_rows
+from etcdmeta.model.bounded_json import BoundedModel, split_rows
+from etcdmeta.node.data.batches import Batch, from_rows, join_batches, to_checked_rows, to_rows
 from etcdmeta.node.data.rows import Row, is_intact
 
 Int64 = Annotated[int, Field(ge=-(2**63), lt=2**63)]
 _Series = Annotated[str, Field(min_length=1)]
-_ROWS = TypeAdapter[list[tuple[int, str, str, int, str]]](
-    Annotated[list[tuple[Int64, _Series, str, Int64, str]], FailFast()]
-)
 _Checksum = Annotated[int, Field(ge=0, lt=2**32)]
-_CHECKED_ROWS = TypeAdapter[list[tuple[int, str, str, int, str, int | None]]](
-    Annotated[list[tuple[Int64, _Series, str, Int64, str, _Checksum | None]], FailFast()]
-)
+
+
+class _Rows(BoundedModel, RootModel[list[tuple[Int64, _Series, str, Int64, str]]]):
+    pass
+
+
+class _CheckedRows(BoundedModel, RootModel[list[tuple[Int64, _Series, str, Int64, str, _Checksum | None]]]):
+    pass
 
 
 def encode_rows(batch: Batch) -> bytes:
@@ -33,7 +37,7 @@ def encode_json(value: object) -> bytes:
 def decode_rows(body: bytes) -> Batch:
     """Raises `PointsRefused`."""
     try:
-        return from_rows([Row(*values) for values in _ROWS.validate_json(body, strict=True)])
+        return join_batches([from_rows(rows) for rows in _decode_pieces(_Rows, body)])
     except ValueError:
         raise errors.PointsRefused(
             "invalid rows",
@@ -49,10 +53,19 @@ def encode_checked_rows(batch: Batch) -> bytes:
 
 def decode_checked_rows(body: bytes) -> Batch:
     """Raises `PointsRefused`, also if a row does not match its checksum."""
+    batches, are_intact = [], True
     try:
-        rows = [Row(*values) for values in _CHECKED_ROWS.validate_json(body, strict=True)]
+        for rows in _decode_pieces(_CheckedRows, body):
+            are_intact = are_intact and all(map(is_intact, rows))
+            batches.append(from_rows(rows))
     except ValueError:
         raise errors.PointsRefused("invalid rows") from None
-    if not all(map(is_intact, rows)):
+    if not are_intact:
         raise errors.PointsRefused("a row does not match its checksum")
-    return from_rows(rows)
+    return join_batches(batches)
+
+
+def _decode_pieces(kind: type[_Rows | _CheckedRows], body: bytes) -> Iterator[list[Row]]:
+    """As objects, all rows of a large body would take 30 times its size. Raises ValueError."""
+    for piece in split_rows(body):
+        yield [Row(*values) for values in kind.model_validate_json(piece, strict=True).root]

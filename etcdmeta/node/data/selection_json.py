@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from typing import Any, Self
 
-from pydantic import BaseModel, ConfigDict
+from pydantic import ConfigDict, Field
 
+from etcdmeta.model.bounded_json import BoundedModel
 from etcdmeta.node.data.selection import CheckedKeys, Selection
 
 
-class SelectionBody(BaseModel):
+class SelectionBody(BoundedModel):
     """A condition that this release does not know is refused. Without it, a query or a deletion would cover more."""
 
     model_config = ConfigDict(extra="forbid", ser_json_bytes="base64", val_json_bytes="base64")
 
     measurement: str | None = None
-    tags: dict[str, tuple[str, ...]] = {}
+    tags: dict[str, tuple[str, ...]] = Field(default={})
     series: tuple[str, ...] | None = None
     fields: tuple[str, ...] | None = None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
@@ -72,4 +73,5 @@ def encode_tombstones(tombstones: Iterable[Tombstone]) -> bytes:
 
 def decode_tombstones(body: bytes) -> list[Tombstone]:
     """Raises `InvalidInput`."""
-    return [decode_tombstone(line) for line in body.splitlines()]
+    # A list of all lines would take many times the size of a body that has only line ends.
+    return [decode_tombstone(line.rstrip(b"\r\n")) for line in io.BytesIO(body)]

@@ -7,9 +7,9 @@ from contextlib import aclosing
 from enum import StrEnum
 
 import pyarrow as pa
-from pydantic import BaseModel
 
 from etcdmeta.errors import NodeBusy, ShardUnavailable, StaleRoute, WaitTimedOut
+from etcdmeta.model.bounded_json import BoundedModel
 from etcdmeta.node.data.streams import WORKING, Answering
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.storage.shards import LocalShards
@@ -24,7 +24,7 @@ class TicketUse(StrEnum):
     EXPORT = "export"
 
 
-class Inventory(BaseModel):
+class Inventory(BoundedModel):
     """What a node says about itself before a deletion.
 
     ``shards``: those of which a node has files. ``missing_method``: what its storage lacks for deletions.

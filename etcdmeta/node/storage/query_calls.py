@@ -73,6 +73,7 @@ class QueryCalls:
         finally:
             result.cancel()
             await asyncio.gather(result, return_exceptions=True)
+            del result  # Its error refers to this frame, and that cycle would keep the request in memory.
 
     async def _answer_in_place(self, attempt: Callable[[], Awaitable[pa.Table]]) -> pa.Table:
         with self._memory.open_place() as place:
@@ -120,6 +121,8 @@ class QueryCalls:
             if isinstance(error, NoRoom):
                 raise
             rows.raise_failure()
+            if isinstance(error, QueriesUnsupported | ShardDamaged):
+                raise  # As its own cause, it would be a cycle, and keep the request in memory.
             raise self._explain(error, question.method, query) from error
         rows.raise_failure()
         return answer
@@ -140,8 +143,6 @@ class QueryCalls:
     def _explain(self, error: BaseException, method: str, query: ShardQuery) -> EtcdMetaError:
         if isinstance(error, InvalidInput):
             return InvalidQuery(error.message, value=error.value, rule=error.rule, remedy=error.remedy)
-        if isinstance(error, QueriesUnsupported | ShardDamaged):
-            return error
         if query.ended.is_set():  # Any error is a proper way to stop, and does not belong in the log.
             return make_stopping_refusal()
         return self._calls.explain_failure(Call(method, query.shard_id, Purpose.READ), error)

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from http import HTTPStatus
 
-from pydantic import ValidationError
-
 from etcdmeta.errors import InvalidInput, PointsRefused, ShardUnavailable
 from etcdmeta.node.data.batches import Batch
 from etcdmeta.node.data.selection import Selection
@@ -50,7 +48,7 @@ class DeletionPeers:
         async with self._client.request("GET", node, encoding.INVENTORY_PATH) as response:
             try:
                 return Inventory.model_validate_json(await response.read(), strict=True)
-            except ValidationError:
+            except ValueError:
                 raise ShardUnavailable(f"{node.host} sent an invalid list of shards") from None
 
     def measure_extent(self, owner: Destination, selection: Selection, start: int, end: int) -> Answering:

@@ -6,16 +6,16 @@ digests, whole files, selections, queries and deletions, `CAN_WAIT_HEADER` or `C
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from http import HTTPStatus
 from itertools import pairwise
 from typing import Annotated
 
 from aiohttp import StreamReader, web
-from pydantic import BaseModel, FailFast, Field, TypeAdapter
+from pydantic import Field, RootModel
 
 from etcdmeta import errors
+from etcdmeta.model.bounded_json import BoundedModel
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.digests import Comparison, RowDigest
 from etcdmeta.node.data.row_json import Int64, encode_json
@@ -64,6 +64,9 @@ KEEPS_HEADER = "X-Keeps"
 KEEPS_COLUMNS, KEEPS_ROWS = "columns", "rows"
 _RETRY_AFTER_SECONDS = 1
 MAX_BODY_BYTES = 500_000_000
+"""For what a shard stores: rows, their keys, and tombstones."""
+MAX_QUESTION_BYTES = 32_000_000
+"""For all other bodies."""
 
 _LENGTH_BYTES = 8
 END_OF_PAGES = bytes(_LENGTH_BYTES)
@@ -73,15 +76,17 @@ KEEP_ALIVE = b"[]"
 
 _MAX_DIGESTS = 256
 _MAX_ROWS_PER_DIGEST = 1024
-_RANGES = TypeAdapter(list[int])
 
 
-class _ComparisonBody(BaseModel):
+class _Ranges(BoundedModel, RootModel[list[int]]):
+    pass
+
+
+class _ComparisonBody(BoundedModel):
     after: tuple[Int64, str, str]
     ranges: Annotated[
         list[tuple[Int64, str, str, Annotated[int, Field(ge=1, le=_MAX_ROWS_PER_DIGEST)], str]],
         Field(max_length=_MAX_DIGESTS),
-        FailFast(),
     ]
     to_end: bool = False
     columns: bool = False
@@ -89,16 +94,17 @@ class _ComparisonBody(BaseModel):
     rows: bool = True
 
 
-class _DigestsBody(BaseModel):
+class _DigestsBody(BoundedModel):
     start: Int64
     width: Annotated[Int64, Field(ge=1)]
     digests: list[Annotated[str, Field(pattern=f"^[0-9a-f]{{{2 * DIGEST_BYTES}}}$")] | None]
 
 
-_DIGESTS = TypeAdapter[_DigestsBody | None](_DigestsBody | None)
+class _OptionalDigests(BoundedModel, RootModel[_DigestsBody | None]):
+    pass
 
 
-class WriteReport(BaseModel):
+class WriteReport(BoundedModel):
     """One line of the answer to a write that has to wait. The last one has ``is_stored``, or an ``error``."""
 
     progress: int | None = None
@@ -108,6 +114,10 @@ class WriteReport(BaseModel):
 
     def encode(self) -> bytes:
         return encode_json(self.model_dump(exclude_defaults=True)) + b"\n"
+
+
+class _ErrorText(BoundedModel):
+    error: object
 
 
 _STATUSES = (
@@ -134,22 +144,22 @@ def encode_comparison(comparison: Comparison) -> bytes:
 
 def decode_comparison(body: bytes) -> Comparison:
     """Raises `InvalidInput`."""
-    invalid = errors.InvalidInput(
-        "invalid comparison",
-        rule=f"it has at most {_MAX_DIGESTS} ranges in the order of their keys, of 1 to {_MAX_ROWS_PER_DIGEST} rows",
-        remedy="see `etcdmeta help wire`",
-    )
     try:
         parsed = _ComparisonBody.model_validate_json(body, strict=True)
     except ValueError:
-        raise invalid from None
+        raise _refuse_comparison() from None
     after = RowKey(*parsed.after)
     digests = [
         RowDigest(RowKey(time, series, field), rows, sha256) for time, series, field, rows, sha256 in parsed.ranges
     ]
     if not all(left < right for left, right in pairwise([after, *(digest.last for digest in digests)])):
-        raise invalid
+        raise _refuse_comparison()
     return Comparison(after, digests, parsed.to_end, parsed.columns, parsed.end, parsed.rows)
+
+
+def _refuse_comparison() -> errors.InvalidInput:
+    rule = f"it has at most {_MAX_DIGESTS} ranges in the order of their keys, of 1 to {_MAX_ROWS_PER_DIGEST} rows"
+    return errors.InvalidInput("invalid comparison", rule=rule, remedy="see `etcdmeta help wire`")
 
 
 def encode_digests(known: WindowDigests | None) -> bytes:
@@ -161,7 +171,7 @@ def encode_digests(known: WindowDigests | None) -> bytes:
 
 def decode_digests(body: bytes) -> WindowDigests | None:
     """Raises ValueError."""
-    parsed = _DIGESTS.validate_json(body, strict=True)
+    parsed = _OptionalDigests.model_validate_json(body, strict=True).root
     if parsed is None:
         return None
     digests = [None if digest is None else bytes.fromhex(digest) for digest in parsed.digests]
@@ -174,7 +184,7 @@ def encode_ranges(indexes: Sequence[int]) -> bytes:
 
 def decode_ranges(body: bytes, comparison: Comparison) -> list[int]:
     """Raises ValueError."""
-    indexes = _RANGES.validate_json(body, strict=True)
+    indexes = _Ranges.model_validate_json(body, strict=True).root
     if not all(0 <= index <= len(comparison.digests) for index in indexes):
         raise ValueError("there is no such range")
     return indexes
@@ -219,6 +229,6 @@ def is_busy(error: errors.EtcdMetaError) -> bool:
 def decode_error_text(body: bytes) -> str:
     """The text of `encode_error`, or the beginning of any other answer."""
     try:
-        return str(json.loads(body)["error"])
-    except (ValueError, TypeError, KeyError, RecursionError):
+        return str(_ErrorText.model_validate_json(body).error)
+    except ValueError:
         return body[:200].decode(errors="replace")

@@ -6,9 +6,10 @@ import zlib
 from collections.abc import Sequence
 from typing import Annotated, Self, TypeVar
 
-from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, model_validator
+from pydantic import ConfigDict, Field, NonNegativeInt, model_validator
 
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.bounded_json import JSON_LIMITS, BoundedModel
 from etcdmeta.node.data.file_choice import FileRequest
 from etcdmeta.node.data.row_json import Int64
 from etcdmeta.node.data.whole_files import CheckedWindow, OfferedDigest, WholeFile, WholeFiles
@@ -22,7 +23,7 @@ _CHECKSUM_BYTES = 4
 _Digest = Annotated[bytes, Field(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 
 
-class _Body(BaseModel):
+class _Body(BoundedModel):
     model_config = ConfigDict(ser_json_bytes="hex", val_json_bytes="hex")
 
     def encode(self) -> bytes:
@@ -123,7 +124,7 @@ def _decode_request(kind: type[_Request], content: bytes) -> _Request:
 
 
 def _refuse_request() -> InvalidInput:
-    rule = f"it describes up to {WINDOWS_PER_GROUP:,} windows of a shard, and the asker's files in them"
+    rule = f"it describes up to {WINDOWS_PER_GROUP:,} windows of a shard, and the asker's files, in {JSON_LIMITS}"
     return InvalidInput("invalid request for whole files", rule=rule, remedy="see `etcdmeta help wire`")
 
 

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TypeVar
 
 from etcdmeta.errors import ShardUnavailable
+from etcdmeta.model.bounded_json import is_within_limits
 from etcdmeta.node.data.file_choice import FileRequest
 from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.owner.whole_files import CheckedWindows, ExportedFiles
@@ -41,6 +42,8 @@ class FilePeers:
         self, to: Destination, path: str, encode: Callable[[], bytes], decode: Callable[[bytes], _Part], query: str = ""
     ) -> AsyncGenerator[_Part | Working, None]:
         body = await run_in_thread(encode)
+        if not is_within_limits(body):  # The shard has too many files to list them, so its rows travel instead.
+            return
         with suppress(PathUnknown):  # It comes only before the answer's first page.
             async with self._client.request("POST", to, path, query=query, body=body) as response:
                 while page := await encoding.receive_page(response.content):

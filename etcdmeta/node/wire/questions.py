@@ -7,9 +7,10 @@ from typing import TypeVar
 
 import pyarrow as pa
 from aiohttp import StreamReader
-from pydantic import BaseModel, PositiveFloat
+from pydantic import PositiveFloat
 
 from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidQuery, QueriesUnsupported
+from etcdmeta.model.bounded_json import JSON_LIMITS, BoundedModel
 from etcdmeta.node.data import row_arrow
 from etcdmeta.node.data.pages import PAGE_BYTES
 from etcdmeta.node.data.queries import Question, check_answer_size
@@ -20,7 +21,7 @@ from etcdmeta.node.storage.answer_memory import report_memory
 from etcdmeta.node.wire import encoding
 from etcdmeta.replication import remote_error
 
-_Body = TypeVar("_Body", bound=BaseModel)
+_Body = TypeVar("_Body", bound=BoundedModel)
 
 _ANSWER, _ERROR = b"A", b"E"
 """The first byte of a page."""
@@ -36,7 +37,7 @@ class QueryBody(SelectionBody):
     timeout: PositiveFloat
 
 
-class _ErrorBody(BaseModel):
+class _ErrorBody(BoundedModel):
     reason: str
     error: str
 
@@ -61,7 +62,7 @@ def decode_query(body: bytes) -> QueryBody:
     return _decode(QueryBody, body)
 
 
-def _encode(body: BaseModel) -> bytes:
+def _encode(body: BoundedModel) -> bytes:
     return body.model_dump_json(exclude_defaults=True).encode()
 
 
@@ -69,7 +70,7 @@ def _decode(kind: type[_Body], body: bytes) -> _Body:
     try:
         return kind.model_validate_json(body, strict=True)
     except ValueError:
-        rule = f"it is a JSON object that has only {', '.join(kind.model_fields)}"
+        rule = f"it is a JSON object that has only {', '.join(kind.model_fields)}, with {JSON_LIMITS}"
         raise InvalidInput("invalid body", rule=rule, remedy="see `etcdmeta help wire`") from None
 
 

@@ -21,10 +21,19 @@ from etcdmeta.agent.http.refusal_reasons import add_reasons
 from etcdmeta.agent.http.server import ServerLog
 from etcdmeta.agent.open_files import NODE_PORT_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
-from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, NodeBusy, PermissionDenied, Unavailable
+from etcdmeta.errors import (
+    ConfigurationInvalid,
+    EtcdMetaError,
+    InvalidInput,
+    MessageTooLarge,
+    NodeBusy,
+    PermissionDenied,
+    Unavailable,
+)
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data import row_arrow, row_json
 from etcdmeta.node.data.batches import Batch
+from etcdmeta.node.data.digests import Comparison
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.selection import Selection
@@ -201,7 +210,7 @@ class NodeServer:
             await _wait_for_room(request, writes, ticket)
         elif (refusal := writes.find_refusal(ticket)) is not None:
             return _encode_refusal(refusal, writes.progress)
-        body = await _read_body(request)
+        body = await _read_body(request, encoding.MAX_BODY_BYTES)
         decode = row_arrow.decode_batch if request.content_type == encoding.COLUMNS_TYPE else row_json.decode_rows
         async with aclosing(writes.store(ticket, decode(body), len(body))) as reports:
             return await _answer_write(request, reports)
@@ -226,13 +235,13 @@ class NodeServer:
         return await _stream(request, shards.export(_get_ticket(request), *get_time_range(request)))
 
     async def _read_differences(self, request: web.Request) -> web.StreamResponse:
-        ticket, comparison = _get_ticket(request), encoding.decode_comparison(await _read_body(request))
+        ticket, comparison = _get_ticket(request), await _read_comparison(request)
         shards = await self._wait_for_shards()
         async with shards.read_differences(ticket, comparison) as differences:
             return await _stream_differences(request, differences)
 
     async def _export_differences(self, request: web.Request) -> web.StreamResponse:
-        ticket, comparison = _get_ticket(request), encoding.decode_comparison(await _read_body(request))
+        ticket, comparison = _get_ticket(request), await _read_comparison(request)
         shards = await self._prepare_export(request)
         async with shards.export_differences(ticket, comparison) as differences:
             return await _stream_differences(request, differences)
@@ -274,7 +283,7 @@ class NodeServer:
         return await _stream_answer(request, answering)
 
     async def _add_tombstones(self, request: web.Request) -> web.StreamResponse:
-        tombstones = await run_in_thread(decode_tombstones, await _read_body(request))
+        tombstones = await run_in_thread(decode_tombstones, await _read_body(request, encoding.MAX_BODY_BYTES))
         shards = await self._wait_for_shards()
         more_follow = encoding.MORE_FOLLOW in request.query
         reports = shards.store_tombstones(_get_ticket(request), tombstones, more_follow=more_follow)
@@ -345,11 +354,30 @@ def _require_sender(request: web.Request) -> None:
         raise Unavailable("the sender has disconnected")
 
 
-async def _read_body(request: web.Request) -> bytes:
+async def _read_body(request: web.Request, max_bytes: int = encoding.MAX_QUESTION_BYTES) -> bytes:
+    """Raises `InvalidInput`. It reads nothing if the ticket is invalid, or if the announced length is too great."""
+    _get_ticket(request)
+    if (request.content_length or 0) > max_bytes:
+        raise _refuse_size(request, max_bytes)
     try:
-        return await request.clone(client_max_size=encoding.MAX_BODY_BYTES).read()
+        return await request.clone(client_max_size=max_bytes).read()
+    except web.HTTPRequestEntityTooLarge:
+        raise _refuse_size(request, max_bytes) from None
     except ConnectionError:  # a router that gives up does this, and aiohttp would log a traceback
         raise Unavailable("the sender has disconnected") from None
+
+
+def _refuse_size(request: web.Request, max_bytes: int) -> MessageTooLarge:
+    return MessageTooLarge(
+        f"the body of {request.path} is too large",
+        value=request.content_length,
+        rule=f"it has at most {max_bytes:,} bytes",
+        remedy="split it into several requests",
+    )
+
+
+async def _read_comparison(request: web.Request) -> Comparison:
+    return encoding.decode_comparison(await _read_body(request, encoding.MAX_BODY_BYTES))
 
 
 async def _read_selection(request: web.Request) -> Selection:
