@@ -94,9 +94,9 @@ class TlsProbes:
                 rule, remedy = VALIDITY_RULE, f"renew the certificate of that {server}, {CHECK_CLOCK}"
             case TlsFault.NOT_TRUSTED:
                 text = f"the certificate of {who} is not valid: {detail}"
-                trusted = f"in {tls.ca}" if tls.ca else "that the system trusts"
-                rule = f"it must be a certificate for servers, signed by a CA {trusted}"
-                remedy = "give the certificate of its CA with --cacert"
+                rule = "it must be a certificate for servers, signed by a trusted CA"
+                trusted = f"those in {tls.ca}" if tls.ca else "those that the system trusts"
+                remedy = f"give the certificate of its CA with --cacert; the trusted ones are now {trusted}"
             case TlsFault.CLIENT_REFUSED if tls.cert is None:
                 text = f"{who} requires a client certificate ({detail})"
                 rule = f"an {server} with a CA for its clients accepts only those with a certificate"
@@ -107,8 +107,8 @@ class TlsProbes:
                 remedy = "give such a certificate with --cert and --key"
             case TlsFault.UNUSABLE_FILES:
                 text = f"cannot connect to {who}: {detail}"
-                rule = "--cacert, --cert and --key are PEM files, and the key belongs to the certificate"
-                remedy = "correct these files; the key must not be encrypted"
+                rule = "--cacert, --cert and --key are PEM files"
+                remedy = "correct these files, so that the key belongs to the certificate and is not encrypted"
             case TlsFault.NO_TLS:
                 text, rule = f"{who} does not speak TLS", _SCHEME_RULE
                 remedy = f"use http:// or agent:// if the {server} listens without TLS"
