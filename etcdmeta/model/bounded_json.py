@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 from pydantic import BaseModel, GetCoreSchemaHandler
 from pydantic_core import CoreSchema, from_json
@@ -20,6 +20,8 @@ MAX_CONTAINERS = 120_000
 JSON_LIMITS = f"at most {MAX_VALUES:,} values, of which at most {MAX_CONTAINERS:,} are lists or objects"
 
 _COLLECTIONS = ("list", "tuple", "set", "frozenset", "dict")
+_BYTES_PER_STRING = 8
+"""Many distinct strings take at least so much each, with their quotes and commas."""
 _COUNTED_BYTES = 65_536
 _SMALL_BYTES = MAX_CONTAINERS
 """So short a text is within the limits, and takes little memory whatever is wrong with it."""
@@ -46,6 +48,9 @@ class BoundedModel(BaseModel):
     Its collections stop at their first wrong element, without an annotation.
     """
 
+    HAS_LONG_LISTS: ClassVar[bool] = False
+    """Whether its lists of strings may be longer than `MAX_VALUES`, if the size of the text grows with them."""
+
     @classmethod
     def __get_pydantic_core_schema__(cls, source: type[BaseModel], handler: GetCoreSchemaHandler, /) -> CoreSchema:
         schema = handler(source)
@@ -56,20 +61,22 @@ class BoundedModel(BaseModel):
     def model_validate_json(cls, json_data: str | bytes | bytearray, **options: Any) -> Self:
         """Raises ValueError, also if the text is not `is_within_limits`."""
         if len(json_data) > _SMALL_BYTES:
-            if not is_within_limits(json_data.encode() if isinstance(json_data, str) else json_data):
+            text = json_data.encode() if isinstance(json_data, str) else json_data
+            if not is_within_limits(text, len(text) // _BYTES_PER_STRING if cls.HAS_LONG_LISTS else 0):
                 raise ValueError(f"a text in JSON has {JSON_LIMITS}")
             # In JSON, the error for each missing field has a copy of the whole object. In Python it has a reference.
             cls.model_validate(from_json(json_data), strict=False)
         return super().model_validate_json(json_data, **options)
 
 
-def is_within_limits(text: bytes | bytearray) -> bool:
-    """Whether the text has `JSON_LIMITS`. It need not be valid, and is not parsed."""
-    values = containers = 0
+def is_within_limits(text: bytes | bytearray, more_commas: int = 0) -> bool:
+    """Whether the text has `JSON_LIMITS`, apart from so many commas. It need not be valid, and is not parsed."""
+    containers = keys = commas = 0
     for syntax in _leave_out_strings(text):
-        opened = syntax.count(b"[") + syntax.count(b"{")
-        containers += opened
-        values += opened + syntax.count(b",") + 2 * syntax.count(b":")
+        containers += syntax.count(b"[") + syntax.count(b"{")
+        keys += syntax.count(b":")
+        commas += syntax.count(b",")
+        values = containers + 2 * keys + max(0, commas - more_commas)
         if values > MAX_VALUES or containers > MAX_CONTAINERS:
             return False
     return True

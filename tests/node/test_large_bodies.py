@@ -27,6 +27,7 @@ from etcdmeta.model import bounded_json
 from etcdmeta.model.bounded_json import MAX_CONTAINERS, MAX_VALUES, BoundedModel, is_within_limits
 from etcdmeta.node.data import row_json
 from etcdmeta.node.data.batches import to_rows
+from etcdmeta.node.data.selection_json import SelectionBody
 from etcdmeta.node.data.tombstones import MAX_TOMBSTONE_BYTES, decode_tombstone
 from etcdmeta.node.data.whole_files import CheckedWindow
 from etcdmeta.node.data.windows import DIGEST_BYTES, WINDOWS_PER_GROUP
@@ -233,6 +234,14 @@ def test_large_valid_bodies_work_under_a_cap(capped_node):
     assert post(host, f"{encoding.WRITE_PATH}?ticket={ticket}", rows)[0] == 204
     selection = row_json.encode_json({"series": [f"cpu,host={number}" for number in range(MAX_VALUES - 10)]})
     assert post(host, f"{encoding.SELECT_PATH}?ticket={ticket}", selection)[0] == 200
+
+
+@pytest.mark.long
+def test_a_selection_may_have_any_number_of_series():
+    series = [f"m,h={number}" for number in range(MAX_VALUES + 1000)]
+    assert len(SelectionBody.model_validate_json(row_json.encode_json({"series": series})).series) == len(series)
+    with pytest.raises(ValueError, match="at most"):
+        SelectionBody.model_validate_json(row_json.encode_json({"series": [""] * 2 * MAX_VALUES}))
 
 
 @pytest.mark.long

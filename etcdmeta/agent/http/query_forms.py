@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from itertools import islice
 
 from aiohttp import web
 
@@ -15,13 +13,11 @@ from etcdmeta.errors import InvalidInput, MessageTooLarge
 from etcdmeta.influxql.parser import parse_query
 from etcdmeta.influxql.results import StatementResult, format_csv, format_json, result_to_dict
 from etcdmeta.influxql.statements import Statement
+from etcdmeta.model.bounded_json import JSON_LIMITS, is_within_limits
 
 MAX_STATEMENTS = 1000
 """In one request. Their results are in memory together."""
 MAX_REPEATED_CHARACTERS = 4_000_000
-MAX_PARAMETER_ITEMS = 1_000_000
-"""Strings, commas and opening brackets in ``params``. The agent's largest body cannot have many more."""
-_JSON_ITEM = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[,\[{]')
 NOT_EXECUTED = "not executed"
 """The error of the statements after one that has failed."""
 
@@ -44,9 +40,8 @@ def parse_form(form: Mapping[str, str], max_tokens: int | None = None) -> list[S
 
 
 def _parse_parameters(text: str) -> dict[str, object] | None:
-    """Counts the items first, because a parsed list or object takes up to 25 times the memory of its text."""
-    if any(islice(_JSON_ITEM.finditer(text), MAX_PARAMETER_ITEMS, None)):
-        rule = f"the limit is {MAX_PARAMETER_ITEMS:,} strings, commas, lists and objects"
+    if not is_within_limits(text.encode(errors="replace")):
+        rule = f"it has {JSON_LIMITS}"
         raise MessageTooLarge("params is too long", rule=rule, remedy="send only the values that the query uses")
     try:
         parameters = json.loads(text)

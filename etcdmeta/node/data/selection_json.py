@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 from pydantic import ConfigDict, Field
 
@@ -14,6 +14,7 @@ class SelectionBody(BoundedModel):
     """A condition that this release does not know is refused. Without it, a query or a deletion would cover more."""
 
     model_config = ConfigDict(extra="forbid", ser_json_bytes="base64", val_json_bytes="base64")
+    HAS_LONG_LISTS: ClassVar[bool] = True  # A program may select all series that it has listed.
 
     measurement: str | None = None
     tags: dict[str, tuple[str, ...]] = Field(default={})

@@ -64,9 +64,8 @@ KEEPS_HEADER = "X-Keeps"
 KEEPS_COLUMNS, KEEPS_ROWS = "columns", "rows"
 _RETRY_AFTER_SECONDS = 1
 MAX_BODY_BYTES = 500_000_000
-"""For what a shard stores: rows, their keys, and tombstones."""
-MAX_QUESTION_BYTES = 32_000_000
-"""For all other bodies."""
+"""For what a shard stores, and what a program selects from it."""
+MAX_FILES_REQUEST_BYTES = 32_000_000
 
 _LENGTH_BYTES = 8
 END_OF_PAGES = bytes(_LENGTH_BYTES)

@@ -15,7 +15,8 @@ from typing import Any
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from etcdmeta.agent.http.connection import find_connection, follow_request
+from etcdmeta.agent.http.connection import follow_request
+from etcdmeta.agent.http.cuts import has_left, reset_cut_responses
 from etcdmeta.agent.http.listener import Listener
 from etcdmeta.agent.http.refusal_reasons import add_reasons
 from etcdmeta.agent.http.server import ServerLog
@@ -33,7 +34,6 @@ from etcdmeta.errors import (
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data import row_arrow, row_json
 from etcdmeta.node.data.batches import Batch
-from etcdmeta.node.data.digests import Comparison
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.selection import Selection
@@ -87,7 +87,7 @@ class NodeServer:
         self._certificates = certificates
         self._access = access
         self._shards: GuardedShards | None = None
-        middlewares = [follow_request, add_reasons, self._check_request]
+        middlewares = [follow_request, add_reasons, self._check_request, reset_cut_responses]
         application = web.Application(middlewares=middlewares, client_max_size=_MAX_ROUTE_BODY_BYTES)
         application.router.add_post(encoding.WRITE_PATH, self._write)
         application.router.add_get(encoding.READ_PATH, self._read, allow_head=False)
@@ -161,15 +161,8 @@ class NodeServer:
             self._shards = await self._wait_for_shards()
             return await handler(request)
         except EtcdMetaError as error:
-            if _has_begun_answer(request):  # a second answer would become a part of the first one
-                log.warning("the answer to %s is cut off: %s", request.rel_url.raw_path, error.message)
-                _reset_connection(request)
             self._count_error(request, error)
             return encoding.encode_error(error)
-        except BaseException:  # also a cancellation, when the node stops
-            if _has_begun_answer(request):
-                _reset_connection(request)
-            raise
 
     async def _announce_abilities(self, request: web.Request, response: web.StreamResponse) -> None:
         if not _is_for_nodes(request):
@@ -210,7 +203,7 @@ class NodeServer:
             await _wait_for_room(request, writes, ticket)
         elif (refusal := writes.find_refusal(ticket)) is not None:
             return _encode_refusal(refusal, writes.progress)
-        body = await _read_body(request, encoding.MAX_BODY_BYTES)
+        body = await _read_body(request)
         decode = row_arrow.decode_batch if request.content_type == encoding.COLUMNS_TYPE else row_json.decode_rows
         async with aclosing(writes.store(ticket, decode(body), len(body))) as reports:
             return await _answer_write(request, reports)
@@ -235,13 +228,13 @@ class NodeServer:
         return await _stream(request, shards.export(_get_ticket(request), *get_time_range(request)))
 
     async def _read_differences(self, request: web.Request) -> web.StreamResponse:
-        ticket, comparison = _get_ticket(request), await _read_comparison(request)
+        ticket, comparison = _get_ticket(request), encoding.decode_comparison(await _read_body(request))
         shards = await self._wait_for_shards()
         async with shards.read_differences(ticket, comparison) as differences:
             return await _stream_differences(request, differences)
 
     async def _export_differences(self, request: web.Request) -> web.StreamResponse:
-        ticket, comparison = _get_ticket(request), await _read_comparison(request)
+        ticket, comparison = _get_ticket(request), encoding.decode_comparison(await _read_body(request))
         shards = await self._prepare_export(request)
         async with shards.export_differences(ticket, comparison) as differences:
             return await _stream_differences(request, differences)
@@ -252,13 +245,14 @@ class NodeServer:
         return web.Response(body=encoding.frame(encoding.encode_digests(digests)))
 
     async def _export_files(self, request: web.Request) -> web.StreamResponse:
-        wanted = await run_in_thread(file_encoding.decode_file_request, await _read_body(request))
+        body = await _read_body(request, encoding.MAX_FILES_REQUEST_BYTES)
+        wanted = await run_in_thread(file_encoding.decode_file_request, body)
         shards = await self._prepare_export(request)
         parts = shards.files.export(_get_ticket(request), wanted)
         return await _stream_parts(request, parts, file_encoding.encode_exported)
 
     async def _check_files(self, request: web.Request) -> web.StreamResponse:
-        wanted = file_encoding.decode_check_request(await _read_body(request))
+        wanted = file_encoding.decode_check_request(await _read_body(request, encoding.MAX_FILES_REQUEST_BYTES))
         shards = await self._wait_for_shards()
         parts = shards.files.check(_get_ticket(request), wanted)
         return await _stream_parts(request, parts, file_encoding.encode_checked)
@@ -283,7 +277,7 @@ class NodeServer:
         return await _stream_answer(request, answering)
 
     async def _add_tombstones(self, request: web.Request) -> web.StreamResponse:
-        tombstones = await run_in_thread(decode_tombstones, await _read_body(request, encoding.MAX_BODY_BYTES))
+        tombstones = await run_in_thread(decode_tombstones, await _read_body(request))
         shards = await self._wait_for_shards()
         more_follow = encoding.MORE_FOLLOW in request.query
         reports = shards.store_tombstones(_get_ticket(request), tombstones, more_follow=more_follow)
@@ -350,11 +344,11 @@ def _require_sender(request: web.Request) -> None:
 
     It has acknowledged nothing then, so its write need not keep others waiting.
     """
-    if request.transport is None or request.transport.is_closing():
+    if has_left(request):
         raise Unavailable("the sender has disconnected")
 
 
-async def _read_body(request: web.Request, max_bytes: int = encoding.MAX_QUESTION_BYTES) -> bytes:
+async def _read_body(request: web.Request, max_bytes: int = encoding.MAX_BODY_BYTES) -> bytes:
     """Raises `InvalidInput`. It reads nothing if the ticket is invalid, or if the announced length is too great."""
     _get_ticket(request)
     if (request.content_length or 0) > max_bytes:
@@ -374,10 +368,6 @@ def _refuse_size(request: web.Request, max_bytes: int) -> MessageTooLarge:
         rule=f"it has at most {max_bytes:,} bytes",
         remedy="split it into several requests",
     )
-
-
-async def _read_comparison(request: web.Request) -> Comparison:
-    return encoding.decode_comparison(await _read_body(request, encoding.MAX_BODY_BYTES))
 
 
 async def _read_selection(request: web.Request) -> Selection:
@@ -466,15 +456,6 @@ def _describe_listen_error(error: OSError | UnicodeError) -> str:
     if isinstance(error, OSError) and error.errno is not None and error.errno > 0:
         return os.strerror(error.errno)
     return "the name cannot be resolved"
-
-
-def _has_begun_answer(request: web.Request) -> bool:
-    return request.writer.output_size > 0
-
-
-def _reset_connection(request: web.Request) -> None:
-    if (connection := find_connection(request)) is not None:
-        connection.drop()
 
 
 def _get_ticket(request: web.Request) -> Ticket:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from etcdmeta.errors import PointsRefused, ShardDamaged
+from etcdmeta.model.bounded_json import is_within_limits
 from etcdmeta.node import WholeFile, WholeFiles
 from etcdmeta.reference.parquet.block_index import BlockIndex
 from etcdmeta.reference.parquet.checked_file import CheckedBytes, noticing_damage
@@ -65,6 +66,8 @@ def adopt_whole_file(folder: ShardFolder, file: WholeFile, content: bytes) -> No
     shard_id, checksum = folder.shard_id, int.from_bytes(file.checksum)
     try:
         start = content.index(b"\n") + 1
+        if not is_within_limits(content[:start]):
+            raise ValueError("the header is too long")
         header = _Header(**json.loads(content[:start]))
         rows, rest = content[start : start + file.size], content[start + file.size :]
         DataFile(shard_id, str(FileName(0, checksum)), io.BytesIO(rows)).check()
