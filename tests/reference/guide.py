@@ -33,7 +33,11 @@ from tests.docs.pages import ROOT, CommandLine, read_blocks
 SECONDS = 120.0
 ETCD_USER = "agents"
 OPERATOR = "operator"
-PASSWORDS = {ETCD_USER: "agents-at-etcd", OPERATOR: "op-at-etcd", "admin": "admin-s3cret", "sensor": "sensor-s3cret"}
+PASSWORDS = {
+    ETCD_USER: "agents-at-etcd",
+    OPERATOR: "op-at-etcd",
+    **{user: f"{user}-s3cret" for user in ("admin", "sensor", "dashboard")},
+}
 """Those of etcd's users, and those of the database's. etcd's root has only a certificate."""
 _PRINT_ROLES = "etcdmeta cluster init --print-roles --cluster prod"
 _BLOCKS = [block.text for block in read_blocks(ROOT / "etcdmeta" / "docs" / "production.md")]
@@ -92,7 +96,7 @@ class Machine:
             r"127\.0\.0\.1:8086": f"127.0.0.1:{self.database_port}",
             r"db-1\.db\.example": self.name,
             "zone=a": f"zone={self.zone}",
-            "--user sensor": f"--user sensor:{PASSWORDS['sensor']}",
+            **{f"--user {user}": f"--user {user}:{PASSWORDS[user]}" for user in ("sensor", "dashboard")},
         }
         return self.site.run(_replace_all(block, replacements), ETCDMETA_CONFIG=str(self.etc / "config.toml"))
 

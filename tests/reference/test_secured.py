@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from urllib.parse import quote
 
 import pytest
+from influxdb import InfluxDBClient
 
 from etcdmeta.demo.census import count_points
 from etcdmeta.demo.shard_files import read_shard_file
@@ -50,8 +51,8 @@ def create_database(site):
     site.operate(find_block("--admin") + find_block("db create"))
     for machine in site.machines:
         wait_until(
-            lambda page=machine.page: ask(site.client(), page, WRITE, "", user="sensor").status == 204,
-            "the agent knows the user's privilege",
+            lambda page=machine.page: ask(site.client(), page, READ, user="dashboard").status == 200,
+            "the agent knows the last privilege",
             SECONDS,
         )
 
@@ -70,8 +71,8 @@ def test_three_nodes_take_writes_through_a_drain_and_show_their_page(install, tm
     first, _, last = site.machines
     nodes = [machine.node for machine in site.machines]
 
-    first.run(find_block("--user sensor"))
-    points = last.run(find_block("/read?db="))
+    assert first.run(find_block("--user sensor")).startswith("air,city=Oslo temperature=3.5 ")
+    points = last.run(find_block("8088/read?db="))
     assert re.fullmatch(r"air,city=Oslo temperature=3\.5 \d+\nair,city=Rome temperature=14\.5 \d+\n", points)
 
     writer = SecuredWriter(first.as_client(), [node.host for node in nodes], "weather", tmp_path / "drain.points")
@@ -208,6 +209,35 @@ def test_rights_of_clients(install):
         "alice.ops.example@127.0.0.1 as agents",
         f"sensor@127.0.0.1 via {limited.name}@127.0.0.1 as agents",
     ]
+
+
+@pytest.mark.long
+def test_the_python_client_writes_as_one_user_and_curl_reads_as_another(install):
+    site = install(2)
+    site.start()
+    create_database(site)
+    site.operate("etcdmeta db create other")
+    first, second = site.machines
+    host, port = first.page.split(":")
+    tls = {"ssl": True, "verify_ssl": str(site.authority / "ca.pem"), "timeout": SECONDS}
+    with InfluxDBClient(host, port, "sensor", PASSWORDS["sensor"], "weather", **tls) as client:
+        cities = enumerate(["Oslo", "Rome"], 1)
+        client.write_points(
+            [{"measurement": "air", "tags": {"city": c}, "time": n, "fields": {"temperature": n}} for n, c in cities]
+        )
+
+    def curl(path, user="dashboard", flags=""):
+        login = f"--cacert /etc/etcdmeta/ca.pem -u {user}:{PASSWORDS[user]}"
+        printed = second.run(f"curl -sS {flags} -w '%{{http_code}}' {login} 'https://db-1.db.example:9188{path}'")
+        return Answer(int(printed[-3:]), printed[:-3])
+
+    points = "air,city=Oslo temperature=1i 1\nair,city=Rome temperature=2i 2\n"
+    assert curl(READ) == curl(READ, flags="--http1.0 --no-alpn") == Answer(200, points)
+    assert json.loads(curl("/aggregate?db=weather&field=temperature&function=mean").text) == [{"mean": 1.5}]
+    assert {path: json.loads(curl(path).text) for path in LISTS} == LISTS
+    assert curl(READ, user="sensor").status == curl("/read?db=other").status == 403
+    assert curl(f"{READ}&db=other").status == 400
+    assert curl(WRITE, flags="-d 'air v=1'").status == 403
 
 
 @pytest.mark.long

@@ -20,6 +20,7 @@ import aiohttp
 from aiohttp import web
 from aiohttp.connector import Connection
 
+from etcdmeta.agent.client_errors import explain_client_error
 from etcdmeta.agent.http.body import CHUNK_BYTES
 from etcdmeta.agent.http.cuts import cancelled_if_client_leaves
 from etcdmeta.agent.http.reads import INCOMPLETE_HEADER, SELECTS_HEADER, encode_read_parameters
@@ -156,6 +157,7 @@ class DataForwarder:
                 skip_auto_headers=["Accept-Encoding"],
                 cookie_jar=aiohttp.DummyCookieJar(),
             )
+        answer = None
         try:
             async with self._session.request(
                 method,
@@ -167,11 +169,14 @@ class DataForwarder:
             ) as answer:
                 yield answer
         except (aiohttp.ClientError, OSError, zlib.error) as error:
-            # Only the name of the error, because its text may contain the URL with a password.
-            problem = f"no complete answer from the database at {self._url}: {type(error).__name__}"
+            uses_tls = self._url.startswith("https:")
+            failure = explain_client_error(error, uses_tls=uses_tls, has_answer=answer is not None)
+            problem = f"no complete answer from the database at {self._url}: {failure.cause}"
             may_have_changed = method == "POST" and not isinstance(error, aiohttp.ClientConnectorError)
             rule = "it may have executed the request, or a part of it" if may_have_changed else None
-            raise Unavailable(problem, value=self._url, rule=rule, remedy=_find_remedy(error)) from None
+            raise Unavailable(
+                problem, value=self._url, rule=rule, remedy=failure.remedy or _find_remedy(error)
+            ) from None
 
     async def _begin_response(self, request: web.Request, answer: aiohttp.ClientResponse) -> web.StreamResponse:
         response = web.StreamResponse(status=answer.status, headers=self._make_headers(answer))

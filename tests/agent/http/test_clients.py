@@ -18,6 +18,7 @@ from influxdb_client.rest import ApiException
 
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.page import page_routes
+from tests.agent import certs
 from tests.agent.client import SECONDS
 from tests.agent.http_client import ask, http_agent
 from tests.store.worlds import wait_until
@@ -219,3 +220,14 @@ def test_readers_see_their_own_queries_and_no_token(http_agent, caplog):
     assert [answer.status for answer in answers] == [403, 403, 200, 200, 200, 400]
     assert url in ask(port, q="SHOW SUBSCRIPTIONS", **ADMIN).text
     assert "s3cret" not in f"{answers} {caplog.text} {store.history()} {store.snapshot().policy('d').subscriptions()}"
+
+
+@pytest.mark.long
+def test_a_wrong_certificate_of_the_database_is_named(http_agent, tmp_path):
+    authority = certs.Authority()
+    _, other_port = http_agent(tls=certs.write(tmp_path, authority.server(), authority.pem))
+    store, port = http_agent(data_url=f"https://127.0.0.1:{other_port}")
+    store.create_database("d")
+    for request in ("POST /write", "GET /read"):
+        answer = ask(port, request, db="d")
+        assert (answer.status, "its certificate is not accepted" in answer.text) == (503, True), answer.text
