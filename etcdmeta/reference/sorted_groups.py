@@ -10,7 +10,7 @@ from functools import partial
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.data.batches import int64, is_text
+from etcdmeta.node.data.batches import cut_by_size, int64, is_text
 
 _PART_BYTES = 2_000_000
 _BYTES_WITHOUT_TEXTS = 40
@@ -88,8 +88,8 @@ class SortedGroups:
         if groups.nbytes <= 2 * _PART_BYTES:
             self._parts.append(groups)
             return
-        for start, end in _find_parts(groups):
-            self._parts.append(groups.take(pa.arange(start, end)))
+        for part in _find_parts(groups):
+            self._parts.append(groups.take(pa.arange(part.start, part.stop)))
 
     def _count_until(self, groups: pa.Table, key: list[tuple[bool, object]]) -> int:
         return bisect_right(range(len(groups)), key, key=partial(self._key_at, groups))
@@ -104,8 +104,8 @@ def split_groups(groups: pa.Table) -> Iterator[pa.Table]:
     """Yields slices that are small, even when their dictionaries are decoded."""
     for offset in range(0, len(groups), _MEASURED_ROWS):
         measured = groups.slice(offset, _MEASURED_ROWS)
-        for start, end in _find_parts(measured):
-            yield measured[start:end]
+        for part in _find_parts(measured):
+            yield measured[part]
 
 
 def _measure_texts(texts: pa.Array) -> pa.Array:
@@ -116,20 +116,14 @@ def _measure_texts(texts: pa.Array) -> pa.Array:
     return pc.add(pc.coalesce(lengths, int64(0)), int64(_OFFSET_BYTES))
 
 
-def _find_parts(groups: pa.Table) -> Iterator[tuple[int, int]]:
-    """Yields the start and the end of each part. A group of any size fits."""
+def _find_parts(groups: pa.Table) -> Iterator[slice]:
+    """A group of any size fits."""
     text_columns = [column for column in groups.columns if is_text(column.type)]
     max_group_bytes = _BYTES_WITHOUT_TEXTS + sum(column.get_total_buffer_size() for column in text_columns)
     if len(groups) * max_group_bytes <= _PART_BYTES:  # So few groups need not be measured.
-        yield 0, len(groups)
+        yield slice(0, len(groups))
         return
     sizes = pa.repeat(int64(_BYTES_WITHOUT_TEXTS), len(groups))
     for column in text_columns:
         sizes = pc.add(sizes, pa.chunked_array(map(_measure_texts, column.chunks)))
-    totals = pc.cumulative_sum(sizes)
-    start = 0
-    while start < len(totals):
-        limit = totals[start].as_py() + _PART_BYTES
-        end = bisect_right(totals, limit, lo=start, key=lambda total: total.as_py())
-        yield start, end
-        start = end
+    yield from cut_by_size(sizes, _PART_BYTES)

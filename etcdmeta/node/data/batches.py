@@ -6,7 +6,7 @@ A *batch* has `ROW_SCHEMA` and no nulls. Each has its own dictionaries, which ma
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -69,6 +69,16 @@ def mark_places(places: pa.Array, count: int) -> pa.BooleanArray:
     return pc.inverse_permutation(places.cast(pa.int32()), max_index=count - 1).is_valid()
 
 
+def cut_by_size(sizes: pa.Array | pa.ChunkedArray, limit: int) -> Iterator[slice]:
+    """Divides items into parts. All but the first of a part have together at most this size, so any item fits."""
+    totals = pc.cumulative_sum(sizes.cast(pa.int64()))
+    start = 0
+    while start < len(totals):
+        end = bisect_right(totals, totals[start].as_py() + limit, lo=start, key=lambda total: total.as_py())
+        yield slice(start, end)
+        start = end
+
+
 def has_nulls(batch: Batch) -> bool:
     columns = (*batch.columns, batch["series"].dictionary, batch["field"].dictionary)
     return any(column.null_count for column in columns)
@@ -108,6 +118,13 @@ def is_text(kind: pa.DataType) -> bool:
     return (kind.value_type if pa.types.is_dictionary(kind) else kind) in _TEXT_TYPES
 
 
+def view_text_bytes(texts: pa.StringArray) -> pa.Buffer:
+    """All texts in a row, without a copy. There must be one. The buffer of a slice also has those around it."""
+    _, offsets, content = texts.buffers()
+    bounds = pa.Array.from_buffers(pa.int32(), len(texts) + 1, [None, offsets], offset=texts.offset)
+    return content[bounds[0].as_py() : bounds[-1].as_py()]
+
+
 def to_names(column: pa.Array) -> pa.DictionaryArray:
     """Converts strings of any type, or a dictionary of them, to the type `NAMES`."""
     if not pa.types.is_dictionary(column.type):
@@ -144,7 +161,7 @@ def _to_lists(batch: Batch) -> list[list[Any]]:
 def _list_names(column: pa.DictionaryArray) -> list[str]:
     """Equal names are one object."""
     if len(column.dictionary) > len(column):
-        column = _drop_unused(column)
+        column = drop_unused(column)
     return list(map(column.dictionary.to_pylist().__getitem__, column.indices.to_pylist()))
 
 
@@ -155,7 +172,7 @@ def drop_unused_names(batch: Batch) -> Batch:
     """A part of a batch still has the dictionaries of the whole. Call this before it is sent or stored."""
     for name in ("series", "field"):
         column = batch[name]
-        if (reduced := _drop_unused(column)) is not column:
+        if (reduced := drop_unused(column)) is not column:
             batch = replace_column(batch, name, reduced)
     return batch
 
@@ -165,7 +182,8 @@ def copy_rows(batch: Batch) -> Batch:
     return drop_unused_names(pa.concat_batches([batch]))
 
 
-def _drop_unused(column: pa.DictionaryArray) -> pa.DictionaryArray:
+def drop_unused(column: pa.DictionaryArray) -> pa.DictionaryArray:
+    """Like `drop_unused_names`, for one column."""
     if len(column.dictionary) <= min(1, len(column)) or is_surely_minimal(column):
         return column
     if len(column.dictionary) > len(column):

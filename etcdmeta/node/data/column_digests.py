@@ -17,6 +17,7 @@ from etcdmeta.node.data.batches import (
     last_key,
     renumber_names,
     to_rows,
+    view_text_bytes,
 )
 from etcdmeta.node.data.digests import RANGE_ROWS, Comparison, RowDigest
 from etcdmeta.node.data.pages import PageBudget
@@ -46,7 +47,7 @@ def hash_columns(rows: Batch) -> str:
         sha256.update(_bytes_of_numbers(numbers))
     for texts in (series.dictionary, fields.dictionary, rows["value"]):
         sha256.update(_bytes_of_numbers(pc.binary_length(texts)))
-        sha256.update(_bytes_of_texts(texts))
+        sha256.update(view_text_bytes(texts))
     return sha256.hexdigest()
 
 
@@ -54,12 +55,6 @@ def _bytes_of_numbers(numbers: pa.Array) -> pa.Buffer:
     _, content = numbers.buffers()
     width = numbers.type.byte_width
     return content.slice(numbers.offset * width, len(numbers) * width)
-
-
-def _bytes_of_texts(texts: pa.StringArray) -> pa.Buffer:
-    _, offsets, content = texts.buffers()
-    bounds = pa.Array.from_buffers(pa.int32(), len(texts) + 1, [None, offsets], offset=texts.offset)
-    return content[bounds[0].as_py() : bounds[-1].as_py()]
 
 
 class RangeMatcher:
