@@ -35,6 +35,7 @@ from etcdmeta.reference.parquet import (
     slicing,
     small_files,
 )
+from etcdmeta.reference.parquet import edges as edge_reading
 from etcdmeta.reference.parquet.data_file import COMPACTED, DataFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from tests.reference.test_parquet import (
@@ -176,6 +177,13 @@ def test_selections_lists_and_last_values_equal_those_of_a_plain_scan(seed):
         patch(QUIET_SECONDS, rng.choice([0, math.inf])),
         patch.object(block_index, "_GROUP_TERMS", rng.choice([5, 512])),
         patch.object(block_index, "_BOUND_CHARACTERS", rng.choice([1, 100])),
+        patch.multiple(
+            block_index,
+            _SPLIT_TAGS=rng.choice([3, 1000]),
+            _DECODED_BYTES=rng.choice([1, 1000, 10**6]),
+            _FEW_TEXT_BYTES=rng.choice([-(10**6), 0, 10**6]),
+        ),
+        patch.object(edge_reading, "_MAX_NAME_BYTES", rng.choice([3, 200])),
         patch.object(scanning, "_SEARCH_SECONDS", rng.choice([0, 1000])),
         patch.object(searching, "_FEW_KEYS", rng.choice([0, 3, 100])),
         patch.object(querying, "_FEW_ROWS_PER_FILE", rng.choice([0.01, 1, 100])),
@@ -331,6 +339,28 @@ def test_damage_in_a_skipped_row_group_is_left_to_a_scan(storage):
     assert len(select(storage, HOST_B)) == 8
     with pytest.raises(ShardDamaged):
         read(storage)
+
+
+def test_a_list_is_complete_if_the_index_fails_half_way(tmp_path):
+    hosts = [f"h{number:02}" for number in range(40)]
+    storage = make_storage(tmp_path, 600)
+    write(storage, [row(0, f"cpu,host={host}") for host in hosts])
+    with patch.multiple(block_index, _GROUP_TERMS=5, _DECODED_BYTES=1), patch(QUIET_SECONDS, 0):
+        assert not compact(storage)
+        (index,) = storage.shard_path(SHARD).glob("*.block-index")
+        content = index.read_bytes()
+        index.write_bytes(content.replace(b"h39", b"h00"))
+        assert index.read_bytes() != content
+        assert list_series(storage, make_query(), "tag.host") == hosts
+
+
+def test_very_many_tags_are_indexed_in_several_steps(tmp_path):
+    storage = make_storage(tmp_path)
+    write(storage, [row(0, f"cpu,a=1,b=1,host={host}") for host in range(20)])
+    with patch.object(block_index, "_SPLIT_TAGS", 1), patch.object(block_building, "is_large", lambda *_: True):
+        assert compact(storage, steps=20)
+        assert not compact(storage)
+    assert len(list_series(storage, make_query(), "tag.host")) == 20
 
 
 def test_a_list_does_not_bypass_the_scan_of_a_subclass(storage):

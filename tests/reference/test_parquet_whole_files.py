@@ -101,6 +101,12 @@ def test_a_damaged_index_does_not_travel(source, target):
     assert select(target, ONE_HOST) == of_one_host(ROWS)
 
 
+def test_a_large_index_does_not_travel(source, target, monkeypatch):
+    monkeypatch.setattr("etcdmeta.reference.parquet.whole_files._MAX_INDEX_BYTES", 100)
+    send(source, target, list_files(source))
+    assert {block.index for block in listed_blocks(target)} == {""}
+
+
 @pytest.mark.parametrize("fault", FILE_FAULTS)
 def test_a_damaged_file_is_neither_passed_nor_read(source, fault, rng):
     file = list_files(source)[-1]

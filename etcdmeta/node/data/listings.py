@@ -6,6 +6,7 @@ Owners and the asking node do the same. So the asker can join their answers with
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Iterator
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -13,6 +14,8 @@ import pyarrow.compute as pc
 from etcdmeta.errors import InvalidQuery, QueriesUnsupported
 from etcdmeta.node.data.batches import (
     NAMES,
+    cut_by_size,
+    drop_unused,
     drop_unused_names,
     find_offsets,
     int64,
@@ -33,9 +36,11 @@ TAG_PREFIX = "tag."
 
 _MIN_WAITING_BYTES = 1_000_000
 _MAX_WAITING_BYTES = 4_000_000
+_LARGE_BYTES = 20_000_000
+"""From this size of a list on, it is worth the time to return free memory to the system."""
 _HALF_BITS = int64(32)
-_SPLIT_KEYS = 10_000
-"""At a time. Their parts take several times their memory."""
+_PART_BYTES = 1_000_000
+"""Of the keys or names that are handled at a time, which takes several times their memory."""
 
 
 class Listing(ABC):
@@ -65,11 +70,11 @@ class Listing(ABC):
     def add(self, rows: pa.RecordBatch | pa.Table) -> None:
         """Takes an `answer`, or anything else that `check` accepts."""
         for batch in filter(None, rows.to_batches() if isinstance(rows, pa.Table) else [rows]):
-            reduced = self._reduce(batch)
-            self._waiting.append(reduced)
-            self._waiting_bytes += reduced.nbytes
-            if self._waiting_bytes > min(max(self.merged_bytes, _MIN_WAITING_BYTES), _MAX_WAITING_BYTES):
-                self._merge_waiting()
+            for reduced in self._reduce(batch):
+                self._waiting.append(reduced)
+                self._waiting_bytes += reduced.nbytes
+                if self._waiting_bytes > min(max(self.merged_bytes, _MIN_WAITING_BYTES), _MAX_WAITING_BYTES):
+                    self._merge_waiting()
 
     def _merge_waiting(self) -> None:
         if self._waiting:
@@ -77,6 +82,8 @@ class Listing(ABC):
             self._waiting, self._waiting_bytes = [], 0
             self.merged_bytes = self._merge(joined)
             check_answer_size(self.merged_bytes)
+        if self.merged_bytes > _LARGE_BYTES:  # The holes that earlier copies of a list have left would add up.
+            pa.default_memory_pool().release_unused()
 
     def _select_pairs(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         columns = [to_names(batch[name]) for name in PAIR_SCHEMA.names]
@@ -92,8 +99,8 @@ class Listing(ABC):
         """The list as `DatabaseNode.list_series` returns it."""
 
     @abstractmethod
-    def _reduce(self, batch: pa.RecordBatch) -> pa.RecordBatch:
-        """Returns what the list needs of a batch, in the columns of the answer."""
+    def _reduce(self, batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+        """Yields what the list needs of a batch, in the columns of the answer."""
 
     @abstractmethod
     def _merge(self, reduced: pa.RecordBatch) -> int:
@@ -123,9 +130,9 @@ class _SeriesListing(Listing):
         self._merge_waiting()
         return _spell_pairs(*(table.names.combine_chunks() for table in (self._pairs, self._series, self._fields)))
 
-    def _reduce(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+    def _reduce(self, batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         series, fields = self._select_pairs(batch).columns
-        return _spell_pairs(pack_pairs(series.indices, fields.indices).unique(), series.dictionary, fields.dictionary)
+        yield _spell_pairs(pack_pairs(series.indices, fields.indices).unique(), series.dictionary, fields.dictionary)
 
     def _merge(self, reduced: pa.RecordBatch) -> int:
         pairs = pack_pairs(self._series.number(reduced["series"]), self._fields.number(reduced["field"])).unique()
@@ -144,17 +151,19 @@ class _NameListing(Listing):
         return pa.table([self._names.names], schema=NAME_SCHEMA)
 
     def result(self) -> pa.Table:
-        return self.answer().sort_by("name")
+        self._merge_waiting()
+        return pa.table([self._names.sort()], schema=NAME_SCHEMA)
 
     def _name_columns(self, given: pa.Schema) -> list[str]:
         return list(NAME_SCHEMA.names if given.names == NAME_SCHEMA.names else PAIR_SCHEMA.names)
 
-    def _reduce(self, batch: pa.RecordBatch) -> pa.RecordBatch:
-        if batch.schema.names == NAME_SCHEMA.names:
-            names = to_names(batch["name"]).dictionary_decode()
-        else:
-            names = find_names_of_rows(self._select_pairs(batch), self._only)
-        return pa.record_batch([names], schema=NAME_SCHEMA)
+    def _reduce(self, batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+        if batch.schema.names != NAME_SCHEMA.names:
+            return find_names_of_rows(self._select_pairs(batch), self._only)
+        names = batch["name"]
+        if pa.types.is_dictionary(names.type):
+            names = drop_unused(to_names(names)).dictionary
+        return (pa.record_batch([part], schema=NAME_SCHEMA) for part in _cut_texts(names.cast(pa.string())))
 
     def _merge(self, reduced: pa.RecordBatch) -> int:
         self._names.add(reduced["name"].unique())
@@ -177,11 +186,11 @@ def make_listing(only: object, selection: Selection = EVERYTHING) -> Listing:
     return _NameListing(selection, str(only))
 
 
-def find_names_of_rows(rows: pa.RecordBatch, only: str) -> pa.StringArray:
-    """The dictionaries must have no unused entries."""
-    if only == FIELDS:
-        return unescape_fields(rows["field"].dictionary)
-    return find_names(rows["series"].dictionary, only)
+def find_names_of_rows(rows: pa.RecordBatch, only: str) -> Iterator[pa.RecordBatch]:
+    """Yields small batches in `NAME_SCHEMA`. The dictionaries of the rows must have no unused entries."""
+    for texts in _cut_texts(rows["field" if only == FIELDS else "series"].dictionary):
+        names = unescape_fields(texts) if only == FIELDS else find_names(texts, only)
+        yield pa.record_batch([names], schema=NAME_SCHEMA)
 
 
 def find_names(keys: pa.StringArray, only: str) -> pa.StringArray:
@@ -189,9 +198,16 @@ def find_names(keys: pa.StringArray, only: str) -> pa.StringArray:
     if only == MEASUREMENTS:
         return find_measurements(keys).unique()
     if only == TAGS:
-        parts = (split_series_keys(keys.slice(start, _SPLIT_KEYS)) for start in range(0, len(keys), _SPLIT_KEYS))
-        return pa.chunked_array([part["tags"].chunk(0).keys.unique() for part in parts], pa.string()).unique()
+        return split_series_keys(keys)["tags"].combine_chunks().keys.unique()
     return find_tag(keys, only.removeprefix(TAG_PREFIX)).unique().drop_null()
+
+
+def _cut_texts(texts: pa.StringArray) -> Iterator[pa.StringArray]:
+    if texts.nbytes <= _PART_BYTES:
+        yield texts
+        return
+    for part in cut_by_size(pc.binary_length(texts), _PART_BYTES):
+        yield texts[part]
 
 
 def pack_pairs(first: pa.Array, second: pa.Array) -> pa.Int64Array:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.data.batches import mark_places, spread_over_rows
+from etcdmeta.node.data.batches import cut_by_size, mark_places, spread_over_rows
 
 _MAX_JOINED_BYTES = 2_000_000
+_SORTED_BYTES = 4_000_000
+"""Of one chunk. Each takes a pass over the numbers of all names."""
 _TEXT = pa.string()
 
 
@@ -49,6 +51,14 @@ class NameTable:
         is_used = mark_places(numbers, len(names))
         indices = pc.index_in(numbers, value_set=pc.indices_nonzero(is_used).cast(numbers.type))
         return pa.DictionaryArray.from_arrays(indices, names.filter(is_used).combine_chunks(), safe=False)
+
+    def sort(self) -> pa.ChunkedArray:
+        """Returns a sorted copy of the names. Arrow's own sort would first join all chunks, which is a further copy."""
+        order = pc.sort_indices(self.names)
+        if self.names.num_chunks <= 1:
+            return self.names.take(order)
+        parts = cut_by_size(pc.binary_length(self.names).take(order), _SORTED_BYTES)
+        return pa.chunked_array([self.spell(order[part]).dictionary_decode() for part in parts], self.names.type)
 
 
 def append_chunk(column: pa.ChunkedArray, chunk: pa.Array) -> pa.ChunkedArray:

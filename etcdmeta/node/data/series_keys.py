@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.routing import series_key, split_series_key
-from etcdmeta.node.data.batches import NAMES, int64, is_text, string
+from etcdmeta.node.data.batches import NAMES, int64, is_text, string, view_text_bytes
 
 SEPARATORS = ", ="
 """In a tag, and in the name of a field, each of these gets a backslash."""
@@ -119,9 +119,11 @@ def _correct_escaped(keys: pa.StringArray, results: pa.Array, compute: Callable[
 
 
 def _may_have_escapes(keys: pa.StringArray) -> bool:
-    """It may be true for a slice that has no backslash. A pattern would take several times longer."""
+    """It may be true for the bytes of a null. A pattern would take several times longer."""
     *_, text = keys.buffers()
-    return text is not None and b"\\" in text.to_pybytes()
+    if not keys or text is None:
+        return False
+    return b"\\" in view_text_bytes(keys.cast(pa.string())).to_pybytes()
 
 
 def _extract_escaped(keys: pa.StringArray, name: str) -> pa.StringArray:

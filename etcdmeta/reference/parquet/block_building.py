@@ -90,11 +90,16 @@ class BlockBuilder:
     def _make_index(self) -> Iterator[None]:
         yield from self._sort_inputs()
         (block,) = self._inputs
-        index = IndexWriter(self._folder.shard_id, self._file_bytes)
+        self._staging.mkdir(parents=True)
+        index = self._begin_index()
         for file in block.files:
-            index.add(self._folder.load(file))
+            yield from index.add_in_steps(self._folder.load(file))
             yield
         self._folder.set_index(block, index.finish())
+
+    def _begin_index(self) -> IndexWriter:
+        self._staged_files += 1
+        return IndexWriter(self._folder.shard_id, self._file_bytes, self._staging / f"{self._staged_files}.index")
 
     def _sort_inputs(self) -> Iterator[None]:
         """Rewrites each loose file that cannot be read as a stream, such as that of one large write."""
@@ -108,20 +113,22 @@ class BlockBuilder:
 
     def _stage_block(self, times: TimeRange) -> Generator[None, None, StagedBlock | None]:
         merger = BlockMerger(self._inputs, times, self._file_bytes)
-        index = IndexWriter(self._folder.shard_id, self._file_bytes)
+        index = self._begin_index()
         files: list[StagedFile] = []
         while not merger.is_done:
-            files += [self._stage_file(rows, index) for rows in merger.take_step(self._folder)]
+            staged = [self._stage_file(rows) for rows in merger.take_step(self._folder)]
+            for file in staged:
+                yield from index.add_in_steps(self._load_staged(file))
+            files += staged
             yield
         return StagedBlock(files, index.finish()) if files else None
 
-    def _stage_file(self, rows: Batch, index: IndexWriter) -> StagedFile:
+    def _stage_file(self, rows: Batch) -> StagedFile:
         encoded = encode_file(self._folder.shard_id, rows, COMPACTED)
         self._staged_files += 1
         listed = encoded.describe(self._staged_files)
         staged = StagedFile(self._staging / f"{listed.name}.new", encoded.checksum, listed)
         write_durably(str(staged.path), encoded.content)
-        index.add(self._load_staged(staged))
         return staged
 
     def _load_staged(self, staged: StagedFile) -> DataFile:

@@ -23,6 +23,8 @@ from etcdmeta.errors import ShardDamaged
 from etcdmeta.reference.parquet.file_list import FileName
 from etcdmeta.replication.gate_file import READ_ERRORS
 
+_MAX_DICTIONARY_BYTES = 1 << 30
+"""Beyond this limit, the writer would spell out a long name for each of its rows."""
 _METADATA_KEY = b"etcdmeta"
 _TRAILER_BYTES = 8
 """A Parquet file ends with the length of its metadata in four bytes, and with ``PAR1``."""
@@ -65,15 +67,26 @@ class CheckedWriter:
         self._written = io.BytesIO()
         # Without a buffer, the writer would need the interpreter's lock for each header and page.
         self._sink = pa.BufferedOutputStream(pa.PythonFile(self._written, "w"), _SINK_BYTES)
-        self._writer = pq.ParquetWriter(self._sink, schema, store_schema=False, **options)
+        self._writer = pq.ParquetWriter(
+            self._sink, schema, store_schema=False, dictionary_pagesize_limit=_MAX_DICTIONARY_BYTES, **options
+        )
         self._groups: list[RowGroup] = []
         self._end = 0
+        self._taken = 0
 
     def add_group(self, rows: pa.Table) -> None:
         self._writer.write_table(rows)
         self._sink.flush()
-        start, self._end = self._end, self._written.tell()
-        self._groups.append(RowGroup(start, self._end, zlib.crc32(self._written.getbuffer()[start:])))
+        start, self._end = self._end, self._taken + self._written.tell()
+        self._groups.append(RowGroup(start, self._end, zlib.crc32(self._written.getbuffer()[start - self._taken :])))
+
+    def take_bytes(self) -> bytes:
+        """Returns the next bytes of the file. The result of `finish` lacks them."""
+        content = self._written.getvalue()
+        self._written.seek(0)
+        self._written.truncate()
+        self._taken += len(content)
+        return content
 
     def finish(self, **notes: Any) -> CheckedBytes:
         """A reader gets the ``notes`` from the footer."""
@@ -82,9 +95,10 @@ class CheckedWriter:
         self._writer.close()
         self._sink.flush()
         content = self._written.getvalue()
-        if _find_footer(content) != self._end:  # such a file would be acknowledged, and then count as damaged
+        end = self._end - self._taken
+        if _find_footer(content) != end:  # such a file would be acknowledged, and then count as damaged
             raise RuntimeError(f"pyarrow {pa.__version__} does not write a row group at once: install another version")
-        return CheckedBytes(content, zlib.crc32(content[self._end :]))
+        return CheckedBytes(content, zlib.crc32(content[end:]))
 
 
 class CheckedFile:
@@ -134,6 +148,11 @@ class CheckedFile:
         source = pa.BufferReader(self._content)
         file = pq.ParquetFile(source, metadata=self._footer.metadata, read_dictionary=dictionaries, pre_buffer=False)
         return file.read_row_groups(indexes, columns, use_threads=False)
+
+    def _forget_bytes(self) -> None:
+        """Frees the memory of what was read. Row groups can still be decoded, but `check` needs a new object."""
+        self._content = memoryview(pa.allocate_buffer(len(self._content)))
+        self._loaded.clear()
 
     def _load_footer(self, name: FileName | None) -> None:
         size = len(self._content)

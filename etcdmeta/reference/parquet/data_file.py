@@ -24,18 +24,19 @@ from etcdmeta.node.data.batches import (
 )
 from etcdmeta.reference.parquet.checked_file import CheckedFile, CheckedWriter
 from etcdmeta.reference.parquet.file_list import DATA_SUFFIX, FileName, ListedFile
+from etcdmeta.reference.parquet.group_sizes import widen_groups
 
 GROUP_BYTES = 300_000
 """About the most memory of a compacted row group. A merge into a block has one of each file in memory."""
 _NAME_COLUMNS = ("series", "field")
 _FILE_SCHEMA = pa.schema([column.with_nullable(False) for column in ROW_SCHEMA])
-_MAX_DICTIONARY_BYTES = 1 << 30
-"""Beyond this limit, the writer would spell out a long series key for each of its rows."""
 _TINY_BYTES = 2500
 """The file of rows up to this size takes one block of the disk even without compression."""
 _SHORT_VALUE_BYTES = 256
 _CUT_MARGIN = 0.97
 _LONG_KEYS_PER_GROUP = 4
+_MAX_FIELD_GROWTH = 2
+"""The names of fields in all row groups together take at most so many times the memory of the rows."""
 _SAMPLED_VALUES = 2000
 _DIFFERENCES = "DELTA_BINARY_PACKED"
 _MIN_SAMPLED_NUMBERS = 256
@@ -119,7 +120,6 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
         compression_level=None if is_tiny else levels,
         use_dictionary=dictionary_columns,
         max_rows_per_page=group_rows,
-        dictionary_pagesize_limit=_MAX_DICTIONARY_BYTES,
         column_encoding=encodings,
         write_statistics=["time"],
         write_batch_size=8192,
@@ -137,7 +137,9 @@ def _choose_group_rows(rows: Batch, style: FileStyle) -> int:
     # Each row group repeats the keys of its series, so a very long one must not fill it.
     longest_key = pc.max(pc.binary_length(rows["series"].dictionary)).as_py()
     group_bytes = max(style.group_bytes, _LONG_KEYS_PER_GROUP * longest_key)
-    return max(1, int(min(style.group_rows, group_bytes * len(rows) / measure_memory(rows))))
+    memory_bytes = measure_memory(rows)
+    group_rows = max(1, int(min(style.group_rows, group_bytes * len(rows) / memory_bytes)))
+    return widen_groups(group_rows, [rows["field"]], _MAX_FIELD_GROWTH * memory_bytes)
 
 
 def _cut_groups(rows: Batch, max_rows: int) -> Iterator[Batch]:

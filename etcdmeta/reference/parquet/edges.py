@@ -6,6 +6,7 @@ no later span can change its value. Of a block, it reads only the row groups wit
 
 from __future__ import annotations
 
+import hashlib
 from collections import deque
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
@@ -13,7 +14,7 @@ from operator import attrgetter
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.data.batches import string
+from etcdmeta.node.data.batches import int64, string
 from etcdmeta.node.data.queries import Edge, ShardQuery
 from etcdmeta.node.data.series_keys import SplitKeys
 from etcdmeta.node.data.windows import TimeRange
@@ -23,6 +24,8 @@ from etcdmeta.reference.parquet.selecting import SelectedFiles
 
 _SPANS_PER_FILE = 10
 """A span has at least the rows of a full file divided by this, because each has a fixed cost."""
+_MAX_NAME_BYTES = int64(200)
+"""A longer name of a group is replaced by its hash, because the names of all groups are copied again and again."""
 _NO_TAG, _COLON, _NOTHING = string("-"), string(":"), string("")
 
 
@@ -114,4 +117,13 @@ class EdgeReader:
         for values in map(split.find_tag, self._tags):
             with_length = pc.binary_join_element_wise(pc.binary_length(values).cast(pa.string()), values, _COLON)
             parts.append(pc.coalesce(with_length, _NO_TAG))
-        return pc.binary_join_element_wise(*parts, _NOTHING)
+        return _hash_long_names(pc.binary_join_element_wise(*parts, _NOTHING))
+
+
+def _hash_long_names(names: pa.StringArray) -> pa.StringArray:
+    """No other name begins with ``#``."""
+    is_long = pc.greater(pc.binary_length(names), _MAX_NAME_BYTES)
+    if not is_long.true_count:
+        return names
+    hashes = [f"#{hashlib.sha256(name).hexdigest()}" for name in names.filter(is_long).view(pa.binary()).to_pylist()]
+    return pc.replace_with_mask(names, is_long, pa.array(hashes, pa.string()))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import partial
 
 import pyarrow as pa
 
@@ -19,28 +20,24 @@ from etcdmeta.reference.parquet.selecting import SelectedFiles
 
 def list_series(selected: SelectedFiles, query: ShardQuery, only: str) -> Iterator[pa.RecordBatch]:
     """Yields series and fields, or with ``only`` names; see `DatabaseNode.list_series`. They may repeat."""
-
-    def list_from_index(index: BlockIndex) -> list[pa.RecordBatch]:
-        return list(_list_from_index(index, query.selection, only))
-
+    list_from_index = partial(_list_from_index, selection=query.selection, only=only)
     for block in select_files(selected.folder.file_list.list_as_blocks(), query.start, query.end - 1):
         raise_if_ended(query)
         is_inside = query.start <= block.first_time and block.last_time < query.end
-        found = selected.read_index(block, list_from_index) if is_inside else None
-        if found is None:
-            yield from (_reduce(pairs, only) for pairs in _read_pairs(selected, block, query))
-        else:
-            yield from found
+        is_listed = is_inside and (yield from selected.stream_index(block, list_from_index))
+        if not is_listed:
+            for pairs in _read_pairs(selected, block, query):
+                yield from _reduce(pairs, only)
 
 
 def _list_from_index(index: BlockIndex, selection: Selection, only: str) -> Iterator[pa.RecordBatch]:
     if only and selection == Selection(selection.measurement):
-        names = index.list_values(only, selection.measurement).unique()
-        yield pa.record_batch([unescape_fields(names) if only == FIELDS else names], schema=NAME_SCHEMA)
+        for names in index.list_values(only, selection.measurement):
+            yield pa.record_batch([unescape_fields(names) if only == FIELDS else names], schema=NAME_SCHEMA)
         return
     for pairs in index.list_pairs(selection.measurement):
         if selected_pairs := selection.filter(pairs):
-            yield _reduce(selected_pairs, only)
+            yield from _reduce(selected_pairs, only)
 
 
 def _read_pairs(selected: SelectedFiles, block: Block, query: ShardQuery) -> Iterator[pa.RecordBatch]:
@@ -50,6 +47,6 @@ def _read_pairs(selected: SelectedFiles, block: Block, query: ShardQuery) -> Ite
             yield rows.select(PAIR_SCHEMA.names).cast(PAIR_SCHEMA)
 
 
-def _reduce(pairs: pa.RecordBatch, only: str) -> pa.RecordBatch:
+def _reduce(pairs: pa.RecordBatch, only: str) -> Iterable[pa.RecordBatch]:
     pairs = drop_unused_names(pairs)
-    return pa.record_batch([find_names_of_rows(pairs, only)], schema=NAME_SCHEMA) if only else pairs
+    return find_names_of_rows(pairs, only) if only else [pairs]

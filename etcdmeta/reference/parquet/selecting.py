@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import TypeVar
 
@@ -72,14 +72,20 @@ class SelectedFiles(AllFiles):
 
     def read_index(self, block: Block, read: Callable[[BlockIndex], T]) -> T | None:
         """Returns None if the block has no index that can be read."""
+        results = list(self.stream_index(block, lambda index: [read(index)]))
+        return results[0] if results else None
+
+    def stream_index(self, block: Block, read: Callable[[BlockIndex], Iterable[T]]) -> Generator[T, None, bool]:
+        """Yields the items of ``read``. Returns False if they are incomplete, because the index cannot be read."""
         if not block.index or block.index in self._bad_indexes:
-            return None
+            return False
         try:
             with self.folder.open_index(block, _FOOTERS) as index:
-                return read(index)
+                yield from read(index)
         except ShardDamaged:
             self._bad_indexes.add(block.index)
-            return None
+            return False
+        return True
 
     def find_files(self, block: Block, first_time: int, last_time: int) -> list[ListedFile]:
         files = super().find_files(block, first_time, last_time)

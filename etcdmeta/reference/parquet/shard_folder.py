@@ -25,7 +25,7 @@ from typing import NamedTuple
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import Batch, join_batches
-from etcdmeta.reference.parquet.block_index import BlockIndex
+from etcdmeta.reference.parquet.block_index import BlockIndex, StagedIndex
 from etcdmeta.reference.parquet.checked_file import CheckedBytes, FooterCache, noticing_damage
 from etcdmeta.reference.parquet.data_file import DataFile, EncodedFile, FileStyle, encode_file
 from etcdmeta.reference.parquet.file_list import (
@@ -62,7 +62,7 @@ class StagedBlock(NamedTuple):
     """The files of a new block, in their order."""
 
     files: Sequence[StagedFile]
-    encoded_index: CheckedBytes
+    staged_index: StagedIndex
 
 
 class ShardFolder:
@@ -254,7 +254,7 @@ class ShardFolder:
             changed, added = self._list.remove(replaced), []
             for block in blocks:
                 files = [self._move_in(number, file) for number, file in enumerate(block.files, changed.next_number)]
-                changed = self._write_index(changed.add(files), files, block.encoded_index)
+                changed = self._write_index(changed.add(files), files, block.staged_index)
                 added += files
             self._commit(changed, added, replaced)
 
@@ -273,7 +273,7 @@ class ShardFolder:
                 changed = changed.set_block(Block((*earlier, file)))
             self._commit(changed, [file])
 
-    def set_index(self, block: Block, index: CheckedBytes) -> None:
+    def set_index(self, block: Block, index: StagedIndex) -> None:
         """Gives a block a new index. A loose file becomes a block by that, so it must be sorted like one."""
         self._allow_blocks()
         with self._undoing_on_error():
@@ -312,20 +312,18 @@ class ShardFolder:
 
     def _move_in(self, number: int, staged: StagedFile) -> ListedFile:
         file = staged.listed._replace(name=str(FileName(number, staged.checksum)))
-        path = self._prefix + file.name + _NEW
-        try:
-            os.replace(staged.path, path)
-        except OSError as error:
-            if error.errno != errno.EXDEV:
-                raise
-            # The shard's folder is a link to another disk.
-            write_durably(path, staged.path.read_bytes())
+        _move(staged.path, self._prefix + file.name + _NEW)
         return file
 
-    def _write_index(self, listed: FileList, files: Sequence[ListedFile], index: CheckedBytes) -> FileList:
+    def _write_index(
+        self, listed: FileList, files: Sequence[ListedFile], index: CheckedBytes | StagedIndex
+    ) -> FileList:
         """Returns the list with a block of these files."""
         name = str(FileName(listed.next_number, index.checksum, INDEX_SUFFIX))
-        write_durably(self._prefix + name, index.content)
+        if isinstance(index, StagedIndex):
+            _move(index.path, self._prefix + name)
+        else:
+            write_durably(self._prefix + name, index.content)
         return listed.set_block(Block(tuple(files), name))._replace(next_number=listed.next_number + 1)
 
     def _commit(self, changed: FileList, added: Iterable[ListedFile] = (), replaced: Iterable[ListedFile] = ()) -> None:
@@ -408,6 +406,16 @@ def _open_data_file(path: Path, shard_id: int) -> Iterator[DataFile]:
     name = path.name.removesuffix(_NEW)
     with noticing_damage(shard_id, f"its file {name}"), path.open("rb") as file:
         yield DataFile(shard_id, name, file)
+
+
+def _move(staged: Path, path: str) -> None:
+    try:
+        os.replace(staged, path)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        # The shard's folder is a link to another disk.
+        write_durably(path, staged.read_bytes())
 
 
 def write_durably(path: str, content: bytes) -> None:

@@ -27,6 +27,8 @@ from etcdmeta.reference.parquet.shard_folder import ShardFolder
 FORMAT = "etcdmeta parquet 2"
 """Change it if a release writes files that the one before it cannot adopt."""
 _CHECKSUM_BYTES = 4
+_MAX_INDEX_BYTES = 40_000_000
+"""A larger one stays behind, because both nodes would have it in memory several times."""
 _CACHED_FILES = 16_384
 
 
@@ -56,8 +58,9 @@ def encode_whole_file(path: Path, shard_id: int, listed: FileList, file: ListedF
         header = header._replace(earlier=_identify(block.files[: block.files.index(file)]))
         if file == block.files[-1] and (name := FileName.parse(block.index, INDEX_SUFFIX)) is not None:
             with suppress(ShardDamaged), noticing_damage(shard_id, f"its file {name}"):
-                index = _check_index(shard_id, (path / block.index).read_bytes(), name.checksum).content
-                header = header._replace(index_checksum=name.checksum)
+                if (path / block.index).stat().st_size <= _MAX_INDEX_BYTES:
+                    index = _check_index(shard_id, (path / block.index).read_bytes(), name.checksum).content
+                    header = header._replace(index_checksum=name.checksum)
     return b"".join([json.dumps(header._asdict()).encode(), b"\n", loaded.content, index])
 
 

@@ -53,13 +53,13 @@ def _shift(rows: Batch, offset: int, repetition: int) -> Batch:
 
 
 def _add_block(folder: ShardFolder, files: Iterable[Batch], *, is_loose: bool) -> None:
-    index = IndexWriter(folder.shard_id, ParquetStorage.file_bytes)
+    index = IndexWriter(folder.shard_id, ParquetStorage.file_bytes, folder.path.with_suffix(".index"))
     earlier = None if is_loose else []
     for rows in files:
         encoded = encode_file(folder.shard_id, drop_unused_names(rows), COMPACTED)
         folder.adopt(encoded, earlier)
         if earlier is not None:
             earlier.append(folder.files[-1])
-            index.add(DataFile(folder.shard_id, folder.files[-1].name, io.BytesIO(encoded.content)))
+            list(index.add_in_steps(DataFile(folder.shard_id, folder.files[-1].name, io.BytesIO(encoded.content))))
     if earlier:
         folder.set_index(Block(tuple(earlier)), index.finish())
