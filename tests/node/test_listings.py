@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from etcdmeta import errors
 from etcdmeta.node import DataPoint, Selection
+from etcdmeta.node.asking.reading import RowReader
 from etcdmeta.node.data import listings, queries, row_arrow
 from tests.docs.pages import find_blocks
 from tests.rigs.nodes import HOUR, NOW, TIMEOUT, shared_rig
@@ -89,6 +90,32 @@ def test_a_storage_needs_no_method_and_no_row_travels(site, database, arguments,
         assert asyncio.run(second.list_series_async(database, **arguments)) == listed
     assert rows_of(listed) == expected
     assert listed.column_names == (["name"] if "only" in arguments else ["series", "fields"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("asker", [0, soak(1)])
+def test_a_node_holds_one_large_answer_at_a_time(site, database, monkeypatch, asker):
+    """Each shard may have the whole list."""
+    names = [f"{number:04}{'x' * 10_000}" for number in range(1200)]
+    for node in site.nodes:
+        monkeypatch.setattr(node.storage, "list_series", lambda _: pa.table({"name": names}))
+    asked, ended, answers, held = set(), set(), [], []
+
+    async def ask_owners(reader, wanted, shard, ask, ask_owners=RowReader.ask_owners):
+        asked.add(shard.shard.id)
+        try:
+            answers.append(await ask_owners(reader, wanted, shard, ask))
+        finally:
+            ended.add(shard.shard.id)
+        while ended != asked:  # The first answer waits until the others have arrived, or were turned away.
+            await asyncio.sleep(0.01)
+        held.append(len(answers))
+        return answers.pop()
+
+    monkeypatch.setattr(RowReader, "ask_owners", ask_owners)
+    assert site.nodes[asker].list_series(database, only="fields")["name"].to_pylist() == names
+    assert len(held) > 1
+    assert set(held) == {1}
 
 
 def test_the_manual_selects_by_a_pattern(site):

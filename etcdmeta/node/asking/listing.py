@@ -12,7 +12,7 @@ from etcdmeta.node.asking.querying import run_query
 from etcdmeta.node.asking.reading import RowReader, WantedRows
 from etcdmeta.node.data.listings import Listing, make_listing
 from etcdmeta.node.data.queries import Question
-from etcdmeta.node.storage.answer_memory import report_memory
+from etcdmeta.node.storage.answer_memory import AnswerMemory, report_memory
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import ShardRead
 from etcdmeta.threads import run_in_thread
@@ -30,6 +30,8 @@ class ClusterListing:
         self._wanted = wanted
         self._only = only
         self._adding = asyncio.Lock()
+        self._shard_answers = AnswerMemory()
+        """Each shard may have the whole list. So those with large answers take turns."""
 
     async def run(self, timeout: float) -> pa.Table:
         return await run_query(partial(self._ask_all, timeout), timeout)
@@ -42,10 +44,14 @@ class ClusterListing:
 
     async def _add_answer(self, listing: Listing, timeout: float, shard: ShardRead) -> None:
         """Joins each answer at once, because group after group has much the same series."""
+        with self._shard_answers.open_place() as place:
+            await place.run(partial(self._ask_and_add, listing, timeout, shard))
+        report_memory(self, listing.merged_bytes)
+
+    async def _ask_and_add(self, listing: Listing, timeout: float, shard: ShardRead) -> None:
         wanted = self._wanted
         question = Question(self._only.encode(), wanted.start, wanted.end, wanted.selection, is_listing=True)
         ask_owner = partial(self._peers.query, question=question, timeout=timeout)
         answer = await self._reader.ask_owners(wanted, shard, ask_owner)
         async with self._adding:
             await run_in_thread(listing.add, answer)
-        report_memory(self, listing.merged_bytes)
