@@ -10,10 +10,12 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import PointsRefused
 from etcdmeta.model.times import format_time
-from etcdmeta.node.data.batches import FALSE, Batch, drop_unused_names
+from etcdmeta.node.data.batches import FALSE, Batch, cut_by_size, drop_unused_names, int64
 from etcdmeta.node.data.tombstone_index import SearchedRows, TombstoneIndex, make_indexes
 from etcdmeta.node.data.tombstones import Tombstone
 
+_SPLIT_BYTES = 4_000_000
+"""Of the series keys that are searched at a time. Split into short tags, they take ten times their memory."""
 _LEAST_VERSION = -(2**63)
 
 
@@ -49,6 +51,18 @@ class TombstoneSet:
         if pc.less(times[1:], times[:-1]).true_count:  # Those of a write have any order.
             order = pc.sort_indices(times)
             return self.find_versions(rows.take(order), at_least).take(pc.sort_indices(order))
+        keys, numbers = rows["series"].dictionary, rows["series"].indices
+        if keys.nbytes <= _SPLIT_BYTES:
+            return self._search(rows, at_least)
+        versions = pa.nulls(len(rows), pa.int64())
+        for part in cut_by_size(pc.binary_length(keys), _SPLIT_BYTES):
+            is_in_part = pc.and_(pc.greater_equal(numbers, int64(part.start)), pc.less(numbers, int64(part.stop)))
+            found = self._search(drop_unused_names(rows.filter(is_in_part)), at_least)
+            versions = pc.replace_with_mask(versions, is_in_part, found)
+        return versions
+
+    def _search(self, rows: Batch, at_least: int) -> pa.Array:
+        """Like `find_versions`, for rows in the order of their times."""
         versions = pa.nulls(len(rows), pa.int64())
         if rows:
             searched = SearchedRows(rows)

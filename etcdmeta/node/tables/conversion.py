@@ -102,7 +102,7 @@ def _read_table(table: pa.Table, layout: TableLayout | None, first_number: int) 
             TableColumn.from_chunks(name, part.column(position), first_number + offset)
             for name, position in positions.items()
         ]
-        for start, end in _find_pieces(columns, len(part)):
+        for start, end in _find_pieces(columns, len(part), layout):
             cut = {column.name: column.cut(start, end) for column in columns}
             yield _convert_keyed(cut) if layout is None else convert_wide(cut, layout)
 
@@ -158,9 +158,14 @@ def _choose_columns(schema: pa.Schema, layout: TableLayout | None) -> dict[str, 
     return positions
 
 
-def _find_pieces(columns: Sequence[TableColumn], point_count: int) -> Iterator[tuple[int, int]]:
+def _find_pieces(
+    columns: Sequence[TableColumn], point_count: int, layout: TableLayout | None
+) -> Iterator[tuple[int, int]]:
     """Yields the start and the end of each piece."""
-    running_totals = [(pc.cumulative_sum(_measure_points(columns, point_count)), PIECE_BYTES)]
+    sizes = _measure_points(columns, point_count)
+    if layout is not None:  # Each point repeats the measurement.
+        sizes = pc.add(sizes, int64(len(layout.measurement)))
+    running_totals = [(pc.cumulative_sum(sizes), PIECE_BYTES)]
     maps = [column.values for column in columns if is_text_map(column.values.type)]
     running_totals += [(fields.offsets[1:], PIECE_VALUES) for fields in maps]
     start = 0
