@@ -31,7 +31,7 @@ TINY = Scale(groups=100, rounds=1, operations=4)
 ROWS = {row: (1 if row in {3, 4, 7, 8} else 2) for row in range(2, 11)} | {9: 3, 13: 1, 14: 7, 15: 2, 30: 4, 31: 6}
 """Number of a goal → number of results for it."""
 ROWS[32] = 1  # the time of a catch-up, row 33, needs the history of the repository
-ROWS |= {34: 8, 35: 4, 36: 1, 40: 5, 41: 15, 42: 4, 43: 4, 44: 19}
+ROWS |= {34: 8, 35: 4, 36: 1, 40: 5, 41: 15, 42: 4, 43: 5, 44: 19}
 ROWS[50] = 3
 ROWS[56] = 2
 ROWS[60] = 23

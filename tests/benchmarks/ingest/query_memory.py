@@ -1,9 +1,10 @@
-"""The peak memory of a node that answers large aggregates, as their asker and as their owner."""
+"""The peak memory of a node that answers large aggregates and lists, as their asker and as their owner."""
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
 from pathlib import Path
+from random import Random
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -18,6 +19,7 @@ from tests.benchmarks.measure import Result, Scale, Spread
 REQUESTS = 4
 GROUPS_PER_SCALE = 10
 BODY_BYTES = 2_000_000
+AGGREGATE = "/aggregate?field=load"
 LONG_TAG = "x" * 8000
 
 
@@ -25,7 +27,8 @@ class Case(NamedTuple):
     title: str
     points: int
     make_line: Callable[[int], str]
-    parameters: str
+    question: str
+    """The path, and its first parameters."""
     groups: int
 
 
@@ -39,12 +42,17 @@ def make_cases(groups: int) -> list[Case]:
     def with_long_tag(number: int) -> str:
         return f"cpu,host={LONG_TAG}{number % 5} load={number % 7} {START + number}"
 
+    def with_many_long_tags(number: int) -> str:
+        return f"cpu,host={Random(number).randbytes(5000).hex()} load={number % 7} {START}"
+
+    long_tags = groups * 9 // 1000
     most = 2 * groups  # With a million as ``groups``, the answer is close to the limit.
     return [
-        Case("intervals of 1,000 hosts", groups, by_time, "every=1s&by=host", groups),
-        Case("twice as many", most, by_time, "every=1s&by=host", most),
-        Case("a host in each group", groups, by_series, "by=host", groups),
-        Case("a tag of 8 KB", groups // 4, with_long_tag, "by=host", 5),
+        Case("intervals of 1,000 hosts", groups, by_time, f"{AGGREGATE}&every=1s&by=host", groups),
+        Case("twice as many", most, by_time, f"{AGGREGATE}&every=1s&by=host", most),
+        Case("a host in each group", groups, by_series, f"{AGGREGATE}&by=host", groups),
+        Case("a tag of 8 KB", groups // 4, with_long_tag, f"{AGGREGATE}&by=host", 5),
+        Case("a list of tag values of 10 KB", long_tags, with_many_long_tags, "/tag-values?tag=host", long_tags),
     ]
 
 
@@ -52,7 +60,7 @@ def run(scale: Scale) -> Iterator[Result]:
     for case in make_cases(scale.groups * GROUPS_PER_SCALE):
         with start_nodes() as nodes:
             megabytes = Spread.of([measure(nodes, case)])
-        what = f"peak memory of a node, {REQUESTS} aggregates at once: {case.title}"
+        what = f"peak memory of a node, {REQUESTS} requests at once: {case.title}"
         yield Result(ROW, what, f"{case.groups:,} groups, 1 round", megabytes, "MB", MAX_MEGABYTES)
 
 
@@ -68,7 +76,7 @@ def measure(nodes: Nodes, case: Case) -> float:
     def count_groups(number: int) -> int:
         form = ("json", "arrow")[number % 2]
         with connect(nodes.running[number % len(nodes.running)].host) as connection:
-            connection.request("GET", f"/aggregate?db={DATABASE}&field=load&{case.parameters}&format={form}&timeout=5m")
+            connection.request("GET", f"{case.question}&db={DATABASE}&format={form}&timeout=5m")
             answer = connection.getresponse()
             assert answer.status == HTTPStatus.OK, answer.read()
             return answer.read().count(b"\n") if form == "json" else sum(map(len, pa.ipc.open_stream(answer)))
