@@ -96,6 +96,7 @@ def test_a_storage_needs_no_method_and_no_row_travels(site, database, arguments,
 @pytest.mark.parametrize("asker", [0, soak(1)])
 def test_a_node_holds_one_large_answer_at_a_time(site, database, monkeypatch, asker):
     """Each shard may have the whole list."""
+    monkeypatch.setattr("etcdmeta.node.asking.listing._MEMORY_SHARES", 1)  # Smaller lists then count as large.
     names = [f"{number:04}{'x' * 10_000}" for number in range(1200)]
     for node in site.nodes:
         monkeypatch.setattr(node.storage, "list_series", lambda _: pa.table({"name": names}))
@@ -116,6 +117,30 @@ def test_a_node_holds_one_large_answer_at_a_time(site, database, monkeypatch, as
     assert site.nodes[asker].list_series(database, only="fields")["name"].to_pylist() == names
     assert len(held) > 1
     assert set(held) == {1}
+
+
+@pytest.mark.long
+def test_lists_of_a_few_megabytes_are_asked_for_once(site, monkeypatch):
+    database, asked, arrived = site.create_database(replicas=1), [], []
+    points = [DataPoint(NOW + week * 7 * 24 * HOUR, "cpu", {}, {"v": "1"}) for week in range(2)]
+    site.nodes[0].write(database, points, timeout=TIMEOUT)
+    names = pa.table({"name": [f"{number:04}{'x' * 10_000}" for number in range(300)]})
+    for node in site.nodes:
+        monkeypatch.setattr(node.storage, "list_series", lambda _: names)
+
+    async def ask_owners(reader, wanted, shard, ask, ask_owners=RowReader.ask_owners):
+        asked.append(shard.shard.id)
+        try:
+            answer = await ask_owners(reader, wanted, shard, ask)
+        finally:
+            arrived.append(shard.shard.id)
+        while len(arrived) < len(asked):  # The node then holds all lists at once.
+            await asyncio.sleep(0.01)
+        return answer
+
+    monkeypatch.setattr(RowReader, "ask_owners", ask_owners)
+    assert site.nodes[0].list_series(database, only="fields") == names
+    assert len(asked) == len(set(asked)) >= 4
 
 
 def test_the_manual_selects_by_a_pattern(site):

@@ -17,6 +17,9 @@ from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import ShardRead
 from etcdmeta.threads import run_in_thread
 
+_MEMORY_SHARES = 4
+"""This admits lists of 5 MB from all shards that are asked at once. An owner makes larger ones one at a time anyway."""
+
 
 class ClusterListing:
     """One call of `DatabaseNode.list_series`. It runs on the node's event loop.
@@ -30,8 +33,8 @@ class ClusterListing:
         self._wanted = wanted
         self._only = only
         self._adding = asyncio.Lock()
-        self._shard_answers = AnswerMemory()
-        """Each shard may have the whole list. So those with large answers take turns."""
+        self._shard_answers = AnswerMemory(_MEMORY_SHARES)
+        """Each shard may have the whole list. So large lists are fetched one at a time."""
 
     async def run(self, timeout: float) -> pa.Table:
         return await run_query(partial(self._ask_all, timeout), timeout)
@@ -45,6 +48,8 @@ class ClusterListing:
     async def _add_answer(self, listing: Listing, timeout: float, shard: ShardRead) -> None:
         """Joins each answer at once, because group after group has much the same series."""
         with self._shard_answers.open_place() as place:
+            if self._shard_answers.is_crowded:  # This list is probably as large, so a first attempt would be wasted.
+                await self._shard_answers.wait_until_alone(place)
             await place.run(partial(self._ask_and_add, listing, timeout, shard))
         report_memory(self, listing.merged_bytes)
 
@@ -53,5 +58,6 @@ class ClusterListing:
         question = Question(self._only.encode(), wanted.start, wanted.end, wanted.selection, is_listing=True)
         ask_owner = partial(self._peers.query, question=question, timeout=timeout)
         answer = await self._reader.ask_owners(wanted, shard, ask_owner)
+        report_memory(pa.Table, answer.nbytes)  # An owner on this node has reported only what it had merged.
         async with self._adding:
             await run_in_thread(listing.add, answer)

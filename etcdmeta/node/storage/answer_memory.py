@@ -37,7 +37,9 @@ class AnswerMemory:
     The asker of a query keeps its place while it waits for the owners. So askers and owners must not share one object.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, shares: int = 1) -> None:
+        """The larger answers may have ``shares`` times `SHARED_BYTES` together."""
+        self._shares = shares
         self._lock = threading.Lock()
         self._large: dict[Place, int] = {}
         self._sole: Place | None = None
@@ -45,6 +47,11 @@ class AnswerMemory:
         self._waiting = 0
         self._turn = asyncio.Lock()
         self._has_changed = asyncio.Event()
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether a new query would find no room for a large answer."""
+        return self._waiting > 0 or self._sole is not None
 
     @contextmanager
     def open_place(self) -> Iterator[Place]:
@@ -62,10 +69,10 @@ class AnswerMemory:
             is_large = place in self._large
             if size <= SMALL_BYTES and not is_large:
                 return True
-            if not is_large and (self._waiting or self._sole is not None):
+            if not is_large and self.is_crowded:
                 return False
             others = sum(held for other, held in self._large.items() if other is not place)
-            if others and others + size > SHARED_BYTES and size > self._large.get(place, 0):
+            if others and others + size > self._shares * SHARED_BYTES and size > self._large.get(place, 0):
                 return False
             self._large[place] = size
             return True
