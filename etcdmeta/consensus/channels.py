@@ -318,7 +318,7 @@ def could_not_connect(error: grpc.RpcError) -> bool:
 
 
 def may_be_tls_fault(error: grpc.RpcError) -> bool:
-    """Whether `TlsProbes` should look. gRPC's words only save it from waiting for a server that is silent.
+    """Whether `TlsProbes` should look for the cause. It need not if gRPC's message says that the server is silent.
 
     A refused connection proves nothing: gRPC reports only one of a name's addresses, such as ::1 for localhost.
     """

@@ -25,6 +25,8 @@ class TlsFault(Enum):
     """The server's certificate is refused for another reason. Most often its authority is unknown."""
     CLIENT_REFUSED = auto()
     """The server misses the client's certificate, or does not accept it."""
+    CLOSED_AFTER_HANDSHAKE = auto()
+    """With TLS 1.3, a server may refuse a client in this way. But so does a proxy whose server is down."""
     UNUSABLE_FILES = auto()
     NO_TLS = auto()
     TLS_REQUIRED = auto()

@@ -1,6 +1,6 @@
 """`TlsProbes`: finds out whether TLS is why gRPC cannot connect, by a handshake of its own.
 
-gRPC tells the cause only in words, which differ between its versions. Often it does not tell it at all.
+gRPC reports the cause only as text, which differs between its versions and is often missing.
 """
 
 from __future__ import annotations
@@ -104,7 +104,12 @@ class TlsProbes:
             case TlsFault.CLIENT_REFUSED:
                 text = f"{who} refuses the client certificate {tls.cert} ({detail})"
                 rule = f"it must be a certificate for clients, signed by the CA that the {server} trusts for them"
-                remedy = "give such a certificate with --cert and --key"
+                remedy = f"give --cert and --key with a client certificate of the CA that the {server} trusts"
+            case TlsFault.CLOSED_AFTER_HANDSHAKE:
+                refusal = f"refuses the client certificate {tls.cert}" if tls.cert else "requires a client certificate"
+                text = f"{who} hangs up after the TLS handshake: it {refusal}, or is a proxy without its server"
+                rule = "with TLS 1.3, a server checks the client's certificate only after the handshake"
+                remedy = f"give --cert and --key with a client certificate that the {server} trusts, or check the proxy"
             case TlsFault.UNUSABLE_FILES:
                 text = f"cannot connect to {who}: {detail}"
                 rule = "--cacert, --cert and --key are PEM files"
@@ -135,6 +140,8 @@ def _probe(address: Endpoint, tls: ClientTls) -> TlsFinding | None:
             what = f"the client certificate {tls.cert} with the key {tls.key}"
             load_certificate(context, Path(tls.cert), Path(tls.key))
     except (OSError, ValueError) as error:
+        if not _accepts_connections(address):  # gRPC may have accepted the files, because its rules are less strict.
+            return None
         why = describe_tls_error(error) if isinstance(error, ssl.SSLError) else getattr(error, "strerror", error)
         return TlsFinding(TlsFault.UNUSABLE_FILES, f"{what} cannot be used ({why})")
     try:
@@ -191,7 +198,7 @@ def _find_late_refusal(connection: ssl.SSLSocket) -> TlsFinding | None:
             return finding._replace(fault=TlsFault.CLIENT_REFUSED)
     if connection.version() == "TLSv1.2":
         return None
-    return TlsFinding(TlsFault.CLIENT_REFUSED, "it closes the connection after the handshake")
+    return TlsFinding(TlsFault.CLOSED_AFTER_HANDSHAKE)
 
 
 def _read_names(address: Endpoint, context: ssl.SSLContext) -> str:
@@ -201,6 +208,12 @@ def _read_names(address: Endpoint, context: ssl.SSLContext) -> str:
         names = (connection.getpeercert() or {}).get("subjectAltName", ())
         return list_some([str(name[1]).strip() for name in names if name[0] in ("DNS", "IP Address")])
     return ""
+
+
+def _accepts_connections(address: Endpoint) -> bool:
+    with suppress(OSError, ValueError), _connect(address):
+        return True
+    return False
 
 
 def _speaks_tls(address: Endpoint) -> bool:
