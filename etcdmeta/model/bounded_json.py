@@ -21,10 +21,10 @@ JSON_LIMITS = f"at most {MAX_VALUES:,} values, of which at most {MAX_CONTAINERS:
 
 _COLLECTIONS = ("list", "tuple", "set", "frozenset", "dict")
 _BYTES_PER_STRING = 8
-"""Many distinct strings take at least so much each, with their quotes and commas."""
+"""The least average size of many distinct strings, with their quotes and commas."""
 _COUNTED_BYTES = 65_536
 _SMALL_BYTES = MAX_CONTAINERS
-"""So short a text is within the limits, and takes little memory whatever is wrong with it."""
+"""A text of this size is always within the limits, and takes little memory whatever is wrong with it."""
 _PIECE_BYTES = 100_000
 _MAX_STRINGS_IN_ROW = 8
 _NEXT_ROW = re.compile(rb"[ \t\r\n]*,[ \t\r\n]*(?=\[)")

@@ -98,6 +98,7 @@ def check_identity(floor: Floor, snapshot: Snapshot, node_id: int, where: str) -
     rule, remedy = "a gate's file stays with the shards of its node", "check the path, the cluster and the node's id"
     if snapshot.cluster is not None and snapshot.cluster.cluster_id != floor.cluster_id:
         message = f"{where} belongs to cluster {floor.cluster_id}, not to {snapshot.cluster.cluster_id}"
+        remedy += "; if that cluster was removed, empty the node's data directory to join this one"
         raise WrongCluster(message, value=floor.cluster_id, rule=rule, remedy=remedy)
     if floor.node_id != node_id:
         message = f"{where} belongs to node {floor.node_id}, not to node {node_id}"

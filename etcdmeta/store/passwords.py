@@ -21,7 +21,7 @@ UNKNOWN_USER_HASH = b"$2a$10$......................OOOOOOOOOOOOOOOOOOOOOOOOOOOOO
 """A well-formed hash that no password matches. Verifying a password against it takes as long as against a real hash, so
 the duration does not reveal whether a user exists."""
 MAX_WRONG_PASSWORDS = 10_000
-"""So many are remembered. Collectors keep sending an old password, and each may have its own user."""
+"""The number that a verifier remembers. Collectors keep sending an old password, and each may have its own user."""
 
 
 def is_valid_text(password: str) -> bool:

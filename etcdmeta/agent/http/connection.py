@@ -96,6 +96,10 @@ class Connection(asyncio.Protocol):
             self._set_way_of_closing(_CLOSE_WITH_RESET)
         self._transport.abort()
 
+    def _allow_normal_close(self) -> None:
+        if not self.is_dropped:
+            self._set_way_of_closing(_CLOSE_NORMALLY)
+
     def _set_way_of_closing(self, linger: bytes) -> None:
         """In HTTP/1.0, which many proxies speak, a connection that closes normally ends a complete answer."""
         with suppress(OSError):  # the socket is closed already
@@ -111,6 +115,8 @@ class Connection(asyncio.Protocol):
             self._set_way_of_closing(_CLOSE_WITH_RESET)
 
     def end_request(self) -> None:
+        if self.request is not None and self.request.version < HttpVersion11 and self.request.secure:
+            self._allow_normal_close()  # With TLS, `connection_lost` comes only after the socket is closed.
         self.request = None
         self.note_activity()
         self._on_request_ended(self)
@@ -178,8 +184,8 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._stop_first_request_timer()
-        if error is None and self.request is None and not self.is_dropped:
-            self._set_way_of_closing(_CLOSE_NORMALLY)  # asyncio closes the socket after this call.
+        if error is None and self.request is None:
+            self._allow_normal_close()  # Until now, the end of a response may have been only in this process.
         self._on_closed(self)
         if self._transport is not None:
             self._protocol.connection_lost(error)

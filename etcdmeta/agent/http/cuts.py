@@ -47,7 +47,10 @@ async def reset_cut_responses(request: web.Request, handler: Handler) -> web.Str
 
 @contextmanager
 def cancelled_if_client_leaves(request: web.Request) -> Iterator[None]:
-    """aiohttp tells a handler of that only when it writes, and a search may write nothing for a long time."""
+    """Cancels the handler if its client disconnects during the block.
+
+    aiohttp reports that only at the next write, and a search may write nothing for a long time.
+    """
     watching = asyncio.create_task(_cancel_when_client_leaves(request, asyncio.current_task()))
     try:
         yield

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -62,6 +63,8 @@ async def read_form(request: web.Request) -> Form:
     try:
         posted = await _read_fields(request)
         is_body_ignored = not posted and bool(await _read_body(request))
+    except web.HTTPRequestEntityTooLarge as refusal:
+        raise _explain_size(request, refusal) from None
     except EtcdMetaError:
         raise
     except (OSError, ValueError, LookupError, RuntimeError, HttpProcessingError, web.RequestPayloadError):
@@ -85,6 +88,18 @@ def check_url_encoding(request: web.Request) -> None:
         unquote(request.rel_url.raw_query_string, errors="strict").encode()
     except UnicodeError:
         raise UnreadableRequest("cannot read the request", rule="parameters are UTF-8") from None
+
+
+def _explain_size(request: web.Request, refusal: web.HTTPException) -> web.HTTPException:
+    """Gives aiohttp's refusal a body like that of other errors. Its status stays 413, also at an agent's port."""
+    error = MessageTooLarge(
+        "the form is too large",
+        rule=f"at this port, it has at most {request.client_max_size:,} bytes and {MAX_FIELDS:,} fields",
+        remedy="split it",
+    )
+    refusal.content_type = "application/json"
+    refusal.text = json.dumps({"error": str(error)})
+    return refusal
 
 
 def _check_lengths(fields: list[tuple[str, str]]) -> None:

@@ -66,8 +66,8 @@ _SHUTDOWN_TIMEOUT_SECONDS = 0.5
 _REMEMBERED_HOSTS = 32
 _USAGE = (
     "use POST /write?db=NAME or /api/v2/write?bucket=NAME for points, /query for InfluxQL such as CREATE DATABASE, "
-    "and /health or /metrics for monitoring; with --data-url, the agent also passes on GET /read?db=NAME, /aggregate "
-    "and the lists of names; a node's other routes are only at the port of --host"
+    "and /health or /metrics for monitoring; a reference node, or an agent with --data-url, also has "
+    "GET /read?db=NAME, /aggregate and the lists of names; a node's other routes are only at the port of --host"
 )
 
 _STATUSES = (

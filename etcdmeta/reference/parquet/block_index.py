@@ -64,13 +64,13 @@ _GROUP_TERMS = 512
 _MAX_TEXT_GROWTH = 4
 """Row groups get more terms if they would otherwise have each text more often than this, on average."""
 _FEW_TEXT_BYTES = 1_000_000
-"""So many are allowed besides."""
+"""The repeated text that is allowed on top of that."""
 _TERM_BYTES = 24
 """The memory of a term without its texts."""
 _DECODED_BYTES = 2_000_000
-"""A reader decodes about so many at a time."""
+"""The size that a reader decodes at a time, roughly."""
 _SPLIT_TAGS = 400_000
-"""The writer makes the terms of so many at a time. A short tag takes many times its size for that."""
+"""The tags that the writer turns into terms at a time. A short tag takes many times its size for that."""
 _BOUND_CHARACTERS = 100
 """The footer has only the beginning of a long value."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import socket
 import ssl
@@ -81,6 +82,8 @@ def test_requests_of_telegraf_grafana_and_curl(http_agent: StartAgent) -> None:
     assert "telegraf" in ask(port, headers={"Content-Type": "multipart/form-data; boundary=b"}, body=file).text
     assert ask(port, q="SHOW USERS;" * (MAX_STATEMENTS + 1)).status == 400
     assert ask(port, q="SHOW USERS", params="[").status == 400
+    large = ask(port, headers=FORM, body=b"q=SHOW USERS".ljust(2**20 + 1))
+    assert (large.status, "1,048,576 bytes" in json.loads(large.text)["error"]) == (413, True)
 
 
 @pytest.mark.long

@@ -3,6 +3,7 @@
 import http.client
 import queue
 import socket
+import ssl
 import threading
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -14,6 +15,7 @@ from aiohttp import web
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.errors import Unavailable
 from etcdmeta.node.wire.server import _NODE_PATHS
+from tests.agent import certs
 from tests.agent.client import SECONDS
 from tests.agent.http_client import ask
 
@@ -234,3 +236,30 @@ def test_a_program_keeps_its_own_route_and_its_error_cuts_the_answer(agent, data
     ):
         response.read()
     assert database.targets == []
+
+
+@pytest.mark.long
+def test_a_whole_answer_over_tls_in_http_1_0_survives_the_close(etcd_cluster, etcd_prefix, tmp_path):
+    """The agent closes the connection while the system still has most of the answer."""
+    authority, body, is_sent = certs.Authority(), LINE * 2500, threading.Event()
+
+    async def send(request):
+        response = web.StreamResponse()
+        await response.prepare(request)
+        await response.write(body)
+        is_sent.set()
+        return response
+
+    ports = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0"}
+    files = certs.write(tmp_path, authority.server(), authority.pem)
+    config = AgentConfig(endpoints=etcd_cluster.endpoints, cluster=etcd_prefix, tls=files, **ports)
+    context = ssl.create_default_context(cadata=authority.pem.decode())
+    with context.wrap_socket(socket.socket(), server_hostname="127.0.0.1") as connection:
+        connection.settimeout(SECONDS)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        with Agent(config, routes=lambda *_: [web.get("/large", send)]) as agent:
+            connection.connect(("127.0.0.1", agent.metrics_port))
+            connection.sendall(b"GET /large HTTP/1.0\r\n\r\n")
+            assert is_sent.wait(SECONDS)
+            socket.socket.shutdown(connection, socket.SHUT_WR)
+        assert b"".join(iter(lambda: connection.recv(2**16), b"")).endswith(body)

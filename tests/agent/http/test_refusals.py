@@ -68,6 +68,19 @@ def test_other_refusals_are_counted_and_logged_too(http_agent, caplog):
     assert "s3cret" not in caplog.text
 
 
+def test_the_log_names_each_address_of_a_user_but_one_of_strangers(caplog):
+    refusals = AuthRefusals(lambda: 0.0)
+    for address in ("10.0.0.1", "10.0.0.2") * 2:
+        request = make_mocked_request("POST", "/write").clone(remote=address)
+        refusals.note_wrong_credentials(request, User(id=1, name="sensor"))
+        refusals.note_wrong_credentials(request, None)
+    assert [record.message.partition(" from ")[2] for record in caplog.records] == [
+        "10.0.0.1: wrong password",
+        "10.0.0.1: its user is unknown",
+        "10.0.0.2: wrong password",
+    ]
+
+
 def test_the_log_has_a_few_lines_in_each_period_and_reaches_every_user(caplog):
     clock = Mock(return_value=0.0)
     refusals, request = AuthRefusals(clock), make_mocked_request("POST", "/write")
