@@ -61,6 +61,7 @@ class Connection(asyncio.Protocol):
         self._on_tls_failed = on_tls_failed
         self._transport: asyncio.Transport | None = None
         self._is_answer_stuck = False
+        self._is_lost = False
         self._opening = asyncio.create_task(self._open(choose_tls))
         self._opening.add_done_callback(self._close_unless_open)
 
@@ -88,6 +89,8 @@ class Connection(asyncio.Protocol):
 
     def drop(self) -> None:
         """Closes the connection without waiting for the client."""
+        if self.is_dropped or self._is_lost:
+            return  # asyncio's transport for TLS fails if it is aborted after aiohttp has closed it once more.
         self.is_dropped = True
         if self._transport is None:
             self._opening.cancel()
@@ -183,6 +186,7 @@ class Connection(asyncio.Protocol):
         self._protocol.resume_writing()
 
     def connection_lost(self, error: Exception | None) -> None:
+        self._is_lost = True
         self._stop_first_request_timer()
         if error is None and self.request is None:
             self._allow_normal_close()  # Until now, the end of a response may have been only in this process.
