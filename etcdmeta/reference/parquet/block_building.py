@@ -99,7 +99,8 @@ class BlockBuilder:
 
     def _begin_index(self) -> IndexWriter:
         self._staged_files += 1
-        return IndexWriter(self._folder.shard_id, self._file_bytes, self._staging / f"{self._staged_files}.index")
+        path = self._staging / f"{self._staged_files}.index.new"
+        return IndexWriter(self._folder.shard_id, self._file_bytes, path)
 
     def _sort_inputs(self) -> Iterator[None]:
         """Rewrites each loose file that cannot be read as a stream, such as that of one large write."""
