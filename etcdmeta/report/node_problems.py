@@ -96,8 +96,8 @@ class ReportedProblem:
                 return f"If the cause is unclear, read the logs of {reporters}, and of the nodes that the error names."
             case NodeProblemKind.UNREACHABLE:
                 return (
-                    f"If the cause names TLS or a certificate, read the logs of both ends, and check --tls-cert and "
-                    f"--tls-client-ca there. Otherwise check names, routes and firewalls on the way from "
+                    "If the cause names TLS or a certificate, read the logs of both ends, and check --tls-cert and "
+                    "--tls-client-ca there. Otherwise check names, routes and firewalls on the way from "
                     f"{reporters} to {others}: either end may be at fault. If the address is wrong, restart its node "
                     "with a --host that all nodes can reach."
                 )
