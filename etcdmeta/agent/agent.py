@@ -38,8 +38,7 @@ from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE, DiskMonitor, Watch
 from etcdmeta.agent.disk_watch import DiskWatch
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.heartbeat import Heartbeat
-from etcdmeta.agent.http.auth import Authenticator
-from etcdmeta.agent.http.auth_refusals import AuthRefusals
+from etcdmeta.agent.http.auth import Authenticator, get_refusals
 from etcdmeta.agent.http.body import with_decompression
 from etcdmeta.agent.http.query import InfluxApi
 from etcdmeta.agent.http.server import HttpServer, discovery_route, monitoring_routes
@@ -194,11 +193,10 @@ class Agent:
         self._membership: NodeMembership | None = None
         self._incident_files: IncidentFiles | None = None
         self._certificates: ServerCertificates | None = None
-        refusals = AuthRefusals()
-        self._metrics.registry.register(refusals)
-        self._authenticator = Authenticator(config, lambda: self.store, refusals)
+        self._authenticator = Authenticator(config, lambda: self.store)
+        self._metrics.registry.register(get_refusals(self._authenticator))
         self._influx_api = InfluxApi(
-            lambda: self.store, self._info, self._authenticator, refusals, config.data_url, self._database_tls
+            lambda: self.store, self._info, self._authenticator, config.data_url, self._database_tls
         )
         self._http_server: HttpServer | None = None
         self._server: AgentServer | None = None
@@ -430,6 +428,9 @@ class Agent:
             # Except while the node is live at another host: then this process may have to give up.
             while self._membership is not None and self._membership.is_live_elsewhere and not joining.done():
                 await asyncio.wait((joining,), timeout=1.0)
+            if joining.done():
+                # If it has ended together with a timeout, the callback that notes its failure has yet to run.
+                await asyncio.wait((joining,))
         else:
             await asyncio.wait((joining,))
         await self._wait_for_check_of_suspect_clock()

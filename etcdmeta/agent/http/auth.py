@@ -36,11 +36,9 @@ MAX_WAITING_CHECKS_PER_ADDRESS = 32
 class Authenticator:
     """Authenticates the requests of one HTTP server. Use it only on the server's event loop."""
 
-    def __init__(
-        self, config: AgentConfig, store: Callable[[], MetaStore], refusals: AuthRefusals | None = None
-    ) -> None:
+    def __init__(self, config: AgentConfig, store: Callable[[], MetaStore]) -> None:
         """``store`` returns the agent's store, or raises `Unavailable` while the agent starts."""
-        self._refusals = refusals or AuthRefusals()
+        self._refusals = AuthRefusals()
         self._config = config
         self._requires_login = config.requires_login
         self._known_admin: User | None = None
@@ -136,6 +134,11 @@ class Authenticator:
                 return await run_in_thread(self._logins.check, name, password)
         finally:
             self._waiting -= Counter([address])
+
+
+def get_refusals(authenticator: Authenticator) -> AuthRefusals:
+    """For the agent's own parts. Programs get the `Authenticator`, so a public attribute would be a promise."""
+    return authenticator._refusals  # noqa: SLF001
 
 
 def _refuse_other_sites(request: web.Request) -> None:

@@ -21,8 +21,7 @@ from typing import IO, TypeVar
 
 from aiohttp import web
 
-from etcdmeta.agent.http.auth import Authenticator
-from etcdmeta.agent.http.auth_refusals import AuthRefusals
+from etcdmeta.agent.http.auth import Authenticator, get_refusals
 from etcdmeta.agent.http.body import CHUNK_BYTES, read_body
 from etcdmeta.agent.http.cluster_state import is_fault_of_statement, make_request_error, require_created_cluster
 from etcdmeta.agent.http.cuts import has_begun_response
@@ -89,7 +88,6 @@ class InfluxApi:
         store: Callable[[], MetaStore],
         info: AgentInfo,
         authenticator: Authenticator,
-        refusals: AuthRefusals,
         data_url: str | None,
         data_tls: Callable[[], ssl.SSLContext | None],
     ) -> None:
@@ -97,7 +95,7 @@ class InfluxApi:
         self._store = store
         self._info = info
         self._authenticator = authenticator
-        self._refusals = refusals
+        self._refusals = get_refusals(authenticator)
         self._forwarder = None if data_url is None else DataForwarder(data_url, _HEADERS, data_tls)
         self._running = asyncio.Semaphore(MAX_RUNNING_QUERIES)
         self._open: set[asyncio.Task[object]] = set()
