@@ -144,8 +144,11 @@ _READ, _METADATA = "etcdmeta.influxdb.read_metadata", "etcdmeta.cache.metadata.C
 _ROW_JSON = "etcdmeta's wire as `etcdmeta help wire` describes it"
 _THREADS = "etcdmeta's internal module threads, or better a thread of your own"
 _DURABLE_FILES = "etcdmeta's internal module durable_files, or better a function of your own"
+_FORMS = "etcdmeta's internal module agent.http.forms, or better the reference node as it is"
 
 NAMES: dict[str, Successor] = {
+    "agent.http.query_forms:is_dry_run": ("internals:is_dry_run", _FORMS),
+    "agent.http.query_forms:read_form": ("internals:read_form", _FORMS),
     "agent.threads:run_in_daemon_thread": ("internals:run_in_thread", _THREADS),
     "archive.backup:Header": ("archive:Header", _RESTORE),
     "archive.backup:Summary": ("archive:Summary", _RESTORE),
@@ -220,6 +223,7 @@ NAMES: dict[str, Successor] = {
     "reference.bodies:MAX_ROWS_BYTES": ("reference_parts:MAX_ROWS_BYTES", _NODE),
     "reference.bodies:collect_batches": ("reference_parts:collect_batches", _NODE),
     "reference.bodies:decompress": ("reference_parts:decompress", _NODE),
+    "reference.bodies:has_left": ("internals:has_left", "etcdmeta's reference node as it is, or a check of your own"),
     "reference.bodies:parse_rows": ("reference_parts:parse_rows", _NODE),
     "reference.line_protocol:Point": ("reference_parts:Point", _NODE),
     "reference.line_protocol:format_line": ("reference_parts:format_line", _NODE),

@@ -101,7 +101,7 @@ def make_routes(node: DatabaseNode) -> list[web.RouteDef]:
         web.get("/tag-values", front.list_tag_values),
         web.get("/fields", partial(front.list_names, "fields")),
         # Only POST deletes, because a certificate that may only read can send any GET.
-        web.post("/query", partial(delete_points, node, asyncio.Lock())),
+        web.post("/query", partial(delete_points, node, large_forms=asyncio.Lock())),
         web.route("*", "/query", _refuse_query),
         web.route("*", r"/{path:[\s\S]*}", _refuse_other_request),  # aiohttp's own refusals are not JSON
     ]

@@ -42,7 +42,7 @@ from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
 from tests.compat.surface import read_surface
-from tests.compat.versions import FIRST, NEWEST, RELEASES, ROOT, SECONDS, V0_1, V0_2, V0_3, V0_4, V0_5
+from tests.compat.versions import FIRST, NEWEST, RELEASES, ROOT, SECONDS, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6
 from tests.docs.pages import is_own_server, read_blocks, read_program, read_steps
 from tests.docs.reference import NOT_RUN, parse
 from tests.influxdb.fixture_files import FIXTURES
@@ -615,7 +615,7 @@ def test_copies_of_its_reference_node_run_on_todays_package(old, new):
         cluster.check_files()
 
 
-@only(V0_3)
+@only(V0_3, V0_6)
 def test_a_copy_of_its_front_runs_on_todays_package(old, new):
     front = (old.path / "etcdmeta" / "reference" / "front.py").read_text()
     program = f"{front}\nimport etcdmeta.reference as copied\ncopied.make_routes = make_routes\ncopied.main()"
@@ -625,11 +625,13 @@ def test_a_copy_of_its_front_runs_on_todays_package(old, new):
             store.create_database("copied")
         lines = b"m,a=1 v=1,w=2 5\n"
         urlopen(f"http://{node.host}/write?db=copied", lines, SECONDS).close()
+        if "delete_points" in front:
+            urlopen(f"http://{node.host}/query?db=copied", b"q=DELETE FROM other", SECONDS).close()
         with urlopen(f"http://{node.host}/read?db=copied", timeout=SECONDS) as answer:
             assert answer.read() == lines
 
 
-@only(V0_4)
+@only(V0_4, V0_6)
 def test_a_copy_of_its_whole_reference_folder_runs_on_todays_package(old, new):
     """Its manual advised such a copy, which imports many modules of the node by their names of that time."""
     copy = shutil.copytree(old.path / "etcdmeta" / "reference", new.directory / "mydb")
@@ -643,6 +645,7 @@ def test_a_copy_of_its_whole_reference_folder_runs_on_todays_package(old, new):
         kept = b"m,a=1 v=1,w=2 5\n"
         urlopen(f"http://{node.host}/write?db=copied", kept + b"m,a=2 v=3 5", SECONDS).close()
         urlopen(f"http://{node.host}/query?db=copied", b"q=DELETE FROM m WHERE a = '2'", SECONDS).close()
+        urlopen(f"http://{node.host}/query?db=copied", b"q=DELETE FROM m&dry_run=true", SECONDS).close()
         with urlopen(f"http://{node.host}/read?db=copied", timeout=SECONDS) as answer:
             assert answer.read() == kept
 
