@@ -421,7 +421,13 @@ class Agent:
                 extra=log_fields(generation=freshness.generation, revision=freshness.revision),
             )
             await self._start_server()
-        joining = self._create_task(self._join_cluster())
+        await self._wait_for_join(self._create_task(self._join_cluster()))
+        await self._wait_for_check_of_suspect_clock()
+        if self._failure is not None:
+            raise self._failure
+
+    async def _wait_for_join(self, joining: asyncio.Task[None]) -> None:
+        """Waits until the join has ended, or until the agent may be ready without it."""
         if self._server is not None and (self._membership is None or self.node_id):
             # The agent already serves a member's cached data, so it is ready even if etcd stays unreachable.
             await asyncio.wait((joining,), timeout=self._times.attempt)
@@ -433,9 +439,6 @@ class Agent:
                 await asyncio.wait((joining,))
         else:
             await asyncio.wait((joining,))
-        await self._wait_for_check_of_suspect_clock()
-        if self._failure is not None:
-            raise self._failure
 
     async def _wait_for_check_of_suspect_clock(self) -> None:
         """Waits until other nodes have checked a clock that seems wrong.

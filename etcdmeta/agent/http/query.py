@@ -180,16 +180,7 @@ class InfluxApi:
         user = await self._authenticator.authenticate(request)
         posted = await read_form(request)
         form = posted.parameters
-        try:
-            statements = await self._run_in_thread(partial(self._parse, form, user))
-        except PermissionDenied:
-            assert user is not None  # Otherwise no privilege is checked.
-            self._refusals.note_missing_privilege(request, user)
-            raise
-        # Some clients of InfluxDB make changes with GET. But so could an image in any web page.
-        is_browser = request.headers.get("User-Agent", "").startswith("Mozilla/")
-        if is_browser and request.method == "GET" and not all(statement.is_read_only for statement in statements):
-            raise PermissionDenied("a browser cannot change anything with GET", remedy="use POST")
+        statements = await self._admit_statements(request, form, user)
         _check_dry_run(posted, statements)
         for_database = [isinstance(statement.action, DataAccess) for statement in statements]
         if self._forwarder is None or not any(for_database):
@@ -208,6 +199,24 @@ class InfluxApi:
         return await self._forwarder.forward(
             request, request.path, parameters, {"q": text}, _name_client(request, user)
         )
+
+    async def _admit_statements(
+        self, request: web.Request, form: Mapping[str, str], user: User | None
+    ) -> list[Statement]:
+        """Returns the statements if this client may send them, and counts the refusal otherwise."""
+        try:
+            statements = await self._run_in_thread(partial(self._parse, form, user))
+        except PermissionDenied:
+            assert user is not None  # Otherwise no privilege is checked.
+            self._refusals.note_missing_privilege(request, user)
+            raise
+        # Some clients of InfluxDB make changes with GET. But so could an image in any web page.
+        is_browser = request.headers.get("User-Agent", "").startswith("Mozilla/")
+        if is_browser and request.method == "GET" and not all(statement.is_read_only for statement in statements):
+            refusal = PermissionDenied("a browser cannot change anything with GET", remedy="use POST")
+            self._refusals.note_not_allowed(request, refusal)
+            raise refusal
+        return statements
 
     async def _run_in_thread(self, work: Callable[[], T]) -> T:
         async def run() -> T:

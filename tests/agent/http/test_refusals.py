@@ -92,3 +92,9 @@ def test_the_log_has_a_few_lines_in_each_period_and_reaches_every_user(caplog):
         clock.return_value += LOG_PERIOD_SECONDS
     assert [user.name for user in users if repr(user.name) not in caplog.text] == []
     assert "'u1' from None: wrong password (5 more like it were not logged)" in caplog.text
+
+
+def test_a_change_by_the_get_of_a_browser_is_counted(http_agent):
+    _, port = http_agent()
+    assert ask(port, "GET /query", q="CREATE DATABASE d", headers={"User-Agent": "Mozilla/5.0"}).status == 403
+    assert count_refusals(port)["not_allowed"] == 1
