@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+import time
 from collections import Counter
 from pathlib import Path
 from unittest.mock import patch
@@ -14,9 +15,9 @@ from etcdmeta.model.durations import DAY
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_id_counter
 from etcdmeta.records.pb import records_pb2 as pb
+from etcdmeta.records.transaction import DeleteRange, Put, Transaction
 from etcdmeta.replication import Gate
 from etcdmeta.store.internals import StoreInternals
-from tests.benchmarks.dataset import put_all
 from tests.rigs.nodes import NOW, Node, NodeRig
 from tests.rigs.waiting import TIMEOUT, wait_until
 
@@ -85,8 +86,12 @@ def put_shards(rig, database, *owners):
             group.shards.add(id=number * SHARDS_PER_GROUP + index + 1, owners=owners)
         key = keys.group(database.id, database.default_policy.id, group.start, group.id)
         records.append((key, group.SerializeToString()))
+    absolute = rig.store.keyspace.absolute
+    puts = [Put(absolute(key), value) for key, value in records]
+    # The new owners end the running copies. A progress record that stayed would keep its shard from a next one.
+    end_of_copies = DeleteRange(*map(absolute, keys.progress_range(database.id)))
     before = rig.store.latest().find_shard(1)
-    put_all(rig.endpoints[0], rig.store.keyspace, records)
+    rig.store.strategy.transact(Transaction((), (end_of_copies, *puts)), deadline=time.monotonic() + TIMEOUT)
     # A cache has to list all records again after such a write, and a consistent read does not wait for that.
     wait_until(lambda: rig.store.latest().find_shard(1) != before)
 
