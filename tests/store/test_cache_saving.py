@@ -45,6 +45,8 @@ def create_group(store, path, hour):
     """Returns when the files have exactly the records of the store."""
     if store.snapshot().cluster is None:
         store.add_node("n1:1")
+        # The first save is always whole. If it came after the group, the changes file would have no records.
+        wait_until(path.exists, "the first snapshot is saved")
         store.create_database("d", group_duration="1h")
     store.create_shard_group("d", "autogen", hour * HOUR)
     expected = store.snapshot()
@@ -178,6 +180,7 @@ def test_a_recovery_names_the_file_that_it_cannot_use(large, store, path, tmp_pa
     shutil.copy(path, copy)
     older = read_source(copy, "prod")
     assert f"{changes} is missing" in older.warning
+    assert older.generation < store.snapshot().generation
 
     shutil.copy(changes_file_of(path), changes)
     for given in (copy, changes):
