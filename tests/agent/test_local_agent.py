@@ -1,5 +1,9 @@
 """An `Agent` with ``local://``, as in the tests of a builder."""
 
+import asyncio
+import gc
+import threading
+
 import pytest
 
 from etcdmeta import Agent, AgentConfig, MetaStore, admin, errors
@@ -30,6 +34,31 @@ def test_the_services_move_a_shard_between_nodes_that_share_a_local_cluster(make
             restarted.store.finish_copy(shard.id, restarted.node_id, copy.after.attempt)
             with MetaStore.open(first.client_endpoints, timeout=TIMEOUT) as client:
                 client.wait_for(lambda now: [owner.node_id for owner in now.shard(shard.id).owners] == [2])
+
+
+def test_no_other_thread_changes_the_event_loop_of_an_agent_that_has_ended(make_agent):
+    """A loop crashes if another thread removes and closes a socket that has just become readable."""
+    removing_threads = set()
+
+    class WatchedLoop(asyncio.SelectorEventLoop):
+        def remove_reader(self, descriptor):
+            removing_threads.add(threading.current_thread())
+            return super().remove_reader(descriptor)
+
+    async def run_and_end(agent):
+        ready = asyncio.Event()
+        running = asyncio.create_task(agent.run(on_ready=ready.set))
+        await asyncio.wait_for(ready.wait(), TIMEOUT)
+        # With an open stream, only the garbage collector frees the server, in whichever thread it runs.
+        with MetaStore.open(agent.client_endpoints, timeout=TIMEOUT, wait=False) as client:
+            await asyncio.to_thread(client.wait_live, TIMEOUT)
+            agent.end()
+            await running
+        await asyncio.to_thread(gc.collect)
+
+    with asyncio.Runner(loop_factory=WatchedLoop) as runner:
+        runner.run(run_and_end(make_agent("db-1", endpoints=("local://",))))
+    assert removing_threads <= {threading.current_thread()}
 
 
 def test_an_agent_that_joins_may_have_none_as_its_endpoints(make_agent):

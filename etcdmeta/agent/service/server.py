@@ -97,6 +97,9 @@ class AgentServer:
 
     async def start(self) -> int:
         """Returns the port on which the server listens. Raises `ConfigurationInvalid` if it cannot listen."""
+        # This keeps gRPC's poller until the process ends. Otherwise the thread that collects the last stopped server
+        # closes the poller's socket, and an event loop that has just found the socket readable crashes.
+        grpc.aio.init_grpc_aio()
         server = self._server = grpc.aio.server(
             options=(
                 *SERVER_OPTIONS.items(),
