@@ -193,6 +193,9 @@ def test_a_removed_cluster_leaves_nothing_and_spares_its_neighbour(tmp_path, etc
             site.administer_etcd(step("etcdctl del "))
             machine.run(step("-delete"))
 
+        # Just after `auth enable`, a change of another user can make etcd 3.5 find root without its role in a buffer.
+        # This command discards the buffer.
+        site.etcd.etcdctl("defrag")
         site.etcd.etcdctl("role", "add", "neighbour")
         site.etcd.etcdctl("user", "grant-role", "operator", "neighbour")
         with site.open_store("root", cluster="prod-again") as neighbour:
