@@ -229,14 +229,15 @@ def choose_new_owners(
     nodes = [node for node in snapshot.nodes() if node.takes_shards]
     zones = {node.id: node.zone() for node in nodes}
     weights = {node.id: weight_of(node) for node in nodes}
-    down = {node for node in zones if snapshot.is_live(node) is False} - find_returning_nodes(snapshot, now)
-    troubled = {node for node in zones if snapshot.storage_problems(node)}
+    capabilities = {node: snapshot.capabilities(node) for node in zones}
+    down = {node for node, can in capabilities.items() if not can.is_up} - find_returning_nodes(snapshot, now)
+    impaired = {node for node, can in capabilities.items() if can.is_up and not can.takes_new_shards}
     disks = {node: disk for node in zones if (disk := snapshot.disk_usage(node))}
     failing = {node.id for node in nodes if node.copies_failed_at}
 
     relative_load = {node: load.get(node, 0) / weights[node] for node in zones}
     zones = usable_nodes(zones, down, replicas, relative_load)
-    zones = usable_nodes(zones, troubled, replicas, relative_load)
+    zones = usable_nodes(zones, impaired, replicas, relative_load)
     zones = nodes_with_room(zones, disks, replicas)
     zones = without_failing_nodes(zones, failing, replicas)
     return choose_group_owners(zones, replicas, snapshot.generation, load, weights, shards_per_group)

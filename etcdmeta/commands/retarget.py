@@ -59,14 +59,14 @@ class RetargetMoves(Command):
         pages: defaultdict[int, dict[int, Move]] = defaultdict(dict)
         nodes: set[int] = set()
         failing: set[int] = set()
-        down = {node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is False}
+        absent = {node.id for node in snapshot.nodes() if not snapshot.capabilities(node.id).is_reachable}
         builder = TransactionBuilder().require_unchanged_range(*keys.PLANS_RANGE, snapshot.revision)
         edits: dict[int, ShardEdit] = {}
         for number, target in dict(self.targets).items():
             move = snapshot.find_move(plan.id, number)
             if move is None:
                 raise InvalidInput(f"plan {plan.id} has no move {number}", value=number)
-            change = find_retargeting(snapshot, plan, move, down)
+            change = find_retargeting(snapshot, plan, move, absent)
             if change is None:
                 continue
             if change.cause is not RetargetCause.TARGET_LEAVES:

@@ -161,10 +161,10 @@ def _find_place(copy: RequestedCopy, *, keeps_failing: bool) -> _Place:
 
 
 def _choose_source(snapshot: Snapshot, copy: RequestedCopy) -> int:
-    """If possible, one whose storage answers, and another one than at the last try."""
+    """If possible, one whose node can be a source, and another one than at the last try."""
 
     def find_drawbacks(source: int) -> _Drawbacks:
-        is_unusable = snapshot.is_storage_unusable(source)
+        is_unusable = not snapshot.capabilities(source).is_source
         return _Drawbacks(is_unusable, was_last_source=source == copy.source, lot=random.random())
 
     return min((owner.node_id for owner in copy.shard.intact_owners(snapshot)), key=find_drawbacks)

@@ -30,6 +30,7 @@ from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.retries import Retries, Retry
 from etcdmeta.copies.transfer_calls import copy_shard
 from etcdmeta.errors import CopyCancelled, InvalidInput, StoreClosed
+from etcdmeta.model.capabilities import Impairment
 from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.names import format_size
 from etcdmeta.model.returning import find_returning_nodes
@@ -166,7 +167,7 @@ class Copier(NodeJob):
         A lapsed lease says nothing about the source while this node, or all nodes, are just returning to etcd.
         """
         source = copy.shard.owner(copy.source)
-        if source is None or not source.has_intact_copy or snapshot.is_storage_unusable(copy.source):
+        if source is None or not source.has_intact_copy or snapshot.capabilities(copy.source).is_up:
             return False
         if copy.source in await self._context.threads.run(find_returning_nodes, snapshot, self._context.clock.now()):
             return True
@@ -336,6 +337,10 @@ def _describe_unusable_source(snapshot: Snapshot, copy: RequestedCopy) -> str:
     source = copy.shard.owner(copy.source)
     if source is not None and source.damage:
         return "is damaged"
-    if snapshot.storage_hangs(copy.source):
-        return "hangs"
-    return "lacks its disk" if snapshot.is_storage_unusable(copy.source) else "is gone"
+    match snapshot.capabilities(copy.source).impairment:
+        case Impairment.STORAGE_HANGS:
+            return "hangs"
+        case Impairment.DISK_MISSING:
+            return "lacks its disk"
+        case _:
+            return "is gone"

@@ -158,11 +158,11 @@ def replacement_source(snapshot: Snapshot, copy: RequestedCopy, node_id: int) ->
     """
     sources = {other.node_id for other in copy.shard.intact_owners(snapshot)}
     others = sorted(sources - {copy.source, node_id})
-    working = [other for other in others if not snapshot.is_storage_unusable(other)]
+    working = [other for other in others if snapshot.capabilities(other).is_source]
     if copy.source not in sources:
         return next(iter(working or others), 0)
     # Without the gate, a source may have points that the others lack, and its storage may answer again soon.
-    is_unusable = snapshot.is_storage_unusable(copy.source)
+    is_unusable = not snapshot.capabilities(copy.source).is_source
     if working and is_unusable and all(uses_gate(snapshot, source) for source in sources):
         return working[0]
     return 0

@@ -6,7 +6,8 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from etcdmeta.errors import RecordUnreadable
-from etcdmeta.model.entities import Node, Shard, ShardOwner, StorageProblemKind
+from etcdmeta.model.capabilities import Impairment
+from etcdmeta.model.entities import Node, Shard, ShardOwner
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 
@@ -24,6 +25,7 @@ class NoCatchUp(StrEnum):
     NODE_DOWN = "its node is down"
     DISK_FULL = "its disk is full"
     STORAGE_FAILS = "its storage does not work"
+    TAKES_NO_WRITES = "its node cannot take writes"
     READ_ONLY = "the cluster is read-only"
     BUSY = "its node already runs as many of these copies as it may"
     SOURCE_DOWN = "the owners with an intact copy are down"
@@ -32,6 +34,17 @@ class NoCatchUp(StrEnum):
     DAMAGED_PARTS = "its node must first remove the damaged parts"
     OTHERS_TURN = "its copies keep failing, and take turns with those of other shards"
     PAUSE = "its node pauses after the last try"
+
+
+_REASONS_OF_IMPAIRMENTS = {
+    Impairment.DOWN: NoCatchUp.NODE_DOWN,
+    Impairment.DATABASE_DOWN: NoCatchUp.NODE_DOWN,
+    Impairment.DISK_MISSING: NoCatchUp.STORAGE_FAILS,
+    Impairment.STORAGE_HANGS: NoCatchUp.STORAGE_FAILS,
+    Impairment.DISK_FULL: NoCatchUp.DISK_FULL,
+    Impairment.STORAGE_PROBLEM: NoCatchUp.STORAGE_FAILS,
+}
+"""Those that have better words than `NoCatchUp.TAKES_NO_WRITES`."""
 
 
 class LocalFacts(NamedTuple):
@@ -77,11 +90,11 @@ def why_no_catch_up(
 
 def why_node_waits(snapshot: Snapshot, node_id: int, *, is_busy: bool) -> NoCatchUp | None:
     """The part of `why_no_catch_up` that holds for all shards of a node, so that the node need not look at each."""
-    if snapshot.is_live(node_id) is False:
-        return NoCatchUp.NODE_DOWN
+    capabilities = snapshot.capabilities(node_id)
     # A copy puts the owner back into the write set, where it would delay every write until it is marked again.
-    if problem := snapshot.storage_problem(node_id):
-        return NoCatchUp.DISK_FULL if problem.kind == StorageProblemKind.FULL else NoCatchUp.STORAGE_FAILS
+    if not capabilities.takes_writes:
+        worst, *_ = capabilities.impairments
+        return _REASONS_OF_IMPAIRMENTS.get(worst, NoCatchUp.TAKES_NO_WRITES)
     if snapshot.cluster is not None and snapshot.cluster.is_read_only_by_operator:
         return NoCatchUp.READ_ONLY
     return NoCatchUp.BUSY if is_busy else None
@@ -148,7 +161,7 @@ def _find_obstacle(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> str:
     reason = why_no_catch_up(snapshot, shard, owner)  # What keeps a copy from beginning also keeps it from ending.
     if reason is not None and reason is not NoCatchUp.DAMAGED_PARTS:
         return reason
-    if all(snapshot.is_storage_unusable(source.node_id) for source in shard.intact_owners(snapshot)):
+    if not any(snapshot.capabilities(source.node_id).is_source for source in shard.intact_owners(snapshot)):
         return "the storage of the other owners does not work"
     if owner.healing_problem:
         return "its node cannot remove the damaged parts"

@@ -4,11 +4,11 @@ Everything here is calculated from one snapshot and the current time.
 
 - An owner **serves** a shard if its status is active or leaving and its node is live. If the node never reported its
   liveness, only the status counts. A damaged owner does not count, even while it answers the reads that it can.
-  Neither does one whose storage hangs or whose disk is missing. One whose disk is full does: it can be read.
+  Neither does one whose node cannot serve reads; see `NodeCapabilities`. One whose disk is full does: it can be read.
 - **Health** (`Health`, the worst applicable value): `unavailable`, no owner serves the shard; `unknown`, the snapshot
   is older than the caller accepts; `degraded`, fewer owners serve it than the retention policy requires, not counting
-  those with a full disk, or one is damaged; `orphan`, an owner's node was removed; `surplus`, more owners serve it than
-  required, and none is leaving; `ok`.
+  those that take no writes, or one is damaged; `orphan`, an owner's node was removed; `surplus`, more owners serve it
+  than required, and none is leaving; `ok`.
 - **Heat** (`Heat`): `hot`, the shard group accepts points with the current time; `warm`, it will do so later;
   `expiring`, it expires within the duration of one shard group; `cold`, none of these.
 
@@ -19,11 +19,12 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from types import MappingProxyType
 from typing import NamedTuple, Protocol
 
+from etcdmeta.model.capabilities import Impairment, NodeCapabilities, derive_capabilities, impairment_of
 from etcdmeta.model.catch_up import NO_ANSWER, is_unwanted_copy
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import (
@@ -126,6 +127,7 @@ class OwnerDetails(NamedTuple):
     `COPY_STALL_TIMEOUT` although its node is not down, and does not wait for disk space. ``catching_up``: see
     `can_catch_up`; false also for a first copy to a node that is being emptied. ``database_problem``: set if its node
     is down because of its database. ``storage_problem``: the worst one that its node reports, unless the node is down.
+    ``capabilities``: what its node can do now.
     """
 
     record: ShardOwner
@@ -137,6 +139,25 @@ class OwnerDetails(NamedTuple):
     catching_up: bool = False
     database_problem: str = ""
     storage_problem: StorageProblem | None = None
+    capabilities: NodeCapabilities = NodeCapabilities()
+
+    @property
+    def impairment(self) -> Impairment | None:
+        """Why its node only half works. None if the node is down, or works."""
+        return self.capabilities.impairment
+
+    @property
+    def impairing_problem(self) -> StorageProblem | None:
+        """Its ``storage_problem``, if that is the `impairment`."""
+        problem = self.storage_problem
+        return problem if problem is not None and impairment_of(problem) is self.impairment else None
+
+    @property
+    def impairment_summary(self) -> str:
+        """The words for `impairment`, or an empty text. They name a storage problem also if its kind is unknown."""
+        if self.impairing_problem:
+            return self.impairing_problem.summary
+        return self.impairment.summary if self.impairment else ""
 
     @property
     def node_id(self) -> int:
@@ -170,7 +191,7 @@ class OwnerDetails(NamedTuple):
         A node that has crashed looks like this until its lease ends.
         """
         is_waiting = self.condition == CATCHING_UP and self.status == OwnerStatus.FAILED
-        return is_waiting and self.record.reason == NO_ANSWER and not self.storage_problem
+        return is_waiting and self.record.reason == NO_ANSWER and not self.impairment
 
     @property
     def missing_bytes(self) -> int:
@@ -180,8 +201,8 @@ class OwnerDetails(NamedTuple):
     @property
     def node_state(self) -> str:
         """``node live``, ``node down``, ``database down``, ``disk full``."""
-        if self.storage_problem:
-            return self.storage_problem.summary
+        if self.impairment:
+            return self.impairment_summary
         return "database down" if self.database_problem else f"node {self.availability}"
 
     @property
@@ -294,6 +315,7 @@ class ShardStatusBuilder:
     - ``stale``: the snapshot is older than the caller accepts, so the health is at best `unknown`.
     - ``down_databases``: the result of `Snapshot.down_databases`.
     - ``storage_problems``: the result of `Snapshot.all_storage_problems`.
+    - ``capabilities``: `Snapshot.capabilities`. Without it, they follow from the other arguments.
     """
 
     def __init__(
@@ -305,6 +327,7 @@ class ShardStatusBuilder:
         stale: bool = False,
         down_databases: Sequence[Liveness] = (),
         storage_problems: Mapping[int, Sequence[StorageProblem]] = MappingProxyType({}),
+        capabilities: Callable[[int], NodeCapabilities] | None = None,
     ) -> None:
         self._reports = reports
         self._nodes = nodes
@@ -318,6 +341,7 @@ class ShardStatusBuilder:
         self._joined = {node.id for node in nodes.values() if node.takes_shards}
         self._target_zones = {node.zone() for node in nodes.values() if node.takes_shards}
         self.availability = {node_id: self._find_availability(node) for node_id, node in nodes.items()}
+        self._capabilities_of = capabilities or self._derive_capabilities
 
     @classmethod
     def of(cls, snapshot: Snapshot, now: int, *, stale: bool = False) -> ShardStatusBuilder:
@@ -330,15 +354,16 @@ class ShardStatusBuilder:
             stale=stale,
             down_databases=snapshot.down_databases(),
             storage_problems=snapshot.all_storage_problems(),
+            capabilities=snapshot.capabilities,
         )
 
     def ordinary_nodes(self) -> set[int]:
-        """The nodes that may be up, accept shards and report no problem.
+        """The nodes that may be up, accept shards and have no impairment.
 
         The status of a shard depends only on the `availability` and the zone of such a node, not on which one it is.
         """
-        up = {node_id for node_id in self._joined if self.availability[node_id] in _MAY_BE_UP}
-        return up - self._storage_problems.keys() - self._down_since.keys()
+        working = {node_id for node_id in self._joined if not self._capabilities_of(node_id).impairments}
+        return working - self._down_since.keys()
 
     def build(self, database: str, policy: RetentionPolicy, group: ShardGroup) -> Iterator[ShardStatus]:
         """The status of each shard of a group. ``database`` is the database's name."""
@@ -409,11 +434,16 @@ class ShardStatusBuilder:
             return NodeAvailability.UNREPORTED
         return NodeAvailability.LIVE if live else NodeAvailability.DOWN
 
+    def _derive_capabilities(self, node_id: int) -> NodeCapabilities:
+        impairments = [] if self.availability.get(node_id) in _MAY_BE_UP else [Impairment.DOWN]
+        if problem := self._storage_problems.get(node_id):
+            impairments.append(impairment_of(problem))
+        return derive_capabilities(impairments, is_joined=node_id in self._joined)
+
     def _build_owner(self, shard: Shard, owner: ShardOwner) -> OwnerDetails:
         availability = self.availability.get(owner.node_id, NodeAvailability.GONE)
-        storage_problem = self._storage_problems.get(owner.node_id)
-        is_unusable = storage_problem is not None and storage_problem.prevents_reads
-        serves = owner.has_intact_copy and availability in _MAY_BE_UP and not is_unusable
+        capabilities = self._capabilities_of(owner.node_id)
+        serves = owner.has_intact_copy and capabilities.serves_reads
         progress, stalled = None, False
         if owner.status == OwnerStatus.COPYING:
             progress = _find_progress(self._reports, shard, owner)
@@ -434,7 +464,8 @@ class ShardStatusBuilder:
             stalled,
             can_catch_up(shard, owner) and not is_unwanted_copy(self._nodes.get(owner.node_id), owner),
             self._database_problems.get(owner.node_id, ""),
-            storage_problem,
+            self._storage_problems.get(owner.node_id),
+            capabilities,
         )
 
     def _count_missing_nodes(self, owners: Iterable[OwnerDetails], wanted: int) -> int:
@@ -489,8 +520,8 @@ class ShardStatusBuilder:
             return f"{text}, must catch up" if owner.catching_up else text
         if condition == DAMAGED:
             return ", ".join(filter(None, [f"{node}: damaged ({record.damage})", self._describe_healing(owner, ready)]))
-        if owner.storage_problem and not owner.has_failed:
-            text = f"{node}: {self._describe_storage_problem(owner.storage_problem)}"
+        if owner.impairment and not owner.has_failed:
+            text = f"{node}: {self._describe_impairment(owner)}"
             return f"{text}, must catch up" if owner.catching_up else text
         if condition == CATCHING_UP:
             if not ready and owner.status == OwnerStatus.FAILED:
@@ -508,15 +539,16 @@ class ShardStatusBuilder:
     def _describe_downtime(self, owner: OwnerDetails) -> str:
         return f"{'database ' * bool(owner.database_problem)}down{self._format_time_since(owner.down_since)}"
 
-    def _describe_storage_problem(self, problem: StorageProblem) -> str:
-        return f"{problem.summary}{self._format_time_since(problem.since or None)}"
+    def _describe_impairment(self, owner: OwnerDetails) -> str:
+        since = owner.impairing_problem.since if owner.impairing_problem else 0
+        return f"{owner.impairment_summary}{self._format_time_since(since or None)}"
 
     def _describe_healing(self, owner: OwnerDetails, ready: int) -> str:
         """What a damaged owner does now. Empty if it does nothing."""
         if owner.availability is NodeAvailability.DOWN:
             return self._describe_downtime(owner)
-        if owner.storage_problem:
-            return self._describe_storage_problem(owner.storage_problem)
+        if owner.impairment:
+            return self._describe_impairment(owner)
         if owner.catch_up_failure:
             return f"last try to heal failed ({owner.catch_up_failure})"
         if owner.record.serves:
@@ -569,7 +601,7 @@ def health_of(owners: tuple[OwnerDetails, ...], ready: int, wanted: int) -> Heal
     """The health of a shard, if the snapshot is recent enough."""
     if ready == 0:
         return Health.UNAVAILABLE
-    cannot_store = sum(owner.serves for owner in owners if owner.storage_problem)
+    cannot_store = sum(owner.serves for owner in owners if not owner.capabilities.takes_writes)
     if ready - cannot_store < wanted or any(owner.condition == DAMAGED for owner in owners):
         return Health.DEGRADED
     if any(owner.availability is NodeAvailability.GONE for owner in owners):

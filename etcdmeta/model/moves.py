@@ -223,10 +223,10 @@ def allowed_sources(snapshot: Snapshot, move: Move) -> Sequence[ShardOwner]:
 
     If the old owner serves an intact copy on a node that is up, it is the only one, even if it is busy: it may have
     points that the others lack, and the move deletes its copy. A source that the move names is an exception. So is
-    an old owner whose storage is unusable or from which a copy has failed, if all use the gate: then each of them has
+    an old owner whose node is no source or from which a copy has failed, if all use the gate: then each of them has
     all points.
 
-    An owner whose storage is unusable is allowed only if no other one is.
+    An owner whose node is no source (see `NodeCapabilities`) is allowed only if no other one is.
     """
     found = find_live_shard(snapshot, move.shard_id)
     if found is None:
@@ -234,11 +234,11 @@ def allowed_sources(snapshot: Snapshot, move: Move) -> Sequence[ShardOwner]:
     owners = _source_owners(snapshot, found[1], move.to_node)
     nodes = [owner.node_id for owner in owners]
     has_old_owner_failed = _failed_source(found[1], move) == move.from_node
-    is_old_owner_in_doubt = has_old_owner_failed or snapshot.is_storage_unusable(move.from_node)
+    is_old_owner_in_doubt = has_old_owner_failed or not snapshot.capabilities(move.from_node).is_source
     may_skip_old_owner = is_old_owner_in_doubt and all(uses_gate(snapshot, node) for node in nodes)
     if move.from_node in nodes and not may_skip_old_owner:
         owners = [owner for owner in owners if owner.node_id in {move.from_node, move.source}]
-    return [owner for owner in owners if not snapshot.is_storage_unusable(owner.node_id)] or owners
+    return [owner for owner in owners if snapshot.capabilities(owner.node_id).is_source] or owners
 
 
 def uses_gate(snapshot: Snapshot, node_id: int) -> bool:
@@ -301,7 +301,7 @@ def _assess_running(
     assert old_owner is not None  # otherwise the move would be done
     new_owner = shard.owner(move.to_node)
     if new_owner is not None and new_owner.is_catching_up:
-        if snapshot.is_live(move.to_node) is False:
+        if not snapshot.capabilities(move.to_node).is_reachable:
             return MoveAssessment(state, None, describe_down(snapshot, move.to_node, "the new owner"))
         doing = "is damaged, and must heal first" if new_owner.damage else "is catching up"
         return MoveAssessment(state, None, f"the new owner, node {move.to_node}, {doing}")
@@ -350,7 +350,7 @@ def _copy_blocked_reason(snapshot: Snapshot, shard: Shard, move: Move) -> str:
     node = snapshot.find_node(move.to_node)
     if node is None or not node.takes_shards:
         return f"node {move.to_node} is {'unknown' if node is None else node.state} and takes no shards"
-    if snapshot.is_live(move.to_node) is False:
+    if not snapshot.capabilities(move.to_node).is_reachable:
         return describe_down(snapshot, move.to_node)
     if new_owner is None and shard.id in find_discarded(snapshot, move.to_node):
         return describe_discarded(move.to_node, shard.id)
@@ -405,7 +405,7 @@ def _removal_blocked_reason(
         snapshot=snapshot,
         shard=shard,
         old_node=old_owner.node_id,
-        is_old_node_up=snapshot.is_live(old_owner.node_id) is not False,
+        is_old_node_up=snapshot.capabilities(old_owner.node_id).is_up,
         others=others,
         active_nodes=[owner.node_id for owner in others if owner.is_replica],
         replicas=snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id).replicas,
@@ -433,9 +433,10 @@ def _new_owner_not_ready(removal: _Removal, node_id: int) -> str:
         return f"the new owner, node {node_id}, is damaged"
     if new_owner is None or not new_owner.is_replica:
         return f"the new owner, node {node_id}, is leaving the shard itself"
-    if removal.snapshot.is_live(node_id) is False:
+    capabilities = removal.snapshot.capabilities(node_id)
+    if not capabilities.is_reachable:
         return describe_down(removal.snapshot, node_id, "the new owner")
-    if removal.snapshot.is_storage_unusable(node_id):
+    if not capabilities.serves_reads:
         return f"the new owner, node {node_id}, cannot use its storage"
     return ""
 
@@ -454,7 +455,8 @@ def _others_are_catching_up(removal: _Removal) -> str:
     if not removal.shard.intact_owners():
         return ""  # Nobody can catch up without a source.
     returning = [owner for owner in removal.others if _will_serve_again(removal.snapshot, owner)]
-    awaited = [owner.node_id for owner in returning if not owner.keeps_failing]
+    reachable = [owner for owner in returning if removal.snapshot.capabilities(owner.node_id).is_reachable]
+    awaited = [owner.node_id for owner in reachable if not owner.keeps_failing]
     if not awaited:
         return ""
     return f"{_format_nodes(awaited)} must catch up with shard {removal.shard.id} first"
@@ -484,7 +486,7 @@ def _old_owner_is_a_source(removal: _Removal) -> str:
     """The old owner stays until the copies from it are done. Those that failed, or whose node is down, do not count."""
     copying = [owner for owner in removal.others if owner.status == OwnerStatus.COPYING]
     from_old_owner = [owner.node_id for owner in copying if owner.source == removal.old_node]
-    targets = [node_id for node_id in from_old_owner if removal.snapshot.is_live(node_id) is not False]
+    targets = [node_id for node_id in from_old_owner if removal.snapshot.capabilities(node_id).is_reachable]
     if not targets:
         return ""
     copy = "copies" if len(targets) == 1 else "copy"
@@ -493,10 +495,10 @@ def _old_owner_is_a_source(removal: _Removal) -> str:
 
 def _others_are_down(removal: _Removal) -> str:
     snapshot = removal.snapshot
-    up = [node_id for node_id in removal.active_nodes if snapshot.is_live(node_id) is not False]
-    if not all(map(snapshot.is_storage_unusable, up)):
+    others = [snapshot.capabilities(node_id) for node_id in removal.active_nodes]
+    if any(other.serves_reads for other in others):
         return ""
-    if up:
+    if any(other.is_reachable for other in others):
         return f"no other owner of shard {removal.shard.id} can use its storage"
     where = "has a database" if any(map(snapshot.database_problem, removal.active_nodes)) else "is on a node"
     return f"no other owner of shard {removal.shard.id} {where} that is up"
@@ -508,7 +510,7 @@ def _fell_behind(owner: ShardOwner) -> bool:
 
 
 def _will_serve_again(snapshot: Snapshot, owner: ShardOwner) -> bool:
-    return _fell_behind(owner) and snapshot.is_live(owner.node_id) is not False
+    return _fell_behind(owner) and snapshot.capabilities(owner.node_id).is_up
 
 
 def _failed_source(shard: Shard, move: Move) -> int | None:
@@ -588,7 +590,7 @@ class CopyLoad:
             if bytes_missing(snapshot, move):
                 load.per_target[node_id] += 1
                 load.waiting[node_id] += 1
-            elif snapshot.is_live(node_id) is not False:
+            elif snapshot.capabilities(node_id).is_up:
                 load.add(owner.source or 0, node_id, bytes_needed(snapshot, move))
         return load
 

@@ -70,8 +70,8 @@ def find_nodes_in_maintenance(snapshot: Snapshot, now: int) -> frozenset[int]:
 def find_doubtful_moves(snapshot: Snapshot, plan_id: int) -> Iterator[tuple[int, Move]]:
     """The moves with their numbers, except those with which all is obviously well. Builds no models of groups."""
     tables = snapshot.tables
-    up = {node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is not False}
-    targets = {node.id for node in snapshot.nodes() if node.takes_shards} & up
+    reachable = {node.id for node in snapshot.nodes() if snapshot.capabilities(node.id).is_reachable}
+    targets = {node.id for node in snapshot.nodes() if node.takes_shards} & reachable
     damaged = find_shards_served_damaged(snapshot)
     moves = snapshot.plan_moves(plan_id)
     rooms = _find_tight_rooms(snapshot, moves)
@@ -82,7 +82,7 @@ def find_doubtful_moves(snapshot: Snapshot, plan_id: int) -> Iterator[tuple[int,
         if found != group_id:
             group_id, shards = found, dict(snapshot.decoder.group_placements(tables.groups[found][0]))
         owners = shards.get(move.shard_id, {})
-        all_serve = owners and up >= owners.keys() and {*owners.values()} <= SERVING_STATUSES
+        all_serve = owners and reachable >= owners.keys() and {*owners.values()} <= SERVING_STATUSES
         if not all_serve or move.to_node not in targets or move.shard_id in damaged:
             yield number, move
         elif move.to_node in rooms and move.to_node not in owners:
@@ -136,7 +136,7 @@ def find_retargeting(snapshot: Snapshot, plan: MovePlan, move: Move, lost: Colle
 def may_still_succeed(snapshot: Snapshot, move: Move, now: int) -> bool:
     """Whether a target that keeps failing is kept for now: it is trying again, or it is in maintenance."""
     owner = snapshot.shard(move.shard_id).owner(move.to_node)
-    if owner is None or snapshot.is_live(move.to_node) is False:
+    if owner is None or not snapshot.capabilities(move.to_node).is_reachable:
         return False
     is_trying = owner.status == OwnerStatus.COPYING and not bytes_missing(snapshot, move)
     return is_trying or snapshot.node(move.to_node).is_in_maintenance(now)

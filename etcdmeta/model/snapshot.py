@@ -38,6 +38,7 @@ from etcdmeta.errors import (
     SubscriptionNotFound,
     UserNotFound,
 )
+from etcdmeta.model.capabilities import Impairment, NodeCapabilities, derive_capabilities, impairment_of
 from etcdmeta.model.custom_records import CLUSTER_SCOPE, CustomRecord, describe_record
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import (
@@ -110,6 +111,7 @@ class Snapshot:
 
     __slots__ = (
         "_cache",
+        "_capabilities",
         "_cluster",
         "_live",
         "_size_sums",
@@ -137,6 +139,7 @@ class Snapshot:
         self._cache = DecodedRecordCache() if cache is None else cache
         self._cluster: ClusterRecord | None = None
         self._live: dict[int, bool | None] = {}
+        self._capabilities: dict[int, NodeCapabilities] = {}
         self._size_sums: SizeSums | None = None
         self.cached_owner_counts: Mapping[int, int] | None = None
         """The result of `owner_counts` if it is already known."""
@@ -538,6 +541,23 @@ class Snapshot:
             return not self.database_problem(node_id)
         return False if node.reports_liveness else None
 
+    def capabilities(self, node_id: int) -> NodeCapabilities:
+        """What the node can do now, and if not, why. A removed or unknown node is down."""
+        if node_id not in self._capabilities:
+            node = self.find_node(node_id)
+            is_joined = node is not None and node.takes_shards
+            self._capabilities[node_id] = derive_capabilities(self._find_impairments(node_id), is_joined=is_joined)
+        return self._capabilities[node_id]
+
+    def _find_impairments(self, node_id: int) -> Iterator[Impairment]:
+        if self.is_live(node_id) is False:
+            yield Impairment.DATABASE_DOWN if self.database_problem(node_id) else Impairment.DOWN
+        yield from map(impairment_of, self.storage_problems(node_id))
+
+    def impaired_nodes(self) -> list[int]:
+        """The ids of the nodes that half work: they are up, and have an impairment."""
+        return [node.id for node in self.nodes() if self.capabilities(node.id).impairment]
+
     def database_problem(self, node_id: int) -> str:
         """Why the node's database is down although its agent runs. Empty in all other cases."""
         liveness = self.liveness(node_id)
@@ -557,7 +577,7 @@ class Snapshot:
         return self.storage_problem(node_id, StorageProblemKind.HANGS) is not None
 
     def is_storage_unusable(self, node_id: int) -> bool:
-        """Whether the node's storage hangs or its disk is missing. Then it is the last choice for a read or a copy."""
+        """Whether the node's storage hangs or its disk is missing. For decisions, ask `capabilities` instead."""
         return any(problem.prevents_reads for problem in self.storage_problems(node_id))
 
     def all_storage_problems(self) -> dict[int, tuple[StorageProblem, ...]]:

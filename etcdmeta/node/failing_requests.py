@@ -174,4 +174,4 @@ def _lacks_owner(snapshot: Snapshot, cause: BaseException) -> bool:
         owners = snapshot.shard(cause.value).intact_owners(snapshot)
     except errors.EtcdMetaError:
         return False
-    return all(snapshot.storage_problem(owner.node_id) for owner in owners)
+    return all(snapshot.capabilities(owner.node_id).impairment for owner in owners)

@@ -90,7 +90,7 @@ def find_underused_nodes(snapshot: Snapshot, now: int) -> tuple[UnderusedNode, .
     if any(plan.is_active for plan in snapshot.plans()):
         return ()
     owners, shares = snapshot.owner_counts(), find_shares(snapshot)
-    nodes = [node for node in snapshot.nodes() if node.takes_shards and snapshot.is_live(node.id) is not False]
+    nodes = [node for node in snapshot.nodes() if node.takes_shards and snapshot.capabilities(node.id).is_up]
     if not nodes:
         return ()
     fullest = max(nodes, key=lambda node: (owners.get(node.id, 0) - 1) / weight_of(node))
@@ -100,7 +100,7 @@ def find_underused_nodes(snapshot: Snapshot, now: int) -> tuple[UnderusedNode, .
         count, share = owners.get(node.id, 0), shares[node.id]
         if count >= UNDERUSED_PART * share or share - count < _MIN_MISSING_SHARDS:
             continue
-        if snapshot.storage_problems(node.id) or node.is_in_maintenance(now):
+        if not snapshot.capabilities(node.id).takes_new_shards or node.is_in_maintenance(now):
             continue
         if not has_too_many(most, weight_of(fullest), count, weight_of(node)):
             continue

@@ -7,7 +7,7 @@ The layout assumes that all active plans have been carried out. Other rules:
 - A node without a zone label is a zone of its own, since nothing says that it could fail together with another node.
 - A node whose liveness is unknown counts as live.
 - An owner that catches up on a live node needs no plan. It counts as active, or as copying if this is its first copy,
-  but it is not a source. If it keeps failing, or its node has a storage problem, it counts as failed.
+  but it is not a source. If it keeps failing, or its node takes no writes, it counts as failed.
 - A damaged owner that still has a serving status is not a source either. It counts as catching up if it is about to,
   and otherwise as failed.
 """
@@ -113,9 +113,10 @@ class ClusterLayout:
     """The owners of all shards, and the load of all nodes. Planners add moves to it.
 
     - ``live_nodes``: ids of the nodes that are not known to be down.
+    - ``reachable_nodes``: those of them that answer other nodes. Only their copies count; the others are lost.
     - ``target_nodes``: ids of the nodes that moves can go to: live, accepting new shards, and not in ``without``.
     - ``failing_nodes``: ids of the nodes whose copies keep failing, or did so recently.
-    - ``troubled_nodes``: ids of the nodes whose storage hangs or is full. They are the last choice as a target.
+    - ``troubled_nodes``: ids of the targets that have an impairment. They are the last choice.
     - ``relieved_nodes``: ids of the nodes whose full disk a rebalance has relieved. Other targets are preferred.
     - ``gated_nodes``: ids of the nodes whose database uses the gate.
     - ``nodes_with_discarded``: by shard id, the nodes that cannot get the shard until they have deleted its files.
@@ -137,12 +138,13 @@ class ClusterLayout:
         self.snapshot = snapshot
         self.now = now
         nodes = snapshot.nodes()
-        self.live_nodes = {node.id for node in nodes if snapshot.is_live(node.id) is not False}
+        self.live_nodes = {node.id for node in nodes if snapshot.capabilities(node.id).is_up}
+        self.reachable_nodes = {node for node in self.live_nodes if snapshot.capabilities(node).is_reachable}
         self.target_nodes = {
             node.id for node in nodes if node.takes_shards and node.id in self.live_nodes and node.id not in without
         }
         self.failing_nodes = {node.id for node in nodes if node.copies_failed_at}
-        self.troubled_nodes = set(snapshot.all_storage_problems())
+        self.troubled_nodes = {node for node in self.target_nodes if not snapshot.capabilities(node).takes_new_shards}
         self.relieved_nodes = find_relieved_nodes(snapshot)
         self.gated_nodes = {node.id for node in nodes if node.uses_gate}
         self.nodes_with_discarded: dict[int, set[int]] = {}
@@ -234,12 +236,13 @@ class ClusterLayout:
 
     def _read_catching_up(self, placement: ShardPlacement) -> None:
         for owner in self.snapshot.shard(placement.shard_id).owners:
+            capabilities = self.snapshot.capabilities(owner.node_id)
             if owner.keeps_failing_by_itself:
                 self.failing_nodes.add(owner.node_id)
                 placement.owners[owner.node_id] = OwnerStatus.FAILED
-            elif owner.is_catching_up and owner.node_id in self.troubled_nodes:
+            elif owner.is_catching_up and capabilities.is_up and not capabilities.takes_writes:
                 placement.owners[owner.node_id] = OwnerStatus.FAILED  # it does not try, so it never keeps failing
-            elif owner.is_catching_up and owner.node_id in self.live_nodes:
+            elif owner.is_catching_up and capabilities.is_up:
                 if is_unwanted_copy(self.snapshot.find_node(owner.node_id), owner):
                     continue  # it never catches up
                 placement.catching_up |= {owner.node_id}
@@ -339,7 +342,7 @@ class ClusterLayout:
 
     def _find_trouble(self, placement: ShardPlacement, node: int, level: DiskLevel) -> Trouble:
         if node in self.troubled_nodes:
-            return Trouble.STORAGE_PROBLEM
+            return Trouble.IMPAIRED
         if level is not DiskLevel.ABOVE_HIGH:
             return Trouble.NONE
         return Trouble.ABOVE_HIGH_WATERMARK if self.disks.fits(placement, node) else Trouble.NO_ROOM

@@ -34,7 +34,7 @@ def usable_nodes(
     If they are fewer than ``replicas``, just enough others are added, so that each shard has an owner on each node that
     is up. If all nodes are down, none is preferred.
 
-    Nodes with a storage problem are avoided in the same way, by passing them as ``down``.
+    Nodes with another impairment are avoided in the same way, by passing them as ``down``.
     """
     usable = {node: zone for node, zone in zones.items() if node not in down} or dict(zones)
     while len(usable) < min(replicas, len(zones)):

@@ -185,7 +185,7 @@ def describe_ways_to_space(
 def _find_drained_taker(snapshot: Snapshot, full_nodes: Collection[int], plan: PlanDraft | MovePlan) -> int | None:
     """A live drained node that could take a shard instead of a full one, and whose undrain aborts no plan."""
     subjects = set(plan.subjects).union(*(other.subjects for other in snapshot.plans() if other.is_active))
-    excluded = subjects.union(snapshot.all_storage_problems())
+    excluded = subjects.union(snapshot.impaired_nodes())
     for node in snapshot.nodes():
         if node.state != NodeState.DRAINING or node.id in excluded or not may_copy(snapshot, node):
             continue

@@ -144,10 +144,9 @@ def _handle_stuck_owners(
 
 
 def _active_owners(layout: ClusterLayout, placement: ShardPlacement) -> list[int]:
-    """Returns the live nodes that are active owners of a shard."""
-    return [
-        node for node, status in placement.owners.items() if node in layout.live_nodes and status in REPLICA_STATUSES
-    ]
+    """Returns the reachable nodes that are active owners of a shard."""
+    active = (node for node, status in placement.owners.items() if status in REPLICA_STATUSES)
+    return [node for node in active if node in layout.reachable_nodes]
 
 
 def _added_nodes(placement: ShardPlacement) -> list[int]:
@@ -218,7 +217,7 @@ def plan_repair(
 
     A failed copy on a live node is copied to the same node again, unless it keeps failing. Other lost copies go to
     other nodes. If a shard has fewer owners than its policy wants, more are added. An owner that catches up on a live
-    node is only lost if it keeps failing, or if the node has a storage problem.
+    node is only lost if it keeps failing, or if the node takes no writes.
 
     ``shards``: only these. ``is_due``: gets the ids of shard and node for each lost copy, with node 0 for missing
     owners. If it returns False, that is not repaired. ``now``: nodes that are in maintenance then keep their copies.
@@ -247,7 +246,7 @@ def _replace_lost_copies(
         lost = [
             node
             for node, status in sorted(placement.owners.items())
-            if node in initial and (status == OwnerStatus.FAILED or node not in layout.live_nodes)
+            if node in initial and (status == OwnerStatus.FAILED or node not in layout.reachable_nodes)
             if is_due(placement.shard_id, node)
         ]
         for node in sorted(spared.intersection(lost)):
@@ -295,11 +294,11 @@ def _restore_owner(
         other
         for other in placement.planned_nodes
         if other in restored
-        or (other != node and placement.owners.get(other) in REPLICA_STATUSES and other in layout.live_nodes)
+        or (other != node and placement.owners.get(other) in REPLICA_STATUSES and other in layout.reachable_nodes)
     ]
     owner = layout.snapshot.shard(placement.shard_id).owner(node) if node in layout.target_nodes else None
     target = layout.choose_working_target(placement, node, placement.owners)
-    if node in layout.troubled_nodes:  # a copy to this node would fail, and so would one to another such node
+    if layout.snapshot.capabilities(node).impairment:  # a copy to it would fail, and so would one to another such node
         owner = None
         target = None if target in layout.troubled_nodes else target
     if len(good) >= wanted:
@@ -337,7 +336,7 @@ def _add_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int, o
 
 
 def _remove_surplus_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int) -> None:
-    """Removes owners beyond the wanted number. First those that do not serve, then those with a storage problem."""
+    """Removes owners beyond the wanted number. First those that do not serve, then those with an impairment."""
     while len(placement.planned_nodes) > wanted:
         if placement.catching_up:
             layout.leave_out(placement, f"node {min(placement.catching_up)} is catching up; try again afterwards")
@@ -345,10 +344,10 @@ def _remove_surplus_owners(layout: ClusterLayout, placement: ShardPlacement, wan
         not_serving = [
             node
             for node in placement.planned_nodes
-            if placement.owners[node] not in SERVING_STATUSES or node not in layout.live_nodes
+            if placement.owners[node] not in SERVING_STATUSES or node not in layout.reachable_nodes
         ]
         active = sum(placement.owners[node] in REPLICA_STATUSES for node in placement.planned_nodes)
-        troubled = sorted(placement.planned_nodes & layout.troubled_nodes)
+        troubled = sorted(node for node in placement.planned_nodes if layout.snapshot.capabilities(node).impairment)
         removed = layout.choose_owner_to_remove(placement, not_serving or troubled or sorted(placement.planned_nodes))
         if placement.owners[removed] in REPLICA_STATUSES and active <= wanted:
             layout.leave_out(placement, f"the policy wants {wanted} copies, and only {active} owners are active")
@@ -463,6 +462,6 @@ def _why_owner_must_stay(layout: ClusterLayout, placement: ShardPlacement, remov
     if len(active) < wanted:
         fewer = "fewer owners" if len(placement.planned_nodes) <= wanted else "fewer active owners"
         return f"without node {removed}, there would be {fewer} than the policy wants"
-    if is_live and not any(node in layout.live_nodes for node in active):
+    if is_live and not any(node in layout.reachable_nodes for node in active):
         return f"without node {removed}, no live node would have a complete copy"
     return ""

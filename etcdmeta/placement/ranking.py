@@ -18,7 +18,7 @@ class Trouble(IntEnum):
     NONE = 0
     ABOVE_HIGH_WATERMARK = 1
     NO_ROOM = 2
-    STORAGE_PROBLEM = 3
+    IMPAIRED = 3
 
 
 class Rank(NamedTuple):

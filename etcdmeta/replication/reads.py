@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from etcdmeta.commands.base import require_readable_range
 from etcdmeta.errors import InvalidTime, ShardUnavailable
+from etcdmeta.model.capabilities import ReadOrder
 from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.routing import AnySeries, to_series_hashes
 from etcdmeta.model.snapshot import PolicyView, Snapshot
@@ -27,7 +28,7 @@ _MAX_PERMUTED_OWNERS: Final = 3
 class ShardRead(NamedTuple):
     """A shard to read. Each of the ``owners`` has all its points: ask them in this order until one answers.
 
-    Those that are down, or whose storage is unusable, come last. Damaged ones follow only if no intact owner is live.
+    Those whose nodes cannot serve reads now come last. Damaged ones follow only if no intact owner is live.
     """
 
     group: ShardGroup
@@ -36,11 +37,10 @@ class ShardRead(NamedTuple):
 
 
 class _Rank(NamedTuple):
-    """Owners are asked in the order of their ranks, in which False comes first."""
+    """Owners are asked in the order of their ranks, in which the lower value comes first."""
 
     is_damaged: bool
-    is_unusable: bool
-    is_down: bool
+    order: ReadOrder
     is_remote: bool
 
 
@@ -48,7 +48,7 @@ class _NodeFacts(NamedTuple):
     """Everything about a node on which a `ShardRead` depends. ``rank``: that of an intact owner there."""
 
     host: str
-    is_live: bool | None
+    is_up: bool
     rank: _Rank
     demanded_revision: int
 
@@ -165,14 +165,12 @@ def _find_shards_of_series(
 
 
 def _describe_node(snapshot: Snapshot, local_node: int | None, consistent: bool, node_id: int) -> _NodeFacts:
-    """An owner that is down may only have lost its lease, and still answer. For the local one, that is certain."""
-    node, is_live = snapshot.find_node(node_id), snapshot.is_live(node_id)
+    node, capabilities = snapshot.find_node(node_id), snapshot.capabilities(node_id)
     is_remote = node_id != local_node
-    is_down = is_live is False if is_remote else bool(snapshot.database_problem(node_id))
-    is_unusable = snapshot.is_storage_unusable(node_id)
-    rank = _Rank(is_damaged=False, is_unusable=is_unusable, is_down=is_down, is_remote=is_remote)
+    order = capabilities.read_order if is_remote else capabilities.own_read_order
+    rank = _Rank(is_damaged=False, order=order, is_remote=is_remote)
     demanded_revision = find_count_revision(snapshot, node_id) if consistent else 0
-    return _NodeFacts("" if node is None else node.host, is_live, rank, demanded_revision)
+    return _NodeFacts("" if node is None else node.host, capabilities.is_up, rank, demanded_revision)
 
 
 def _find_choices(

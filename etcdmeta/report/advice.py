@@ -55,5 +55,4 @@ def without_repeats(advice: Iterable[Advice]) -> list[Advice]:
 
 def find_target_nodes(snapshot: Snapshot) -> set[int]:
     """The nodes to which a copy can succeed."""
-    up = {node.id for node in snapshot.nodes() if node.takes_shards and snapshot.is_live(node.id) is not False}
-    return up - snapshot.all_storage_problems().keys()
+    return {node.id for node in snapshot.nodes() if snapshot.capabilities(node.id).takes_new_shards}

@@ -57,8 +57,8 @@ def advise_on_missing_space(snapshot: Snapshot, statuses: Iterable[ShardStatus],
     by_node: defaultdict[int, dict[int, OwnerDetails]] = defaultdict(dict)
     for status in statuses:
         for owner in status.owners:
-            # A storage problem has its own advice, and must end first.
-            if owner.missing_bytes and not owner.storage_problem and not status.is_deleted:
+            # An impairment has its own advice, and must end first.
+            if owner.missing_bytes and not owner.impairment and not status.is_deleted:
                 by_node[owner.node_id][status.shard_id] = owner
     for node_id in sorted(by_node)[:max_nodes]:
         yield from _make_space(snapshot, node_id, by_node[node_id])
@@ -116,7 +116,7 @@ def _is_blocked(owner: OwnerDetails, sources: Sequence[int]) -> bool:
 
 def _gets_copy(owner: OwnerDetails) -> bool:
     """Whether the owner's node is up, and copies the shard or is expected to."""
-    if owner.storage_problem and owner.status != OwnerStatus.COPYING:
+    if owner.impairment and owner.status != OwnerStatus.COPYING:
         return False
     if owner.condition == DAMAGED:
         return owner.is_up and not owner.has_failed
@@ -125,7 +125,7 @@ def _gets_copy(owner: OwnerDetails) -> bool:
 
 def _is_behind(owner: OwnerDetails) -> bool:
     """Whether the owner's node is up, and is expected to catch up. A damaged owner that still serves is about to."""
-    if owner.storage_problem:
+    if owner.impairment:
         return False
     if owner.condition == DAMAGED:
         return owner.is_up and (owner.catching_up or owner.record.serves)

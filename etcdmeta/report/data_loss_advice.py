@@ -14,7 +14,7 @@ from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.copy_advice import cancel_copy, list_serving_owners
 
-UNREACHABLE = (NodeAvailability.DOWN, NodeAvailability.GONE)
+_ABSENT = (NodeAvailability.DOWN, NodeAvailability.GONE)
 _INCOMPLETE = (OwnerStatus.FAILED, OwnerStatus.COPYING)
 
 
@@ -80,7 +80,7 @@ def force_best_copy(status: ShardStatus, condition: str) -> list[Advice]:
         # An owner that only missed writes has an intact disk. A damaged one has more than one that lost its files.
         return was_complete, record.is_catching_up, not record.damage, served_until_failure, record.since or 0
 
-    failed = [o for o in status.owners if o.status == OwnerStatus.FAILED and o.availability not in UNREACHABLE]
+    failed = [o for o in status.owners if o.status == OwnerStatus.FAILED and o.availability not in _ABSENT]
     if not failed:
         return []
     best = max(failed, key=rank).record

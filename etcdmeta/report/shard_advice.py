@@ -25,7 +25,6 @@ from etcdmeta.report.copy_advice import (
     wait_for_copies,
 )
 from etcdmeta.report.data_loss_advice import (
-    UNREACHABLE,
     advise_on_last_damaged_copy,
     advise_on_unreachable_intact_copies,
     give_up_data,
@@ -97,8 +96,8 @@ def _correct_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int], 
     """For a shard that no plan moves: remove a surplus owner, or else repair, or else copy to the failed owners."""
     shard, sources = status.shard_id, list_serving_owners(status)
     if status.health is Health.SURPLUS:
-        # An owner with a storage problem goes first. Otherwise the one added last is the least likely to be in use.
-        unwanted = next(filter(snapshot.storage_problem, sources), sources[-1])
+        # An owner with an impairment goes first. Otherwise the one added last is the least likely to be in use.
+        unwanted = next((node for node in sources if snapshot.capabilities(node).impairment), sources[-1])
         return [Advice(f"etcdmeta shard remove-owner {shard} {unwanted}")]
     if is_repairable(status, targets):
         if lack_of_space := advise_on_space_for_repair(snapshot, now, {shard}):
@@ -165,7 +164,7 @@ def is_repairable(status: ShardStatus, targets: set[int]) -> bool:
     if not status.ready or status.health is Health.OK:
         return False
     staying = [owner for owner in status.owners if owner.status != OwnerStatus.LEAVING]
-    lost = {o.node_id for o in staying if o.availability in UNREACHABLE or o.has_failed}
+    lost = {o.node_id for o in staying if not o.capabilities.is_reachable or o.has_failed}
     if lost & targets or (lost and status.ready >= status.wanted):
         return True
     has_new_target = not targets <= {owner.node_id for owner in status.owners}
@@ -177,4 +176,4 @@ def list_down_owners(status: ShardStatus) -> list[int]:
 
 
 def list_troubled_owners(status: ShardStatus) -> list[int]:
-    return [owner.node_id for owner in status.owners if owner.storage_problem]
+    return [owner.node_id for owner in status.owners if owner.impairment]

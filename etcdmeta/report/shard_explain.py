@@ -332,6 +332,8 @@ def _explain_damage(status: ShardStatus) -> Iterator[str]:
             yield f"{node} refuses the reads that touch the damage, and discards nothing by itself. {writes}."
         if owner.storage_problem:
             yield f"{node} can neither remove the damaged parts nor heal now: {owner.storage_problem.summary}."
+        elif owner.impairment:
+            yield f"{node} cannot heal now: {owner.impairment_summary}."
         elif owner.healing_problem:
             yield f"{node} could not remove the damaged parts, and tries again: {owner.healing_problem}."
         elif record.damage_accepted:
@@ -363,7 +365,7 @@ def _describe_owner(owner: OwnerDetails, now: int) -> str:
         facts.append(f"for {format_seconds((now - record.since) / SECOND)}")
     if owner.availability is NodeAvailability.UNREPORTED:
         facts.append("its node never reported")
-    elif owner.availability is not NodeAvailability.LIVE or owner.storage_problem:
+    elif owner.availability is not NodeAvailability.LIVE or owner.impairment:
         facts.append(owner.node_state)
     return ", ".join(facts)
 
@@ -398,8 +400,8 @@ def _find_copy_obstacles(owner: OwnerDetails, status: ShardStatus, now: int) -> 
     found = []
     if owner.availability in (NodeAvailability.DOWN, NodeAvailability.GONE):
         found.append(f"n{owner.node_id} is {owner.availability}: the copy cannot continue until it is back.")
-    elif owner.storage_problem:
-        found.append(f"n{owner.node_id} cannot store the copy: {owner.storage_problem.summary}.")
+    elif owner.impairment:
+        found.append(f"n{owner.node_id} cannot store the copy: {owner.impairment_summary}.")
     elif owner.availability is NodeAvailability.UNREPORTED and not (owner.progress and owner.progress.bytes_done):
         found.append(f"n{owner.node_id} never reported: perhaps no process that could copy is running there.")
         found.append("Start the agent and the database on that machine.")

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from etcdmeta.model.entities import StorageProblemKind
+from etcdmeta.model.capabilities import Impairment
 from etcdmeta.model.health import CATCHING_UP, DAMAGED, Health, OwnerDetails, ShardStatus, count_kinds
 from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.plans import MovePlan, name_kind
@@ -33,12 +33,8 @@ def add_label(label: str, lines: Sequence[str]) -> list[str]:
 # --- What is wrong, and where
 
 PROBLEM_NAMES = {
-    "down": "node down",
     "database down": "database down",
-    StorageProblemKind.MISSING: "disk missing",
-    StorageProblemKind.HANGS: "storage hangs",
-    StorageProblemKind.FULL: "disk full",
-    "storage": "storage problem",
+    **{str(impairment): impairment.summary for impairment in Impairment},
     CATCHING_UP: "catching up",
     DAMAGED: "damaged",
     "gone": "node removed",
@@ -110,9 +106,9 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
             yield "stalled", owner.node_id, ""
         if owner.missing_bytes and not status.is_deleted:
             yield "no space", owner.node_id, ""
-        if (problem := owner.storage_problem) and not status.is_deleted:
-            kind = str(problem.kind) if isinstance(problem.kind, StorageProblemKind) else "storage"
-            yield kind, owner.node_id, problem.detail
+        if owner.impairment and not status.is_deleted:
+            detail = owner.impairing_problem.detail if owner.impairing_problem else ""
+            yield str(owner.impairment), owner.node_id, detail
     if status.health is Health.OK:
         failed = [] if status.is_deleted else [owner for owner in status.owners if owner.condition == "failed"]
         yield from (("failed", owner.node_id, owner.record.reason) for owner in failed)
@@ -128,7 +124,7 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
             yield condition, owner.node_id, owner.record.damage
         elif owner.gave_no_answer:
             yield condition, owner.node_id, owner.record.reason
-        elif condition != CATCHING_UP or not owner.storage_problem:  # otherwise it does not catch up yet
+        elif condition != CATCHING_UP or not owner.impairment:  # otherwise it does not catch up yet
             yield condition, owner.node_id, owner.record.reason if condition == "failed" else owner.catch_up_failure
     staying = [owner for owner in status.owners if owner.status != OwnerStatus.LEAVING]
     if not status.owners:

@@ -1,6 +1,6 @@
 """Counts what may need an operator, for the alerts and for `etcdmeta health`, so that they agree.
 
-One cause gives one trouble. So the shards' troubles leave out what follows from a node that is down, from its storage,
+One cause gives one trouble. So the shards' troubles leave out what follows from a node that is down or impaired,
 or from its maintenance period.
 """
 
@@ -25,7 +25,7 @@ class ShardTrouble(StrEnum):
     TOO_FEW_NODES = "too-few-nodes"  # the cluster cannot have that many owners
     FAILED_COPY = "failed-copy"
     STALLED_COPY = "stalled-copy"  # also one that waits for disk space
-    CATCHING_UP = "catching-up"  # on a node that is not down, and has no storage problem
+    CATCHING_UP = "catching-up"  # on a node that is not down, and has no impairment
     DAMAGED_COPY = "damaged-copy"  # on a node that is not down, while the shard is served from an intact one
 
 
@@ -94,7 +94,7 @@ def describe_causes(snapshot: Snapshot, counts: Mapping[str, int], now: int) -> 
 
 def is_catching_up_now(owner: OwnerDetails) -> bool:
     """An owner whose node is down, or cannot store, has missed writes too. But it does nothing about that yet."""
-    return owner.catching_up and owner.availability is not NodeAvailability.DOWN and not owner.storage_problem
+    return owner.catching_up and owner.availability is not NodeAvailability.DOWN and not owner.impairment
 
 
 def _find_troubles(status: ShardStatus, planned: Collection[int]) -> Iterator[ShardTrouble]:
@@ -122,7 +122,7 @@ def _find_owner_troubles(
         yield ShardTrouble.DAMAGED_COPY  # This one trouble stands for all that follows from the damage.
         return
     has_failed = owner.has_failed or record.keeps_failing  # The second also holds during a retry.
-    lacks_a_node = owner.node_id in down or record.source in down or owner.storage_problem is not None
+    lacks_a_node = owner.node_id in down or record.source in down or owner.impairment is not None
     if has_failed and not (record.failed_copies and lacks_a_node):
         yield ShardTrouble.FAILED_COPY
     elif (owner.stalled or owner.missing_bytes) and not lacks_a_node:
@@ -132,7 +132,7 @@ def _find_owner_troubles(
 
 
 def _waits_for_a_node(owner: OwnerDetails, planned: Collection[int], down: Collection[int]) -> bool:
-    """Whether the owner will serve when a node is back, has a working storage again, or has ended its maintenance."""
-    if owner.node_id in down or owner.storage_problem:
+    """Whether the owner will serve when a node is back, has no impairment any more, or has ended its maintenance."""
+    if owner.node_id in down or owner.impairment:
         return True
     return owner.catching_up and owner.node_id in planned

@@ -137,11 +137,12 @@ def check_stop(
 
 
 def describe_absence(snapshot: Snapshot, node_id: int, now: int) -> str:
-    """What is missing until a node is back: it is down, has a storage problem, or still catches up. Empty if none."""
-    if snapshot.is_live(node_id) is False:
+    """What is missing until a node is back: it is down, has an impairment, or still catches up. Empty if none."""
+    capabilities = snapshot.capabilities(node_id)
+    if not capabilities.is_up:
         return describe_down(snapshot, node_id)
-    if problem := snapshot.storage_problem(node_id):
-        return f"n{node_id}: {problem.summary}"
+    if capabilities.impairment:
+        return f"n{node_id}: {capabilities.impairment.summary}"
     behind = evaluate_node_shards(snapshot, node_id, now).where(
         lambda status: any(owner.node_id == node_id and owner.catching_up for owner in status.owners)
     )
@@ -161,9 +162,9 @@ def _find_partners(statuses: ShardStatuses, node_ids: Collection[int]) -> set[in
 def _count_lasting_copies(owners: Collection[OwnerDetails]) -> int:
     """A leaving owner can go at any moment. So it counts only together with a successor that is not being stopped.
 
-    An owner with a storage problem does not count, because writes to the shard would fail.
+    An owner that takes no writes does not count, because writes to the shard would fail.
     """
-    owners = [owner for owner in owners if not owner.storage_problem]
+    owners = [owner for owner in owners if owner.capabilities.takes_writes]
     serving = Counter(owner.status for owner in owners if owner.serves)
     successors = sum(owner.condition == OwnerStatus.COPYING for owner in owners)
     return serving[OwnerStatus.ACTIVE] + min(serving[OwnerStatus.LEAVING], successors)
@@ -190,7 +191,7 @@ def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int]) -> Iterat
     for cause, number in islice(counts.items(), _MAX_CAUSES):
         status = examples[cause]
         stopped = [owner.node_id for owner in status.owners if owner.node_id in node_ids]
-        if troubled := [owner.node_id for owner in _others(status, node_ids) if owner.storage_problem]:
+        if troubled := [owner.node_id for owner in _others(status, node_ids) if owner.impairment]:
             way_out = f"see `etcdmeta node show {troubled[0]}`"
         elif status.ready < max(status.wanted, len(status.owners)) or any(
             owner.status == OwnerStatus.LEAVING for owner in status.owners
@@ -207,8 +208,8 @@ def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int]) -> Iterat
 
 def _describe_partner(owner: OwnerDetails) -> str:
     """Empty if nothing is wrong with it."""
-    if owner.storage_problem:
-        return f"{owner.storage_problem.summary} on n{owner.node_id}"
+    if owner.impairment:
+        return f"{owner.impairment_summary} on n{owner.node_id}"
     return "" if owner.condition == OwnerStatus.ACTIVE else f"n{owner.node_id} is {owner.condition}"
 
 

@@ -37,8 +37,8 @@ def format_owner_words(owner: OwnerDetails) -> str:
         text += f":{to_percent(owner.progress.fraction)}%"
     if owner.availability in (NodeAvailability.DOWN, NodeAvailability.GONE):
         text += f":{owner.availability}"
-    if owner.storage_problem:
-        text += f":{owner.storage_problem.kind}"
+    if owner.impairment:
+        text += f":{owner.impairing_problem.kind if owner.impairing_problem else owner.impairment}"
     return text
 
 

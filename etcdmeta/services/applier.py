@@ -32,6 +32,7 @@ from etcdmeta.errors import (
     Refused,
     StoreClosed,
 )
+from etcdmeta.model.capabilities import NodeCapabilities
 from etcdmeta.model.copy_space import find_waiting_copies
 from etcdmeta.model.disks import room_for_copies
 from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, MovePlan, PlanState
@@ -100,7 +101,7 @@ class PlanApplier:
         self._notes: dict[int, str] = {}
         self._followed = Tables()
         self._nodes: dict[int, _NodeFacts] = {}
-        self._down: set[int] = set()
+        self._absent: set[int] = set()
         self._lost: frozenset[int] = frozenset()
         self._waiting: set[tuple[int, int]] = set()
         """The copies that wait for space."""
@@ -194,11 +195,11 @@ class PlanApplier:
             facts = _describe_node(snapshot, node_id)
             has_changed |= facts != self._nodes.get(node_id)
             self._nodes[node_id] = facts
-            if facts.is_down:
-                self._down.add(node_id)
+            if facts.capabilities.is_reachable:
+                self._absent.discard(node_id)
             else:
-                self._down.discard(node_id)
-        lost = find_lost_nodes(snapshot, self._clock.now(), among=self._down)
+                self._absent.add(node_id)
+        lost = find_lost_nodes(snapshot, self._clock.now(), among=self._absent)
         waiting = find_waiting_copies(snapshot)
         has_changed |= (lost, waiting) != (self._lost, self._waiting)
         self._lost, self._waiting = lost, waiting
@@ -410,16 +411,14 @@ class _Changes:
 class _NodeFacts(NamedTuple):
     """What moves depend on. ``room``: the bytes that copies may take, None if that is unknown."""
 
-    is_down: bool
-    is_unusable: bool
+    capabilities: NodeCapabilities
     room: int | None
 
 
 def _describe_node(snapshot: Snapshot, node_id: int) -> _NodeFacts:
     disk = snapshot.disk_usage(node_id)
     return _NodeFacts(
-        is_down=snapshot.is_live(node_id) is False,
-        is_unusable=snapshot.is_storage_unusable(node_id),
+        capabilities=snapshot.capabilities(node_id),
         room=None if disk is None else room_for_copies(disk),
     )
 

@@ -83,7 +83,7 @@ class RepairService(ClusterService):
         if not due:
             return ""
         owners = snapshot.owner_counts()  # a dead node that was repaired long ago says nothing about this outage
-        states = {node.id: snapshot.is_live(node.id) for node in snapshot.nodes()}  # None if it never reported
+        states = {node.id: snapshot.capabilities(node.id).is_reachable for node in snapshot.nodes()}
         old = now - DAY
         liveness = [live for n, live in states.items() if owners.get(n) or not 0 < (snapshot.down_since(n) or 0) < old]
         down, nodes = liveness.count(False), len(liveness)
@@ -118,7 +118,8 @@ class RepairService(ClusterService):
         self._down_since = down_since
 
         def is_due(shard_id: int, node_id: int) -> bool:
-            key = (0 if node_id and snapshot.is_live(node_id) is False else shard_id), node_id
+            is_absent = node_id and not snapshot.capabilities(node_id).is_reachable
+            key = (0 if is_absent else shard_id), node_id
             return now - self._first_seen.setdefault(key, before.get(key, now)) >= self._delay
 
         return is_due

@@ -285,7 +285,7 @@ class PlanScheduler:
         for number in [number for number, queue in self._queue_of_move.items() if queue in stopped]:
             if not self._is_backing_off(number):
                 self._assess(snapshot, number, now)
-        for source in [source for source in self._waiting_for_source if snapshot.is_live(source) is False]:
+        for source in [source for source in self._waiting_for_source if not snapshot.capabilities(source).is_source]:
             for number in self._waiting_for_source.pop(source):
                 if self._queue_of_move.get(number) is _MoveQueue.WAITING_FOR_SOURCE:
                     self._assess(snapshot, number, now)

@@ -62,7 +62,8 @@ def change_something(snapshot, random):
 def rank(snapshot, shard, node_id):
     is_remote = node_id != LOCAL
     is_down = snapshot.is_live(node_id) is False if is_remote else bool(snapshot.database_problem(node_id))
-    return bool(shard.owner(node_id).damage), snapshot.storage_hangs(node_id), is_down, is_remote
+    hangs = snapshot.storage_hangs(node_id)
+    return bool(shard.owner(node_id).damage), hangs, is_down and not hangs, is_remote
 
 
 @settings(max_examples=examples(15), phases=[Phase.generate], deadline=None, suppress_health_check=list(HealthCheck))

@@ -291,7 +291,7 @@ def _reason_below_owners(status: ShardStatus) -> str:
     if status.is_deleted or status.health is Health.UNKNOWN or len(status.owners) < status.wanted:
         return status.reason
     unusual = [owner for owner in status.owners if owner.condition != "active"]
-    repeats = not any(owner.storage_problem for owner in status.owners) and all(
+    repeats = not any(owner.impairment for owner in status.owners) and all(
         owner.condition in ("leaving", "gone")
         or (owner.condition == "down" and owner.down_since is None)  # otherwise the reason says for how long
         for owner in unusual

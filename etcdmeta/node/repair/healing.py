@@ -126,5 +126,5 @@ def _choose_intact_owner(snapshot: Snapshot, shard: Shard) -> ShardOwner:
     owners = shard.intact_owners(snapshot)
     if not owners:
         raise ShardUnavailable("no owner with an intact copy is live")
-    working = [owner for owner in owners if not snapshot.is_storage_unusable(owner.node_id)]
+    working = [owner for owner in owners if snapshot.capabilities(owner.node_id).is_source]
     return random.choice(working or owners)  # so that an owner which always fails cannot hold up each try
