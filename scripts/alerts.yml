@@ -259,7 +259,7 @@ groups:
           unless (etcdmeta_service_waiting{service=~"plans|repair|retention"} and on (job) etcdmeta_held == 1)
           unless (etcdmeta_service_waiting{service=~"repair|stuck"} and on (job) etcdmeta_nodes{liveness="down"} > 0)
           unless (etcdmeta_service_waiting{service="stuck"} and on (job) (etcdmeta_storage_hangs or etcdmeta_disk_full
-          or etcdmeta_troubled_shards{trouble=~"stalled-copy|failed-copy|damaged-copy"} > 0))) > 0
+          or etcdmeta_node_impaired or etcdmeta_troubled_shards{trouble=~"stalled-copy|failed-copy|damaged-copy"} > 0))) > 0
           unless on (job) job:etcdmeta_unsettled
         for: 1h
         labels:
@@ -350,7 +350,9 @@ groups:
         expr: >-
           count by (job, kind) (max by (job, node, kind) (last_over_time(etcdmeta_node_problem[90s])) == 1
           unless on (job, node, kind) (etcdmeta_node_problem{kind=~"unreachable|check-hangs"}
-          and on (job, node) etcdmeta_node_problem == 2))
+          and on (job, node) etcdmeta_node_problem == 2)
+          unless on (job, node, kind) (etcdmeta_node_problem{kind="unreachable"}
+          and on (job) last_over_time(etcdmeta_node_impaired{cause="unreachable"}[90s])))
           unless on (job) job:etcdmeta_unsettled
         for: 5m
         labels:
@@ -358,7 +360,26 @@ groups:
         annotations:
           summary: "{{ $value }} nodes report the problem {{ $labels.kind }}"
           description: "`etcdmeta health` shows the nodes, the cause and the next step."
-      # Both problems can end for a moment and return, so a gap of one scrape does not restart the wait.
+      # These problems can end for a moment and return, so a gap of one scrape does not restart the wait.
+      - alert: EtcdmetaNodeUnreachable
+        expr: >-
+          max by (job, node) (last_over_time(etcdmeta_node_impaired{cause="unreachable"}[90s]))
+          unless on (job, node) etcdmeta_maintenance_end_timestamp_seconds
+          unless on (job) job:etcdmeta_unsettled
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "node {{ $labels.node }} runs, but other nodes cannot reach it"
+          description: "Check its firewall, its address and its certificate. `etcdmeta node show {{ $labels.node }}` shows the cause and the ways out."
+      - alert: EtcdmetaDiskUnwritable
+        expr: max by (job, node) (last_over_time(etcdmeta_node_impaired{cause="unwritable"}[90s]))
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "the disk of node {{ $labels.node }} refuses writes"
+          description: "It serves reads, and stores no points. Read the kernel's log. `etcdmeta node show {{ $labels.node }}` shows the ways out."
       - alert: EtcdmetaStorageHangs
         expr: max by (job, node) (last_over_time(etcdmeta_storage_hangs[90s]))
         for: 2m
@@ -489,7 +510,8 @@ groups:
       - alert: EtcdmetaHandOverBlocked
         expr: >-
           max by (job) (etcdmeta_blocked_hand_overs) > 0
-          unless on (job) (etcdmeta_nodes_down > 0 or etcdmeta_storage_hangs or etcdmeta_disk_full or job:etcdmeta_unsettled)
+          unless on (job) (etcdmeta_nodes_down > 0 or etcdmeta_storage_hangs or etcdmeta_disk_full
+          or etcdmeta_node_impaired or job:etcdmeta_unsettled)
         for: 1h
         labels:
           severity: warning

@@ -78,7 +78,7 @@ from etcdmeta.errors import (
 from etcdmeta.green_threads import find_green_library
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.clocks import is_clock_suspect
-from etcdmeta.model.entities import NodeLoad, StorageProblem, StorageProblemKind
+from etcdmeta.model.entities import NodeLoad, ProbeReport, StorageProblem, StorageProblemKind
 from etcdmeta.model.outages import describe_age
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.seconds import check_optional_seconds
@@ -251,7 +251,7 @@ class Agent:
         return self._info.fence()
 
     def report_storage_problem(self, kind: StorageProblemKind, detail: str = "") -> None:
-        """Tells the cluster that the node's storage hangs, or that its disk is full, until `clear_storage_problem`.
+        """Tells the cluster of a problem of the node's storage, such as a full disk, until `clear_storage_problem`.
 
         The node stays live. The screens name it, it does not begin to catch up, and new shards avoid it. ``detail`` is
         a short text without secrets: every reader of the metadata sees it. Repeating a report changes nothing.
@@ -638,6 +638,7 @@ class Agent:
                 problems=partial(self._problems.make_report, store, node_id),
                 problem_interval=self._times.problem_look,
                 jobs=lambda: tuple(job.make_report() for job in self._job_services),
+                probes=self._report_probes,
             )
             heartbeat.start()
             self._keep_running("staying a member", partial(self._stay_member, membership))
@@ -719,6 +720,10 @@ class Agent:
 
     def _measure_load(self) -> NodeLoad | None:
         """Called by the heartbeat, in its thread. Only a subclass through which the points pass can count them."""
+        return None
+
+    def _report_probes(self) -> ProbeReport | None:
+        """Called like `_measure_load`. Only a subclass that uses the port between nodes can probe them."""
         return None
 
     def _certificate_expiries(self) -> dict[str, float]:

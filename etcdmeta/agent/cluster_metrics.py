@@ -76,6 +76,7 @@ def _trouble_metrics_of_all_nodes(view: StatusView) -> Iterator[Metric]:
     yield gauge("storage_hangs", "1: the node's storage hangs, or its disk is missing.", unusable, "node")
     yield gauge("disk_full", "1: the node's disk is full.", _nodes_with(snapshot, StorageProblemKind.FULL), "node")
     yield _problem_metric(snapshot)
+    yield _impairment_metric(snapshot)
     text = "1: the node's disk is above the low watermark. 2: it is above the high one."
     yield gauge("disk_watermarks", text, _count_watermarks(snapshot), "node")
     offsets = {str(clock.node_id): clock.offset / 1e9 for clock in find_clock_offsets(snapshot)}
@@ -114,6 +115,15 @@ def _problem_metric(snapshot: Snapshot) -> Metric:
     for node in snapshot.nodes():
         for problem in list_problems(snapshot, node.id):
             metric.add_metric((str(node.id), str(problem.kind)), 2 if problem.fails_clients else 1)
+    return metric
+
+
+def _impairment_metric(snapshot: Snapshot) -> Metric:
+    text = "1: the node is up, and only half works: it is unreachable, or has this kind of storage problem."
+    metric = GaugeMetricFamily("etcdmeta_node_impaired", text, labels=("node", "cause"))
+    for node_id in snapshot.impaired_nodes():
+        for impairment in snapshot.capabilities(node_id).impairments:
+            metric.add_metric((str(node_id), str(impairment)), 1)
     return metric
 
 

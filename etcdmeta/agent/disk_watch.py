@@ -17,7 +17,7 @@ _Part = Callable[[], None]
 class DiskWatch:
     """Belongs to one event loop. A look has two parts, and either may be missing:
 
-    - ``check_room``: finds out whether the disk is full. A `DatabaseNode` sets it before the start.
+    - ``check_room``: finds out whether the disk takes writes. A `DatabaseNode` sets it before the start.
     - ``monitor``: measures the usage. It needs the metadata, so the agent sets it after it has joined.
 
     Either part may hang, and they may look at different mounts. So each runs in a thread, and does not wait for the

@@ -53,6 +53,7 @@ from etcdmeta.model.entities import (
     NodeLoad,
     NodeProblem,
     OtherEtcdReport,
+    ProbeReport,
     StorageProblem,
 )
 from etcdmeta.model.liveness_reports import (
@@ -119,6 +120,7 @@ class Heartbeat:
         problems: Callable[[], tuple[NodeProblem, ...]] = tuple,
         problem_interval: float = math.inf,
         jobs: Callable[[], tuple[JobReport, ...]] = tuple,
+        probes: Callable[[], ProbeReport | None] = lambda: None,
     ) -> None:
         """Arguments:
 
@@ -137,6 +139,7 @@ class Heartbeat:
         - ``problems``: the same for what the node cannot do. With a long TTL, the heartbeat still asks for them every
           ``problem_interval`` seconds, and reports a new or ended one as often.
         - ``jobs``: like ``problems``, for the jobs of the node's program.
+        - ``probes``: the same for its part in finding unreachable nodes.
 
         Raises `ConfigurationInvalid` if ``ttl`` is out of range.
         """
@@ -183,6 +186,7 @@ class Heartbeat:
         self._problems = problems
         self._problem_interval = problem_interval
         self._jobs = jobs
+        self._probes = probes
 
         self._live_since = 0  # nanoseconds since 1970; 0 while this process does not hold the key
         self._schedule = ReportSchedule()
@@ -535,6 +539,7 @@ class Heartbeat:
             problems=self._problems(),
             reports_jobs=True,
             jobs=self._jobs(),
+            probes=self._probes(),
         )
 
     def _reports_time(self) -> bool:

@@ -31,9 +31,11 @@ from etcdmeta.model.timeindex import Entry
 from etcdmeta.records import keys
 from etcdmeta.records.codec import (
     GroupSummary,
+    Reach,
     RecordDecoder,
     check_value,
     decode_group_summary,
+    decode_reach,
     parse_group,
     summarise_group,
 )
@@ -224,7 +226,7 @@ class TablesBuilder:
             before, tables.cluster = tables.cluster, row
             return before
         if kind is RecordKind.LIVENESS:
-            tables.live_node_ids = _with_id(tables.live_node_ids, int(ids[0]), is_present=row is not None)
+            self._index_liveness(int(ids[0]), row)
         if kind in FLAT_TABLES:
             return self._set_in_table(FLAT_TABLES[kind], ids[0], row)
         if kind is RecordKind.PROGRESS:
@@ -263,6 +265,16 @@ class TablesBuilder:
         elif before is not None:
             setattr(self._tables, table, rows.remove(key))
         return before
+
+    def _index_liveness(self, node_id: int, row: Row | None) -> None:
+        """Must come before the row is stored."""
+        tables = self._tables
+        old, new = (Reach() if each is None else decode_reach(each[0]) for each in (tables.liveness.get(node_id), row))
+        tables.live_node_ids = _with_id(tables.live_node_ids, node_id, is_present=row is not None)
+        tables.probing_node_ids = _with_id(tables.probing_node_ids, node_id, is_present=new.is_probing)
+        for other in (old.missed_ids ^ new.missed_ids) - {node_id}:
+            reporters = _with_id(tables.unreached_by.get(other, ()), node_id, is_present=other in new.missed_ids)
+            self._set_in_table("unreached_by", other, reporters or None)
 
     def _set_custom(self, database_id: int, name: str, row: Row | None) -> Row | None:
         tables = self._tables

@@ -342,5 +342,7 @@ def _describe_unusable_source(snapshot: Snapshot, copy: RequestedCopy) -> str:
             return "hangs"
         case Impairment.DISK_MISSING:
             return "lacks its disk"
+        case Impairment.UNREACHABLE:
+            return "is unreachable"
         case _:
             return "is gone"

@@ -26,6 +26,9 @@ class Impairment(StrEnum):
     DATABASE_DOWN = "database-down"
     DISK_MISSING = "missing"
     STORAGE_HANGS = "hangs"
+    UNREACHABLE = "unreachable"
+    """Other nodes say so. `etcdmeta.model.unreachable` has the rule."""
+    DISK_UNWRITABLE = "unwritable"
     DISK_FULL = "full"
     STORAGE_PROBLEM = "storage"
     """Of a kind that only a newer version knows."""
@@ -42,7 +45,8 @@ class ReadOrder(IntEnum):
     FIRST = 0
     AFTER_LIVE_NODES = 1
     """The node may only have lost its lease."""
-    LAST = 2
+    AFTER_DOWN_NODES = 2
+    LAST = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,6 +83,15 @@ def _describe(impairment: Impairment) -> _ImpairmentInfo:
             return _with_unusable_storage("disk missing")
         case Impairment.STORAGE_HANGS:
             return _with_unusable_storage("storage hangs")
+        case Impairment.UNREACHABLE:
+            return _ImpairmentInfo(
+                summary="unreachable",
+                is_up=True,
+                read_order=ReadOrder.AFTER_DOWN_NODES,
+                own_read_order=ReadOrder.FIRST,
+            )
+        case Impairment.DISK_UNWRITABLE:
+            return _with_readable_storage("disk unwritable")
         case Impairment.DISK_FULL:
             return _with_readable_storage("disk full")
         case Impairment.STORAGE_PROBLEM:
@@ -138,6 +151,11 @@ class NodeCapabilities(NamedTuple):
     def impairment(self) -> Impairment | None:
         """The worst impairment of a node that half works. None if it is down, or has none."""
         return self.impairments[0] if self.is_up and self.impairments else None
+
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether it is up, and still gives other nodes no answers."""
+        return self.is_up and not self.is_reachable
 
 
 def derive_capabilities(impairments: Iterable[Impairment], *, is_joined: bool) -> NodeCapabilities:

@@ -24,7 +24,9 @@ class NoCatchUp(StrEnum):
     SOURCE_DAMAGED = "the only serving copy is damaged"
     NODE_DOWN = "its node is down"
     DISK_FULL = "its disk is full"
+    DISK_UNWRITABLE = "its disk refuses writes"
     STORAGE_FAILS = "its storage does not work"
+    UNREACHABLE = "other nodes cannot reach its node"
     TAKES_NO_WRITES = "its node cannot take writes"
     READ_ONLY = "the cluster is read-only"
     BUSY = "its node already runs as many of these copies as it may"
@@ -41,6 +43,8 @@ _REASONS_OF_IMPAIRMENTS = {
     Impairment.DATABASE_DOWN: NoCatchUp.NODE_DOWN,
     Impairment.DISK_MISSING: NoCatchUp.STORAGE_FAILS,
     Impairment.STORAGE_HANGS: NoCatchUp.STORAGE_FAILS,
+    Impairment.UNREACHABLE: NoCatchUp.UNREACHABLE,
+    Impairment.DISK_UNWRITABLE: NoCatchUp.DISK_UNWRITABLE,
     Impairment.DISK_FULL: NoCatchUp.DISK_FULL,
     Impairment.STORAGE_PROBLEM: NoCatchUp.STORAGE_FAILS,
 }
@@ -159,10 +163,12 @@ def _find_obstacle(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> str:
     if snapshot.has_unaccepted_restore:
         return "etcd was restored, and no operator has accepted that yet"
     reason = why_no_catch_up(snapshot, shard, owner)  # What keeps a copy from beginning also keeps it from ending.
+    if reason is NoCatchUp.UNREACHABLE:
+        return ""  # After a restart, the node's name can take a while to lead to its new address.
     if reason is not None and reason is not NoCatchUp.DAMAGED_PARTS:
         return reason
     if not any(snapshot.capabilities(source.node_id).is_source for source in shard.intact_owners(snapshot)):
-        return "the storage of the other owners does not work"
+        return "the other owners are unreachable, or their storage does not work"
     if owner.healing_problem:
         return "its node cannot remove the damaged parts"
     if owner.keeps_failing:

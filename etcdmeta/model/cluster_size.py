@@ -29,7 +29,7 @@ _SHORTEST_ANSWER_PAUSE_SECONDS, _LONGEST_ANSWER_PAUSE_SECONDS = 0.5, 5.0
 _RETURN_TIME_OF_EACH_NODE = SECOND // 5
 """With authentication, each sign-in takes about half of that on one of etcd's cores."""
 _SPANS_IN_LARGE_CLUSTER = 32
-_GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
+GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 
 
 class ClusterSize:
@@ -79,7 +79,7 @@ class ClusterSize:
     def pace_in_turns(self, node_id: int, period: float, *, is_soon: bool = False) -> Pace | None:
         """Once in a period, and only after the node's own part of it. None if the nodes need no turns."""
         # The golden ratio spreads any range of ids evenly, even if the nodes are just starting and see few others.
-        part = node_id * _GOLDEN_RATIO % 1
+        part = node_id * GOLDEN_RATIO % 1
         return Pace(pause=period, turn=part * period, is_soon=is_soon) if self._is_large else None
 
     def time_until_liveness_turn(self, node_id: int, time_of_day: int, *, is_soon: bool) -> int:

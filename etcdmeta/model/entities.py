@@ -528,6 +528,8 @@ class StorageProblemKind(StrEnum):
     """The disk with the shards was unmounted or exchanged."""
     HANGS = "hangs"
     """Calls of the storage do not return."""
+    UNWRITABLE = "unwritable"
+    """The disk refuses writes, for example because it is mounted read-only. What it holds can still be read."""
     FULL = "full"
     """The disk has no room for more data. What it holds can still be read."""
 
@@ -542,7 +544,11 @@ class StorageProblem(FrozenModel):
     @property
     def summary(self) -> str:
         """A few words for screens, such as "disk full"."""
-        is_about_disk = self.kind in (StorageProblemKind.MISSING, StorageProblemKind.FULL)
+        is_about_disk = self.kind in (
+            StorageProblemKind.MISSING,
+            StorageProblemKind.UNWRITABLE,
+            StorageProblemKind.FULL,
+        )
         return f"disk {self.kind}" if is_about_disk else f"storage {self.kind}"
 
     @property
@@ -638,12 +644,17 @@ class NodeProblemKind(StrEnum):
     """Neither its own agent nor another one runs retention, or prunes the ledger."""
 
 
+MAX_NAMED_IDS = 5
+"""Of the nodes or databases in one problem, so that a liveness record stays small."""
+
+
 class NodeProblem(FrozenModel):
     """Something that a live node cannot do.
 
     - ``detail``: the cause, for people. ``since``: when it has begun. ``until``: when it will end, 0 if unknown.
     - ``fails_clients``: writes or reads of the node's clients keep failing, so the cluster is degraded.
     - ``node_ids``, ``database_ids``: some of the other nodes, and of the databases, that it concerns.
+    - ``is_widespread``: the node cannot reach over a third of the nodes, so it may be the one that is cut off.
     """
 
     kind: Annotated[NodeProblemKind | str, KNOWN_FIRST]
@@ -653,6 +664,16 @@ class NodeProblem(FrozenModel):
     fails_clients: bool = False
     node_ids: tuple[int, ...] = ()
     database_ids: tuple[int, ...] = ()
+    is_widespread: bool = False
+
+
+class ProbeReport(FrozenModel):
+    """A node's part in finding unreachable nodes. Those that it cannot reach are in a `NodeProblem`.
+
+    ``reached_node_ids``: of the nodes that it probes, those that others cannot reach, and that answer this one.
+    """
+
+    reached_node_ids: tuple[int, ...] = ()
 
 
 class JobReport(FrozenModel):
@@ -692,6 +713,7 @@ class Liveness(Record):
     - ``load``: None if the node does not report it.
     - ``problems``: at most one of each kind. The node stays live.
     - ``reports_jobs``: False for an older release, whose ``jobs`` are unknown.
+    - ``probes``: None if the node does not use the port between nodes, or is of an older release.
     """
 
     node_id: Id
@@ -719,6 +741,7 @@ class Liveness(Record):
     problems: tuple[NodeProblem, ...] = ()
     reports_jobs: bool = False
     jobs: tuple[JobReport, ...] = ()
+    probes: ProbeReport | None = None
 
     def has_same_problems(self, other: "Liveness") -> bool:
         """Whether both records say the same about the database and the storage."""

@@ -17,8 +17,8 @@ be drained.
 
 A damaged owner is never a source, and never counts as the copy for which another one is removed.
 
-Liveness and disk space only decide whether a move waits. The safety of a step does not depend on them: the commands
-check the owners' statuses, and compare them in their transaction.
+Liveness, impairments and disk space only decide whether a move waits. The safety of a step does not depend on them:
+the commands check the owners' statuses, and compare them in their transaction.
 """
 
 from __future__ import annotations
@@ -500,6 +500,8 @@ def _others_are_down(removal: _Removal) -> str:
         return ""
     if any(other.is_reachable for other in others):
         return f"no other owner of shard {removal.shard.id} can use its storage"
+    if any(other.is_unreachable for other in others):
+        return f"no other owner of shard {removal.shard.id} can be reached"
     where = "has a database" if any(map(snapshot.database_problem, removal.active_nodes)) else "is on a node"
     return f"no other owner of shard {removal.shard.id} {where} that is up"
 
@@ -537,8 +539,10 @@ def find_live_shard(snapshot: Snapshot, shard_id: int) -> tuple[ShardGroup, Shar
 
 
 def describe_down(snapshot: Snapshot, node_id: int, role: str = "") -> str:
-    """Says that a node is down, or only its database."""
+    """Says that a node is down, or only its database, or that it is unreachable."""
     name = f"{role}, node {node_id}," if role else f"node {node_id}"
+    if snapshot.capabilities(node_id).is_unreachable:
+        return f"{name} is unreachable"
     return f"the database of {name} is down" if snapshot.database_problem(node_id) else f"{name} is down"
 
 

@@ -7,11 +7,9 @@ from itertools import islice
 from typing import Final
 
 from etcdmeta.model.cluster_size import ClusterSize
-from etcdmeta.model.entities import NodeProblem, NodeProblemKind
+from etcdmeta.model.entities import MAX_NAMED_IDS, NodeProblem, NodeProblemKind
 from etcdmeta.model.snapshot import Snapshot
 
-MAX_NAMED_IDS: Final = 5
-"""Of the nodes or databases in one problem, so that a liveness record stays small."""
 CAUSES_OF_FAILURES: Final = (NodeProblemKind.UNREACHABLE, NodeProblemKind.CHECK_HANGS)
 """The problems that can let the requests of clients wait in vain."""
 
@@ -35,10 +33,21 @@ def select_reported(snapshot: Snapshot, node_id: int, found: Iterable[NodeProble
     own_kinds = {problem.kind for problem in list_problems(snapshot, node_id)}
 
     def is_needed(problem: NodeProblem) -> bool:
+        if problem.kind in own_kinds:
+            return True
+        if problem.kind == NodeProblemKind.UNREACHABLE:
+            return any(_lacks_reports(snapshot, other, problem, enough) for other in problem.node_ids)
         reporters = (other for other in snapshot.tables.live_node_ids if _reports_too(snapshot, other, problem))
-        return problem.kind in own_kinds or len(list(islice(reporters, enough))) < enough
+        return len(list(islice(reporters, enough))) < enough
 
     return tuple(filter(is_needed, found))
+
+
+def _lacks_reports(snapshot: Snapshot, node_id: int, problem: NodeProblem, enough: int) -> bool:
+    """Reports that cannot make a node unreachable must not displace one that can."""
+    if len(snapshot.unreached_by(node_id)) < enough:
+        return True
+    return not problem.is_widespread and snapshot.capabilities(node_id).is_reachable
 
 
 def _reports_too(snapshot: Snapshot, node_id: int, problem: NodeProblem) -> bool:

@@ -20,7 +20,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES, NodeState, OwnerStatus
 
 LOST_AFTER: Final = 15 * MINUTE
-"""How long plans and automatic repair wait for a node that is down."""
+"""How long plans and automatic repair wait for a node that is down or unreachable."""
 
 KINDS_WITH_FIXED_TARGETS: Final = frozenset({PlanKind.REPLACE, PlanKind.UNDO})
 """These plans exist to bring shards to certain nodes, so they wait if those lack space."""
@@ -57,7 +57,7 @@ def find_lost_nodes(snapshot: Snapshot, now: int, among: Iterable[int] | None = 
     return frozenset(
         node.id
         for node in nodes
-        if (since := snapshot.down_since(node.id)) is not None and now - since >= LOST_AFTER
+        if (since := snapshot.absent_since(node.id)) is not None and now - since >= LOST_AFTER
         if node.state != NodeState.REMOVED and not node.is_in_maintenance(now)
     )
 

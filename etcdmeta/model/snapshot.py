@@ -87,6 +87,7 @@ from etcdmeta.model.tables import (
     Tables,
 )
 from etcdmeta.model.times import AnyTime, to_time
+from etcdmeta.model.unreachable import find_beginning, is_unreachable
 from etcdmeta.model.verification_record import Verification
 from etcdmeta.quoting import quote_arguments
 
@@ -552,11 +553,27 @@ class Snapshot:
     def _find_impairments(self, node_id: int) -> Iterator[Impairment]:
         if self.is_live(node_id) is False:
             yield Impairment.DATABASE_DOWN if self.database_problem(node_id) else Impairment.DOWN
+        elif is_unreachable(self._find_reporters(node_id), len(self.tables.live_node_ids)):
+            yield Impairment.UNREACHABLE
         yield from map(impairment_of, self.storage_problems(node_id))
 
     def impaired_nodes(self) -> list[int]:
         """The ids of the nodes that half work: they are up, and have an impairment."""
         return [node.id for node in self.nodes() if self.capabilities(node.id).impairment]
+
+    def unreached_by(self, node_id: int) -> tuple[int, ...]:
+        """The ids of the nodes that report that they cannot reach this one. `capabilities` has the verdict."""
+        return self.tables.unreached_by.get(node_id, ())
+
+    def _find_reporters(self, node_id: int) -> list[Liveness]:
+        return list(filter(None, map(self.liveness, self.unreached_by(node_id))))
+
+    def absent_since(self, node_id: int) -> int | None:
+        """Since when the node is down or unreachable, in nanoseconds. None if it is neither, or if that is unknown."""
+        if not self.capabilities(node_id).is_unreachable:
+            return self.down_since(node_id)
+        liveness = self.liveness(node_id)
+        return max(find_beginning(self._find_reporters(node_id)), liveness.since if liveness else 0) or None
 
     def database_problem(self, node_id: int) -> str:
         """Why the node's database is down although its agent runs. Empty in all other cases."""

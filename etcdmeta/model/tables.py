@@ -152,6 +152,8 @@ class Tables(_Table):
     - ``size_pages``: the numbers of the pages in ``sizes``, by node id. A node without pages is left out.
     - ``progress``: the progress of copies, by shard id and node id.
     - ``live_node_ids``: the keys of ``liveness``, in ascending order.
+    - ``probing_node_ids``: those of them whose record has a `ProbeReport`.
+    - ``unreached_by``: by node id, the other nodes whose records say that they cannot reach it, in ascending order.
     - ``custom``: the custom records, by database id and name. They are not in ``databases``, so that what was computed
       from that table stays valid when they change.
 
@@ -175,6 +177,8 @@ class Tables(_Table):
     imports: PersistentMap[int, Row] = EMPTY_MAP
     liveness: PersistentMap[int, Row] = EMPTY_MAP
     live_node_ids: tuple[int, ...] = ()
+    probing_node_ids: tuple[int, ...] = ()
+    unreached_by: PersistentMap[int, tuple[int, ...]] = EMPTY_MAP
     progress: PersistentMap[tuple[int, int], PolicyChildRow] = EMPTY_MAP
     others: PersistentMap[bytes, Row] = EMPTY_MAP
     unreadable: Mapping[bytes, str] = _EMPTY

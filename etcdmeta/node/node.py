@@ -26,7 +26,7 @@ from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS, DEFAULT_MAX_COPIES, D
 from etcdmeta.copies.node_jobs import NodeJobs
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed, Unavailable, WaitTimedOut
-from etcdmeta.model.entities import NodeLoad
+from etcdmeta.model.entities import NodeLoad, ProbeReport
 from etcdmeta.model.names import is_loopback
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
 from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
@@ -61,6 +61,7 @@ from etcdmeta.node.storage.digest_file import DigestFile
 from etcdmeta.node.storage.full_disk import FullDiskCheck
 from etcdmeta.node.storage.missing_disk import MissingDiskCheck
 from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.storage.unwritable_disk import UnwritableDiskCheck
 from etcdmeta.node.tables.conversion import make_shaper
 from etcdmeta.node.tables.wide import TableLayout
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
@@ -171,6 +172,9 @@ class DatabaseNode(Agent):
         """What has been started. It ends in the opposite order."""
         self._gate: Gate | None = None
         self._missing_disk = MissingDiskCheck(self._find_disk_problem, self)
+        self._full_disk = FullDiskCheck(storage.folder, self)
+        self._unwritable_disk = UnwritableDiskCheck(storage.folder, self)
+        self._reachability: Reachability | None = None
         self._serving: _Serving | None = None
         self._is_stopping = False
         self._has_started = asyncio.Event()
@@ -580,14 +584,13 @@ class DatabaseNode(Agent):
     # --- The start and the shutdown
 
     async def _start(self) -> None:
-        disk = FullDiskCheck(self._storage.folder, self)
-        self._disk_watch.check_room = partial(self._look_at_disk, disk)
+        self._disk_watch.check_room = self._look_at_disk
         shards = LocalShards(
             self._storage,
             self._report_damage,
             list_reported=self._list_damaged,
             reports=self,
-            on_failure=disk.note_failure,
+            on_failure=self._note_storage_failure,
             require_disk=self._missing_disk.require_disk,
             on_duration=self._node_metrics.time_storage_call,
             times=self._times,
@@ -636,7 +639,7 @@ class DatabaseNode(Agent):
         guarded = GuardedShards(gate, shards, self._times)
         peers = Peers(node_id, guarded, certificates, lambda other: store.latest().verification(other) is not None)
         parts.push_async_callback(peers.close)
-        reachability = Reachability(store, peers.client, self._times)
+        reachability = self._reachability = Reachability(store, node_id, peers.client, self._times)
         self._problems.add_source(reachability.find_problems)
         parts.callback(self._keep_running("probing other nodes", reachability.run).cancel)
 
@@ -741,10 +744,19 @@ class DatabaseNode(Agent):
     def _measure_load(self) -> NodeLoad:
         return self._load_meter.measure()
 
-    def _look_at_disk(self, full_disk: FullDiskCheck) -> None:
+    def _report_probes(self) -> ProbeReport:
+        """The port is open before the node becomes live, so others may probe it from its first record on."""
+        return ProbeReport() if self._reachability is None else self._reachability.make_report()
+
+    def _note_storage_failure(self) -> None:
+        self._full_disk.note_failure()
+        self._unwritable_disk.note_failure()
+
+    def _look_at_disk(self) -> None:
         self._missing_disk.look()
         if not self._missing_disk.is_missing:  # otherwise it would measure, and write to, another disk
-            full_disk.look()
+            self._unwritable_disk.look()
+            self._full_disk.look()
 
     def _find_disk_problem(self) -> str:
         """Returns why the disk is no longer the node's own. Until the gate is open, there is no known problem."""

@@ -156,10 +156,12 @@ function showNodes() {
 }
 
 const failsClients = (node) => node.problems?.some((problem) => problem.failsClients);
+const isUnreachable = (node) => node.impairments.includes("unreachable");
 
 /** What can be unusual about a node, the worst first: [words, state for the colour, test]. */
 const NODE_TROUBLES = [
   ["down", "down", (node) => node.condition === "down" && !node.maintenanceUntil],
+  ["unreachable", "failed", isUnreachable],
   ["with a storage problem", "failed", (node) => node.storageProblems?.length],
   ["with failing requests", "failed", failsClients],
   ["with damage", "damaged", (node) => node.damagedShards],
@@ -186,10 +188,14 @@ function countNodes(title, nodes, copies) {
 
 /** The worst fact about a node, which gives it its colour. */
 function stateOf(node) {
-  if (node.storageProblems?.length || failsClients(node)) return "failed";
+  if (node.impairments.length || failsClients(node)) return "failed";
   if (node.damagedShards && node.condition !== "down") return "damaged";
   if (node.flapping) return "flapping";
   return node.busy ? "busy" : node.condition;
+}
+
+function nameReporters({ unreachedBy }) {
+  return unreachedBy.length > 3 ? count(unreachedBy.length, "node") : unreachedBy.map((id) => `n${id}`).join(", ");
 }
 
 function nodeCard(node, copies) {
@@ -210,6 +216,9 @@ function nodeCard(node, copies) {
     nodeRates(node),
     node.busy && element("div", {}, coloured("busy", `refuses ${Math.floor(node.refusedFraction * 100)}\u00a0% of writes`)),
     node.databaseProblem && element("div", {}, element("small", {}, `database down: ${node.databaseProblem}`)),
+    node.unreachedBy.length > 0 && element("div", {},
+      isUnreachable(node) && [coloured("failed", "unreachable"), " "],
+      element("small", {}, coloured(isUnreachable(node) ? "failed" : "busy", `${nameReporters(node)} cannot reach it`))),
     storageProblems.map(({ summary, detail, since }) => element("div", {},
       coloured("failed", summary), " ", element("small", {}, joined(since && `since ${formatTime(since)}`, detail)))),
     (node.problems ?? []).map((problem) => element("div", { title: problem.nextStep },

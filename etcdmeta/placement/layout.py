@@ -38,6 +38,7 @@ NO_TARGET: Final = "no other node can take over"
 NO_SOURCE: Final = "no live node has a complete copy"
 """Why a shard is left out: there is nothing to copy from."""
 NO_ROOM: Final = "no free node has room for a copy"
+UNREACHABLE_SOURCE: Final = "only an unreachable node has a complete copy"
 DAMAGED_SOURCE: Final = "the only serving copy is damaged"
 
 _NO_NODES: Final[frozenset[int]] = frozenset()
@@ -140,6 +141,8 @@ class ClusterLayout:
         nodes = snapshot.nodes()
         self.live_nodes = {node.id for node in nodes if snapshot.capabilities(node.id).is_up}
         self.reachable_nodes = {node for node in self.live_nodes if snapshot.capabilities(node).is_reachable}
+        # A repair would copy from the very node that it counts as lost, and so fail again and again.
+        self._source_nodes = self.reachable_nodes if is_repair else self.live_nodes
         self.target_nodes = {
             node.id for node in nodes if node.takes_shards and node.id in self.live_nodes and node.id not in without
         }
@@ -273,15 +276,17 @@ class ClusterLayout:
         return False
 
     def has_source(self, placement: ShardPlacement) -> bool:
-        """Whether an owner serves an intact copy of the shard on a live node."""
+        """Whether an owner serves an intact copy of the shard on a live node. For a repair, that must be reachable."""
         return any(
-            status in SERVING_STATUSES and node in self.live_nodes and node not in placement.catching_up
+            status in SERVING_STATUSES and node in self._source_nodes and node not in placement.catching_up
             for node, status in placement.owners.items()
         )
 
     def why_no_source(self, placement: ShardPlacement) -> str:
         """The reason to leave out a shard for which `has_source` is false."""
         shard = self.snapshot.shard(placement.shard_id)
+        if shard.intact_owners(self.snapshot):
+            return UNREACHABLE_SOURCE
         return DAMAGED_SOURCE if shard.serving_owners() and not shard.intact_owners() else NO_SOURCE
 
     def wanted_owners(self, placement: ShardPlacement) -> int:

@@ -21,9 +21,9 @@ from etcdmeta.placement.layout import ClusterLayout
 def choose_new_targets(snapshot: Snapshot, plan_id: int, lost: Collection[int] = ()) -> dict[int, int]:
     """Chooses other targets for the moves of a plan that need them, by number of the move.
 
-    ``lost``: nodes that are down, and for which the plan no longer waits. The target is 0 if the move has lost its
-    purpose: the shard has enough owners without it, or its old owner may stay and is needed, or is in a better zone
-    than any free node. Moves for which no node is free are left out.
+    ``lost``: nodes that are down or unreachable, and for which the plan no longer waits. The target is 0 if the move
+    has lost its purpose: the shard has enough owners without it, or its old owner may stay and is needed, or is in a
+    better zone than any free node. Moves for which no node is free are left out.
     """
     plan = snapshot.find_plan(plan_id)
     return {} if plan is None else choose_targets_for(snapshot, plan, find_retargetings(snapshot, plan, lost))

@@ -147,6 +147,9 @@ def _describe(
     first, node = shard_ids[0], f"n{node_id}"
     shards = f"shard {first}" if len(shard_ids) == 1 else pluralize(len(shard_ids), "shard")
     start = f"start its {'database' if snapshot.database_problem(node_id) else 'agent'}"
+    is_unreachable = snapshot.capabilities(node_id).is_unreachable
+    if is_unreachable:
+        start = "check its firewall and its address"
     match kind:
         case ObstacleKind.TARGET_FAILS:
             owners = (snapshot.shard(shard_id).owner(node_id) for shard_id in shard_ids)
@@ -166,7 +169,8 @@ def _describe(
             cause = f"{shards} would have too few copies without {node}, and no other node is free"
             way_out = "bring back the other owners, or add a node"
         case ObstacleKind.SOURCE_DOWN:
-            cause = f"{describe_down(snapshot, node_id)}, and no live node has a complete copy of {shards}"
+            others = "other" if is_unreachable else "live"
+            cause = f"{describe_down(snapshot, node_id)}, and no {others} node has a complete copy of {shards}"
             way_out = f"{start}; if it is gone for good, see `etcdmeta node show {node_id}`"
         case ObstacleKind.SOURCE_FAILS:
             cause = f"{node} keeps failing to send {shards}"

@@ -213,7 +213,7 @@ def plan_repair(
     now: int | None = None,
     only_what_fits: bool = False,
 ) -> PlanDraft:
-    """Replaces lost copies: those that have failed, and those on nodes that are down or removed.
+    """Replaces lost copies: those that have failed, and those on nodes that are down, unreachable or removed.
 
     A failed copy on a live node is copied to the same node again, unless it keeps failing. Other lost copies go to
     other nodes. If a shard has fewer owners than its policy wants, more are added. An owner that catches up on a live

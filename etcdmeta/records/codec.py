@@ -35,7 +35,9 @@ from etcdmeta.model.entities import (
     Node,
     NodeLoad,
     NodeProblem,
+    NodeProblemKind,
     OtherEtcdReport,
+    ProbeReport,
     Record,
     RestoreNotice,
     RetentionPolicy,
@@ -232,6 +234,7 @@ _PARTS: dict[type[Message], type[FrozenModel]] = {
     pb.JobReport: JobReport,
     pb.NodeLoad: NodeLoad,
     pb.NodeProblem: NodeProblem,
+    pb.ProbeReport: ProbeReport,
     pb.OtherEtcdReport: OtherEtcdReport,
     pb.RestoreNotice: RestoreNotice,
     pb.LeftoverBatch: LeftoverBatch,
@@ -464,6 +467,20 @@ def check_value(kind: RecordKind, value: bytes) -> None:
             read_packed_lists(message.packed)
         except DecodeError as error:
             raise ValueError(f"not a valid FileReport message: {error}") from None
+
+
+class Reach(NamedTuple):
+    """What `Tables` indexes of a liveness record: whether the node probes others, and which ones it cannot reach."""
+
+    is_probing: bool = False
+    missed_ids: frozenset[int] = frozenset()
+
+
+def decode_reach(value: bytes) -> Reach:
+    """From a valid liveness record. Every cache does this for each of them, so it builds no model."""
+    message = pb.Liveness.FromString(value)
+    report = next((problem for problem in message.problems if problem.kind == NodeProblemKind.UNREACHABLE), None)
+    return Reach(message.HasField("probes"), frozenset(() if report is None else report.node_ids))
 
 
 _MESSAGE_TYPES: dict[RecordKind, type[Message]] = {

@@ -18,7 +18,7 @@ from etcdmeta.model.names import name_nodes
 from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.busy_nodes import BusyNodeItem, list_busy_nodes
 from etcdmeta.report.disks import find_filling_disks
-from etcdmeta.report.node_problems import NodeProblemItem, make_all_problem_items
+from etcdmeta.report.node_problems import NodeProblemItem, find_unreachable_nodes, make_all_problem_items
 from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_of_unchecked_databases
 
 if TYPE_CHECKING:
@@ -44,6 +44,7 @@ class NodeCounts:
     ``busy``: the load of the nodes that refuse writes, by node id.
     ``busy_items``: the same nodes, with the names of the databases whose writes they refuse.
     ``problems``: what the nodes report that they cannot do.
+    ``unreachable``: the ids of the nodes that others cannot reach. They count as live.
     """
 
     total: int = 0
@@ -59,6 +60,7 @@ class NodeCounts:
     busy: Mapping[int, NodeLoad] = field(default_factory=dict)
     busy_items: Sequence[BusyNodeItem] = ()
     problems: Sequence[NodeProblemItem] = ()
+    unreachable: Sequence[int] = ()
 
     def unplanned(self, node_ids: Sequence[int]) -> list[int]:
         """Those that are not in maintenance."""
@@ -187,4 +189,5 @@ def count_nodes(snapshot: Snapshot, now: int) -> NodeCounts:
         busy=find_busy_nodes(snapshot),
         busy_items=tuple(list_busy_nodes(snapshot)),
         problems=make_all_problem_items(snapshot),
+        unreachable=tuple(find_unreachable_nodes(snapshot)),
     )

@@ -17,9 +17,10 @@ from etcdmeta.model.states import NodeState
 from etcdmeta.placement import Relief, find_reliefs
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.disks import find_disks_above, name_filling_disks
+from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
 from etcdmeta.report.leftover_files import make_leftover_items
 from etcdmeta.report.leftover_notices import format_delete_on_nodes
-from etcdmeta.report.storage_advice import advise_on_storage, advise_on_storage_problems, mend_storage
+from etcdmeta.report.storage_advice import advise_on_storage, mend_storage
 
 _MAX_NODES = 3
 """For how many nodes a step is repeated."""
@@ -38,7 +39,7 @@ def advise_on_disks(snapshot: Snapshot, node_ids: Collection[int], reliefs: Sequ
     if len(others) == 1 and not reliefs:  # all ways out fit on the screen only for one node
         return list(advise_on_storage(snapshot, snapshot.node(others[0]), now))
     return [
-        *advise_on_storage_problems(snapshot, others, now),
+        *advise_on_impaired_nodes(snapshot, others, now),
         *(mend_storage(snapshot, snapshot.node(node_id), now) for node_id in full[:_MAX_NODES]),
         *_relieve(snapshot, reliefs),
     ]

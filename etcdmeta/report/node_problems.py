@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from etcdmeta.model.entities import NodeProblem, NodeProblemKind
+from etcdmeta.model.entities import MAX_NAMED_IDS, NodeProblem, NodeProblemKind
 from etcdmeta.model.names import list_some, name_nodes, quote_name
-from etcdmeta.model.node_problems import CAUSES_OF_FAILURES, MAX_NAMED_IDS, list_problems
+from etcdmeta.model.node_problems import CAUSES_OF_FAILURES, list_problems
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import Advice
@@ -44,11 +44,13 @@ class ReportedProblem:
     """One problem of one or more ``reporters``. Its ``detail`` is that of the first one.
 
     ``databases``: the names of those that still exist.
+    ``faulty_ids``: the end of a broken connection that is known to be at fault, because it is unreachable.
     """
 
     problem: NodeProblem
     reporters: Sequence[int]
     databases: Sequence[str]
+    faulty_ids: Sequence[int] = ()
 
     @classmethod
     def of(cls, snapshot: Snapshot, reports: dict[int, NodeProblem]) -> ReportedProblem:
@@ -57,7 +59,9 @@ class ReportedProblem:
         database_ids = {database_id for problem in problems for database_id in problem.database_ids}
         names = [database.name for database in snapshot.databases() if database.id in database_ids]
         latest = first.model_copy(update={"until": max(problem.until for problem in problems)})
-        return cls(latest, list(reports), names)
+        ends = (first.node_ids, tuple(reports)) if first.kind == NodeProblemKind.UNREACHABLE else ()
+        faulty_ids = next((end for end in ends if all(snapshot.capabilities(each).is_unreachable for each in end)), ())
+        return cls(latest, list(reports), names, faulty_ids)
 
     @property
     def can_fail_clients(self) -> bool:
@@ -73,7 +77,9 @@ class ReportedProblem:
             case NodeProblemKind.READS_FAIL:
                 return f"reads keep failing on {reporters}{self._name_databases()}: {problem.detail}"
             case NodeProblemKind.UNREACHABLE:
-                return f"{reporters} cannot reach {name_nodes(problem.node_ids)} at {problem.detail}"
+                may_have_more = problem.is_widespread and len(problem.node_ids) >= MAX_NAMED_IDS
+                extent = "over a third of the nodes, such as " if may_have_more else ""
+                return f"{reporters} cannot reach {extent}{name_nodes(problem.node_ids)} at {problem.detail}"
             case NodeProblemKind.CHECK_HANGS:
                 return f"check_write hangs on {reporters}{self._name_databases()}"
             case NodeProblemKind.WORK_FAILS:
@@ -89,11 +95,17 @@ class ReportedProblem:
         """Nothing here can be mended through the metadata, so the step is in words."""
         return Advice(remark=self._describe_step())
 
+    def list_steps(self) -> list[Advice]:
+        """For a screen that also has the steps for unreachable nodes."""
+        return [] if self.faulty_ids else [self.advise()]
+
     def _describe_step(self) -> str:
         reporters, others = name_nodes(self.reporters), name_nodes(self.problem.node_ids)
         match self.problem.kind:
             case NodeProblemKind.WRITES_FAIL | NodeProblemKind.READS_FAIL:
                 return f"If the cause is unclear, read the logs of {reporters}, and of the nodes that the error names."
+            case NodeProblemKind.UNREACHABLE if self.faulty_ids:
+                return f"The fault is at {name_nodes(self.faulty_ids)}: see `etcdmeta node show {self.faulty_ids[0]}`."
             case NodeProblemKind.UNREACHABLE:
                 return (
                     "If the cause names TLS or a certificate, read the logs of both ends, and check --tls-cert and "
@@ -127,6 +139,12 @@ class ReportedProblem:
             return ""
         noun = "database" if len(self.databases) == 1 else "databases"
         return f" ({noun} {list_some([quote_name(name) for name in self.databases])})"
+
+
+def find_unreachable_nodes(snapshot: Snapshot) -> list[int]:
+    return [
+        node_id for node_id in sorted(snapshot.tables.unreached_by) if snapshot.capabilities(node_id).is_unreachable
+    ]
 
 
 def find_reported_problems(snapshot: Snapshot) -> list[ReportedProblem]:

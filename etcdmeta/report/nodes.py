@@ -8,6 +8,7 @@ from functools import cache
 from itertools import starmap
 from typing import TYPE_CHECKING
 
+from etcdmeta.model.capabilities import Impairment
 from etcdmeta.model.damaged_copies import count_damaged_copies
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, Node
@@ -51,7 +52,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``usesGate``: whether its database follows the protocol that loses no points while shards move.
     - ``maintenanceUntil``, ``maintenanceReason``: null unless a maintenance period is running.
     - ``damagedShards``: at how many of its shards the node has found damage that has not healed yet.
-    - ``storageProblems``: whether its disk is missing, its storage hangs or its disk is full, the worst first.
+    - ``storageProblems``: whether its disk is missing, unwritable or full, or its storage hangs; the worst first.
     - ``weight``: its share of the shards is in proportion to this number.
     - ``diskUsedPercent``: how full the disk with its shards is, rounded up. ``diskLevel``: below-low, above-low (the
       low watermark), or above-high. ``diskDatabaseBytes``: the part of ``diskUsedBytes`` that its database takes. Each
@@ -62,6 +63,8 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
       part of the writes, from 0 to 1, for which it was too busy. ``busy``: whether that is at least 1 %. Each is null
       if the node does not report it.
     - ``problems``: what the node reports that it cannot do.
+    - ``impairments``: why a node that is up only half works, the worst first: unreachable, or the kinds of its storage
+      problems. ``unreachedBy``: the nodes that report that they cannot reach it, which need not make it unreachable.
 
     What only the node itself can report is null while its agent does not run. Without etcd, ``lag`` and
     ``cacheAgeSeconds`` are null. With more than 20 agents, the rates and the figures of the disk can be minutes old;
@@ -106,6 +109,8 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     refused_fraction: float | None = None
     busy: bool | None = None
     problems: tuple[NodeProblemItem, ...] | None = None
+    impairments: tuple[str, ...] = ()
+    unreached_by: tuple[Id, ...] = ()
 
 
 def list_nodes(*nodes: int | str) -> Callable[[Snapshot], Listing[NodeItem]]:
@@ -128,6 +133,8 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
         csv_cells={
             "storageProblems": lambda item: ",".join(found.kind for found in item.storage_problems or ()),
             "problems": lambda item: ",".join(found.kind for found in item.problems or ()),
+            "impairments": lambda item: ",".join(item.impairments),
+            "unreachedBy": lambda item: ",".join(map(str, item.unreached_by)),
         },
         warnings=warn_of_busy_nodes(busy) if is_current else (),
     )
@@ -195,7 +202,7 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
     """
     live = snapshot.is_live(node.id)
     liveness = None if node.state == NodeState.REMOVED else snapshot.liveness(node.id)
-    size = snapshot.node_size(node.id)
+    size, capabilities = snapshot.node_size(node.id), snapshot.capabilities(node.id)
     item = NodeItem.of(
         node,
         size_bytes=size.bytes,
@@ -204,6 +211,8 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
         down_since=snapshot.down_since(node.id),
         owners=owners,
         damaged_shards=damaged,
+        impairments=capabilities.impairments if capabilities.is_up else (),
+        unreached_by=snapshot.unreached_by(node.id) if capabilities.is_up else (),
         weight=weight_of(node),
         condition=condition_of(node, live, now),
         joined_at=node.joined_at or None,
@@ -250,6 +259,7 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
 def format_node_state(item: NodeItem, *, is_silent: bool = False) -> str:
     """``live``, ``down``, …; ``live (flapping)``, ``down (database)``, ``live (disk full)``."""
     remarks = ["database"] * bool(item.database_problem) + ["flapping"] * bool(item.flapping)
+    remarks += [Impairment.UNREACHABLE.summary] * (Impairment.UNREACHABLE in item.impairments)
     remarks += [problem.summary for problem in item.storage_problems or ()]
     remarks += ["problem"] * bool(item.problems)
     remarks += ["no answer"] * is_silent
@@ -261,7 +271,7 @@ def format_node_state(item: NodeItem, *, is_silent: bool = False) -> str:
 
 def _state_colour(item: NodeItem) -> str:
     fails_clients = any(problem.fails_clients for problem in item.problems or ())
-    if item.condition == NodeCondition.DOWN or item.storage_problems or fails_clients:
+    if item.condition == NodeCondition.DOWN or item.impairments or fails_clients:
         return RED
     return MAGENTA if item.flapping or item.busy or item.damaged_shards or item.problems else ""
 
@@ -353,7 +363,7 @@ def rank_by_trouble(item: NodeItem, *, is_silent: bool, is_current: bool) -> int
     is_behind = is_current and item.instance is not None and item.cache_age_seconds != 0
     troubles = (
         item.condition == NodeCondition.DOWN and not item.maintenance_until,
-        is_silent or item.storage_problems or item.database_problem,
+        is_silent or item.impairments or item.database_problem,
         item.damaged_shards,
         item.disk_level == ABOVE_HIGH,
         item.flapping or item.busy or is_behind,

@@ -31,9 +31,9 @@ from etcdmeta.report.data_loss_advice import (
     has_only_incomplete_copies,
     is_served_only_damaged,
 )
+from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
 from etcdmeta.report.node_advice import advise_on_down_nodes
 from etcdmeta.report.repair_advice import advise_on_space_for_repair
-from etcdmeta.report.storage_advice import advise_on_storage_problems
 
 
 def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[PlannedMove], now: int) -> list[Advice]:
@@ -49,7 +49,7 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
 
     # First come the steps that lose no points.
     advice = advise_on_down_nodes(snapshot, list_down_owners(status), now)
-    advice += advise_on_storage_problems(snapshot, list_troubled_owners(status), now)
+    advice += advise_on_impaired_nodes(snapshot, list_troubled_owners(status), now)
     advice += advise_on_catching_up(snapshot, [(status, 1)], len(status.owners))
     advice += advise_on_missing_space(snapshot, [status], len(status.owners))
     advice += restart_blocked_copies(status, plans, targets)
@@ -102,12 +102,19 @@ def _correct_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int], 
     if is_repairable(status, targets):
         if lack_of_space := advise_on_space_for_repair(snapshot, now, {shard}):
             return lack_of_space
-        down = list_down_owners(status)
-        return [Advice(f"etcdmeta shard repair {shard}", f"only if n{down[0]} is gone for good" if down else "")]
+        return [Advice(f"etcdmeta shard repair {shard}", _describe_when_to_repair(status))]
     if not sources:
         return []
     failed = [owner.node_id for owner in status.owners if owner.has_failed and owner.node_id in targets]
     return [Advice(f"etcdmeta shard copy {shard} --from {sources[0]} --to {node}") for node in failed]
+
+
+def _describe_when_to_repair(status: ShardStatus) -> str:
+    if down := list_down_owners(status):
+        return f"only if n{down[0]} is gone for good"
+    if unreachable := list_unreachable_owners(status):
+        return f"only if n{unreachable[0]} stays unreachable"
+    return ""
 
 
 def _explain_why_nothing_helps(snapshot: Snapshot, status: ShardStatus, targets: set[int], now: int) -> list[Advice]:
@@ -122,11 +129,11 @@ def _explain_why_nothing_helps(snapshot: Snapshot, status: ShardStatus, targets:
 
 
 def _advise_on_unusable_targets(snapshot: Snapshot, targets: set[int], now: int) -> list[Advice]:
-    """There are enough nodes, but those that could take a copy are down, or have a storage problem."""
+    """There are enough nodes, but those that could take a copy are down, or have an impairment."""
     unusable = [node.id for node in snapshot.nodes() if node.takes_shards and node.id not in targets]
     return [
-        *advise_on_down_nodes(snapshot, [node for node in unusable if not snapshot.is_live(node)], now),
-        *advise_on_storage_problems(snapshot, [node for node in unusable if snapshot.is_live(node)], now),
+        *advise_on_down_nodes(snapshot, [node for node in unusable if not snapshot.capabilities(node).is_up], now),
+        *advise_on_impaired_nodes(snapshot, [node for node in unusable if snapshot.capabilities(node).is_up], now),
     ]
 
 
@@ -173,6 +180,10 @@ def is_repairable(status: ShardStatus, targets: set[int]) -> bool:
 
 def list_down_owners(status: ShardStatus) -> list[int]:
     return [owner.node_id for owner in status.owners if owner.availability is NodeAvailability.DOWN]
+
+
+def list_unreachable_owners(status: ShardStatus) -> list[int]:
+    return [owner.node_id for owner in status.owners if owner.capabilities.is_unreachable]
 
 
 def list_troubled_owners(status: ShardStatus) -> list[int]:

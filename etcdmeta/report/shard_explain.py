@@ -42,7 +42,7 @@ from etcdmeta.report.listing import Listing
 from etcdmeta.report.node_problems import ReportedProblem, find_problems_of_shard
 from etcdmeta.report.plan_troubles import find_plan_troubles
 from etcdmeta.report.printed_commands import add_connection_flags
-from etcdmeta.report.shard_advice import advise_on_shard
+from etcdmeta.report.shard_advice import advise_on_shard, list_unreachable_owners
 from etcdmeta.report.shard_checks import (
     BlockedHandOverItem,
     ShardFindingItem,
@@ -186,7 +186,7 @@ def explain_shard(
     owner_ids = {owner.node_id for owner in status.owners}
     problems = _find_node_problems(snapshot, status)
     advice = [
-        *without_repeats(reported.advise() for reported in problems),
+        *without_repeats(step for reported in problems for step in reported.list_steps()),
         *(_advise_on_plans(snapshot, status, now) if plans else ()),
         *advise_on_shard(snapshot, status, plans, now),
         *_advise_on_lasting_findings(status, findings, blocked),
@@ -299,7 +299,9 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
         serving_rule += " A damaged owner does not count."
     if any(owner.storage_problem for owner in status.owners):
         serving_rule += " One whose storage hangs does not serve it, nor does one whose disk is missing."
-        serving_rule += " One with a full disk only serves reads."
+        serving_rule += " One with a full or unwritable disk only serves reads."
+    if list_unreachable_owners(status):
+        serving_rule += " One that other nodes cannot reach does not serve it."
     match status.health:
         case Health.UNAVAILABLE if is_served_only_damaged(status):
             return (f"No owner serves an intact copy of it; {policy_wants}.",)

@@ -49,9 +49,10 @@ class ShardOwnerItem(Item):
     - ``databaseProblem``: null unless the node is down because the check of its database fails.
     - ``damage``: why the node has found its copy damaged; null if it has not, or if the copy has healed. ``serves`` is
       false for a damaged owner, whatever its status.
-    - ``storageProblem``: null, or the worst that its node reports: missing, hangs, or full. Only with full may
-      ``serves`` be true.
+    - ``storageProblem``: null, or the worst that its node reports: missing, hangs, unwritable, or full. Only with the
+      last two may ``serves`` be true.
     - ``sizeBytes``: what this copy takes on its node's disk; null if that is unknown.
+    - ``impairment``: null, or why its node only half works: unreachable, or the kind of a storage problem.
     """
 
     node_id: Id
@@ -68,6 +69,7 @@ class ShardOwnerItem(Item):
     damage: OptionalText = Field(default=None, validation_alias=AliasPath("record", "damage"))
     storage_problem: str | None = Field(default=None, validation_alias=AliasPath("storage_problem", "kind"))
     size_bytes: int | None = None
+    impairment: str | None = None
 
 
 class ShardStatusItem(Item, kind="ShardStatusList", plural="shards"):

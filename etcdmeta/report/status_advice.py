@@ -19,6 +19,7 @@ from etcdmeta.model.states import OwnerStatus
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import CHECK_ETCD, WATCH_COPIES, Advice, find_target_nodes
 from etcdmeta.report.copy_advice import advise_on_catching_up, advise_on_missing_space, cancel_copy
+from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
 from etcdmeta.report.node_advice import advise_on_down_nodes
 from etcdmeta.report.repair_advice import advise_on_space_for_repair, is_repair_left_to_plans
 from etcdmeta.report.shard_advice import (
@@ -27,8 +28,8 @@ from etcdmeta.report.shard_advice import (
     lacks_nodes,
     list_down_owners,
     list_troubled_owners,
+    list_unreachable_owners,
 )
-from etcdmeta.report.storage_advice import advise_on_storage_problems
 
 _CountedShards = Sequence[tuple[ShardStatus, int]]
 """One shard of each kind, and how many shards are of that kind. See `count_kinds`."""
@@ -53,7 +54,7 @@ def advise_on_shards(
     down = _rank_down_nodes(unhealthy)
 
     advice = advise_on_down_nodes(snapshot, down, now, max_nodes)
-    advice += advise_on_storage_problems(snapshot, _all_troubled_nodes(samples), now, max_nodes)
+    advice += advise_on_impaired_nodes(snapshot, _all_troubled_nodes(samples), now, max_nodes)
     if not down and not filtered:
         advice += islice(_show_stuck_plans(snapshot), 1)
     advice += advise_on_missing_space(snapshot, samples, max_nodes)
@@ -61,7 +62,8 @@ def advise_on_shards(
     advice += _advise_on_first_lack_of_nodes(unhealthy)
     advice += advise_on_catching_up(snapshot, unhealthy, max_nodes)
     advice += _choose_next_screen(samples)
-    advice += _advise_on_repair(snapshot, unhealthy, now, is_any_down=bool(down))
+    is_any_absent = bool(down) or any(map(list_unreachable_owners, samples))
+    advice += _advise_on_repair(snapshot, unhealthy, now, is_any_absent=is_any_absent)
     if advice and not filtered:
         advice += _resume_first_paused_plan(snapshot)
     return advice
@@ -83,7 +85,7 @@ def _rank_down_nodes(unhealthy: _CountedShards) -> list[int]:
 
 
 def _all_troubled_nodes(samples: Sequence[ShardStatus]) -> list[int]:
-    """The nodes with a storage problem that own a shard which is not deleted."""
+    """The nodes with an impairment that own a shard which is not deleted."""
     return sorted({node for status in samples if not status.is_deleted for node in list_troubled_owners(status)})
 
 
@@ -128,14 +130,14 @@ def _find_shard_to_explain(samples: Sequence[ShardStatus]) -> ShardStatus | None
     return None
 
 
-def _advise_on_repair(snapshot: Snapshot, unhealthy: _CountedShards, now: int, *, is_any_down: bool) -> list[Advice]:
+def _advise_on_repair(snapshot: Snapshot, unhealthy: _CountedShards, now: int, *, is_any_absent: bool) -> list[Advice]:
     """Offer it for two or more shards. For a single one, `shard explain` has the exact command."""
     targets = find_target_nodes(snapshot)
     repairable = sum(number for status, number in unhealthy if is_repairable(status, targets))
     if repairable and (lack_of_space := advise_on_space_for_repair(snapshot, now)):
         return lack_of_space
-    if is_any_down or repairable < 2:
-        return []  # A repair of everything would also replace the nodes that only need to be started.
+    if is_any_absent or repairable < 2:
+        return []  # A repair of everything would also replace the nodes that only need to be started, or reached.
     if all(status.owners for status, _ in unhealthy) and is_repair_left_to_plans(snapshot, now):
         return []
     return [Advice("etcdmeta shard repair", "all at once")]

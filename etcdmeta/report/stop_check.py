@@ -19,6 +19,7 @@ from etcdmeta.quoting import quote_text
 from etcdmeta.report.etcd_alarms import describe_alarm
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.printed_commands import add_connection_flags
+from etcdmeta.report.stop_reports import Reporters, find_cut_off_reporters, find_reports_against_stop
 from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_of_unchecked_databases
 
 _MAX_SHARDS_NAMED = 100
@@ -106,15 +107,20 @@ def check_stop(
         lambda status: len(_others(status, node_ids)) < len(status.owners)
     )
 
+    reports = find_reports_against_stop(snapshot, node_ids)
+
     def find_short(lost_ids: Collection[int]) -> ShardStatuses:
-        return owned.where(lambda status: _count_lasting_copies(_others(status, lost_ids)) < min_copies)
+        uncounted = {*lost_ids, *reports}
+        return owned.where(lambda status: _count_lasting_copies(_others(status, uncounted)) < min_copies)
 
     at_risk = find_short(node_ids)
-    reasons = [*_find_doubts(snapshot, alarms), *_describe_risks(at_risk, node_ids)]
+    reasons = [*_find_doubts(snapshot, alarms), *_describe_risks(at_risk, node_ids, reports)]
+    if owned and (cut_off := find_cut_off_reporters(snapshot, reports)):
+        reasons.append(f"{name_nodes(cut_off)} cannot reach many nodes, so no copy is certain; see `etcdmeta health`")
     warnings = list(_find_warnings(snapshot, owned, node_ids, now)) if owned else []
     unchecked: set[int] = set()
     if check_files is not None and not reasons:
-        files = check_files(_find_partners(owned, node_ids))
+        files = check_files(_find_partners(owned, node_ids).difference(reports))
         at_risk = find_short({*node_ids, *files.doubtful})
         reasons += _describe_doubtful_files(files, _find_partners(at_risk, node_ids))
         unproven = find_short({*node_ids, *files.doubtful, *files.unasked})
@@ -179,19 +185,20 @@ def _find_doubts(snapshot: Snapshot, alarms: Collection[str]) -> Iterator[str]:
         yield f"{pluralize(len(snapshot.unreadable), 'record')} cannot be decoded; see `etcdmeta shard status`"
 
 
-def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int]) -> Iterator[str]:
+def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int], reports: Reporters) -> Iterator[str]:
     """One sentence for each cause, with the way out."""
     counts, examples = Counter[str](), dict[str, ShardStatus]()
     for status, number in at_risk.counted():
         others = sorted(_others(status, node_ids), key=lambda owner: owner.node_id)
-        cause = ", ".join(filter(None, map(_describe_partner, others)))
+        cause = ", ".join(filter(None, (_describe_partner(owner, reports) for owner in others)))
         cause = cause or ("too few other nodes have a copy" if others else "no other node has a copy")
         counts[cause] += number
         examples.setdefault(cause, status)
     for cause, number in islice(counts.items(), _MAX_CAUSES):
         status = examples[cause]
         stopped = [owner.node_id for owner in status.owners if owner.node_id in node_ids]
-        if troubled := [owner.node_id for owner in _others(status, node_ids) if owner.impairment]:
+        others = _others(status, node_ids)
+        if troubled := [owner.node_id for owner in others if owner.impairment or owner.node_id in reports]:
             way_out = f"see `etcdmeta node show {troubled[0]}`"
         elif status.ready < max(status.wanted, len(status.owners)) or any(
             owner.status == OwnerStatus.LEAVING for owner in status.owners
@@ -206,8 +213,12 @@ def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int]) -> Iterat
         yield f"and {pluralize(len(counts) - _MAX_CAUSES, 'more cause')}"
 
 
-def _describe_partner(owner: OwnerDetails) -> str:
+def _describe_partner(owner: OwnerDetails, reports: Reporters) -> str:
     """Empty if nothing is wrong with it."""
+    if owner.capabilities.is_unreachable:
+        return f"n{owner.node_id} is unreachable"
+    if owner.node_id in reports:
+        return f"{name_nodes(reports[owner.node_id])} cannot reach n{owner.node_id}"
     if owner.impairment:
         return f"{owner.impairment_summary} on n{owner.node_id}"
     return "" if owner.condition == OwnerStatus.ACTIVE else f"n{owner.node_id} is {owner.condition}"

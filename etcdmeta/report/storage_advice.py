@@ -1,8 +1,8 @@
-"""What to do about a node whose storage hangs, or whose disk is missing or full."""
+"""What to do about a node whose storage hangs, or whose disk is missing, unwritable or full."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.durations import SECOND
@@ -14,31 +14,23 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.quoting import quote_text
-from etcdmeta.report.advice import Advice, find_target_nodes, show_nodes
+from etcdmeta.report.advice import Advice, find_target_nodes
 
 
-def advise_on_storage_problems(
-    snapshot: Snapshot, node_ids: Sequence[int], now: int, max_nodes: int = 3
-) -> list[Advice]:
-    """Return the first step for the first ``max_nodes`` of these nodes, and where to find all ways out.
-
-    Each node has a storage problem. ``now`` is in nanoseconds.
-    """
-    advice = [mend_storage(snapshot, snapshot.node(node_id), now) for node_id in node_ids[:max_nodes]]
-    if node_ids:
-        advice += show_nodes(node_ids, "shows the other ways out")
-    return advice
+def can_drain(snapshot: Snapshot, node_id: int, now: int) -> bool:
+    """Whether any shard of the node is served, and has a free node to move to."""
+    targets, kinds = find_target_nodes(snapshot), evaluate_node_shards(snapshot, node_id, now).kinds()
+    return any(shard.ready and targets - {owner.node_id for owner in shard.owners} for shard, _ in kinds)
 
 
 def advise_on_storage(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advice]:
     """Yield all ways out for a node with a storage problem: mend the disk, delete files, or move its shards."""
     yield mend_storage(snapshot, node, now)
-    targets = find_target_nodes(snapshot)
-    shards = [shard for shard, _ in evaluate_node_shards(snapshot, node.id, now).kinds()]
-    can_drain = any(shard.ready and targets - {owner.node_id for owner in shard.owners} for shard in shards)
+    is_drainable = can_drain(snapshot, node.id, now)
     drain, delete_files = f"etcdmeta node drain {node.id}", f"etcdmeta cluster delete-files {node.id}"
-    if snapshot.storage_problem(node.id, StorageProblemKind.FULL) is None or snapshot.is_storage_unusable(node.id):
-        if can_drain:
+    worst, *_ = snapshot.storage_problems(node.id)
+    if worst.kind != StorageProblemKind.FULL:
+        if is_drainable:
             yield Advice(drain, "only if its storage stays like this")
         if node.uses_gate and snapshot.storage_problem(node.id, StorageProblemKind.MISSING):
             yield _start_with_new_disk(snapshot, node, now)
@@ -47,9 +39,9 @@ def advise_on_storage(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advi
     former_shards = 0 if leftovers is None else len(leftovers.shard_ids)
     if former_shards:
         yield Advice(delete_files, f"frees the files of {pluralize(former_shards, 'former shard')}")
-    if not shards:
+    if not snapshot.owner_counts().get(node.id):
         return
-    if can_drain:
+    if is_drainable:
         yield Advice(drain, "moves its shards to other nodes")
     else:
         yield Advice(remark="No other node can take its shards. Add one, and look here again.")
@@ -80,6 +72,8 @@ def mend_storage(snapshot: Snapshot, node: Node, now: int) -> Advice:
         step = _first_step_for_full_disk(snapshot, node)
     elif problems[0].kind == StorageProblemKind.MISSING:
         step = "Mount its disk again. If the disk is there and this stays, restart its database."
+    elif problems[0].kind == StorageProblemKind.UNWRITABLE:
+        step = "Read the kernel's log. Mount the disk for writing, or correct the rights and attributes of its folder."
     facts = "; ".join(_describe_storage_problem(problem, now) for problem in problems)
     return Advice(remark=f"n{node.id} ({node.host}): {facts}. {step} It then catches up by itself.")
 

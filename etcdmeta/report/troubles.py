@@ -28,8 +28,9 @@ from etcdmeta.report.etcd_alarms import advise_on_alarms, describe_alarm
 from etcdmeta.report.etcd_troubles import find_cache_troubles, find_endpoint_troubles
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.idle_nodes import advise_on_idle_nodes, find_idle_nodes, warn_of_idle_nodes
+from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
 from etcdmeta.report.node_advice import advise_on_down_nodes, advise_on_flapping
-from etcdmeta.report.node_problems import find_reported_problems, select_shown
+from etcdmeta.report.node_problems import find_reported_problems, find_unreachable_nodes, select_shown
 from etcdmeta.report.plan_troubles import LackOfSpace, PlanTrouble, find_plan_troubles
 from etcdmeta.report.shard_troubles import describe_causes, describe_shard_troubles
 from etcdmeta.report.status_advice import advise_on_shards
@@ -173,6 +174,22 @@ def _all_nodes_down(facts: Facts) -> Iterator[Trouble]:
         yield Trouble(TroubleKind.NODE_DOWN, Health.OK, words, steps, Screen.SHARD_STATUS, blocks=True)
 
 
+def _unreachable_nodes(facts: Facts) -> Iterator[Trouble]:
+    """As for a disk, `shard status` only names them. In maintenance, a node may be as absent as one that is down."""
+    if facts.shards and facts.shards.is_too_old:
+        return
+    snapshot, now = facts.snapshot, facts.now
+    unreachable = find_unreachable_nodes(snapshot)
+    unplanned = [node_id for node_id in unreachable if not snapshot.node(node_id).is_in_maintenance(now)]
+    if unplanned:
+        steps = partial(advise_on_impaired_nodes, snapshot, unplanned, now)
+        yield Trouble(TroubleKind.UNREACHABLE, Health.DEGRADED, f"unreachable: {name_nodes(unplanned)}", steps)
+    if unreachable:
+        words = f"unreachable: {name_nodes(unreachable)}"
+        steps = partial(advise_on_impaired_nodes, snapshot, [] if facts.filtered else unreachable, now)
+        yield Trouble(TroubleKind.UNREACHABLE, Health.OK, words, steps, Screen.SHARD_STATUS)
+
+
 def _disks(facts: Facts) -> Iterator[Trouble]:
     """`shard status` only names these. What they do to shards is in the health of those shards."""
     snapshot, now = facts.snapshot, facts.now
@@ -219,7 +236,7 @@ def _node_problems(facts: Facts) -> Iterator[Trouble]:
         counts = reported.can_fail_clients and not failing.isdisjoint(reported.reporters) and not facts.filtered
         severity = Health.DEGRADED if counts else Health.OK
         screens = Screen.HEALTH | Screen.SHARD_STATUS
-        yield Trouble(TroubleKind.NODE_PROBLEM, severity, reported.describe(), _just(reported.advise()), screens)
+        yield Trouble(TroubleKind.NODE_PROBLEM, severity, reported.describe(), _just(*reported.list_steps()), screens)
 
 
 def _jobs(facts: Facts) -> Iterable[Trouble]:
@@ -361,6 +378,7 @@ _FINDERS = (
     _all_nodes_down,
     _shown_shards,
     _down_nodes,
+    _unreachable_nodes,
     _disks,
     _flapping_nodes,
     _busy_nodes,

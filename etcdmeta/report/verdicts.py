@@ -27,6 +27,7 @@ class TroubleKind(Enum):
     SLOW_ENDPOINT = auto()
     CACHE = auto()  # the data that the screen shows
     NODE_DOWN = auto()
+    UNREACHABLE = auto()
     FLAPPING = auto()
     BUSY = auto()
     NODE_PROBLEM = auto()  # what a live node reports that it cannot do
@@ -45,7 +46,14 @@ class TroubleKind(Enum):
 
 
 _TOLERABLE = frozenset(
-    {TroubleKind.STORAGE, TroubleKind.DISK, TroubleKind.COPIES, TroubleKind.PLAN, TroubleKind.NODE_PROBLEM}
+    {
+        TroubleKind.UNREACHABLE,
+        TroubleKind.STORAGE,
+        TroubleKind.DISK,
+        TroubleKind.COPIES,
+        TroubleKind.PLAN,
+        TroubleKind.NODE_PROBLEM,
+    }
 )
 """What a lenient verdict does not count. If one of these makes a shard unavailable, that is a trouble of its own."""
 

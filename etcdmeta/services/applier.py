@@ -191,7 +191,10 @@ class PlanApplier:
         old, new = self._followed, snapshot.tables
         self._followed = new
         has_changed = new.sizes is not old.sizes
-        for node_id in {*new.nodes.keys_that_differ(old.nodes), *new.liveness.keys_that_differ(old.liveness)}:
+        changed = {*new.nodes.keys_that_differ(old.nodes), *new.liveness.keys_that_differ(old.liveness)}
+        if changed:  # Whether a node is unreachable depends on the records of others.
+            changed.update(old.unreached_by, new.unreached_by)
+        for node_id in changed:
             facts = _describe_node(snapshot, node_id)
             has_changed |= facts != self._nodes.get(node_id)
             self._nodes[node_id] = facts

@@ -2,13 +2,13 @@
 
 Moving data automatically can make an outage worse, so the service is careful:
 
-- The copies of a node are replaced only if that node has been down for some time (15 minutes). The same delay counts
-  for each failed copy, and for each shard with too few owners. Nodes in maintenance keep their copies.
+- The copies of a node are replaced only if that node has been down or unreachable for some time (15 minutes). The same
+  delay counts for each failed copy, and for each shard with too few owners. Nodes in maintenance keep their copies.
 - There is one repair plan at a time, with a limited number of shards. Like any plan, it can be paused, aborted and
   undone. A plan that is blocked does not keep other shards from being repaired.
 - It makes only the copies that fit on the disks. The others follow when there is room.
-- If more than a third of the nodes are down, nothing is repaired. The cause is probably a lost rack or network, not a
-  lost disk, and an operator should decide.
+- If more than a third of the nodes are down or unreachable, nothing is repaired. The cause is probably a lost rack or
+  network, not a lost disk, and an operator should decide.
 
 The leader measures these times. A new leader starts from the beginning, which only delays a repair.
 """
@@ -27,6 +27,7 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.retargeting import LOST_AFTER
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.unreachable import is_over_a_third
 from etcdmeta.placement import plan_repair
 from etcdmeta.placement.layout import NO_ROOM, PlanDraft
 from etcdmeta.placement.obstacles import find_obstacles
@@ -63,8 +64,8 @@ class RepairService(ClusterService):
         self._max_shards = max_shards
         self._monotonic = monotonic
         self._first_seen: dict[tuple[int, int], float] = {}
-        """When this leader first saw a loss, by shard and node. Shard 0: the node is down. Node 0: too few owners."""
-        self._down_since: dict[int, int] = {}
+        """When this leader first saw a loss, by shard and node. Shard 0: the node is absent. Node 0: too few owners."""
+        self._absent_since: dict[int, int] = {}
         self._lock_revision = 0
 
     def run(self, context: PassContext) -> str:
@@ -82,21 +83,11 @@ class RepairService(ClusterService):
         due = _select_shards(snapshot, possible.moves, now)
         if not due:
             return ""
-        owners = snapshot.owner_counts()  # a dead node that was repaired long ago says nothing about this outage
-        states = {node.id: snapshot.capabilities(node.id).is_reachable for node in snapshot.nodes()}
-        old = now - DAY
-        liveness = [live for n, live in states.items() if owners.get(n) or not 0 < (snapshot.down_since(n) or 0) < old]
-        down, nodes = liveness.count(False), len(liveness)
-        if 3 * down > nodes:
-            text = (
-                f"{down} of {nodes} nodes are down, which is too many for an automatic repair; `etcdmeta node list` "
-                "shows them, and `etcdmeta shard repair` starts a repair if they will not come back"
-            )
-            live = set(snapshot.tables.liveness)
-            context.notes.append(
-                ServiceNote(text, len(due), lambda: set(context.store.latest().tables.liveness) != live)
-            )
-            log.warning("%s", text)
+        if outage := _describe_outage(snapshot, now):
+            absent = _find_absent_nodes(snapshot)
+            note = ServiceNote(outage, len(due), lambda: _find_absent_nodes(context.store.latest()) != absent)
+            context.notes.append(note)
+            log.warning("%s", outage)
             return ""
         due = due[: self._max_shards]
         draft = plan_repair(snapshot, shards=due, is_due=is_due, now=now, only_what_fits=True)
@@ -112,10 +103,10 @@ class RepairService(ClusterService):
     def _measure_losses(self, snapshot: Snapshot) -> Callable[[int, int], bool]:
         """Returns ``is_due`` for `plan_repair`. Losses that it is not asked about in this pass are forgotten."""
         now, before, self._first_seen = self._monotonic(), self._first_seen, {}
-        down_since = {node.id: since for node in snapshot.nodes() if (since := snapshot.down_since(node.id))}
-        for node_id, _ in down_since.items() ^ self._down_since.items():
+        absent_since = {node.id: since for node in snapshot.nodes() if (since := snapshot.absent_since(node.id))}
+        for node_id, _ in absent_since.items() ^ self._absent_since.items():
             before.pop((0, node_id), None)  # it may have been back between two passes
-        self._down_since = down_since
+        self._absent_since = absent_since
 
         def is_due(shard_id: int, node_id: int) -> bool:
             is_absent = node_id and not snapshot.capabilities(node_id).is_reachable
@@ -123,6 +114,28 @@ class RepairService(ClusterService):
             return now - self._first_seen.setdefault(key, before.get(key, now)) >= self._delay
 
         return is_due
+
+
+def _find_absent_nodes(snapshot: Snapshot) -> set[int]:
+    return {node.id for node in snapshot.nodes() if not snapshot.capabilities(node.id).is_reachable}
+
+
+def _describe_outage(snapshot: Snapshot, now: int) -> str:
+    """Says that too many nodes are down or unreachable for a repair. Empty if they are not."""
+    absent, owners = _find_absent_nodes(snapshot), snapshot.owner_counts()
+    # A dead node that was repaired long ago says nothing about this outage.
+    emptied = (node_id for node_id in absent if not owners.get(node_id))
+    settled = {node_id for node_id in emptied if 0 < (snapshot.absent_since(node_id) or 0) < now - DAY}
+    absent, nodes = absent - settled, len(snapshot.nodes()) - len(settled)
+    if not is_over_a_third(len(absent), nodes):
+        return ""
+    state = (
+        "down or unreachable" if any(snapshot.capabilities(node_id).is_unreachable for node_id in absent) else "down"
+    )
+    return (
+        f"{len(absent)} of {nodes} nodes are {state}, which is too many for an automatic repair; `etcdmeta node list` "
+        "shows them, and `etcdmeta shard repair` starts a repair if they will not come back"
+    )
 
 
 def _note_lack_of_space(context: PassContext, snapshot: Snapshot, whole: PlanDraft, shards: int) -> None:

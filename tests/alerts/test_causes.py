@@ -144,6 +144,19 @@ CAUSES = {
         LONG,
         ends_within=2,
     ),
+    "a disk refuses writes": Cause(
+        "node_impaired node=1 cause=unwritable: stale→1; service_waiting service=stuck: 0→1; blocked_hand_overs: 0→1",
+        ("DiskUnwritable",),
+        LONG,
+        ends_within=2,
+    ),
+    "a node is unreachable": Cause(
+        "node_impaired node=1 cause=unreachable: stale→1; node_problem node=2 kind=unreachable: stale→1; "
+        "node_problem node=3 kind=unreachable: stale→1; service_waiting service=stuck: 0→1; blocked_hand_overs: 0→1",
+        ("NodeUnreachable",),
+        LONG,
+        ends_within=2,
+    ),
     "a copy is stalled": Cause(NO_PROGRESS, ("CopyStalled",), LONG),
     "a node's agent is cut off": Cause(
         f"{without_etcd('instance=c')}; live instance=c: 1→0; {node_down(3)}; source source=agent instance=c: 0→1",

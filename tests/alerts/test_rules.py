@@ -135,6 +135,15 @@ CASES = {
     ),
     "DatabaseDown": lasting("nodes_down cause=database", 1, "nodes_down cause=maintenance: 1"),
     "StorageHangs": (4, *returning("storage_hangs node=2")),
+    "DiskUnwritable": (4, *returning("node_impaired node=2 cause=unwritable")),
+    "NodeUnreachable": (
+        4,
+        ["node_impaired node=2 cause=unreachable: 1", "node_impaired node=2 cause=unreachable: 1 stale 1 stale 1"],
+        [
+            "node_impaired node=2 cause=unreachable: stale stale 1 stale",
+            "node_impaired node=2 cause=unreachable: 1; maintenance_end_timestamp_seconds node=2: 9999",
+        ],
+    ),
     "NodeBusy": (
         12,
         ["busy_answers_total: 0+5x12", REFUSING.format("busy")],

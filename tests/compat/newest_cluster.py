@@ -27,6 +27,7 @@ from etcdmeta.model.entities import (
     NodeLoad,
     NodeProblem,
     OtherEtcdReport,
+    ProbeReport,
     StorageProblem,
 )
 from etcdmeta.placement import plan_decommission
@@ -151,8 +152,10 @@ def _describe_agent(node_id):
                 fails_clients=True,
                 node_ids=(2,),
                 database_ids=(1,),
+                is_widespread=True,
             ),
         ),
+        probes=ProbeReport(reached_node_ids=(2,)),
     )
 
 

@@ -116,6 +116,8 @@ STATES = {
     "two-etcds": State(lambda c: c.report(2, other_etcd=OtherEtcdReport(node_ids=(9,))), 0, 0),
     "high-watermark": State(lambda c: c.report(2, disk=DiskUsage(used_bytes=95, free_bytes=5)), 0, 10),
     "full-disk": State(report_storage("full", 2), 0, 10),
+    "unwritable-disk": State(report_storage("unwritable", 2), 0, 10),
+    "one-report": State(lambda c: c.report(2, problems=(NodeProblem(kind="unreachable", node_ids=(1,)),)), 0, 0),
     "missing-disk": State(report_storage("missing", 2), 0, 10),
     "hanging-storage": State(report_storage("hangs", 2), 0, 10),
     "all-storage-hangs": State(report_storage("hangs", 1, 2), 10, 10),

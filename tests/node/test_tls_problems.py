@@ -5,6 +5,7 @@ import socket
 import ssl
 import threading
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 from aiohttp import ClientError, ClientSession
@@ -123,3 +124,18 @@ def test_the_screens_name_certificates_until_the_files_are_renewed(rig, tmp_path
 
     write(folder, authority.server(), authority.pem)
     wait_for_problems(rig)
+
+
+@pytest.mark.long
+def test_a_node_whose_certificate_has_expired_is_unreachable_and_may_be_stopped(rig, tmp_path):  # noqa: F811
+    authority = Authority()
+    for name in "abc":
+        rig.start_nodes(1, config={"tls": write(tmp_path / name, authority.server(), authority.pem)})
+    expired, partner = rig.create_shard(replicas=2).owners
+    write(expired.config.tls.cert.parent, authority.server(expired=True), authority.pem)
+    expired.stop()
+    with patch("etcdmeta.node.node.check_own_certificate"):  # Open connections would outlast the certificate.
+        rig.make_successor(expired).start()
+    wait_for_screen(rig, "health", 10, f"unreachable: n{expired.node_id}", "certificate has expired")
+    rig.do(f"node ok-to-stop {expired.node_id} --wait")
+    assert rig.run(f"node ok-to-stop {partner.node_id}").code == 4

@@ -103,6 +103,24 @@ def test_a_node_reports_problems(page, serve, etcd_store, tmp_path):
     page.wait_for("#verdict", "OK")
 
 
+def test_the_card_of_an_unreachable_node(page, serve, etcd_store, tmp_path):
+    times = AgentTimes(problem_look=0.05)
+    first, second, third = (
+        serve(data_dir=tmp_path / name, host=f"{name}:8088", ttl=SECONDS, times=times) for name in ("a", "b", "c")
+    )
+    create_groups(etcd_store, "metrics", 1)
+    problems = [NodeProblem(kind="unreachable", detail="b:8088 (it is silent)", node_ids=(second.node_id,))]
+    first._problems.add_source(problems.copy)
+    page.open(first)
+    page.wait_for("#n2[data-state=live]", "n1 cannot reach it")
+    third._problems.add_source(problems.copy)
+    page.wait_for("#n2[data-state=failed]", "unreachable n1, n3 cannot reach it")
+    page.wait_for("#verdict", "unreachable: n2")
+    page.wait_for("#advice", "Check its firewall")
+    problems.clear()
+    page.wait_for("#verdict", "OK")
+
+
 def test_sizes_rates_and_damage(page, serve, etcd_store, tmp_path, monkeypatch):
     load = NodeLoad(points_written_per_second=12_400, refused_fraction=0.875, refused_database_ids=(1, 999))
     monkeypatch.setattr(Agent, "_measure_load", lambda _: load)

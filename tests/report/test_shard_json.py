@@ -115,6 +115,7 @@ def test_a_running_copy() -> None:
         "storageProblem": None,
         "damage": None,
         "sizeBytes": None,
+        "impairment": None,
         "progress": {
             "missingBytes": 0,
             "bytesDone": 2254438400,

@@ -17,7 +17,7 @@ from tests.report.test_shard_advice import BY_HAND, behind, suggest
 
 HANGS, FULL = StorageProblemKind.HANGS, StorageProblemKind.FULL
 MEND_2 = (BY_HAND, "node show 2")
-each_kind = pytest.mark.parametrize("kind", [HANGS, FULL, "of a later release"])
+each_kind = pytest.mark.parametrize("kind", [HANGS, FULL, StorageProblemKind.UNWRITABLE, "of a later release"])
 
 
 def report(cluster, kind, *node_ids):

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from etcdmeta.commands.node import RecordDowntime
+from etcdmeta.model.entities import Liveness, NodeProblem
 from etcdmeta.model.plans import PlanKind, PlanState
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
+from etcdmeta.records.transaction import Put
 from etcdmeta.services.repair import RepairService
 from tests.services.applying.plans import add_nodes, create_shards
 from tests.services.support import (
+    NOW,
     PassContexts,
     WrongClock,
     create_four_nodes,
@@ -116,3 +121,37 @@ def test_delay_starts_again_before_the_next_outage_is_recorded(local: World, new
     store.execute(RecordDowntime(node_id=4))
     delete_liveness(local, store, 4)
     assert [bool(service.run(context)) for seconds[0] in (60.0, 120.0)] == [False, True]
+
+
+def report_unreachable(world, store, reporters, *node_ids):
+    problems = (NodeProblem(kind="unreachable", since=NOW, node_ids=node_ids),) if node_ids else ()
+    for reporter in reporters:
+        record = Liveness(node_id=reporter, instance=1, since=1, problems=problems)
+        world.commit(Put(keys.liveness(reporter), encode_record(record)))
+    store.internal.read_with_liveness()
+
+
+@local_and_etcd
+def test_an_unreachable_node_is_replaced_after_the_delay(world, new_context):
+    store, seconds = world.open(clock=WrongClock()), [0.0]
+    create_four_nodes(store, replicas=2)
+    service, context = RepairService(delay=60.0, monotonic=lambda: seconds[0]), new_context(store, "repair")
+    report_unreachable(world, store, range(1, 5))
+    report_unreachable(world, store, [1], 4)
+    assert [service.run(context) for seconds[0] in (0.0, 100.0)] == ["", ""]
+    report_unreachable(world, store, [2], 4)
+    assert [bool(service.run(context)) for seconds[0] in (200.0, 259.0, 260.0)] == [False, False, True]
+    assert {move.from_node for move in store.snapshot().plan_moves(1)} == {4}
+
+
+def test_no_repair_with_too_many_nodes_down_or_unreachable(local, new_context):
+    store = local.open(clock=WrongClock())
+    create_four_nodes(store, replicas=3)
+    report_live(local, store, 3)
+    delete_liveness(local, store, 3)
+    store.add_node("n5:1")
+    report_unreachable(local, store, [4])
+    report_unreachable(local, store, [1, 2], 4)
+    context = new_context(store, "repair")
+    assert RepairService(delay=0.0).run(context) == ""
+    assert [note.text.partition(",")[0] for note in context.notes] == ["2 of 5 nodes are down or unreachable"]

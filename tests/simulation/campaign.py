@@ -48,7 +48,7 @@ from tests.simulation.operator import Operator
 from tests.simulation.races import RACES
 from tests.simulation.scene import Tools
 from tests.simulation.small_deletions import SmallDeletions
-from tests.simulation.themes import LANES, THEMES, choose_lanes, choose_theme, is_turn_of_large_cluster
+from tests.simulation.themes import LANES, PLAYED_ONCE, THEMES, choose_lanes, choose_theme, is_turn_of_large_cluster
 from tests.simulation.trace import EVENT, Trace
 from tests.simulation.world.etcd import Etcd, EtcdClient
 from tests.simulation.world.network import LinkFault, Network
@@ -145,7 +145,7 @@ class Campaign:
         lanes = [spawn(name, self._report_findings, self._run_lane, name, events[name]) for name in self._lanes]
         time.sleep(self._seconds)
         for lane in lanes:
-            if lane.name in RACES:
+            if lane.name in PLAYED_ONCE:
                 lane.join()
         stage.note("the faults end, and those that were about to begin last no time")
         stage.impatient_from = time.monotonic()
@@ -199,7 +199,7 @@ class Campaign:
 
     def _run_lane(self, name, event):
         dice = self._make_dice(name)
-        if name in RACES:
+        if name in PLAYED_ONCE:
             event(dice)
             return
         while not self.stage.stopping.wait(dice.uniform(0, LANES[name])):

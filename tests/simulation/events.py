@@ -7,8 +7,10 @@ from tests.points_campaign.moves import move_shards
 from tests.points_campaign.truncation import Truncation
 from tests.simulation.bursts import Bursts
 from tests.simulation.digests import Scans
+from tests.simulation.half_working import HalfWorkingNode
 from tests.simulation.lasting_faults import LastingFaults
 from tests.simulation.races import RACES, play_races
+from tests.simulation.themes import HALF_WORKING
 from tests.simulation.wrong_clock import WrongClock
 
 
@@ -43,6 +45,7 @@ def make_events(tools, of_nodes, aim, lanes):
         "old-image": partial(damage.put_back_image, load.write_beside),
         "clock": WrongClock(stage, of_nodes, log).cause,
         "lasting": aimed(LastingFaults(stage, tools.cluster, load).cause),
+        HALF_WORKING: HalfWorkingNode(stage, tools.cluster, load).cause,
         "burst": partial(Bursts(stage, tools.cluster, aim).cause, _list_changes(tools, lanes), requests),
         "move": aimed(operator.move),
         "drain": partial(move_shards, stage),

@@ -2,6 +2,7 @@
 
 import itertools
 import time
+from contextlib import contextmanager
 from functools import partial
 
 from etcdmeta.model.durations import DAY, MICROSECOND
@@ -45,6 +46,14 @@ class Load:
         while True:
             spawn("writer", self.write_through, dice.choice(self._clients), dice)
             time.sleep(seconds)
+
+    @contextmanager
+    def avoiding(self, node):
+        """During the block, no request begins at this node, unless its caller chooses the client."""
+        clients = self._clients
+        self._clients = [client for client in clients if client.node is not node]
+        yield
+        self._clients = clients
 
     def write_through(self, client, dice, **options):
         """Returns whether the write was acknowledged."""

@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.simulation.planting import RULES
-from tests.simulation.races import RACES
-from tests.simulation.themes import LANES
+from tests.simulation.themes import LANES, PLAYED_ONCE
 
 pytestmark = pytest.mark.long
 
@@ -24,6 +23,7 @@ PLANTED_IN_CI = [
     ("outdated-note", "file-races", "counts as complete"),
     ("unchecked-bytes", "file-races", "pass although"),
     ("unreported-failures", "lasting", "health has said OK"),
+    ("catch-up-while-unreachable", "half-working", "do not come to rest"),
 ]
 
 
@@ -51,7 +51,7 @@ def read_finding(result):
 def test_the_same_seed_gives_the_same_run_event_for_event(run, seed, tmp_path):
     """In CI, the next test compares the fingerprints of two runs."""
     seconds = LANES["crash"] + 5  # It outlasts the longest wait for a crash.
-    events = [name for name in LANES if name not in RACES]
+    events = [name for name in LANES if name not in PLAYED_ONCE]
     traces = tmp_path / "first", tmp_path / "the second"
     command = f"scripts/simulate --seed {seed} --nodes 3 --seconds {seconds} --only {' '.join(events)}"
     first, second = (run(f"{command} --trace '{trace}'") for trace in traces)

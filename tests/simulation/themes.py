@@ -5,6 +5,9 @@ from typing import NamedTuple
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
 from tests.simulation.races import RACES
 
+HALF_WORKING = "half-working"
+PLAYED_ONCE = (*RACES, HALF_WORKING)
+"""The run lasts until these lanes have ended."""
 LANES = {
     "delay": 6,
     "loss": 6,
@@ -31,7 +34,7 @@ LANES = {
     "late-writes": 2,
     "read": 3,
     "lasting": 1,
-    **dict.fromkeys(RACES, 0),
+    **dict.fromkeys(PLAYED_ONCE, 0),
 }
 """The longest rest between two events, in seconds."""
 
@@ -62,6 +65,7 @@ THEMES = {
     "salvages": Theme("burst damage small-deletions", "salvage damage tombstone export"),
     "verdicts": Theme("lasting"),
     "file-races": Theme("file-races", grace=1),
+    HALF_WORKING: Theme(HALF_WORKING),
 }
 
 
@@ -78,5 +82,7 @@ def is_turn_of_large_cluster(seed):
 
 def choose_lanes(theme, dice):
     """The further lanes let any two meet sooner or later."""
+    if theme == HALF_WORKING:
+        return {theme}
     count = dice.choice((0, 0, 0, 1) if theme in RACES else (0, 1, 1, 2))
-    return {*THEMES[theme].lanes.split(), *dice.sample([name for name in LANES if name not in RACES], count)}
+    return {*THEMES[theme].lanes.split(), *dice.sample([name for name in LANES if name not in PLAYED_ONCE], count)}

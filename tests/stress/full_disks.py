@@ -109,6 +109,13 @@ class SmallDisk:
     def resize(self, megabytes):
         subprocess.run([*self.enter, "mount", "-o", f"remount,size={megabytes}m", "small", self._folder], check=True)
 
+    @contextmanager
+    def read_only(self):
+        """The file system itself cannot become read-only while a node has files open, so a second mount covers it."""
+        subprocess.run([*self.enter, "mount", "--bind", "-o", "ro", self._folder, self._folder], check=True)
+        yield
+        subprocess.run([*self.enter, "umount", "--lazy", self._folder], check=True)
+
     def fill(self):
         """Takes every free block and inode."""
         with suppress(OSError), (self.view / "filler").open("ab", buffering=0) as filler:

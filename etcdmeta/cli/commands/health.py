@@ -41,8 +41,8 @@ Lenient = Annotated[
     bool,
     typer.Option(
         "--lenient",
-        help="Do not count troubles of copies, plans, disks, storage and requests, as long as every shard is "
-        "served. They are still shown.",
+        help="Do not count troubles of copies, plans, disks, storage, requests and unreachable nodes, as long as "
+        "every shard is served. They are still shown.",
     ),
 ]
 

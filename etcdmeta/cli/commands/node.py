@@ -36,6 +36,7 @@ from etcdmeta.model.states import UNKNOWN_STATUS, NodeState, OwnerStatus
 from etcdmeta.model.times import format_time
 from etcdmeta.report.advice import CHECK_ETCD, Advice, without_repeats
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
+from etcdmeta.report.impairment_advice import advise_on_unreachable_node
 from etcdmeta.report.node_advice import advise_on_lost_node
 from etcdmeta.report.node_problems import find_problems_of_node
 from etcdmeta.report.nodes import (
@@ -75,12 +76,13 @@ def list_(
     STATE is live, down, draining, joining (for 10 seconds), unknown (the node never reported), removing or removed. A
     node that lost its lease or was restarted three times in ten minutes is flapping. GENERATION is the one that the
     node last reported; LAG is how far that is behind. In a large cluster, most nodes report only "current" or
-    "behind". "(database)" means that the agent runs, but its check of the database fails. "(disk missing)",
-    "(storage hangs)" and "(disk full)" are what a live node reports about its storage; node show has the ways out. DISK
-    is how full the disk with its shards is, or ? if that is unknown. Above the low watermark (85 %, "> low"), a node
-    gets new shards only if no other can take them. Above the high one (90 %, "> high"), plan rebalance moves shards
-    away from it. SIZE is the sum of its copies. WRITTEN/S and READ/S are the points per second of its clients. "(busy)"
-    means that it refuses writes because of too much load. node show explains "(problem)".
+    "behind". "(database)" means that the agent runs, but its check of the database fails. "(unreachable)" means that
+    other nodes cannot reach it. "(disk missing)", "(storage hangs)", "(disk unwritable)" and "(disk full)" are what a
+    live node reports about its storage; node show has the ways out. DISK is how full the disk with its shards is, or ?
+    if that is unknown. Above the low watermark (85 %, "> low"), a node gets new shards only if no other can take them.
+    Above the high one (90 %, "> high"), plan rebalance moves shards away from it. SIZE is the sum of its copies.
+    WRITTEN/S and READ/S are the points per second of its clients. "(busy)" means that it refuses writes because of too
+    much load. node show explains "(problem)".
 
     If a terminal cannot show all nodes of a large cluster, it shows every node in trouble, the worst first, and counts
     the others; -o wide lists all.
@@ -111,8 +113,11 @@ def show(
     silent = find_all_silent_nodes(snapshot, now) if session.output.is_table else []
 
     def advise(item: NodeItem) -> list[Advice]:
-        on_problems = (reported.advise() for reported in find_problems_of_node(snapshot, item.id))
-        return [*advise_on_disks(snapshot, [item.id], reliefs, now), *without_repeats(on_problems)]
+        advice = [*advise_on_unreachable_node(snapshot, snapshot.node(item.id), now)]
+        advice += advise_on_disks(snapshot, [item.id], reliefs, now)
+        problems = find_problems_of_node(snapshot, item.id)
+        advice += [reported.advise() for reported in problems if item.id not in reported.faulty_ids]
+        return without_repeats(advice)
 
     def draw(item: NodeItem) -> list[str]:
         below = []

@@ -76,14 +76,14 @@ class FullDiskCheck:
         has_failed = self._has_storage_failed.is_set()
         self._has_storage_failed.clear()
         if self._is_full:
-            return _read_shortage(self._folder, _MARGIN_FOR_ROOM) or _probe(self._folder)
-        return _read_shortage(self._folder) or (_probe(self._folder) if has_failed else "")
+            return _read_shortage(self._folder, _MARGIN_FOR_ROOM) or write_probe_file(self._folder)
+        return _read_shortage(self._folder) or (write_probe_file(self._folder) if has_failed else "")
 
 
 def is_full(folder: Path) -> bool:
     """Whether the disk is known to be full at this moment. Blocks."""
     try:
-        return bool(_read_shortage(folder) or _probe(folder))
+        return bool(_read_shortage(folder) or write_probe_file(folder))
     except OSError:
         return False
 
@@ -104,7 +104,7 @@ def _lacks_space(folder: Path, margin: int) -> bool:
         return False
     # Root may use the reserved blocks of ext4, but not those of Btrfs. Only a write tells them apart.
     may_have_reserve = os.geteuid() == 0 and disk.free_bytes + disk.reserved_bytes >= min_bytes
-    return not may_have_reserve or bool(_probe(folder))
+    return not may_have_reserve or bool(write_probe_file(folder))
 
 
 def _lacks_inodes(folder: Path, margin: int) -> bool:
@@ -113,11 +113,11 @@ def _lacks_inodes(folder: Path, margin: int) -> bool:
         return False
     if inodes.free == 0:
         # A file system that counts only the inodes in use says this, too. Only a new file tells them apart.
-        return bool(_probe(folder, size=0))
+        return bool(write_probe_file(folder, size=0))
     return inodes.free < margin * min(_MIN_FREE_INODES, _MAX_SHARE_OF_DISK * inodes.total)
 
 
-def _probe(folder: Path, size: int = _PROBE_BYTES) -> str:
+def write_probe_file(folder: Path, size: int = _PROBE_BYTES) -> str:
     """Writes a small file. Returns why there is no space for it; empty if there is. Raises OSError for other faults."""
     try:
         with TemporaryFile(dir=folder, prefix="gate.probe.") as file:

@@ -89,6 +89,7 @@ class NodeClient:
     async def probe(self, node_id: int, host: str) -> str:
         """Returns why the node cannot be reached, or "". Every release refuses this request without any work."""
         url, tls = self._address(host, encoding.READ_PATH)
+        self.unanswered_since.setdefault(node_id, clock.monotonic())
         try:
             async with self._session.get(url, ssl=tls, allow_redirects=False) as response:
                 return self._note_answer(node_id, response)

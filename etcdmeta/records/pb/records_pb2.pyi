@@ -502,7 +502,7 @@ class Grant(_message.Message):
     def __init__(self, privilege: _Optional[str] = ...) -> None: ...
 
 class Liveness(_message.Message):
-    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd", "load", "problems", "reports_jobs", "jobs")
+    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd", "load", "problems", "reports_jobs", "jobs", "probes")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -527,6 +527,7 @@ class Liveness(_message.Message):
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     REPORTS_JOBS_FIELD_NUMBER: _ClassVar[int]
     JOBS_FIELD_NUMBER: _ClassVar[int]
+    PROBES_FIELD_NUMBER: _ClassVar[int]
     instance: int
     since: int
     version: str
@@ -551,7 +552,14 @@ class Liveness(_message.Message):
     problems: _containers.RepeatedCompositeFieldContainer[NodeProblem]
     reports_jobs: bool
     jobs: _containers.RepeatedCompositeFieldContainer[JobReport]
-    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ..., reports_jobs: bool = ..., jobs: _Optional[_Iterable[_Union[JobReport, _Mapping]]] = ...) -> None: ...
+    probes: ProbeReport
+    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ..., reports_jobs: bool = ..., jobs: _Optional[_Iterable[_Union[JobReport, _Mapping]]] = ..., probes: _Optional[_Union[ProbeReport, _Mapping]] = ...) -> None: ...
+
+class ProbeReport(_message.Message):
+    __slots__ = ("reached_node_ids",)
+    REACHED_NODE_IDS_FIELD_NUMBER: _ClassVar[int]
+    reached_node_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, reached_node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class JobReport(_message.Message):
     __slots__ = ("name", "can_run", "gave_up_at", "overdue_since")
@@ -566,7 +574,7 @@ class JobReport(_message.Message):
     def __init__(self, name: _Optional[str] = ..., can_run: bool = ..., gave_up_at: _Optional[int] = ..., overdue_since: _Optional[int] = ...) -> None: ...
 
 class NodeProblem(_message.Message):
-    __slots__ = ("kind", "detail", "since", "until", "fails_clients", "node_ids", "database_ids")
+    __slots__ = ("kind", "detail", "since", "until", "fails_clients", "node_ids", "database_ids", "is_widespread")
     KIND_FIELD_NUMBER: _ClassVar[int]
     DETAIL_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
@@ -574,6 +582,7 @@ class NodeProblem(_message.Message):
     FAILS_CLIENTS_FIELD_NUMBER: _ClassVar[int]
     NODE_IDS_FIELD_NUMBER: _ClassVar[int]
     DATABASE_IDS_FIELD_NUMBER: _ClassVar[int]
+    IS_WIDESPREAD_FIELD_NUMBER: _ClassVar[int]
     kind: str
     detail: str
     since: int
@@ -581,7 +590,8 @@ class NodeProblem(_message.Message):
     fails_clients: bool
     node_ids: _containers.RepeatedScalarFieldContainer[int]
     database_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, kind: _Optional[str] = ..., detail: _Optional[str] = ..., since: _Optional[int] = ..., until: _Optional[int] = ..., fails_clients: bool = ..., node_ids: _Optional[_Iterable[int]] = ..., database_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    is_widespread: bool
+    def __init__(self, kind: _Optional[str] = ..., detail: _Optional[str] = ..., since: _Optional[int] = ..., until: _Optional[int] = ..., fails_clients: bool = ..., node_ids: _Optional[_Iterable[int]] = ..., database_ids: _Optional[_Iterable[int]] = ..., is_widespread: bool = ...) -> None: ...
 
 class NodeLoad(_message.Message):
     __slots__ = ("points_written_per_second", "points_read_per_second", "refused_fraction", "waits_for", "refused_database_ids")

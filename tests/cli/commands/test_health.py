@@ -264,6 +264,7 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
         "clockOffsets": [],
         "busy": [],
         "problems": [],
+        "unreachable": [],
     }
     table = etcd_cli("health")
     assert table.lines[0].startswith("OK         cluster ")

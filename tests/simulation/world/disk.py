@@ -37,7 +37,7 @@ class Disk:
     def __init__(self, folder):
         self.folder = folder
         self.seconds = self.usual_seconds = 0.0
-        self.is_full = False
+        self.is_full = self.is_read_only = False
         self.refused_at = -math.inf
         self.can_erase = True
         self._failures = []
@@ -77,11 +77,14 @@ class Disk:
         self._hanging.add(shard_id)
 
     def recover(self):
-        self.seconds, self.is_full = self.usual_seconds, False
+        self.seconds, self.is_full, self.is_read_only = self.usual_seconds, False, False
         self._hanging.clear()
         self._waiters.wake_all()
 
     def require_space(self):
+        if self.is_read_only:
+            self.refused_at = scheduler.now
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
         if self.is_full:
             self.refused_at = scheduler.now
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -104,7 +107,7 @@ class Disk:
             self._forget_deleted()
             return
         content = inode.read()
-        if self.is_full and _needs_block(inode.synced_content, content):
+        if (self.is_full or self.is_read_only) and _needs_block(inode.synced_content, content):
             os.ftruncate(descriptor, len(inode.synced_content))
             self.require_space()
         inode.synced_content = content

@@ -31,6 +31,14 @@ class Network:
     def __init__(self):
         self.faults = defaultdict(list)
         """By the sender and the receiver."""
+        self.firewall = set()
+        """The links on which the first machine can have no connection to the port of the second."""
+
+    @contextmanager
+    def blocking(self, links):
+        self.firewall.update(links)
+        yield
+        self.firewall.difference_update(links)
 
     @contextmanager
     def suffering(self, fault, links):

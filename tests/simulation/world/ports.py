@@ -68,7 +68,11 @@ class Connector(BaseConnector):
         network, answered = self._ports.network, asyncio.Event()
         answer = partial(self._loop.deliver, answered.set)
 
+        own.is_client = True
+
         def accept():
+            if (own.machine, target) in network.firewall:
+                return
             if not own.is_closing() and (listener := self._ports.listeners.get(target)):
                 other = listener.accept()
                 own.connect(network, other)
@@ -95,6 +99,7 @@ class _Socket(asyncio.Transport):
     def __init__(self, process, loop):
         super().__init__()
         self.machine, self.peer = process.machine, None
+        self.is_client = False
         self._process, self._loop = process, loop
         self._protocol = self._network = self._pipe = None
         self._received = deque()
@@ -113,7 +118,11 @@ class _Socket(asyncio.Transport):
     # --- Sending
 
     def write(self, data):
-        if data and not self._is_closing:
+        if not data or self._is_closing:
+            return
+        if self.is_client and (self.machine, self.peer.machine) in self._network.firewall:
+            self.abort_both_ends()
+        else:
             self._pipe.send(partial(self.peer.receive, bytes(data)))
 
     def get_write_buffer_size(self):

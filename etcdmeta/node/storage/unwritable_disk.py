@@ -1,0 +1,66 @@
+"""Notices that the disk with a node's shards refuses writes although it has room, and that it takes them again.
+
+The errors of a storage are not enough: a node that is idle or marked gets no writes that could fail or succeed. The
+permissions of the folder are not enough either, because a failing disk can refuse writes that they allow.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import threading
+from pathlib import Path
+
+from etcdmeta.model.entities import StorageProblemKind
+from etcdmeta.node.storage.full_disk import ProblemReports, write_probe_file
+
+log = logging.getLogger("etcdmeta.node")
+
+LOOKS_WITH_WRITES = 5
+"""So many probes in a row must succeed, because a failing disk still takes some writes."""
+_REFUSALS = frozenset({errno.EROFS, errno.EPERM, errno.EACCES, errno.EIO})
+"""A read-only file system, an immutable folder, a lack of rights, and a failing device."""
+
+
+class UnwritableDiskCheck:
+    """For the disk of ``folder``. The agent's `DiskWatch` calls `look`."""
+
+    def __init__(self, folder: Path, reports: ProblemReports) -> None:
+        self._folder = folder
+        self._reports = reports
+        self._is_unwritable = False
+        self._looks_with_writes = 0
+        self._has_storage_failed = threading.Event()
+
+    def note_failure(self) -> None:
+        """For any error of the storage, from any thread. The next look finds out whether the disk was the cause."""
+        self._has_storage_failed.set()
+
+    def look(self) -> None:
+        """Reports a change. Blocks, and the calls must not overlap. A disk that gives no reason is not written to."""
+        has_failed = self._has_storage_failed.is_set()
+        self._has_storage_failed.clear()
+        if not (self._is_unwritable or has_failed) and os.access(self._folder, os.W_OK):
+            return
+        try:
+            write_probe_file(self._folder)  # A lack of space is no refusal, and has a report of its own.
+        except OSError as error:
+            if error.errno in _REFUSALS:  # Other errors, such as too many open files, say nothing about the disk.
+                self._note_refusal(os.strerror(error.errno).lower())
+        else:
+            self._note_success()
+
+    def _note_refusal(self, cause: str) -> None:
+        self._looks_with_writes = 0
+        if not self._is_unwritable:
+            self._is_unwritable = True
+            log.error("the disk of %s refuses writes: %s", self._folder, cause)
+            self._reports.report_storage_problem(StorageProblemKind.UNWRITABLE, cause)
+
+    def _note_success(self) -> None:
+        self._looks_with_writes += 1
+        if self._is_unwritable and self._looks_with_writes >= LOOKS_WITH_WRITES:
+            self._is_unwritable = False
+            log.warning("the disk of %s takes writes again", self._folder)
+            self._reports.clear_storage_problem(StorageProblemKind.UNWRITABLE)

@@ -1,0 +1,101 @@
+"""One node half works for good. The others must carry the cluster, without endless commits, and may not be stopped."""
+
+import itertools
+import time
+from contextlib import contextmanager
+from functools import partial
+
+from etcdmeta.admin import ok_to_stop
+from etcdmeta.model.cluster_size import ClusterSize
+from etcdmeta.model.health import ShardStatusBuilder
+from etcdmeta.model.shard_statuses import evaluate_statuses
+from tests.simulation.clients import Client
+from tests.simulation.probes import require
+from tests.simulation.world.network import CUT
+
+_SECONDS_TO_SETTLE = 45.0
+"""Besides the node's own times: for a probe that gets no answer, a sample, and the catch-ups that had begun."""
+_SECONDS_PER_TURN = 0.025
+_SECONDS_AT_REST = 20.0
+_SECONDS_OF_WRITE = 11.0
+_ROUTINE_COMMANDS = ("report sizes", "report verified", "raise start count")
+"""A healthy cluster commits these, too."""
+
+
+class HalfWorkingNode:
+    """Its demands hold only if nothing else goes wrong, so its theme has no other lane."""
+
+    def __init__(self, stage, cluster, load):
+        self._stage, self._cluster, self._load = stage, cluster, load
+
+    def cause(self, dice):
+        stage, node = self._stage, dice.choice(self._stage.nodes)
+        others = [other for other in stage.nodes if other is not node]
+        name, fault = dice.choice(list(self._list_faults(node, others).items()))
+        # A node that cannot reach the others marks them for its own clients, so those must turn elsewhere.
+        with self._load.avoiding(node):
+            time.sleep(_SECONDS_OF_WRITE)
+            stage.count("half-working", f"{node.name} {name}")
+            with fault():
+                turn = _SECONDS_PER_TURN * ClusterSize.of(self._cluster.snapshot).nodes
+                self._keep_asking(others, _SECONDS_TO_SETTLE + node.times.lasting_problem + turn, dice)
+                generation = self._cluster.snapshot.generation
+                self._keep_asking(others, _SECONDS_AT_REST + node.times.longest_retry, dice)
+                self._require_rest(generation)
+                self._stop_an_allowed_node(node, others, dice)
+
+    def _list_faults(self, node, others):
+        network = self._cluster.etcd.network
+        outward, inward = list(itertools.product([node], others)), list(itertools.product(others, [node]))
+        return {
+            "has its port blocked": partial(network.blocking, inward),
+            "cannot open connections": partial(network.blocking, outward),
+            "is cut off from the others": partial(network.suffering, CUT, outward + inward),
+            "has a read-only disk": partial(_with_read_only_disk, node),
+        }
+
+    def _keep_asking(self, askers, seconds, dice):
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            self._ask_for_each_shard(askers, dice)
+            time.sleep(5)
+
+    def _ask_for_each_shard(self, askers, dice):
+        for shard in self._cluster.list_shards():
+            asker = dice.choice(askers)
+            for kind, request in {"write to": self._load.write_beside, "read of": self._load.read_from}.items():
+                has_worked = request(asker.copy(shard.id), dice, Client(asker))
+                require(
+                    has_worked, f"a {kind} shard {shard.id} through {asker.name} fails, although one node is at fault"
+                )
+
+    def _require_rest(self, since_generation):
+        recent = [each for each in self._stage.store.history(limit=100) if each.generation > since_generation]
+        commits = [each.summary for each in recent if each.command not in _ROUTINE_COMMANDS]
+        require(not commits, f"the commits do not come to rest: {'; '.join(commits[:3])}")
+
+    def _stop_an_allowed_node(self, faulty, others, dice):
+        stage = self._stage
+        answers = {node: ok_to_stop(stage.store, node.id, timeout=30) for node in stage.nodes}
+        stage.note(f"the operator hears: {' / '.join(map(str, answers.values()))}")
+        require(answers[faulty].ok, f"the faulty node may not be stopped: {answers[faulty]}")
+        stopped = dice.choice([node for node in others if answers[node].ok] or [faulty])
+        stage.note(f"{stopped.name} is stopped")
+        with self._load.avoiding(stopped):
+            stopped.stop()
+            stage.store.wait_for(lambda now: not now.is_live(stopped.id))
+            snapshot = stage.store.latest()
+            statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, time.time_ns()))
+            unserved = [status.shard_id for status in statuses if not status.ready]
+            require(not unserved, f"ok-to-stop has allowed {stopped.name}, and the shards {unserved} are unavailable")
+            self._ask_for_each_shard([node for node in others if node is not stopped], dice)
+        stopped.disk.recover()  # A node does not start on a disk that refuses writes.
+        stopped.start()
+        stopped.wait_until_ready()
+
+
+@contextmanager
+def _with_read_only_disk(node):
+    node.disk.is_read_only = True
+    yield
+    node.disk.recover()
