@@ -342,6 +342,8 @@ def _describe_unusable_source(snapshot: Snapshot, copy: RequestedCopy) -> str:
             return "hangs"
         case Impairment.DISK_MISSING:
             return "lacks its disk"
+        case Impairment.DISK_UNWRITABLE:
+            return "cannot write to its disk"
         case Impairment.UNREACHABLE:
             return "is unreachable"
         case _:

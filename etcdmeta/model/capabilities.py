@@ -91,11 +91,11 @@ def _describe(impairment: Impairment) -> _ImpairmentInfo:
                 own_read_order=ReadOrder.FIRST,
             )
         case Impairment.DISK_UNWRITABLE:
-            return _with_readable_storage("disk unwritable")
+            return _with_readable_storage("disk unwritable", is_source=False)  # An export writes the gate's file.
         case Impairment.DISK_FULL:
-            return _with_readable_storage("disk full")
+            return _with_readable_storage("disk full", is_source=True)
         case Impairment.STORAGE_PROBLEM:
-            return _with_readable_storage("storage problem")
+            return _with_readable_storage("storage problem", is_source=True)
         case _:
             assert_never(impairment)
 
@@ -106,13 +106,13 @@ def _with_unusable_storage(summary: str) -> _ImpairmentInfo:
     )
 
 
-def _with_readable_storage(summary: str) -> _ImpairmentInfo:
+def _with_readable_storage(summary: str, *, is_source: bool) -> _ImpairmentInfo:
     return _ImpairmentInfo(
         summary=summary,
         is_up=True,
         is_reachable=True,
         serves_reads=True,
-        is_source=True,
+        is_source=is_source,
         read_order=ReadOrder.FIRST,
         own_read_order=ReadOrder.FIRST,
     )

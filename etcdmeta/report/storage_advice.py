@@ -18,9 +18,10 @@ from etcdmeta.report.advice import Advice, find_target_nodes
 
 
 def can_drain(snapshot: Snapshot, node_id: int, now: int) -> bool:
-    """Whether any shard of the node is served, and has a free node to move to."""
+    """Whether any shard of the node has a source, and a free node to move to."""
     targets, kinds = find_target_nodes(snapshot), evaluate_node_shards(snapshot, node_id, now).kinds()
-    return any(shard.ready and targets - {owner.node_id for owner in shard.owners} for shard, _ in kinds)
+    with_source = (shard for shard, _ in kinds if any(o.serves and o.capabilities.is_source for o in shard.owners))
+    return any(targets - {owner.node_id for owner in shard.owners} for shard in with_source)
 
 
 def advise_on_storage(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advice]:

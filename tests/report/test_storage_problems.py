@@ -4,6 +4,7 @@ import pytest
 
 from etcdmeta.model.entities import StorageProblem, StorageProblemKind
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
+from etcdmeta.model.moves import allowed_sources
 from etcdmeta.model.plans import Move
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_repair, plan_replication
 from etcdmeta.records import keys
@@ -103,6 +104,13 @@ def test_a_drain_takes_such_a_target_only_if_no_other_is_free(kind):
     assert target(report(cluster, kind, 3)) == 4
     assert target(change_node(cluster, 4, copies_failed_at=NOW)) == 4
     assert target(change_node(cluster, 4, state="draining")) == 3
+
+
+def test_an_unwritable_disk_is_no_source():
+    snapshot = report(gated(owner(1), owner(2)), StorageProblemKind.UNWRITABLE, 2).snapshot()
+    assert [each.node_id for each in allowed_sources(snapshot, Move(1, 2, 3))] == [1]
+    alone = report(gated(owner(2)), StorageProblemKind.UNWRITABLE, 2).snapshot()
+    assert not any(step.command for step in advise_on_storage(alone, alone.node(2), NOW))
 
 
 def test_a_rebalance_gives_it_nothing():

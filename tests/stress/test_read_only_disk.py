@@ -20,6 +20,8 @@ def test_an_idle_node_notices_it_serves_reads_and_recovers(etcd_cluster, etcd_pr
         options = ["--endpoints", ",".join(cluster.endpoints), "--cluster", cluster.name]
         disk.launch(broken, *options)
         broken.wait_until_ready()
+        cluster.store.create_database("empty", replicas=1)
+        cluster.store.create_shard_group("empty", "", NOW)
         other.start(*options)
         cluster.store.create_database("m", replicas=2)
 
@@ -35,9 +37,10 @@ def test_an_idle_node_notices_it_serves_reads_and_recovers(etcd_cluster, etcd_pr
             assert "disk unwritable" in cluster.run("health").text
             assert "read-only file system" in cluster.do(f"node show {broken.id}")
             assert read(broken).is_success
+            assert ask_node(broken.host, "/read?db=empty", timeout=TIMEOUT).is_success
             write(2)
             assert f"n{broken.id}: disk unwritable" in cluster.run("shard status").text
-        cluster.do("shard wait 1 --for ok")
+        cluster.do("shard wait 2 --for ok")
         points = read(other)
         other.stop()
         assert read(broken) == points

@@ -27,6 +27,7 @@ from etcdmeta.node.storage.full_disk import is_full
 from etcdmeta.node.storage.room import has_ample_room, has_room
 from etcdmeta.node.storage.shard_state import FilesState, Presence, ShardState
 from etcdmeta.node.storage.tombstone_file import TombstoneFile
+from etcdmeta.node.storage.unwritable_disk import is_unwritable
 from etcdmeta.replication.gate_file import READ_ERRORS
 
 log = logging.getLogger("etcdmeta.node")
@@ -183,9 +184,9 @@ class CheckedShard:
             files.presence = Presence.EMPTY
 
     def open_for_reading(self) -> bool:
-        """Opens the shard. Returns False if it is empty, and a full disk has no room for its files.
+        """Opens the shard. Returns False if it is empty, and a full or unwritable disk does not take its files.
 
-        A node with a full disk must be able to give such a shard away.
+        Such a node must still answer reads of that shard, and on a full disk give it away.
         """
         if self.state.files.presence is Presence.UNCREATED:
             return False
@@ -195,8 +196,9 @@ class CheckedShard:
             raise
         except Exception as error:
             # After another fault, such as a disk that is no longer mounted, missing files prove nothing.
-            lacks_space = is_out_of_space(error) or is_full(self.storage.folder)
-            if not lacks_space or self.catalog.recorded.has(self.id) or self.id in self.catalog.list_ids():
+            folder = self.storage.folder
+            cannot_create = is_out_of_space(error) or is_full(folder) or is_unwritable(folder)
+            if not cannot_create or self.catalog.recorded.has(self.id) or self.id in self.catalog.list_ids():
                 raise
             self.state.files.presence = Presence.UNCREATED
             return False

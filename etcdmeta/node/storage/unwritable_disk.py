@@ -44,10 +44,11 @@ class UnwritableDiskCheck:
         if not (self._is_unwritable or has_failed) and os.access(self._folder, os.W_OK):
             return
         try:
-            write_probe_file(self._folder)  # A lack of space is no refusal, and has a report of its own.
-        except OSError as error:
-            if error.errno in _REFUSALS:  # Other errors, such as too many open files, say nothing about the disk.
-                self._note_refusal(os.strerror(error.errno).lower())
+            refusal = _find_refusal(self._folder)
+        except OSError:
+            return  # Other errors, such as too many open files, say nothing about the disk.
+        if refusal:
+            self._note_refusal(refusal)
         else:
             self._note_success()
 
@@ -64,3 +65,22 @@ class UnwritableDiskCheck:
             self._is_unwritable = False
             log.warning("the disk of %s takes writes again", self._folder)
             self._reports.clear_storage_problem(StorageProblemKind.UNWRITABLE)
+
+
+def is_unwritable(folder: Path) -> bool:
+    """Whether the disk is known to refuse writes at this moment. Blocks."""
+    try:
+        return bool(_find_refusal(folder))
+    except OSError:
+        return False
+
+
+def _find_refusal(folder: Path) -> str:
+    """Why the disk refuses a small file; empty if it takes it, or only lacks the space. Raises OSError otherwise."""
+    try:
+        write_probe_file(folder)
+    except OSError as error:
+        if error.errno not in _REFUSALS:
+            raise
+        return os.strerror(error.errno).lower()
+    return ""
