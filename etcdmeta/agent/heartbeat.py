@@ -447,7 +447,7 @@ class Heartbeat:
         if urgency is Urgency.AT_ONCE:
             return Pace()
         pause = self._ttl / 2
-        if has_other_problems(stored, record) or stored.jobs != record.jobs:
+        if has_other_problems(stored, record) or (stored.jobs, stored.probes) != (record.jobs, record.probes):
             pause = min(pause, self._problem_interval)
         is_clock_old = bool(stored.clock) and now >= self._schedule.reported_at + MAX_UPDATE_INTERVAL_SECONDS
         if record.clock:  # Few nodes have one in their records, so they need no turns.

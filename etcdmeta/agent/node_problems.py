@@ -54,7 +54,7 @@ class NodeProblems:
 
     def _note_changes(self, snapshot: Snapshot, node_id: int, found: list[NodeProblem], now: int) -> None:
         for kind in sorted(self._began_at.keys() - {problem.kind for problem in found}):
-            log.info("the problem %s of node %d has ended", kind, node_id)
+            log.info("node %d no longer reports the problem %s", node_id, kind)
             del self._began_at[kind]
         for problem in found:
             if problem.kind not in self._began_at:

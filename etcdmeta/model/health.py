@@ -225,7 +225,7 @@ class OwnerDetails(NamedTuple):
 
     @property
     def condition(self) -> str:
-        """The most important fact about the owner: `shown_status`, or ``gone`` or ``down``, which are about its node.
+        """The most important fact about the owner: `shown_status`, or ``gone``, ``down`` or ``unreachable``.
 
         ``unknown`` is a status that only a newer version of etcdmeta knows. A failed owner is ``failed`` even while its
         node is down, because it does not serve when the node is back. The same holds for a damaged one.
@@ -236,6 +236,8 @@ class OwnerDetails(NamedTuple):
             return "unknown"
         if self.availability is NodeAvailability.DOWN and self.shown_status not in (OwnerStatus.FAILED, DAMAGED):
             return "down"
+        if self.capabilities.is_unreachable and self.record.has_intact_copy:
+            return Impairment.UNREACHABLE.value
         return self.shown_status
 
 

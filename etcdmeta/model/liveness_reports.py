@@ -55,12 +55,12 @@ def urgency_of_change(stored: Liveness, new: Liveness) -> Urgency:
 
 
 def has_other_problems(stored: Liveness, new: Liveness) -> bool:
-    """Whether the problems or the probes differ. This ignores the latest error of failing requests, which can vary."""
+    """Whether the problems differ. This ignores the latest error of failing requests, which can change with each."""
 
     def summarise(record: Liveness) -> list[NodeProblem]:
         return [each.model_copy(update={"detail": ""}) if each.fails_clients else each for each in record.problems]
 
-    return summarise(stored) != summarise(new) or stored.probes != new.probes
+    return summarise(stored) != summarise(new)
 
 
 def _is_urgent_disk_change(stored: DiskUsage | None, new: DiskUsage | None) -> bool:

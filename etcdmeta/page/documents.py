@@ -73,8 +73,8 @@ class PolicyMapItem(Item, kind="PolicyMapList", plural="policies"):
 
     - ``shardIds``: oldest first. The numbers in the other fields are positions in this list, from 0.
     - ``health``: the shards of each health except ok.
-    - ``owners``: for each node id, its shards by the condition of the owner: its status, catching-up, down, gone, or
-      unknown.
+    - ``owners``: for each node id, its shards by the condition of the owner: its status, catching-up, down,
+      unreachable, gone, or unknown.
     - ``starts``: the times at which groups begin, oldest first. ``sizes``: how many of the shards begin at each.
     """
 

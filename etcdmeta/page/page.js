@@ -168,7 +168,7 @@ const NODE_TROUBLES = [
   [WATERMARKS["above-high"], "above-high", (node) => node.diskLevel === "above-high"],
   ["flapping", "flapping", (node) => node.flapping],
   ["busy", "busy", (node) => node.busy],
-  ["with a warning", "busy", (node) => node.problems?.length],
+  ["with a warning", "busy", (node) => node.problems?.some((problem) => !problem.faultyNodeIds.length)],
   ["in maintenance", "unknown", (node) => node.maintenanceUntil],
   ...["draining", "removing", "joining", "unknown"].map((name) => [name, name, (node) => node.condition === name]),
   ["copying", "copying", (node, copies) => copies.has(node.id)],

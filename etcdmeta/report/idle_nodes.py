@@ -10,7 +10,7 @@ from etcdmeta.commands.group import choose_new_owners
 from etcdmeta.model.names import format_policy, name_nodes, pluralize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.quoting import quote_arguments
-from etcdmeta.report.advice import Advice
+from etcdmeta.report.advice import Advice, find_target_nodes
 from etcdmeta.report.text import format_time_to_second
 
 _MAX_POLICIES_NAMED = 3
@@ -31,7 +31,7 @@ def find_idle_nodes(snapshot: Snapshot, now: int) -> list[IdleNodes]:
     """
     if not _can_create_groups(snapshot) or any(plan.is_active for plan in snapshot.plans()):
         return []
-    live = {node.id for node in snapshot.nodes() if node.takes_shards and snapshot.is_live(node.id)}
+    targets = set(filter(snapshot.is_live, find_target_nodes(snapshot)))
 
     @cache
     def place(replicas: int, shards_per_group: int, *, with_load: bool) -> set[int]:
@@ -41,7 +41,7 @@ def find_idle_nodes(snapshot: Snapshot, now: int) -> list[IdleNodes]:
     def check(policy: PolicyView, group_id: int) -> IdleNodes | None:
         stored = snapshot.tables.groups[group_id][0]
         current = snapshot.decoder.count_owners([stored]).keys()
-        idle = live - current
+        idle = targets - current
         if not idle:
             return None
         if len(place(policy.replicas, policy.shards_per_group, with_load=False)) <= len(current):

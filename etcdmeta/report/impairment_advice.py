@@ -9,7 +9,7 @@ from etcdmeta.model.entities import Node
 from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.advice import Advice, show_nodes
-from etcdmeta.report.storage_advice import can_drain, mend_storage
+from etcdmeta.report.storage_advice import mend_storage, offer_drain
 
 
 def advise_on_impaired_nodes(snapshot: Snapshot, node_ids: Sequence[int], now: int, max_nodes: int = 3) -> list[Advice]:
@@ -28,8 +28,7 @@ def advise_on_unreachable_node(snapshot: Snapshot, node: Node, now: int) -> Iter
     if not snapshot.capabilities(node.id).is_unreachable:
         return
     yield _mend_network(snapshot, node)
-    if can_drain(snapshot, node.id, now):
-        yield Advice(f"etcdmeta node drain {node.id}", "only if it stays unreachable")
+    yield from offer_drain(snapshot, node.id, now, "only if it stays unreachable")
 
 
 def _mend(snapshot: Snapshot, node: Node, now: int) -> Advice:

@@ -26,6 +26,7 @@ class NodeProblemItem(Item):
     - ``failsClients``: whether it makes the verdict degraded.
     - ``nodeIds``, ``databases``: some of the other nodes, and of the databases, that it concerns.
     - ``until``: for versions-ahead, when it ends.
+    - ``faultyNodeIds``: for unreachable, the end that is known to be at fault. Empty if it may be either.
     """
 
     node_id: Id
@@ -37,6 +38,7 @@ class NodeProblemItem(Item):
     until: OptionalTime
     node_ids: tuple[Id, ...]
     databases: tuple[str, ...]
+    faulty_node_ids: tuple[Id, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +149,11 @@ def find_unreachable_nodes(snapshot: Snapshot) -> list[int]:
     ]
 
 
+def name_unreachable_nodes(node_ids: Collection[int]) -> list[str]:
+    """``unreachable: n2``, or nothing."""
+    return [f"unreachable: {name_nodes(node_ids)}"] if node_ids else []
+
+
 def find_reported_problems(snapshot: Snapshot) -> list[ReportedProblem]:
     """Joins the reports that are about the same thing. Those that name a cause come before the failing requests."""
     groups: defaultdict[tuple[str, tuple[int, ...]], dict[int, NodeProblem]] = defaultdict(dict)
@@ -198,6 +205,7 @@ def make_problem_items(snapshot: Snapshot, node_id: int) -> list[NodeProblemItem
             text=reported.describe(),
             next_step=reported.advise().remark,
             databases=reported.databases,
+            faulty_node_ids=reported.faulty_ids,
         )
         items.append(item)
     return items

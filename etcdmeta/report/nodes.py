@@ -261,7 +261,7 @@ def format_node_state(item: NodeItem, *, is_silent: bool = False) -> str:
     remarks = ["database"] * bool(item.database_problem) + ["flapping"] * bool(item.flapping)
     remarks += [Impairment.UNREACHABLE.summary] * (Impairment.UNREACHABLE in item.impairments)
     remarks += [problem.summary for problem in item.storage_problems or ()]
-    remarks += ["problem"] * bool(item.problems)
+    remarks += ["problem"] * _has_own_problem(item)
     remarks += ["no answer"] * is_silent
     remarks += ["busy"] * bool(item.busy)
     remarks += ["maintenance"] * bool(item.maintenance_until)
@@ -269,11 +269,16 @@ def format_node_state(item: NodeItem, *, is_silent: bool = False) -> str:
     return f"{item.condition} ({', '.join(remarks)})" if remarks else item.condition
 
 
+def _has_own_problem(item: NodeItem) -> bool:
+    """One unreachable node must not flag the rows of all that report it."""
+    return any(not problem.faulty_node_ids for problem in item.problems or ())
+
+
 def _state_colour(item: NodeItem) -> str:
     fails_clients = any(problem.fails_clients for problem in item.problems or ())
     if item.condition == NodeCondition.DOWN or item.impairments or fails_clients:
         return RED
-    return MAGENTA if item.flapping or item.busy or item.damaged_shards or item.problems else ""
+    return MAGENTA if item.flapping or item.busy or item.damaged_shards or _has_own_problem(item) else ""
 
 
 def _format_labels(item: NodeItem) -> str:
@@ -325,6 +330,8 @@ def describe_disk(item: NodeItem) -> list[str]:
         return [usage, f"above {HIGH}: a rebalance moves shards away;", last_choice]
     if item.disk_level == ABOVE_LOW:
         return [usage, f"above {LOW}:", last_choice]
+    if item.impairments:
+        return [usage, f"not above {LOW}"]
     return [usage, f"not above {LOW}: no limit on new shards"]
 
 

@@ -10,7 +10,7 @@ from etcdmeta.model.copy_space import bytes_missing
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
-from etcdmeta.model.moves import MoveState, find_silent_targets, may_copy, move_state
+from etcdmeta.model.moves import MoveState, available_sources, find_silent_targets, may_copy, move_state
 from etcdmeta.model.names import MAX_NAMED, format_policy, list_some, name_nodes, pluralize
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState, name_kind
 from etcdmeta.model.shares import weight_of
@@ -36,6 +36,7 @@ def review_plan(snapshot: Snapshot, plan: PlanDraft | MovePlan, question: str = 
     """Return ``question`` followed by the extent and the cause of a plan, and the warnings before its start."""
     now, moves = time.time_ns(), plan.moves if isinstance(plan, PlanDraft) else snapshot.plan_moves(plan.id)
     warnings = describe_short_downtimes(snapshot, {move.from_node for move in moves}, now)
+    warnings += _describe_impaired_sources(snapshot, moves)
     warnings += find_ungated_copies(snapshot, moves, now).warnings
     warnings += find_space_warnings(snapshot, moves, plan)
     if removal_question(snapshot, plan):
@@ -102,11 +103,33 @@ def _describe_loss(snapshot: Snapshot, move: Move) -> str:
     owner = None if shard is None else shard.owner(move.from_node or move.to_node)
     if owner is None:
         return "fewer owners than the policy wants"
+    impairment = snapshot.capabilities(owner.node_id).impairment
+    if impairment and (owner.serves or owner.is_catching_up):
+        return f"n{owner.node_id}: {impairment.summary}"
     if owner.status == OwnerStatus.FAILED:
         return f"failed on n{owner.node_id}"
     node = snapshot.find_node(owner.node_id)
     is_removed = node is None or node.state == NodeState.REMOVED
     return f"n{owner.node_id} is {'removed' if is_removed else 'down'}"
+
+
+def _describe_impaired_sources(snapshot: Snapshot, moves: Sequence[Move]) -> list[str]:
+    """Warns of the copies that can only come from a node that is no source now."""
+    impaired = {node_id for node_id in snapshot.impaired_nodes() if not snapshot.capabilities(node_id).is_source}
+    if not impaired:
+        return []
+    shard_ids, node_ids = set[int](), set[int]()
+    for move in moves:
+        sources = available_sources(snapshot, move)
+        if move.to_node and sources and sources <= impaired:
+            shard_ids.add(move.shard_id)
+            node_ids |= sources
+    if not shard_ids:
+        return []
+    return [
+        f"{pluralize(len(shard_ids), 'shard')} can only be copied from {name_nodes(node_ids)}, which fails until that "
+        f"is mended; see `etcdmeta node show {min(node_ids)}`"
+    ]
 
 
 def describe_short_downtimes(snapshot: Snapshot, node_ids: Collection[int], now: int) -> list[str]:

@@ -297,9 +297,13 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
     serving_rule = f"An owner serves a shard when it is {serving_statuses} and its node is live."
     if DAMAGED in used:
         serving_rule += " A damaged owner does not count."
-    if any(owner.storage_problem for owner in status.owners):
+    with_problem = [owner for owner in status.owners if owner.storage_problem]
+    if any(owner.storage_problem and owner.storage_problem.prevents_reads for owner in with_problem):
         serving_rule += " One whose storage hangs does not serve it, nor does one whose disk is missing."
+    if any(owner.capabilities.serves_reads for owner in with_problem):
         serving_rule += " One with a full or unwritable disk only serves reads."
+    if status.ready and not any(owner.serves and owner.capabilities.takes_writes for owner in status.owners):
+        serving_rule += " So writes to this shard fail."
     if list_unreachable_owners(status):
         serving_rule += " One that other nodes cannot reach does not serve it."
     match status.health:

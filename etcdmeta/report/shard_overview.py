@@ -326,6 +326,7 @@ OWNER_SYMBOLS: Mapping[str, OwnerSymbol] = {
     CATCHING_UP: OwnerSymbol("◕", "u", "35", severity=2),
     DAMAGED: OwnerSymbol("▲", "X", "1;31", severity=6),
     "down": OwnerSymbol("○", "D", "31", severity=4),
+    Impairment.UNREACHABLE.value: OwnerSymbol("◌", "N", "31", severity=4),
     "unknown": UNKNOWN_STATUS.symbol,
     "gone": OwnerSymbol("⊘", "G", "31", severity=7),
 }

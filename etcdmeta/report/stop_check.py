@@ -200,6 +200,8 @@ def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int], reports: 
         others = _others(status, node_ids)
         if troubled := [owner.node_id for owner in others if owner.impairment or owner.node_id in reports]:
             way_out = f"see `etcdmeta node show {troubled[0]}`"
+        elif broken := _find_broken_last_copy(status, node_ids):
+            way_out = f"n{broken} only half works, so restart it anyway if that mends it, but keep its files"
         elif status.ready < max(status.wanted, len(status.owners)) or any(
             owner.status == OwnerStatus.LEAVING for owner in status.owners
         ):
@@ -211,6 +213,16 @@ def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int], reports: 
         yield f"{pluralize(number, 'shard')}: {cause}; {way_out}"
     if len(counts) > _MAX_CAUSES:
         yield f"and {pluralize(len(counts) - _MAX_CAUSES, 'more cause')}"
+
+
+def _find_broken_last_copy(status: ShardStatus, node_ids: Collection[int]) -> int:
+    """The node among these that has the shard's only complete copy, if it is no source. A drain could not help."""
+    holders = [owner for owner in status.owners if owner.record.has_intact_copy]
+    if len(holders) != 1:
+        return 0
+    (holder,) = holders
+    is_broken = holder.impairment is not None and not holder.capabilities.is_source
+    return holder.node_id if is_broken and holder.node_id in node_ids else 0
 
 
 def _describe_partner(owner: OwnerDetails, reports: Reporters) -> str:

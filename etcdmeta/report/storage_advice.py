@@ -8,6 +8,7 @@ from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import Node, StorageProblem, StorageProblemKind
 from etcdmeta.model.health import (
+    ShardStatus,
     format_seconds,
 )
 from etcdmeta.model.names import pluralize
@@ -17,22 +18,33 @@ from etcdmeta.quoting import quote_text
 from etcdmeta.report.advice import Advice, find_target_nodes
 
 
-def can_drain(snapshot: Snapshot, node_id: int, now: int) -> bool:
+def _can_drain(snapshot: Snapshot, node_id: int, now: int) -> bool:
     """Whether any shard of the node has a source, and a free node to move to."""
     targets, kinds = find_target_nodes(snapshot), evaluate_node_shards(snapshot, node_id, now).kinds()
-    with_source = (shard for shard, _ in kinds if any(o.serves and o.capabilities.is_source for o in shard.owners))
-    return any(targets - {owner.node_id for owner in shard.owners} for shard in with_source)
+    return any(_has_source(shard) and targets - {owner.node_id for owner in shard.owners} for shard, _ in kinds)
+
+
+def offer_drain(snapshot: Snapshot, node_id: int, now: int, condition: str) -> Iterator[Advice]:
+    """For a node that is no source. Nothing if no shard could move."""
+    if not _can_drain(snapshot, node_id, now):
+        return
+    kinds = evaluate_node_shards(snapshot, node_id, now).kinds()
+    if stuck := sum(number for shard, number in kinds if not _has_source(shard)):
+        condition += f"; cannot move {pluralize(stuck, 'shard')}"
+    yield Advice(f"etcdmeta node drain {node_id}", condition)
+
+
+def _has_source(shard: ShardStatus) -> bool:
+    return any(owner.serves and owner.capabilities.is_source for owner in shard.owners)
 
 
 def advise_on_storage(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advice]:
     """Yield all ways out for a node with a storage problem: mend the disk, delete files, or move its shards."""
     yield mend_storage(snapshot, node, now)
-    is_drainable = can_drain(snapshot, node.id, now)
     drain, delete_files = f"etcdmeta node drain {node.id}", f"etcdmeta cluster delete-files {node.id}"
     worst, *_ = snapshot.storage_problems(node.id)
     if worst.kind != StorageProblemKind.FULL:
-        if is_drainable:
-            yield Advice(drain, "only if its storage stays like this")
+        yield from offer_drain(snapshot, node.id, now, "only if its storage stays like this")
         if node.uses_gate and snapshot.storage_problem(node.id, StorageProblemKind.MISSING):
             yield _start_with_new_disk(snapshot, node, now)
         return
@@ -42,7 +54,7 @@ def advise_on_storage(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advi
         yield Advice(delete_files, f"frees the files of {pluralize(former_shards, 'former shard')}")
     if not snapshot.owner_counts().get(node.id):
         return
-    if is_drainable:
+    if _can_drain(snapshot, node.id, now):
         yield Advice(drain, "moves its shards to other nodes")
     else:
         yield Advice(remark="No other node can take its shards. Add one, and look here again.")

@@ -30,7 +30,12 @@ from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.idle_nodes import advise_on_idle_nodes, find_idle_nodes, warn_of_idle_nodes
 from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
 from etcdmeta.report.node_advice import advise_on_down_nodes, advise_on_flapping
-from etcdmeta.report.node_problems import find_reported_problems, find_unreachable_nodes, select_shown
+from etcdmeta.report.node_problems import (
+    find_reported_problems,
+    find_unreachable_nodes,
+    name_unreachable_nodes,
+    select_shown,
+)
 from etcdmeta.report.plan_troubles import LackOfSpace, PlanTrouble, find_plan_troubles
 from etcdmeta.report.shard_troubles import describe_causes, describe_shard_troubles
 from etcdmeta.report.status_advice import advise_on_shards
@@ -181,11 +186,10 @@ def _unreachable_nodes(facts: Facts) -> Iterator[Trouble]:
     snapshot, now = facts.snapshot, facts.now
     unreachable = find_unreachable_nodes(snapshot)
     unplanned = [node_id for node_id in unreachable if not snapshot.node(node_id).is_in_maintenance(now)]
-    if unplanned:
+    for words in name_unreachable_nodes(unplanned):
         steps = partial(advise_on_impaired_nodes, snapshot, unplanned, now)
-        yield Trouble(TroubleKind.UNREACHABLE, Health.DEGRADED, f"unreachable: {name_nodes(unplanned)}", steps)
-    if unreachable:
-        words = f"unreachable: {name_nodes(unreachable)}"
+        yield Trouble(TroubleKind.UNREACHABLE, Health.DEGRADED, words, steps)
+    for words in name_unreachable_nodes(unreachable):
         steps = partial(advise_on_impaired_nodes, snapshot, [] if facts.filtered else unreachable, now)
         yield Trouble(TroubleKind.UNREACHABLE, Health.OK, words, steps, Screen.SHARD_STATUS)
 

@@ -58,6 +58,8 @@ CAUSES = {
     "A node's disk is missing": Cause("disk missing: n2", "disk missing: n2"),
     "A node's storage hangs": Cause("storage hangs: n2", "storage hangs: n2"),
     "A node's disk is above the high watermark": Cause("high watermark: n1", "high watermark: n1"),
+    "A node runs, but is `unreachable`": Cause("unreachable: n2", "unreachable: n2"),
+    "A node's disk refuses writes": Cause("disk unwritable: n2", "disk unwritable: n2"),
     "A node's disk is full": Cause("disk full: n2", "disk full: n2"),
     "Clients' writes or reads keep failing": Cause("writes keep failing on n1", "n1 cannot reach n2"),
     "A copy is damaged": Cause("1 shard with a damaged copy", "damaged: n2"),
@@ -122,6 +124,18 @@ QUOTES = {
         health=["DEGRADED", "disk above the high watermark:", "plan rebalance", "only this frees the space"],
         shard_explain=["nothing to do"],
         node_show=["above the high watermark", "plan rebalance"],
+    ),
+    "A node runs, but is `unreachable`": Quotes(
+        shard_status=["n2: unreachable", "Check its firewall"],
+        health=["DEGRADED", "unreachable: n2", "n1, n3 cannot reach it"],
+        shard_explain=["other nodes cannot reach", "only if n2 stays unreachable"],
+        node_show=["live (unreachable)", "connection refused"],
+    ),
+    "A node's disk refuses writes": Quotes(
+        shard_status=["disk unwritable:", "Mount the disk for writing"],
+        health=["DEGRADED", "disk unwritable:", "only if its storage stays like this"],
+        shard_explain=["its disk refuses writes"],
+        node_show=["live (disk unwritable)"],
     ),
     "A node's disk is full": Quotes(
         shard_status=["disk full:", "Free space there"],

@@ -124,6 +124,35 @@ def test_failing_requests(secured: SecuredSite) -> None:
 
 
 @pytest.mark.long
+def test_unreachable_node(secured: SecuredSite) -> None:
+    """`tests/node/test_half_working.py` causes the reports."""
+    problems = []
+
+    class ReportingAgent(Agent):
+        def __init__(self, config):
+            super().__init__(config, times=AgentTimes(problem_look=0.05))
+            self._problems.add_source(problems.copy)
+
+    secured.start(1, ("retention", "ledger"), ReportingAgent)
+    secured.start(2)
+    secured.store.create_database("metrics", replicas=2)
+    secured.store.create_shard_group("metrics", "autogen", at=0)
+    secured.start(3, (), ReportingAgent)
+    problems.append(NodeProblem(kind="unreachable", detail="db-2:8088 (connection refused)", node_ids=(2,)))
+    secured.store.wait_for(lambda snapshot: snapshot.capabilities(2).is_unreachable, TIMEOUT)
+    secured.check_row("A node runs, but is `unreachable`", node=2)
+    for screen in secured.screens.values():
+        assert max(map(len, screen.out.splitlines())) <= 80, screen.out
+    for command in ("node list", "shard show 1", "shard map", "agent status", "node ok-to-stop 1"):
+        screen = secured.run(f"etcdmeta {command}")
+        assert "unreachable" in screen.out + screen.err, command
+    assert secured.run("etcdmeta health -o json").json["summary"]["nodes"]["unreachable"] == ["2"]
+    problems.clear()
+    secured.store.wait_for(lambda snapshot: not snapshot.unreached_by(2), TIMEOUT)
+    secured.check_healthy()
+
+
+@pytest.mark.long
 def test_node_rebuilt(any_site: OperatedSite) -> None:
     node, _ = any_site.create(nodes=2)
     any_site.stop(node)
@@ -307,8 +336,9 @@ def test_database_down(any_site: OperatedSite) -> None:
         (StorageProblemKind.MISSING, "A node's disk is missing", "disk missing"),
         (StorageProblemKind.HANGS, "A node's storage hangs", "storage hangs"),
         (StorageProblemKind.FULL, "A node's disk is full", "disk full"),
+        (StorageProblemKind.UNWRITABLE, "A node's disk refuses writes", "disk unwritable"),
     ],
-    ids=["missing", "hangs", "full"],
+    ids=["missing", "hangs", "full", "unwritable"],
 )
 def test_storage_problem(any_site: OperatedSite, kind: StorageProblemKind, row: str, words: str) -> None:
     any_site.create(nodes=2)

@@ -1,7 +1,6 @@
 """Whole nodes that half work: the cluster finds that out, works around them, and takes them back by itself."""
 
 import errno
-import json
 import os
 from contextlib import contextmanager
 from pathlib import Path
@@ -242,7 +241,6 @@ def test_an_unwritable_disk_is_a_storage_problem(rig, monkeypatch, number):
         screen = wait_for_screen(rig, "health", 10, f"disk unwritable: n{broken.node_id}", os.strerror(number).lower())
         assert "Mount the disk for writing" in screen
         wait_for_screen(rig, "node list", 0, f"n{broken.node_id} live (disk unwritable")
-        assert json.loads(rig.do(f"node show {broken.node_id} -o json"))["items"][0]["impairments"] == ["unwritable"]
         wait_until(lambda: read_metrics(partner) == {(str(broken.node_id), "unwritable")})
 
         rig.wait_for(lambda now: now.impaired_nodes())

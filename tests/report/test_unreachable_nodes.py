@@ -20,8 +20,11 @@ from etcdmeta.placement import choose_new_targets, plan_decommission, plan_repai
 from etcdmeta.placement.obstacles import find_obstacles
 from etcdmeta.records import keys
 from etcdmeta.replication.reads import ShardFinder
+from etcdmeta.report.idle_nodes import find_idle_nodes
+from etcdmeta.report.impairment_advice import advise_on_unreachable_node
 from etcdmeta.report.node_problems import find_unreachable_nodes
 from etcdmeta.report.nodes import format_node_state, make_node_listing
+from etcdmeta.report.plan_review import review_plan
 from etcdmeta.report.shard_json import make_status_listing
 from etcdmeta.report.stop_check import check_stop, describe_absence
 from tests.model.snapshots import SnapshotBuilder, apply_events
@@ -173,6 +176,11 @@ def test_its_copies_are_not_ready(owners, ready, health, reason):
     assert "unreachable" in [problem["kind"] for problem in listing.summary["wrong"]]
 
 
+def test_its_owners_have_a_mark_of_their_own():
+    (status,) = view_of(block(gated(owner(1), owner(2)), 2)).statuses
+    assert [each.condition for each in status.owners] == ["active", "unreachable"]
+
+
 def test_a_single_report_changes_no_health():
     view = view_of(report(gated(owner(1), owner(2)), 1, 2))
     assert (view.summary.verdict, view.statuses[0].ready) == ("ok", 2)
@@ -186,7 +194,8 @@ def test_the_advice_begins_with_the_network_and_gives_no_data_up():
 
 def test_its_row_shows_the_cause():
     snapshot = block(gated(owner(1)), 2).snapshot()
-    (item,) = make_node_listing(snapshot, [snapshot.node(2)]).items
+    reporter, item = make_node_listing(snapshot, map(snapshot.node, (1, 2))).items
+    assert format_node_state(reporter) == "live"
     assert (format_node_state(item), item.unreached_by) == ("live (unreachable)", (1, 3, 4))
 
 
@@ -216,6 +225,11 @@ def test_one_report_is_enough_for_a_no_also_to_its_reporter():
     snapshot = report(make_pairs(3), 3, 2).snapshot()
     assert find_stoppable(snapshot) == [2]
     assert check_stop(snapshot, [1], NOW).reasons == ["1 shard: n3 cannot reach n2; see `etcdmeta node show 2`"]
+
+
+def test_the_only_copy_gives_a_no_with_a_way_out():
+    (reason,) = check_stop(block(gated(owner(2)), 2).snapshot(), [2], NOW).reasons
+    assert "restart it anyway" in reason
 
 
 def test_in_an_even_partition_the_nodes_that_no_report_names_do_not_count_either():
@@ -278,6 +292,25 @@ def test_its_copy_is_lost_for_a_repair_and_never_the_one_that_stays():
     ((_, why),) = plan_repair(block(gated(owner(2)), 2).snapshot()).left_out
     assert why == "only an unreachable node has a complete copy"
     assert plan_replication(block(gated(owner(1), owner(2), owner(3)), 2).snapshot()).moves == (Move(1, 2, 0),)
+
+
+def test_plans_name_the_cause_and_warn_of_a_copy_that_must_come_from_it():
+    cluster = block(gated(owner(1), owner(2)), 2)
+    cluster.group(2, ("db", "p"), NOW + WEEK, {2: [owner(2)]})
+    snapshot = cluster.snapshot()
+    question, warnings = review_plan(snapshot, plan_repair(snapshot))
+    assert (question.endswith("cause: n2: unreachable (1)"), warnings) == (True, [])
+    _, (warning,) = review_plan(snapshot, plan_decommission(snapshot, [2]))
+    assert warning.startswith("1 shard can only be copied from n2")
+    *_, drain = advise_on_unreachable_node(snapshot, snapshot.node(2), NOW)
+    assert drain.remark.endswith("cannot move 1 shard")
+
+
+def test_no_new_group_is_advised_for_its_sake():
+    cluster = block(gated(owner(1)), 4)
+    cluster.policy("db", "single", replicas=1)
+    cluster.group(2, ("db", "single"), NOW, {2: [owner(1)]})
+    assert [idle.node_ids for idle in find_idle_nodes(cluster.snapshot(), NOW)] == [(2, 3)]
 
 
 @pytest.mark.parametrize("has_copied", [False, True])

@@ -36,6 +36,7 @@ from etcdmeta.report.agents import (
     warn_of_down_databases,
 )
 from etcdmeta.report.listing import MIN_REASON_WIDTH, RED, Column, Listing, problem_column
+from etcdmeta.report.node_problems import find_unreachable_nodes, name_unreachable_nodes
 from etcdmeta.report.nodes import find_agent_nodes
 from etcdmeta.report.storage_problems import name_storage_problems
 from etcdmeta.report.text import format_time_to_second
@@ -106,7 +107,11 @@ def _read_cluster_agents(session: CliSession) -> _ClusterAgents:
         info=info,
         nodes=find_agent_nodes(snapshot),
         dead=find_dead_agents(snapshot),
-        warnings=[*warn_of_down_databases(snapshot), *name_storage_problems(snapshot.all_storage_problems())],
+        warnings=[
+            *warn_of_down_databases(snapshot),
+            *name_unreachable_nodes(find_unreachable_nodes(snapshot)),
+            *name_storage_problems(snapshot.all_storage_problems()),
+        ],
         has_warned_of_outage=has_warned_of_outage,
     )
 

@@ -115,8 +115,10 @@ def show(
     def advise(item: NodeItem) -> list[Advice]:
         advice = [*advise_on_unreachable_node(snapshot, snapshot.node(item.id), now)]
         advice += advise_on_disks(snapshot, [item.id], reliefs, now)
-        problems = find_problems_of_node(snapshot, item.id)
-        advice += [reported.advise() for reported in problems if item.id not in reported.faulty_ids]
+        is_unreachable = snapshot.capabilities(item.id).is_unreachable
+        for reported in find_problems_of_node(snapshot, item.id):
+            # Two unreachable nodes would otherwise point to each other.
+            advice += reported.list_steps() if is_unreachable else [reported.advise()]
         return without_repeats(advice)
 
     def draw(item: NodeItem) -> list[str]:

@@ -13,7 +13,7 @@ import textwrap
 from typing import TextIO
 
 # Characters that are one cell wide. A set comparison is fast, and nearly all cells of a large table pass it.
-_SINGLE_WIDTH_CHARACTERS = frozenset(map(chr, range(0x20, 0x7F))) | frozenset("·–…→●◐◑✖○⊘▲≥")
+_SINGLE_WIDTH_CHARACTERS = frozenset(map(chr, range(0x20, 0x7F))) | frozenset("·–…→●◐◑✖○◌⊘▲≥")
 _ASCII_REPLACEMENTS = ((" · ", "; "), ("–", "-"), ("…", "..."), ("→", "->"), ("≥", ">="))
 
 

@@ -57,7 +57,7 @@ class UnwritableDiskCheck:
         if not self._is_unwritable:
             self._is_unwritable = True
             log.error("the disk of %s refuses writes: %s", self._folder, cause)
-            self._reports.report_storage_problem(StorageProblemKind.UNWRITABLE, cause)
+            self._reports.report_storage_problem(StorageProblemKind.UNWRITABLE, f"{cause}: {self._folder.absolute()}")
 
     def _note_success(self) -> None:
         self._looks_with_writes += 1
