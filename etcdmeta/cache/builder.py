@@ -269,7 +269,9 @@ class TablesBuilder:
     def _index_liveness(self, node_id: int, row: Row | None) -> None:
         """Must come before the row is stored."""
         tables = self._tables
-        old, new = (Reach() if each is None else decode_reach(each[0]) for each in (tables.liveness.get(node_id), row))
+        # Usually no node reports another one, and then the old record need not be decoded.
+        old = _reach_of(tables.liveness.get(node_id) if len(tables.unreached_by) else None)
+        new = _reach_of(row)
         tables.live_node_ids = _with_id(tables.live_node_ids, node_id, is_present=row is not None)
         tables.probing_node_ids = _with_id(tables.probing_node_ids, node_id, is_present=new.is_probing)
         for other in (old.missed_ids ^ new.missed_ids) - {node_id}:
@@ -411,6 +413,10 @@ def index_entries(group: GroupSummary | None) -> Iterator[tuple[str, Entry]]:
         yield "serving", (group.start, group.effective_end, group.id)
     if group.is_truncated or group.effective_end <= group.start:
         yield "truncated", (group.start, group.end, group.id)
+
+
+def _reach_of(row: Row | None) -> Reach:
+    return Reach() if row is None else decode_reach(row[0])
 
 
 def _value_of(row: Row | None) -> bytes | None:
