@@ -174,6 +174,23 @@ def test_a_repair_replaces_its_copies(rig, firewall):
 
 
 @pytest.mark.long
+def test_a_move_to_it_waits_until_it_can_be_reached(rig, firewall, monkeypatch):
+    wait_for_rounds = count_rounds(monkeypatch)
+    rig.start_nodes(3)
+    shard = rig.create_shard(replicas=2, points=5)
+    (drained, partner), (blocked,) = shard.owners, shard.others
+    firewall.block_port(blocked)
+    wait_until_unreachable(rig, blocked)
+    draining = rig.background.submit(rig.do, f"node drain {drained.node_id} --yes --wait")
+    rig.wait_for(lambda now: any(plan.state == "running" for plan in now.plans()))
+    wait_for_rounds(blocked, 10)
+    assert blocked.node_id not in shard.statuses()
+    firewall.open()
+    draining.result(TIMEOUT)
+    assert shard.statuses() == {partner.node_id: "active", blocked.node_id: "active"}
+
+
+@pytest.mark.long
 def test_a_node_that_reaches_nobody_condemns_nobody_and_may_be_stopped(rig, firewall):
     rig.start_nodes(3)
     shard = rig.create_shard(replicas=2, points=5)

@@ -1,9 +1,10 @@
 """When reports make a node unreachable, and what the screens, `ok-to-stop`, readers and planners make of that."""
 
+from collections import Counter
 from itertools import permutations, product
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from etcdmeta.commands.group import choose_new_owners
@@ -142,6 +143,12 @@ def test_each_node_has_a_few_probers_among_those_that_use_the_port(nodes):
         assert all(node_id in find_probed_nodes(snapshot, prober) for prober in probers)
 
 
+def test_nodes_that_report_at_the_same_moment_name_a_whole_rack():
+    snapshot, rack = make_cluster(100).snapshot(), range(43, 51)
+    named = Counter(each for one in range(1, 21) for each in choose_named(snapshot, one, rack, is_widespread=False))
+    assert min(named[node_id] for node_id in rack) >= 2
+
+
 def test_a_fault_costs_the_same_among_many_nodes():
     def measure(nodes):
         snapshot = find_faults(make_cluster(nodes), blocked(7))
@@ -242,6 +249,7 @@ def test_in_an_even_partition_the_nodes_that_no_report_names_do_not_count_either
     assert "cannot reach many nodes" in reason
 
 
+@example({link for link in permutations(range(1, 5), 2) if set(link) != {1, 3}}, (1, 3))
 @given(st.sets(st.sampled_from(list(permutations(range(1, 5), 2)))), st.sampled_from(list(product((1, 2), (3, 4)))))
 def test_a_yes_makes_no_shard_unavailable(broken_links, owners):
     cluster = make_cluster(4)
