@@ -436,7 +436,7 @@ def _new_owner_not_ready(removal: _Removal, node_id: int) -> str:
     capabilities = removal.snapshot.capabilities(node_id)
     if not capabilities.is_reachable:
         return describe_down(removal.snapshot, node_id, "the new owner")
-    if not capabilities.serves_reads:
+    if not (capabilities.serves_reads and capabilities.is_source):
         return f"the new owner, node {node_id}, cannot use its storage"
     return ""
 

@@ -4,8 +4,8 @@ import pytest
 
 from etcdmeta.model.entities import StorageProblem, StorageProblemKind
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
-from etcdmeta.model.moves import allowed_sources
-from etcdmeta.model.plans import Move
+from etcdmeta.model.moves import allowed_sources, assess_move
+from etcdmeta.model.plans import Move, PlanState
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_repair, plan_replication
 from etcdmeta.records import keys
 from etcdmeta.report.shard_json import make_status_listing
@@ -14,7 +14,7 @@ from etcdmeta.report.stop_check import check_stop, describe_absence
 from etcdmeta.report.storage_advice import advise_on_storage
 from tests.report.snapshots import NOW, WEEK, owner
 from tests.report.test_damage import change_node, explain, gated, healing, view_of
-from tests.report.test_shard_advice import BY_HAND, behind, suggest
+from tests.report.test_shard_advice import BY_HAND, behind, plan, suggest
 
 HANGS, FULL = StorageProblemKind.HANGS, StorageProblemKind.FULL
 MEND_2 = (BY_HAND, "node show 2")
@@ -111,6 +111,13 @@ def test_an_unwritable_disk_is_no_source():
     assert [each.node_id for each in allowed_sources(snapshot, Move(1, 2, 3))] == [1]
     alone = report(gated(owner(2)), StorageProblemKind.UNWRITABLE, 2).snapshot()
     assert not any(step.command for step in advise_on_storage(alone, alone.node(2), NOW))
+
+
+def test_a_move_keeps_the_old_owner_while_the_new_one_is_unwritable():
+    move, running = Move(1, 1, 3), plan(PlanState.RUNNING)
+    cluster = gated(owner(1), owner(2), owner(3))
+    assert assess_move(cluster.snapshot(), running, move).next_step
+    assert not assess_move(report(cluster, StorageProblemKind.UNWRITABLE, 3).snapshot(), running, move).next_step
 
 
 def test_a_rebalance_gives_it_nothing():
