@@ -723,7 +723,7 @@ class Agent:
         return None
 
     def _report_probes(self) -> ProbeReport | None:
-        """Called like `_measure_load`. Only a subclass that uses the port between nodes can probe them."""
+        """The results of probes, for the heartbeat. Only a subclass that uses the port between nodes has any."""
         return None
 
     def _certificate_expiries(self) -> dict[str, float]:

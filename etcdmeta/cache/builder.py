@@ -267,7 +267,7 @@ class TablesBuilder:
         return before
 
     def _index_liveness(self, node_id: int, row: Row | None) -> None:
-        """Must come before the row is stored."""
+        """Updates the tables that are derived from liveness records. Call it before the row is stored."""
         tables = self._tables
         # Usually no node reports another one, and then the old record need not be decoded.
         old = _reach_of(tables.liveness.get(node_id) if len(tables.unreached_by) else None)

@@ -46,9 +46,8 @@ _REASONS_OF_IMPAIRMENTS = {
     Impairment.UNREACHABLE: NoCatchUp.UNREACHABLE,
     Impairment.DISK_UNWRITABLE: NoCatchUp.DISK_UNWRITABLE,
     Impairment.DISK_FULL: NoCatchUp.DISK_FULL,
-    Impairment.STORAGE_PROBLEM: NoCatchUp.STORAGE_FAILS,
 }
-"""Those that have better words than `NoCatchUp.TAKES_NO_WRITES`."""
+"""The reason for each impairment. One that is not listed gives `NoCatchUp.TAKES_NO_WRITES`."""
 
 
 class LocalFacts(NamedTuple):

@@ -44,7 +44,7 @@ def select_reported(snapshot: Snapshot, node_id: int, found: Iterable[NodeProble
 
 
 def _lacks_reports(snapshot: Snapshot, node_id: int, problem: NodeProblem, enough: int) -> bool:
-    """Reports that cannot make a node unreachable must not displace one that can."""
+    """Whether a further report about the node is of use. Many that make no verdict must not displace one that can."""
     if len(snapshot.unreached_by(node_id)) < enough:
         return True
     return not problem.is_widespread and snapshot.capabilities(node_id).is_reachable

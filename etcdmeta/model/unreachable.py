@@ -14,7 +14,7 @@ MIN_REPORTERS: Final = 2
 
 
 def is_over_a_third(part: int, nodes: int) -> bool:
-    """So many nodes rarely fail by themselves. The cause is then probably the network, or the one that sees them so."""
+    """Whether ``part`` is more than a third of ``nodes``. So many rarely fail alone, so the network is suspect."""
     return 3 * part > nodes
 
 
@@ -24,7 +24,10 @@ def find_report(reporter: Liveness) -> NodeProblem | None:
 
 
 def is_unreachable(reporters: Sequence[Liveness], live_nodes: int) -> bool:
-    """``reporters``: the records that name the node. ``live_nodes``: the number of all liveness records."""
+    """Whether these reports make a node unreachable.
+
+    ``reporters``: the records that name the node. ``live_nodes``: the number of all liveness records.
+    """
     if len(reporters) < MIN_REPORTERS:
         return False
     if 2 * len(reporters) > live_nodes:

@@ -745,7 +745,7 @@ class DatabaseNode(Agent):
         return self._load_meter.measure()
 
     def _report_probes(self) -> ProbeReport:
-        """The port is open before the node becomes live, so others may probe it from its first record on."""
+        """The results of probes. The port is open before the node is live, so even the first record has a report."""
         return ProbeReport() if self._reachability is None else self._reachability.make_report()
 
     def _note_storage_failure(self) -> None:

@@ -110,6 +110,15 @@ class ShardPlacement:
         return tuple(status for status in self.owners.values() if status not in OWNER_STATUSES)
 
 
+def _find_nodes_with_discarded(snapshot: Snapshot) -> dict[int, set[int]]:
+    """By shard id, the nodes that still have discarded files of it."""
+    nodes: dict[int, set[int]] = {}
+    for node in snapshot.nodes():
+        for shard_id in find_discarded(snapshot, node.id):
+            nodes.setdefault(shard_id, set()).add(node.id)
+    return nodes
+
+
 class ClusterLayout:
     """The owners of all shards, and the load of all nodes. Planners add moves to it.
 
@@ -150,10 +159,7 @@ class ClusterLayout:
         self.troubled_nodes = {node for node in self.target_nodes if not snapshot.capabilities(node).takes_new_shards}
         self.relieved_nodes = find_relieved_nodes(snapshot)
         self.gated_nodes = {node.id for node in nodes if node.uses_gate}
-        self.nodes_with_discarded: dict[int, set[int]] = {}
-        for node in nodes:
-            for shard_id in find_discarded(snapshot, node.id):
-                self.nodes_with_discarded.setdefault(shard_id, set()).add(node.id)
+        self.nodes_with_discarded = _find_nodes_with_discarded(snapshot)
         self.zones: dict[int, Zone] = {node.id: node.zone(zone_label) for node in nodes}
         self.weights = {node.id: weight_of(node) for node in nodes}
         self.placements: dict[int, ShardPlacement] = {}

@@ -136,6 +136,13 @@ def _find_missing_owner(
     return None
 
 
+def _describe_way_back(snapshot: Snapshot, node_id: int) -> str:
+    """What brings back a node that is down or unreachable."""
+    if snapshot.capabilities(node_id).is_unreachable:
+        return "check its firewall and its address"
+    return f"start its {'database' if snapshot.database_problem(node_id) else 'agent'}"
+
+
 def _describe(
     snapshot: Snapshot,
     plan: MovePlan,
@@ -146,10 +153,6 @@ def _describe(
 ) -> Obstacle:
     first, node = shard_ids[0], f"n{node_id}"
     shards = f"shard {first}" if len(shard_ids) == 1 else pluralize(len(shard_ids), "shard")
-    start = f"start its {'database' if snapshot.database_problem(node_id) else 'agent'}"
-    is_unreachable = snapshot.capabilities(node_id).is_unreachable
-    if is_unreachable:
-        start = "check its firewall and its address"
     match kind:
         case ObstacleKind.TARGET_FAILS:
             owners = (snapshot.shard(shard_id).owner(node_id) for shard_id in shard_ids)
@@ -162,16 +165,17 @@ def _describe(
             way_out = describe_ways_to_space(snapshot, [node_id], plan)
         case ObstacleKind.TARGET_DOWN:
             cause = f"{describe_down(snapshot, node_id)}, and no other node is free for {shards}"
-            way_out = f"{start}, or add a node"
+            way_out = f"{_describe_way_back(snapshot, node_id)}, or add a node"
         case ObstacleKind.TARGET_LEAVES:
             cause, way_out = f"shards cannot move to {node} any more, and no other node is free for them", "add a node"
         case ObstacleKind.OWNER_NEEDED:
             cause = f"{shards} would have too few copies without {node}, and no other node is free"
             way_out = "bring back the other owners, or add a node"
         case ObstacleKind.SOURCE_DOWN:
-            others = "other" if is_unreachable else "live"
+            others = "other" if snapshot.capabilities(node_id).is_unreachable else "live"
             cause = f"{describe_down(snapshot, node_id)}, and no {others} node has a complete copy of {shards}"
-            way_out = f"{start}; if it is gone for good, see `etcdmeta node show {node_id}`"
+            way_back = _describe_way_back(snapshot, node_id)
+            way_out = f"{way_back}; if it is gone for good, see `etcdmeta node show {node_id}`"
         case ObstacleKind.SOURCE_FAILS:
             cause = f"{node} keeps failing to send {shards}"
             way_out = f"check the disk of {node} and the log of its database"

@@ -65,7 +65,7 @@ def _join_steps(advice: Iterable[Advice]) -> str:
 
 
 def find_reliefs_of(snapshot: Snapshot, node_ids: Collection[int], now: int) -> list[Relief]:
-    """The fullest comes first. A node that is no source cannot give shards away, so it is left out."""
+    """The fullest comes first. A node that cannot be a source gives no shards away, so it is left out."""
     working = (node_id for node_id in node_ids if snapshot.capabilities(node_id).is_source)
     disks = find_disks_above(snapshot, DiskLevel.ABOVE_HIGH, working)
     reliefs = {relief.node_id: relief for relief in find_reliefs(snapshot, now)} if disks else {}

@@ -114,7 +114,7 @@ def _describe_loss(snapshot: Snapshot, move: Move) -> str:
 
 
 def _describe_impaired_sources(snapshot: Snapshot, moves: Sequence[Move]) -> list[str]:
-    """Warns of the copies that can only come from a node that is no source now."""
+    """Warns of the copies that can only come from a node that cannot be a source now."""
     impaired = {node_id for node_id in snapshot.impaired_nodes() if not snapshot.capabilities(node_id).is_source}
     if not impaired:
         return []
@@ -127,8 +127,8 @@ def _describe_impaired_sources(snapshot: Snapshot, moves: Sequence[Move]) -> lis
     if not shard_ids:
         return []
     return [
-        f"{pluralize(len(shard_ids), 'shard')} can only be copied from {name_nodes(node_ids)}, which fails until that "
-        f"is mended; see `etcdmeta node show {min(node_ids)}`"
+        f"{pluralize(len(shard_ids), 'shard')} can only be copied from {name_nodes(node_ids)}; these copies will fail "
+        f"until the fault there is mended; see `etcdmeta node show {min(node_ids)}`"
     ]
 
 

@@ -292,20 +292,7 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
         )
     owners = pluralize(len(status.owners), "owner")
     serving = f"{status.ready} of its {owners} {'serve' if status.ready > 1 else 'serves'} it; {policy_wants}."
-    used = {owner.condition for owner in status.owners}
-    serving_statuses = " or ".join(name for name in OWNER_STATUSES if name in SERVING_STATUSES)
-    serving_rule = f"An owner serves a shard when it is {serving_statuses} and its node is live."
-    if DAMAGED in used:
-        serving_rule += " A damaged owner does not count."
-    with_problem = [owner for owner in status.owners if owner.storage_problem]
-    if any(owner.storage_problem and owner.storage_problem.prevents_reads for owner in with_problem):
-        serving_rule += " One whose storage hangs does not serve it, nor does one whose disk is missing."
-    if any(owner.capabilities.serves_reads for owner in with_problem):
-        serving_rule += " One with a full or unwritable disk only serves reads."
-    if status.ready and not any(owner.serves and owner.capabilities.takes_writes for owner in status.owners):
-        serving_rule += " So writes to this shard fail."
-    if list_unreachable_owners(status):
-        serving_rule += " One that other nodes cannot reach does not serve it."
+    serving_rule = " ".join(_list_serving_rules(status))
     match status.health:
         case Health.UNAVAILABLE if is_served_only_damaged(status):
             return (f"No owner serves an intact copy of it; {policy_wants}.",)
@@ -323,6 +310,24 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
             return (serving, "More owners serve it than the policy wants, and none of them is leaving.")
         case Health.OK:
             return (serving,)
+
+
+def _list_serving_rules(status: ShardStatus) -> Iterator[str]:
+    """Say when an owner serves a shard, with the exceptions that apply to this one."""
+    serving_statuses = " or ".join(name for name in OWNER_STATUSES if name in SERVING_STATUSES)
+    yield f"An owner serves a shard when it is {serving_statuses} and its node is live."
+    if any(owner.condition == DAMAGED for owner in status.owners):
+        yield "A damaged owner does not count."
+    if list_unreachable_owners(status):
+        yield "One that other nodes cannot reach does not serve it."
+    problems = [owner.storage_problem for owner in status.owners if owner.storage_problem]
+    if any(problem.prevents_reads for problem in problems):
+        yield "One whose storage hangs does not serve it, nor does one whose disk is missing."
+    if not all(problem.prevents_reads for problem in problems):
+        yield "One with a full or unwritable disk only serves reads."
+    serving = [owner for owner in status.owners if owner.serves]
+    if serving and not any(owner.capabilities.takes_writes for owner in serving):
+        yield "So writes to this shard fail."
 
 
 def _explain_damage(status: ShardStatus) -> Iterator[str]:

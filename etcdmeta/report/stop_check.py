@@ -116,7 +116,9 @@ def check_stop(
     at_risk = find_short(node_ids)
     reasons = [*_find_doubts(snapshot, alarms), *_describe_risks(at_risk, node_ids, reports)]
     if owned and (cut_off := find_cut_off_reporters(snapshot, reports)):
-        reasons.append(f"{name_nodes(cut_off)} cannot reach many nodes, so no copy is certain; see `etcdmeta health`")
+        reasons.append(
+            f"{name_nodes(cut_off)} cannot reach many nodes, so any copy may be affected; see `etcdmeta health`"
+        )
     warnings = list(_find_warnings(snapshot, owned, node_ids, now)) if owned else []
     unchecked: set[int] = set()
     if check_files is not None and not reasons:
@@ -201,7 +203,7 @@ def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int], reports: 
         if troubled := [owner.node_id for owner in others if owner.impairment or owner.node_id in reports]:
             way_out = f"see `etcdmeta node show {troubled[0]}`"
         elif broken := _find_broken_last_copy(status, node_ids):
-            way_out = f"n{broken} only half works, so restart it anyway if that mends it, but keep its files"
+            way_out = f"n{broken} cannot be drained now; if a restart mends it, restart it anyway"
         elif status.ready < max(status.wanted, len(status.owners)) or any(
             owner.status == OwnerStatus.LEAVING for owner in status.owners
         ):
@@ -216,7 +218,7 @@ def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int], reports: 
 
 
 def _find_broken_last_copy(status: ShardStatus, node_ids: Collection[int]) -> int:
-    """The node among these that has the shard's only complete copy, if it is no source. A drain could not help."""
+    """The node among these that has the shard's only complete copy and cannot be a source, or 0."""
     holders = [owner for owner in status.owners if owner.record.has_intact_copy]
     if len(holders) != 1:
         return 0

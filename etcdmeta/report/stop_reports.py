@@ -14,7 +14,10 @@ Reporters = Mapping[int, Collection[int]]
 
 
 def find_reports_against_stop(snapshot: Snapshot, stopped_ids: Collection[int]) -> Reporters:
-    """Leaves out the reports of a node that is known to be at fault itself, so that it can be stopped."""
+    """The reports that count against stopping these nodes.
+
+    Those of a node that is known to be at fault itself are left out, so that it can be stopped.
+    """
     found = {}
     for node_id in snapshot.tables.unreached_by:
         reporters = snapshot.unreached_by(node_id)
@@ -27,7 +30,7 @@ def find_reports_against_stop(snapshot: Snapshot, stopped_ids: Collection[int]) 
 
 
 def find_cut_off_reporters(snapshot: Snapshot, reports: Reporters) -> set[int]:
-    """Those that miss a large part of the cluster, and cannot name all of it. So any copy may be out of their reach."""
+    """The reporters that miss more nodes than they can name. Any copy may be out of their reach."""
     live_nodes, cut_off = len(snapshot.tables.live_node_ids), set()
     for record in filter(None, map(snapshot.liveness, set().union(*reports.values()))):
         report = find_report(record)
@@ -37,7 +40,10 @@ def find_cut_off_reporters(snapshot: Snapshot, reports: Reporters) -> set[int]:
 
 
 def _is_at_fault(snapshot: Snapshot, reporter_id: int, node_id: int, stopped_ids: Collection[int]) -> bool:
-    """A node that cannot open connections is never unreachable. Its fault shows when another one succeeds."""
+    """Whether the reporter is known to cause the failure that it reports.
+
+    A node that cannot open connections never becomes unreachable. Its fault shows when another node succeeds.
+    """
     if snapshot.capabilities(reporter_id).is_unreachable:
         return True
     if reporter_id not in stopped_ids:
@@ -47,7 +53,7 @@ def _is_at_fault(snapshot: Snapshot, reporter_id: int, node_id: int, stopped_ids
 
 
 def _is_unreachable_after_stop(snapshot: Snapshot, node_id: int, stopped_ids: Collection[int]) -> bool:
-    """Among fewer nodes, the remaining reporters can be a majority."""
+    """Whether the node would be unreachable after the stop. Among fewer nodes, its reporters can be a majority."""
     staying = (other for other in snapshot.unreached_by(node_id) if other not in stopped_ids)
     live_nodes = len(snapshot.tables.live_node_ids) - sum(other in snapshot.tables.liveness for other in stopped_ids)
     return is_unreachable(list(filter(None, map(snapshot.liveness, staying))), live_nodes)

@@ -25,7 +25,7 @@ def _can_drain(snapshot: Snapshot, node_id: int, now: int) -> bool:
 
 
 def offer_drain(snapshot: Snapshot, node_id: int, now: int, condition: str) -> Iterator[Advice]:
-    """For a node that is no source. Nothing if no shard could move."""
+    """Yield the step that drains a node which cannot be a source. Yield nothing if no shard could move."""
     if not _can_drain(snapshot, node_id, now):
         return
     kinds = evaluate_node_shards(snapshot, node_id, now).kinds()

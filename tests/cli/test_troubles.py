@@ -91,17 +91,22 @@ def test_node_gone_for_good(any_site: OperatedSite, way_out: str) -> None:
     any_site.check_healthy()
 
 
-@pytest.mark.long
-def test_failing_requests(secured: SecuredSite) -> None:
-    """`tests/node/test_problems.py` causes the reports."""
-    problems = []
+def reporting(problems):
+    """A class of agents that report whatever is in this list."""
 
     class ReportingAgent(Agent):
         def __init__(self, config):
             super().__init__(config, times=AgentTimes(problem_look=0.05))
             self._problems.add_source(problems.copy)
 
-    secured.start(1, ("retention", "ledger"), ReportingAgent)
+    return ReportingAgent
+
+
+@pytest.mark.long
+def test_failing_requests(secured: SecuredSite) -> None:
+    """`tests/node/test_problems.py` causes the reports."""
+    problems = []
+    secured.start(1, ("retention", "ledger"), reporting(problems))
     secured.start(2)
     database = secured.store.create_database("metrics", replicas=2)
     secured.store.create_shard_group("metrics", "autogen", at=0)
@@ -127,17 +132,11 @@ def test_failing_requests(secured: SecuredSite) -> None:
 def test_unreachable_node(secured: SecuredSite) -> None:
     """`tests/node/test_half_working.py` causes the reports."""
     problems = []
-
-    class ReportingAgent(Agent):
-        def __init__(self, config):
-            super().__init__(config, times=AgentTimes(problem_look=0.05))
-            self._problems.add_source(problems.copy)
-
-    secured.start(1, ("retention", "ledger"), ReportingAgent)
+    secured.start(1, ("retention", "ledger"), reporting(problems))
     secured.start(2)
     secured.store.create_database("metrics", replicas=2)
     secured.store.create_shard_group("metrics", "autogen", at=0)
-    secured.start(3, (), ReportingAgent)
+    secured.start(3, (), reporting(problems))
     problems.append(NodeProblem(kind="unreachable", detail="db-2:8088 (connection refused)", node_ids=(2,)))
     secured.store.wait_for(lambda snapshot: snapshot.capabilities(2).is_unreachable, TIMEOUT)
     secured.check_row("A node runs, but is `unreachable`", node=2)

@@ -120,6 +120,13 @@ def test_a_move_keeps_the_old_owner_while_the_new_one_is_unwritable():
     assert not assess_move(report(cluster, StorageProblemKind.UNWRITABLE, 3).snapshot(), running, move).next_step
 
 
+def test_the_explanation_says_when_writes_fail():
+    def says_so(*owners):
+        return "writes to this shard fail" in " ".join(explain(report(gated(*owners), FULL, 2)).why)
+
+    assert (says_so(owner(2)), says_so(owner(1), owner(2))) == (True, False)
+
+
 def test_a_rebalance_gives_it_nothing():
     cluster = gated(owner(1), owner(2))
     for number in range(2, 5):

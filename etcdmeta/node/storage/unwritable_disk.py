@@ -38,15 +38,17 @@ class UnwritableDiskCheck:
         self._has_storage_failed.set()
 
     def look(self) -> None:
-        """Reports a change. Blocks, and the calls must not overlap. A disk that gives no reason is not written to."""
+        """Reports a change. Blocks, and the calls must not overlap. It writes a file only if it has a doubt."""
         has_failed = self._has_storage_failed.is_set()
         self._has_storage_failed.clear()
         if not (self._is_unwritable or has_failed) and os.access(self._folder, os.W_OK):
             return
         try:
             refusal = _find_refusal(self._folder)
-        except OSError:
-            return  # Other errors, such as too many open files, say nothing about the disk.
+        except OSError as error:
+            # Other errors, such as too many open files, say nothing about the disk.
+            log.debug("cannot find out whether %s takes writes: %s", self._folder, error.strerror)
+            return
         if refusal:
             self._note_refusal(refusal)
         else:
