@@ -141,6 +141,10 @@ class Machine:
     def write(self, *times, value="9"):
         self.shard.merge(from_rows(make_rows(*times, value=value)))
 
+    def wait_for_syncs(self):
+        """The agent's lock syncs its note in a thread, which takes its work in order."""
+        self.directory.lock._sync_thread.submit(lambda: None).result(TIMEOUT)
+
     def scan_in_steps(self, now=-DAY, quiet=0):
         scan = DigestScan(self.shard, WINDOWS, now, quiet)
         has_more = scan.begin()
@@ -196,8 +200,10 @@ def test_a_digest_is_gone_before_its_window_changes(machine, times, kept):
 
 def test_a_write_into_a_window_without_a_digest_syncs_nothing(machine):
     machine.write(203)
+    machine.wait_for_syncs()
     os.fsync.reset_mock()
     machine.write(204, 600, 9999)
+    machine.wait_for_syncs()
     assert not os.fsync.called
     assert machine.scan() == [1, 2, 5, 6, 7]
 
