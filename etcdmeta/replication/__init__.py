@@ -6,8 +6,9 @@ database supplies storage and network. ``etcdmeta help replication`` shows how. 
 database that supplies only storage.
 """
 
+from etcdmeta.replication.admission import Admission
 from etcdmeta.replication.async_router import AsyncRouter
-from etcdmeta.replication.gate import Admission, Gate
+from etcdmeta.replication.gate import Gate
 from etcdmeta.replication.reads import ShardRead
 from etcdmeta.replication.router import Router
 from etcdmeta.replication.tickets import Destination, Ticket, remote_error

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import threading
-import warnings
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path
@@ -15,10 +15,12 @@ from weakref import WeakValueDictionary
 from etcdmeta import clock
 from etcdmeta.errors import ConfigurationInvalid, StaleRoute, StoreClosed, TooStale, WaitTimedOut
 from etcdmeta.model.damage import has_other_intact_copy, may_confirm_writes
+from etcdmeta.model.entities import Shard
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
-from etcdmeta.replication.gate_damage import KnownDamage, make_refusal
+from etcdmeta.replication.admission import Admission, Step
+from etcdmeta.replication.gate_damage import Damage, KnownDamage, make_refusal
 from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.gate_note import GateNote
 from etcdmeta.replication.gate_start import ShardFiles, load_floor, read_current
@@ -33,13 +35,6 @@ OLD_DISK = "the disk is an older image of the node's disk"
 """The reason for the damage of a node that `Gate.has_missed_a_start`."""
 
 _MAX_WAITING_THREADS = 32
-_NEVER_ENTERED = (
-    "a request at the gate was never entered, so its ticket was not checked and points can be lost; "
-    "write `with gate.admit(ticket) as shard_id:` around the work, and likewise for read and export"
-)
-
-_Step = Callable[[float], None]
-"""Something that blocks, and must happen before a request can enter. It gets the seconds that are left."""
 
 
 class _Use(Enum):
@@ -155,19 +150,25 @@ class Gate:
         parsed = ticket if isinstance(ticket, Ticket) else Ticket.parse(ticket)
         with self._left:
             inside = self._inside.get(parsed.shard_id, ())
-            if (_Use.READ, parsed) not in inside and (_Use.EXPORT, parsed) not in inside:
+            uses = [use for use in (_Use.EXPORT, _Use.READ) if (use, parsed) in inside]
+            if not uses:
                 raise _stale(parsed, "no read or export with this ticket is inside the gate, so none can be resumed")
             removal = self._removals.setdefault(parsed.shard_id, threading.Event())
 
-        def enter() -> Iterator[_Step]:
+        def enter() -> Iterator[Step]:
             with self._left:
                 self._check_open()
                 if removal.is_set():
                     raise _stale(parsed, f"node {self.node_id} has removed rows of shard {parsed.shard_id} meanwhile")
-                self._inside.setdefault(parsed.shard_id, []).append((_Use.READ, parsed))
+                self._inside.setdefault(parsed.shard_id, []).extend((use, parsed) for use in uses)
             return iter(())
 
-        leave = partial(self._leave, _Use.READ, parsed)
+        def leave(has_succeeded: bool) -> None:
+            """If a read and an export have the same ticket, either may be the caller. So the rules of both apply."""
+            with ExitStack() as leaving:
+                for use in uses:
+                    leaving.callback(self._leave, use, parsed, has_succeeded)
+
         return partial(Admission, parsed.shard_id, enter, leave, self._find_deadline, self._threads)
 
     def drop(self, shard_id: int) -> Admission:
@@ -180,8 +181,9 @@ class Gate:
         A locked file or a full disk is not damage. ``reason`` is shown to operators, so it must not contain secrets.
         The call writes a small file, and needs no etcd. It may be repeated, also inside a request.
 
-        From now on, also after a restart, requests for the shard raise `ShardDamaged`. `Copying` marks the owner, calls
-        `ShardTransfer.salvage`, and catches up. If no other owner has an intact copy, the gate still admits writes.
+        From now on, also after a restart, requests for the shard raise `ShardDamaged`. Running ones do so when they
+        leave the gate. `Copying` marks the owner, calls `ShardTransfer.salvage`, and catches up. If no other owner has
+        an intact copy, the gate still admits writes.
 
         ``is_partial``: the database itself refuses each read that touches the damage. Then the gate lets reads pass
         while no intact owner is live.
@@ -260,7 +262,7 @@ class Gate:
     def _find_deadline(self) -> float:
         return clock.monotonic() + self._store.internal.choose_timeout(self._timeout)
 
-    def _steps_to_enter(self, use: _Use, ticket: Ticket) -> Iterator[_Step]:
+    def _steps_to_enter(self, use: _Use, ticket: Ticket) -> Iterator[Step]:
         """Yields what must happen first, and ends when the request has entered. Never blocks."""
         needed_floor = None
         has_tried_floor = False
@@ -300,37 +302,35 @@ class Gate:
                 del self._inside[ticket.shard_id]
             self._release_file_if_done()
             self._left.notify_all()
-        if has_succeeded and use is _Use.WRITE and (damage := self._damage.find(ticket.shard_id)) is not None:
-            # The damage was reported while the write was running.
-            shard = self._store.latest().find_shard(ticket.shard_id)
-            if shard is None or not may_confirm_writes(shard, self.node_id):
-                raise make_refusal(self.node_id, ticket.shard_id, damage.reason)
+        if has_succeeded:  # The damage may have been reported while the request was running.
+            self._check_damage(self._store.latest(), use, ticket)
 
     def _check_damage(self, snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
-        """Raises `ShardDamaged` if the node must leave this request to another owner."""
+        """Raises `ShardDamaged` if the node must leave this request to another owner.
+
+        When a request leaves, the shard may have moved away, or be gone. That alone does not make it fail.
+        """
         shard_id = ticket.shard_id
         if use in _EXCLUSIVE or _is_merge(snapshot, use, ticket):
             return
         if self.has_missed_a_start(snapshot):
             raise make_refusal(self.node_id, shard_id, OLD_DISK)
-        shard = snapshot.shard(shard_id)
-        owner, damage = shard.owner(self.node_id), self._damage.find(shard_id)
-        assert owner is not None  # `_check_owner` has passed
-        if damage is None and not (owner.serves and owner.damage):
+        shard = snapshot.find_shard(shard_id) or Shard(id=shard_id)
+        damage = self._damage.find(shard_id) or _find_recorded_damage(shard, self.node_id)
+        if damage is None:
             return
         if use is _Use.WRITE:
             may_pass = may_confirm_writes(shard, self.node_id)
         elif use is _Use.READ:
-            is_partial = damage is not None and damage.is_partial
-            may_pass = is_partial and not has_other_intact_copy(shard, self.node_id, snapshot)
+            may_pass = damage.is_partial and not has_other_intact_copy(shard, self.node_id, snapshot)
         else:
             may_pass = False
         if not may_pass:
-            raise make_refusal(self.node_id, shard_id, owner.damage if damage is None else damage.reason)
+            raise make_refusal(self.node_id, shard_id, damage.reason)
 
     # --- The metadata by which the gate decides
 
-    def _find_missing_metadata(self, snapshot: Snapshot, ticket: Ticket) -> _Step | None:
+    def _find_missing_metadata(self, snapshot: Snapshot, ticket: Ticket) -> Step | None:
         """None if the snapshot is at least as new as both the ticket and the floor."""
         self._check_open()
         floor, cluster = self._floor, require_trusted(snapshot)
@@ -440,6 +440,12 @@ def _check_owner(snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
         raise _stale(ticket, f"the router does not know the latest copy of shard {shard_id}")
 
 
+def _find_recorded_damage(shard: Shard, node_id: int) -> Damage | None:
+    """The damage of a serving owner according to the metadata, which remembers it if the gate has lost its list."""
+    owner = shard.owner(node_id)
+    return Damage(owner.damage, is_partial=False) if owner is not None and owner.serves and owner.damage else None
+
+
 def _find_start_count(snapshot: Snapshot, node_id: int) -> int:
     """The highest number that the node has told etcd, at a start or later."""
     record = snapshot.verification(node_id)
@@ -459,77 +465,3 @@ def _is_source_of_copy(snapshot: Snapshot, ticket: Ticket) -> bool:
 
 def _stale(ticket: Ticket, message: str) -> StaleRoute:
     return StaleRoute(message, value=str(ticket), remedy="try again with current metadata")
-
-
-class Admission:
-    """A request at a `Gate`, for ``with`` or ``async with``. Entering returns the id of the shard.
-
-    Entering raises `StaleRoute`, `ClusterRestored`, `ShardDamaged`, `TooStale` or `WaitTimedOut`. Return the error's
-    ``reason`` to the sender, for `remote_error`. Leaving a write raises `ShardDamaged` if the shard has turned out to
-    be damaged meanwhile, so answer the sender after the block.
-
-    Nothing is checked before it is entered. So one that is discarded unused causes a RuntimeWarning, as a coroutine
-    does that is never awaited.
-    """
-
-    def __init__(
-        self,
-        shard_id: int,
-        steps: Callable[[], Iterator[_Step]],
-        leave: Callable[[bool], None],
-        deadline: Callable[[], float],
-        threads: Threads,
-        *,
-        leaving_blocks: bool = False,
-    ) -> None:
-        """Admissions are made by `Gate`."""
-        self._shard_id = shard_id
-        self._steps = steps
-        self._leave = leave
-        self._deadline = deadline
-        self._threads = threads
-        self._leaving_blocks = leaving_blocks
-        self._was_entered = False
-
-    def __del__(self) -> None:
-        if not self._was_entered:
-            warnings.warn(_NEVER_ENTERED, RuntimeWarning, stacklevel=2)
-
-    def __enter__(self) -> int:
-        self._was_entered = True
-        deadline = self._deadline()
-        for step in self._steps():
-            self._run(step, deadline)
-        return self._shard_id
-
-    def __exit__(self, error_type: object = None, *_: object) -> None:
-        self._leave(error_type is None)
-
-    async def __aenter__(self) -> int:
-        self._was_entered = True
-        deadline = self._deadline()
-        for step in self._steps():  # a step holds nothing, so a cancelled task leaves nothing behind
-            await self._threads.run(self._run, step, deadline)
-        return self._shard_id
-
-    async def __aexit__(self, error_type: object = None, *_: object) -> None:
-        has_succeeded = error_type is None
-        if has_succeeded and self._leaving_blocks:
-            await self._leave_in_thread()
-        else:
-            self._leave(has_succeeded)
-
-    async def _leave_in_thread(self) -> None:
-        """Leaves the gate in a new thread, because all of the gate's threads may be waiting for this request."""
-        try:
-            leaving = Threads("gate").run(self._leave, True)
-        except RuntimeError:  # The process cannot start a thread, but the shard must not stay closed.
-            self._leave(True)
-        else:
-            await leaving
-
-    def _run(self, step: _Step, deadline: float) -> None:
-        timeout = deadline - clock.monotonic()
-        if timeout <= 0:
-            raise WaitTimedOut(f"shard {self._shard_id} is busy", value=self._shard_id, remedy="try again")
-        step(timeout)

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from functools import partial
 
 import pytest
 
@@ -10,6 +11,7 @@ from etcdmeta.commands.damage import AcceptDamage, ReportDamage
 from etcdmeta.commands.replication import Mark, MarkMissedWrites
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.replication.tickets import MERGE_TOKEN
 from tests.replication.database import TIMEOUT, one_way
 
 
@@ -49,6 +51,63 @@ def test_the_last_copy_does_what_it_still_can(db, is_partial, expected):
     node.gate.report_damage(1, "a bad row", is_partial=is_partial)
     node.open_gate()
     assert passing(node.gate, db.ticket(1)) == expected
+
+
+def leave_after(gate, use, ticket, event, *, is_resumed):
+    """Lets ``event`` happen inside a request, or between its pages. Returns whether the request then succeeds."""
+    try:
+        with getattr(gate, use)(ticket):
+            resume = gate.prepare_resume(ticket)
+            if not is_resumed:
+                event()
+        if is_resumed:
+            event()
+            with resume():
+                pass
+    except errors.ShardDamaged:
+        return False
+    return True
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize(
+    ("use", "replicas", "is_partial", "succeeds"),
+    [("export", 1, True, False), ("read", 1, True, True), ("read", 1, False, False), ("read", 2, True, False)],
+)
+def test_a_request_fails_if_damage_is_reported_meanwhile(db, use, replicas, is_partial, succeeds, is_resumed):
+    node, *_ = db.create(nodes=replicas, replicas=replicas)
+    report = partial(node.gate.report_damage, 1, "a bad row", is_partial=is_partial)
+    assert leave_after(node.gate, use, db.ticket(1), report, is_resumed=is_resumed) == succeeds
+    with pytest.raises(errors.StaleRoute, match="no read or export"):
+        node.gate.prepare_resume(db.ticket(1))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize("is_damaged", [False, True])
+@pytest.mark.parametrize("fate", ["moved", "dropped"])
+def test_a_read_of_a_shard_that_leaves_meanwhile_fails_only_with_damage(db, fate, is_damaged, is_resumed):
+    (node,) = db.create(nodes=1, replicas=1)
+
+    def take_shard_away():
+        if fate == "moved":
+            db.move(1, node.id, db.add_node().id)
+        else:
+            db.store.drop_database("metrics")
+        node.store.read_consistent()
+        if is_damaged:
+            node.gate.report_damage(1, "a bad row")
+
+    assert leave_after(node.gate, "read", db.ticket(1), take_shard_away, is_resumed=is_resumed) != is_damaged
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_a_merge_takes_what_a_damaged_copy_has(db, is_resumed):
+    (node,) = db.create(nodes=1, replicas=1)
+    db.store.accept_restore()
+    report = partial(node.gate.report_damage, 1, "a bad row")
+    assert leave_after(node.gate, "export", db.ticket(1)._replace(token=MERGE_TOKEN), report, is_resumed=is_resumed)
 
 
 def test_an_intact_owner_is_not_marked_in_favour_of_a_damaged_one():

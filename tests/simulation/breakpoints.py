@@ -15,7 +15,7 @@ from etcdmeta.node.storage.digests import LocalDigests
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.storage.whole_files import LocalFiles
-from etcdmeta.replication.gate import Admission, Gate
+from etcdmeta.replication import Admission, Gate
 from etcdmeta.store import MetaStore
 from tests.points_campaign.node import wrap
 from tests.simulation.world.scheduler import scheduler
