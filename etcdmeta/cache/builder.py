@@ -55,6 +55,7 @@ FLAT_TABLES: dict[RecordKind, str] = {
     RecordKind.IMPORT: "imports",
     RecordKind.FILE_REPORT: "file_reports",
     RecordKind.VERIFICATION: "verifications",
+    RecordKind.STARTS: "starts",
     RecordKind.LEFTOVERS: "leftovers",
     RecordKind.JOB: "jobs",
     RecordKind.LIVENESS: "liveness",

@@ -47,6 +47,7 @@ INDEX_KINDS = frozenset(
         RecordKind.PLAN_MOVES,
         RecordKind.FILE_REPORT,
         RecordKind.VERIFICATION,
+        RecordKind.STARTS,
         RecordKind.LEFTOVERS,
         RecordKind.SIZES,
         RecordKind.OTHER,

@@ -17,6 +17,7 @@ from etcdmeta.commands.replication import mark_owner
 from etcdmeta.commands.shard import ShardEdit, check_attempt
 from etcdmeta.errors import InvalidInput, TransitionRefused
 from etcdmeta.model.damage import must_step_back
+from etcdmeta.model.starts_record import NodeStarts
 from etcdmeta.model.verification_record import FileCheck, Verification
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -209,6 +210,43 @@ class RaiseStartCount(Command):
         return _store_count(context, self.node_id, "running_count", self.count, summary)
 
 
+class CountWithoutPush(Command):
+    """Records the count of starts of a node that cannot push its rows, at a start or later. It never decreases.
+
+    The number has a record of its own, because every release takes ``verification/N`` to mean that the node can push.
+
+    Compares: ``mod(starts/N)``.
+    Writes: ``starts/N``.
+    Result: ``node_id``.
+    Errors: `NodeNotFound`, `InvalidInput`.
+    """
+
+    NAME: ClassVar[str] = "count without push"
+
+    node_id: int
+    count: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        snapshot = context.snapshot
+        node = get_unremoved_node(snapshot, self.node_id)
+        _check_count(self.count)
+        snapshot.require_readable(f"the count of starts of node {node.id}", "starts", node.id)
+        key, record = keys.starts(node.id), snapshot.node_starts(node.id)
+        summary = f"node {node.id} has started or stored rows, so older images of its disk are outdated"
+        result = {"node_id": node.id}
+        if record is None:
+            first = encode_record(NodeStarts(node_id=node.id, count=self.count))
+            return TransactionBuilder().require_absent(key).put(key, first).build(summary, result)
+        if record.count >= self.count:
+            return unchanged(summary, result)
+        return TransactionBuilder().update(key, record, count=self.count).build(summary, result)
+
+
+def _check_count(count: int) -> None:
+    if not 0 < count < 2**64:
+        raise InvalidInput(f"invalid number of starts: {count}", value=count, rule="they count from 1")
+
+
 def _store_count(
     context: CommandContext,
     node_id: int,
@@ -221,8 +259,7 @@ def _store_count(
 ) -> PreparedTransaction:
     snapshot = context.snapshot
     node = get_unremoved_node(snapshot, node_id)
-    if not 0 < count < 2**64:
-        raise InvalidInput(f"invalid number of starts: {count}", value=count, rule="they count from 1")
+    _check_count(count)
     snapshot.require_readable(f"the verification record of node {node.id}", "verification", node.id)
     key, record = keys.verification(node.id), snapshot.verification(node.id)
     change: dict[str, int | FileCheck] = {field: count}

@@ -478,7 +478,7 @@ class FinishNodeRemoval(Command):
     The record of the node stays as a tombstone, so its id is not used again. Its address becomes free.
 
     Compares: ``mod(node/N)``, and that no import changed, because an import can publish shards of this node.
-    Writes: ``node/N``, with state removed; deletes ``name/host/E``, ``live/N``, ``leftovers/N`` and
+    Writes: ``node/N``, with state removed; deletes ``name/host/E``, ``live/N``, ``leftovers/N``, ``starts/N`` and
     ``verification/N``.
     Result: ``node_id``.
     Errors: `NodeNotFound`, `TransitionRefused` (the removal has not begun, or begins in the same batch),
@@ -530,6 +530,8 @@ def delete_node_reports(builder: TransactionBuilder, snapshot: Snapshot, node_id
         builder.delete(keys.leftovers(node_id))
     if node_id in snapshot.tables.verifications:
         builder.delete(keys.verification(node_id))
+    if node_id in snapshot.tables.starts:
+        builder.delete(keys.starts(node_id))
     if node_id in snapshot.tables.size_pages:
         builder.delete_range(*keys.sizes_range(node_id))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 
-from etcdmeta.commands.damage import CountStart, RaiseStartCount
+from etcdmeta.commands.damage import CountStart, CountWithoutPush, RaiseStartCount
 from etcdmeta.copies.context import DamageGate, JobContext
 from etcdmeta.copies.healing import mark_own_copies
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
@@ -58,18 +58,22 @@ class StartCount(NodeJob):
 
         The disk comes first, so that its number is never below that in etcd unless it is an older image.
         """
-        node_id = self._context.node_id
         if self._uncommitted is None:
             changes = self._context.count_changes()  # rows that are stored from now on need another raise
             self._uncommitted = await self._context.threads.run(self._count_on_disk)
             self._counted_changes = changes
-        if self._is_start_counted:
-            command = RaiseStartCount(node_id=node_id, count=self._uncommitted)
-            await self._context.threads.run(self._context.commits.execute, command)
-        else:
-            await self._context.threads.run(self._commit_start, self._uncommitted)
+        await self._context.threads.run(self._commit_count, self._uncommitted)
         self._is_start_counted = True
         self._uncommitted = None
+
+    def _commit_count(self, count: int) -> None:
+        context = self._context
+        if context.sharing is None:
+            context.commits.execute(CountWithoutPush(node_id=context.node_id, count=count))
+        elif self._is_start_counted:
+            context.commits.execute(RaiseStartCount(node_id=context.node_id, count=count))
+        else:
+            self._commit_start(count)
 
     def _commit_start(self, starts: int) -> None:
         """An older agent refuses an offer that it does not know, so the offers are given up from the newest on."""

@@ -75,6 +75,7 @@ from etcdmeta.model.shard_index import ShardIndex, ShardsByPattern
 from etcdmeta.model.size_page import SizePage
 from etcdmeta.model.size_record import page_of
 from etcdmeta.model.size_totals import DataSize, SizeSums, SizeTotal, add_up_sizes
+from etcdmeta.model.starts_record import NodeStarts
 from etcdmeta.model.states import AnyOwnerStatus, NodeState, OwnerStatus, Privilege
 from etcdmeta.model.tables import (
     DatabaseTable,
@@ -744,6 +745,11 @@ class Snapshot:
         """What the node has compared with other owners. None if its database cannot do that."""
         row = self.tables.verifications.get(node_id)
         return None if row is None else self.decode(Verification, row, node_id)
+
+    def node_starts(self, node_id: int) -> NodeStarts | None:
+        """The node's count of starts. None unless it has counted them while its database could not push its rows."""
+        row = self.tables.starts.get(node_id)
+        return None if row is None else self.decode(NodeStarts, row, node_id)
 
     def leftovers(self, node_id: int) -> Leftovers | None:
         """The node's files of shards that it no longer owns. None if it has reported none since the last restore."""

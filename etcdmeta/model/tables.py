@@ -190,6 +190,7 @@ class Tables(_Table):
     custom: PersistentMap[int, PersistentMap[str, Row]] = EMPTY_MAP
     custom_usage: CustomUsage = CustomUsage()
     jobs: PersistentMap[str, Row] = EMPTY_MAP
+    starts: PersistentMap[int, Row] = EMPTY_MAP
 
     def policy(self, database_id: int, policy_id: int) -> PolicyTable | None:
         """The table of a retention policy. None if the record of the policy or of its database does not exist."""

@@ -58,6 +58,7 @@ from etcdmeta.model.shard_index import GroupPatterns
 from etcdmeta.model.size_page import SizePage
 from etcdmeta.model.size_record import SizeReport
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.starts_record import NodeStarts
 from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.tables import PolicyChildRow, Row, ShardOwners
 from etcdmeta.model.verification_record import FileCheck, Finding, Verification, VerificationAnswer, VerifiedSpan
@@ -109,6 +110,7 @@ _FORMATS: dict[type[Record], _Format] = {
     Import: _Format(RecordKind.IMPORT, pb.Import, ("id",)),
     FileReport: _Format(RecordKind.FILE_REPORT, pb.FileReport, ("node_id",)),
     Verification: _Format(RecordKind.VERIFICATION, pb.Verification, ("node_id",)),
+    NodeStarts: _Format(RecordKind.STARTS, pb.NodeStarts, ("node_id",)),
     Leftovers: _Format(RecordKind.LEFTOVERS, pb.Leftovers, ("node_id",)),
     SizeReport: _Format(RecordKind.SIZES, pb.SizeReport, ("node_id", "page")),
     JobRecord: _Format(RecordKind.JOB, pb.Job, ("name",)),

@@ -129,6 +129,10 @@ def verification(node_id: int) -> bytes:
     return b"state/verification/%016x" % node_id
 
 
+def starts(node_id: int) -> bytes:
+    return b"state/starts/%016x" % node_id
+
+
 def leftovers(node_id: int) -> bytes:
     return b"state/leftovers/%016x" % node_id
 
@@ -348,6 +352,7 @@ class RecordKind(StrEnum):
     IMPORT = "import"
     FILE_REPORT = "file report"
     VERIFICATION = "verification"
+    STARTS = "starts"
     LEFTOVERS = "leftovers"
     SIZES = "sizes"
     JOB = "job"
@@ -393,6 +398,7 @@ _LAYOUTS = {
     RecordKind.IMPORT: b"state/import/%016x",
     RecordKind.FILE_REPORT: b"state/files/%016x",
     RecordKind.VERIFICATION: b"state/verification/%016x",
+    RecordKind.STARTS: b"state/starts/%016x",
     RecordKind.LEFTOVERS: b"state/leftovers/%016x",
     RecordKind.SIZES: b"state/sizes/%016x/%016x",
     RecordKind.JOB: b"state/job/%b",

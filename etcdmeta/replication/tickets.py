@@ -87,8 +87,8 @@ def find_count_revision(snapshot: Snapshot, node_id: int) -> int:
 
     An older image of a disk brings an older cache file along, by which the gate would take the image for current.
     """
-    _value, mod_revision, _create_revision = snapshot.tables.verifications.get(node_id, (b"", 0, 0))
-    return mod_revision
+    rows = (table.get(node_id, (b"", 0, 0)) for table in (snapshot.tables.verifications, snapshot.tables.starts))
+    return max(mod_revision for _value, mod_revision, _create_revision in rows)
 
 
 def require_trusted(snapshot: Snapshot) -> ClusterRecord:

@@ -36,7 +36,9 @@ MIN_KEPT_ENTRIES = 50_000
 MAX_LASTING_ENTRIES = 10_000
 MAX_LISTED_KEYS = 10
 """How many keys of undecodable entries are listed. The others are only counted."""
-ROUTINE_COMMANDS: Final = frozenset({"raise start count", REPORT_COMMAND, "report verified", "answer verification"})
+ROUTINE_COMMANDS: Final = frozenset(
+    {"raise start count", "count without push", REPORT_COMMAND, "report verified", "answer verification"}
+)
 """Nodes commit these again and again. Without its entry an operation can run twice, so that must be harmless."""
 _ENTRIES_PER_PAGE = 5_000
 _DELETES_PER_FLOOR = 25_000

@@ -30,7 +30,9 @@ DEFAULT_GRACE_SECONDS = 3600.0
 _MAX_UNREAD_OPERATIONS = 1000
 _LEDGER_TIMEOUT_SECONDS = 60.0
 _NOT_RECORDS = (keys.RecordKind.GENERATION, keys.RecordKind.LIVENESS, keys.RecordKind.PROGRESS)
-_NODE_REPORTS = frozenset({keys.RecordKind.VERIFICATION, keys.RecordKind.SIZES, keys.RecordKind.LEFTOVERS})
+_NODE_REPORTS = frozenset(
+    {keys.RecordKind.VERIFICATION, keys.RecordKind.STARTS, keys.RecordKind.SIZES, keys.RecordKind.LEFTOVERS}
+)
 
 
 class _Login(NamedTuple):

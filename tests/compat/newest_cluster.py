@@ -7,7 +7,14 @@ Older releases back it up, export it and write to it in `tests.compat.releases`.
 from unittest.mock import patch
 
 from etcdmeta.backup.import_source import read_source
-from etcdmeta.commands.damage import AcceptDamage, CountStart, RaiseStartCount, ReportDamage, ReportHealingProblem
+from etcdmeta.commands.damage import (
+    AcceptDamage,
+    CountStart,
+    CountWithoutPush,
+    RaiseStartCount,
+    ReportDamage,
+    ReportHealingProblem,
+)
 from etcdmeta.commands.deletion import BeginDeletion
 from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
 from etcdmeta.commands.hold import ReportFiles, ReportMerge
@@ -104,6 +111,7 @@ def _verify_shards(store):
     store.execute(RequestFileCheck(node_id=1))
     store.execute(AnswerFileCheck(node_id=1, request=1, problem="the disk is not mounted"))
     store.execute(RaiseStartCount(node_id=1, count=4))
+    store.execute(CountWithoutPush(node_id=2, count=5))
     store.execute(RequestVerification(node_id=1, shard_ids=(1, 2)))
     difference, problem = (1, NOW, 2, 900, 0, ""), (2, NOW, 2, 0, 5, "rows without a checksum differ")
     counts = {"done": 2, "compared_rows": 5000, "sent_rows": 900}

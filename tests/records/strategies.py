@@ -39,6 +39,7 @@ from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.names import text_from_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.size_record import SizeReport
+from etcdmeta.model.starts_record import NodeStarts
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege, SubscriptionMode
 from etcdmeta.model.verification_record import FileCheck, Finding, Verification, VerificationAnswer, VerifiedSpan
 
@@ -251,6 +252,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         shards=st.lists(ids, max_size=3).map(tuple),
         sizes=st.lists(ids, max_size=3).map(tuple),
     ),
+    NodeStarts: st.builds(NodeStarts, node_id=ids, count=ids),
     JobRecord: st.builds(JobRecord, name=words, paused_at=times, reason=words, resumed_at=times),
     Liveness: st.builds(
         Liveness,

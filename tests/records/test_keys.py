@@ -52,6 +52,7 @@ TABLE: list[tuple[bytes, bytes, RecordRef]] = [
     (keys.file_report(A), b"state/files/" + HEX_A, (RecordKind.FILE_REPORT, (A,))),
     (keys.verification(A), b"state/verification/" + HEX_A, (RecordKind.VERIFICATION, (A,))),
     (keys.job("a.b"), b"state/job/=a%2Eb", (RecordKind.JOB, ("a.b",))),
+    (keys.starts(A), b"state/starts/" + HEX_A, (RecordKind.STARTS, (A,))),
     (keys.leftovers(A), b"state/leftovers/" + HEX_A, (RecordKind.LEFTOVERS, (A,))),
     (keys.sizes(A, B), b"state/sizes/" + HEX_A + b"/" + HEX_B, (RecordKind.SIZES, (A, B))),
     (keys.import_(A), b"state/import/" + HEX_A, (RecordKind.IMPORT, (A,))),

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from etcdmeta.cache.builder import apply_revision
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.entities import Liveness, Node, StorageProblem, StorageProblemKind
+from etcdmeta.model.starts_record import NodeStarts
 from etcdmeta.model.verification_record import Verification
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -91,8 +92,12 @@ def test_answers_follow_every_change(random):
 
 def test_only_a_consistent_read_demands_the_owners_latest_count_of_starts():
     finder, snapshot = ShardFinder(None), make_snapshot(groups=1, nodes=(2,))
-    for starts in (1, 2):
-        snapshot = commit(snapshot, keys.verification(2), Verification(node_id=2, starts=starts))
+    for key, record in (
+        (keys.verification(2), Verification(node_id=2, starts=1)),
+        (keys.starts(2), NodeStarts(node_id=2, count=2)),
+        (keys.verification(2), Verification(node_id=2, starts=3)),
+    ):
+        snapshot = commit(snapshot, key, record)
         for consistent, revision in (True, snapshot.revision), (False, snapshot.group(1).mod_revision):
             (read,) = finder.find(snapshot, *EVERYTHING, consistent=consistent)
             assert read.owners[0].ticket.revision == revision

@@ -13,6 +13,7 @@ from etcdmeta.commands.custom_record import DeleteRecord, SetRecord
 from etcdmeta.commands.damage import (
     AcceptDamage,
     CountStart,
+    CountWithoutPush,
     EndDamage,
     RaiseStartCount,
     ReportDamage,
@@ -123,6 +124,7 @@ BASE: tuple[Command, ...] = (
     CountStart(node_id=1, starts=1, checks_files=True),
     RequestFileCheck(node_id=1),
     RaiseStartCount(node_id=1, count=2),
+    CountWithoutPush(node_id=1, count=1),
     RequestVerification(node_id=1, shard_ids=(1,)),
     DiscardShardFiles(shard_id=910, node_id=1, epoch=1),
     CreatePolicy(database="metrics", name="long", duration=Duration(0), replicas=1, group_duration=Duration(HOUR)),
@@ -433,6 +435,7 @@ BATCHES: tuple[tuple[Command, ...], ...] = (
         CountStart(node_id=1, starts=2, checks_files=True, deletes_points=True),
         RequestFileCheck(node_id=1),
         RaiseStartCount(node_id=1, count=3),
+        CountWithoutPush(node_id=1, count=2),
         RequestVerification(node_id=1, shard_ids=(2,)),
     ),
     (

@@ -9,7 +9,7 @@ import pytest
 from etcdmeta import errors, new_operation_id
 from etcdmeta.backup.create import write_backup
 from etcdmeta.backup.sources import read_source
-from etcdmeta.commands.damage import RaiseStartCount
+from etcdmeta.commands.damage import CountWithoutPush, RaiseStartCount
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
@@ -91,6 +91,7 @@ def test_a_pruned_report_that_is_repeated_loses_nothing(store):
     store.execute(RequestVerification(node_id=1, shard_ids=(7, 8)))
     stale = [
         RaiseStartCount(node_id=1, count=2),
+        CountWithoutPush(node_id=1, count=1),
         AnswerVerification(**ids, request=1, done=1, compared_rows=5),
         ReportVerified(**ids, revision=1, at=1, spans=((7, 8, 1),), solved=(7,)),
         ReportVerified(**ids, revision=2, at=2, spans=((7, 8, 2),), solved=(7,)),
@@ -100,6 +101,7 @@ def test_a_pruned_report_that_is_repeated_loses_nothing(store):
     operation_ids = [store.execute(command).operation_id for command in stale]
     store.execute(AnswerVerification(**ids, request=1, done=1, compared_rows=9))
     store.execute(ReportFinding(**ids, shard_id=7, at=3, problem="no answer"))
+    store.execute(CountWithoutPush(node_id=1, count=2))
     raise_counts(store)
     store.prune_ledger()
     before = store.latest().verification(1)
@@ -108,6 +110,7 @@ def test_a_pruned_report_that_is_repeated_loses_nothing(store):
             store.outcome(operation_id)
         store.execute(command, operation_id=operation_id)
     assert store.latest().verification(1) == before
+    assert store.latest().node_starts(1).count == 2
 
 
 def test_an_operation_with_a_void_attempt_keeps_its_outcome(world, store):

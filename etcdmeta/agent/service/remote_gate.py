@@ -9,6 +9,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcon
 from dataclasses import dataclass
 
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.start_counts import find_count_without_push
 from etcdmeta.replication.marks import shorten_reason
 
 log = logging.getLogger("etcdmeta.agent")
@@ -57,9 +58,9 @@ class RemoteDamageGate:
         """The agent does not have the database's disk, so it cannot tell an older image of it."""
         return False
 
-    def count_start(self, snapshot: Snapshot) -> int:  # noqa: ARG002 - required by DamageGate
-        """Starts are not counted. The first number still creates the record which says that the node can share."""
-        return 1
+    def count_start(self, snapshot: Snapshot) -> int:
+        """Starts are not counted. This is the least number with which the records say that the node can share."""
+        return 1 + find_count_without_push(snapshot, self.node_id)
 
     @asynccontextmanager
     async def _ending_damage(self, shard_id: int) -> AsyncIterator[int]:

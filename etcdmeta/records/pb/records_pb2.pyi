@@ -279,6 +279,12 @@ class VerificationAnswer(_message.Message):
     findings: _containers.RepeatedCompositeFieldContainer[Finding]
     def __init__(self, request: _Optional[int] = ..., done: _Optional[int] = ..., total: _Optional[int] = ..., compared_rows: _Optional[int] = ..., sent_rows: _Optional[int] = ..., is_finished: bool = ..., failed_shards: _Optional[_Iterable[int]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ...) -> None: ...
 
+class NodeStarts(_message.Message):
+    __slots__ = ("count",)
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    count: int
+    def __init__(self, count: _Optional[int] = ...) -> None: ...
+
 class Leftovers(_message.Message):
     __slots__ = ("epoch", "batches", "due", "discarded", "grace")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
