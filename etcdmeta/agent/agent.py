@@ -559,6 +559,7 @@ class Agent:
             raise
         log.info("following %s", self._sources, extra=log_fields(cluster=config.cluster))
         store.internal.clock = self._clock
+        store.internal.find_agent = lambda node_id: self if node_id == self.node_id else None
         self._metrics.observe(store)
         self._info.store = store
 

@@ -10,6 +10,7 @@ from typing import Protocol, runtime_checkable
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.callbacks import await_callback
 from etcdmeta.clock import monotonic
+from etcdmeta.copies.checked_transfer import CheckedTransfer
 from etcdmeta.copies.commits import Commits
 from etcdmeta.copies.pace import CountWrites
 from etcdmeta.copies.reservations import Reservations
@@ -19,6 +20,8 @@ from etcdmeta.copies.times import DEFAULT_TIMES, CopyTimes
 from etcdmeta.errors import Fenced, Refused, TooStale
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
+from etcdmeta.replication.gate import find_checks
+from etcdmeta.replication.stored_shards import StoredShards
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
 from etcdmeta.threads import Threads
@@ -41,15 +44,29 @@ class DamageGate(Protocol):
     def count_start(self, snapshot: Snapshot) -> int: ...
 
 
+class SearchedShards(Protocol):
+    """What the search for lost shards needs of a node's files. The methods may raise `ShardUnavailable`."""
+
+    stored: StoredShards
+
+    async def list_present(self) -> set[int]:
+        """Returns the shards that seem to have their files."""
+
+    async def check(self, shard_id: int) -> None:
+        """Looks at one shard while nothing removes it, and reports damage to the gate."""
+
+
 class JobContext:
     """What all jobs of one node share. The arguments are those of `Copying`.
 
     Only this class deals with the parts that a gate or a transfer may lack.
 
     - ``threads``: for the long or blocking parts of steps. The jobs have ended only when these have.
+    - ``transfer``: the database's, as a `CheckedTransfer` if the gate has ``gate_checks``.
+    - ``searched_shards``: None if nobody records which shards have data. A `DatabaseNode` passes its own.
     - ``damage_gate``: the gate, unless it is a stand-in that has only what deletions need.
     - ``sharing``: gives the owners of a shard this node's rows. None if the database cannot do that.
-    - ``can_check_files``: whether the transfer has `ShardTransfer.check_files`.
+    - ``can_check_files``: whether the transfer has `ShardTransfer.check_files`, or gets it from the gate.
     - ``can_measure``: whether the transfer has `ShardTransfer.measure_shards`.
     - ``can_delete_points``: see `ShardTransfer.can_delete_points`.
     """
@@ -65,10 +82,16 @@ class JobContext:
         clock: Clock | None = None,
         monotonic: Callable[[], float] = monotonic,
         times: CopyTimes = DEFAULT_TIMES,
+        searched_shards: SearchedShards | None = None,
     ) -> None:
         self.store = store
         self.node_id = node_id
         self.transfer = transfer
+        self.transfer_name = type(transfer).__name__
+        self.searched_shards = searched_shards
+        self.gate_checks = find_checks(gate)
+        if self.gate_checks is not None:
+            self.transfer = self.searched_shards = CheckedTransfer(transfer, self.gate_checks)
         self.gate = gate
         self.clock = clock or store.internal.clock
         self.monotonic = monotonic
@@ -88,8 +111,8 @@ class JobContext:
         self.sharing: Sharing | None = None
         # A transfer need not inherit from `ShardTransfer`, and so may lack its optional parts.
         if self.damage_gate is not None and getattr(transfer, "can_share", False) is True:
-            self.sharing = Sharing(store, node_id, transfer.share, self.find_damage, self.count_writes, times)
-        self.can_check_files = getattr(transfer, "can_check_files", False) is True
+            self.sharing = Sharing(store, node_id, self.transfer.share, self.find_damage, self.count_writes, times)
+        self.can_check_files = self.gate_checks is not None or getattr(transfer, "can_check_files", False) is True
         self.can_delete_points = getattr(transfer, "can_delete_points", False) is True
         self.can_measure = getattr(transfer, "can_measure_shards", False) is True
 

@@ -13,11 +13,13 @@ from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copier import Copier
 from etcdmeta.copies.copy_requests import RequestedCopies
+from etcdmeta.copies.disk_check import DiskCheck
 from etcdmeta.copies.file_checking import FileChecking
 from etcdmeta.copies.file_deletion import FileDeletion
 from etcdmeta.copies.file_inventory import FileInventory
 from etcdmeta.copies.healing import Healing
 from etcdmeta.copies.job import NodeJob, Urgency
+from etcdmeta.copies.lost_shards import LostShardSearch
 from etcdmeta.copies.merging import ShardMerger
 from etcdmeta.copies.size_reporting import SizeReporting
 from etcdmeta.copies.start_count import StartCount
@@ -101,9 +103,14 @@ def _make_jobs(
         jobs.append(ShardMerger(context, inventory, at_once))
     if context.damage_gate is not None:
         jobs.append(Healing(context, context.damage_gate))
-        if context.sharing is not None:
+        if context.sharing is not None or context.gate_checks is not None:
             jobs.append(StartCount(context, context.damage_gate))
+        if context.sharing is not None:
             jobs.append(Verifying(context, context.sharing, verify_every))
             if context.can_check_files:
                 jobs.append(FileChecking(context, context.damage_gate))
+    if context.searched_shards is not None:
+        jobs.append(LostShardSearch(context, context.searched_shards))
+    if context.gate_checks is not None:
+        jobs.append(DiskCheck(context, context.gate_checks.disk))
     return jobs

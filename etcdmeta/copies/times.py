@@ -44,6 +44,9 @@ class CopyTimes:
     raise_start_count: float = 300.0
     """How often a node that stores rows raises its count of starts. Only an image of two such periods may pass."""
 
+    file_search: float = 10.0
+    """The least pause between two searches for files that have vanished, and in a `DatabaseNode` for other work."""
+
     measure: float = 1.0
     """The least time between two looks at the sizes of the node's shards."""
 

@@ -62,7 +62,7 @@ async def copy_shard(
         log.error(
             "%s.copy did not use job.ticket, so points that were written to shard %d during the copy may be "
             "missing; send the ticket to the source, which must export inside `with gate.export(ticket)`",
-            type(context.transfer).__name__,
+            context.transfer_name,
             copy.shard.id,
         )
 

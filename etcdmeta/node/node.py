@@ -59,7 +59,6 @@ from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.node.storage.digest_file import DigestFile
 from etcdmeta.node.storage.full_disk import FullDiskCheck
-from etcdmeta.node.storage.missing_disk import MissingDiskCheck
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.storage.unwritable_disk import UnwritableDiskCheck
 from etcdmeta.node.tables.conversion import make_shaper
@@ -73,6 +72,7 @@ from etcdmeta.page import page_routes
 from etcdmeta.replication import Destination, Gate
 from etcdmeta.replication.gate import find_note
 from etcdmeta.replication.gate_start import ShardFiles
+from etcdmeta.replication.missing_disk import MissingDiskCheck
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 from etcdmeta.store import Fence
 from etcdmeta.store.async_store import AsyncMetaStore
@@ -643,7 +643,7 @@ class DatabaseNode(Agent):
         self._problems.add_source(reachability.find_problems)
         parts.callback(self._keep_running("probing other nodes", reachability.run).cancel)
 
-        self._start_jobs(gate, RowTransfer(store, node_id, shards, peers, self._times, gate.has_missed_a_start))
+        self._start_jobs(gate, shards, RowTransfer(store, node_id, shards, peers, self._times, gate.has_missed_a_start))
         parts.callback(self._keep_running("looking for lost files", shards.watch_files).cancel)
         is_writing = partial(self._is_writing, gate)
         saver = DigestSaver(store, node_id, shards, is_writing, self._clock.now, self._times)
@@ -707,9 +707,12 @@ class DatabaseNode(Agent):
         """Whether the node works on a write, for a client or as an owner."""
         return bool(self._intake.backlogs.bytes or gate.count_writes())
 
-    def _start_jobs(self, gate: Gate, transfer: RowTransfer) -> None:
+    def _start_jobs(self, gate: Gate, shards: LocalShards, transfer: RowTransfer) -> None:
+        context = JobContext(
+            self.store, self.node_id, transfer, gate=gate, fence=self.fence, times=self._times, searched_shards=shards
+        )
         jobs = NodeJobs(
-            JobContext(self.store, self.node_id, transfer, gate=gate, fence=self.fence, times=self._times),
+            context,
             at_once=DEFAULT_MAX_COPIES,
             grace=self._grace,
             look_every=min(DROP_INTERVAL_SECONDS, max(_MIN_DROP_INTERVAL_SECONDS, self._grace)),

@@ -33,9 +33,6 @@ class NodeTimes(CopyTimes, AgentTimes):
     comparison: float = 8.0
     """For a whole comparison. The asker gets no answer before it has ended, and gives up after 15 s of silence."""
 
-    file_search: float = 10.0
-    """The least pause between two searches for files that have vanished, and for shards to compact."""
-
     erasure_stall: float = 30.0
     """How long a deletion, a copy or a verification waits for an erasure that makes no progress."""
 

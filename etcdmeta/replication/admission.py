@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
 
 from etcdmeta import clock
 from etcdmeta.errors import WaitTimedOut
@@ -24,6 +26,8 @@ class Admission:
     Entering raises `StaleRoute`, `ClusterRestored`, `ShardDamaged`, `TooStale` or `WaitTimedOut`. Return the error's
     ``reason`` to the sender, for `remote_error`. Leaving raises `ShardDamaged` if the shard has turned out to be
     damaged meanwhile. So confirm a write, and end a response, only after the block.
+
+    If the gate has ``shard_exists``, both also raise `ShardUnavailable` while the disk is missing or cannot answer.
 
     Nothing is checked before it is entered. So one that is discarded unused causes a RuntimeWarning, as a coroutine
     does that is never awaited.
@@ -90,3 +94,51 @@ class Admission:
         if timeout <= 0:
             raise WaitTimedOut(f"shard {self._shard_id} is busy", value=self._shard_id, remedy="try again")
         step(timeout)
+
+
+class DiskChecks(NamedTuple):
+    """What blocks, and must succeed inside the gate before and after a request's block. A loop uses ``threads``."""
+
+    before: Callable[[], None]
+    after: Callable[[], None]
+    threads: Threads
+
+
+class CheckedAdmission(Admission):
+    """A request at a gate with ``shard_exists``. The other arguments are those of `Admission`."""
+
+    def __init__(self, checks: DiskChecks, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._checks = checks
+
+    def __enter__(self) -> int:
+        shard_id = super().__enter__()
+        with self._leaving_on_error():
+            self._checks.before()
+        return shard_id
+
+    def __exit__(self, error_type: object = None, *_: object) -> None:
+        if error_type is None:
+            with self._leaving_on_error():
+                self._checks.after()
+        super().__exit__(error_type)
+
+    async def __aenter__(self) -> int:
+        shard_id = await super().__aenter__()
+        with self._leaving_on_error():
+            await self._checks.threads.run(self._checks.before)
+        return shard_id
+
+    async def __aexit__(self, error_type: object = None, *_: object) -> None:
+        if error_type is None:
+            with self._leaving_on_error():
+                await self._checks.threads.run(self._checks.after)
+        await super().__aexit__(error_type)
+
+    @contextmanager
+    def _leaving_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException:
+            self._leave(False)
+            raise

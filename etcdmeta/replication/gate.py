@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path
@@ -18,12 +18,16 @@ from etcdmeta.model.damage import has_other_intact_copy, may_confirm_writes
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.start_counts import find_start_count
 from etcdmeta.model.states import OwnerStatus
-from etcdmeta.replication.admission import Admission, Step
+from etcdmeta.replication.admission import Admission, CheckedAdmission, DiskChecks, Step
+from etcdmeta.replication.gate_checks import GateChecks, check_shard_exists
 from etcdmeta.replication.gate_damage import Damage, KnownDamage, make_refusal
 from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.gate_note import GateNote
 from etcdmeta.replication.gate_start import ShardFiles, load_floor, read_current
+from etcdmeta.replication.missing_disk import MissingDiskCheck
+from etcdmeta.replication.stored_shards import StoredShards
 from etcdmeta.replication.tickets import MERGE_TOKEN, Ticket, require_trusted
 from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.store import MetaStore
@@ -43,6 +47,7 @@ class _Use(Enum):
     EXPORT = auto()
     DROP = auto()
     SALVAGE = auto()
+    CHECK = auto()
 
 
 _EXCLUSIVE = (_Use.DROP, _Use.SALVAGE)
@@ -66,6 +71,12 @@ class Gate:
 
     ``timeout``: how many seconds a request may wait at the gate; by default the store's timeout.
 
+    ``shard_exists``: gets the id of a shard, and returns whether the node has its files. With it, the gate and
+    `Copying` notice lost files, a missing disk, and an older image of the disk. It must create nothing. From a shard's
+    first write until its `ShardTransfer.drop` or `ShardTransfer.salvage` it must return True, even if all points are
+    deleted. Keep it cheap: it runs before and after each request, in several threads, and never on an event loop unless
+    you use a plain ``with`` there.
+
     Also raises `WrongCluster`, `NodeIdentityRefused`, `NodeNotFound`, `ConfigurationInvalid`, `Unavailable`.
     """
 
@@ -77,8 +88,10 @@ class Gate:
         *,
         shard_files: ShardFiles | None = None,
         timeout: float | None = None,
+        shard_exists: Callable[[int], bool] | None = None,
     ) -> None:
         check_optional_seconds(timeout)
+        check_shard_exists(shard_exists)
         self.node_id = node_id
         self.path = Path(path)
         self._store = store
@@ -102,6 +115,7 @@ class Gate:
         self._is_closed = False
         self._is_file_failing = False
         self._note = GateNote(self._file.found_note, self._write_note)
+        self._checks = None if shard_exists is None else self._make_checks(shard_exists)
 
     def close(self) -> None:
         """Refuse all further requests. The file is released when the running ones have ended."""
@@ -169,7 +183,8 @@ class Gate:
                 for use in uses:
                     leaving.callback(self._leave, use, parsed, has_succeeded)
 
-        return partial(Admission, parsed.shard_id, enter, leave, self._find_deadline, self._threads)
+        make = self._choose_admission(uses[0], parsed)
+        return partial(make, parsed.shard_id, enter, leave, self._find_deadline, self._threads)
 
     def drop(self, shard_id: int) -> Admission:
         """For deleting the files of a shard that the node does not own. `Copying` does this."""
@@ -193,8 +208,8 @@ class Gate:
     def find_disk_problem(self) -> str:
         """Why the gate's folder is not on the disk with which the gate has started. Empty if it is.
 
-        Ask before and after each use of the shards' files, and fail the request if there is a problem. The call reads
-        the status of one file, so it blocks if the disk hangs.
+        With ``shard_exists``, the gate asks this before and after each request, and fails it if there is a problem.
+        The call reads the status of one file, so it blocks if the disk hangs.
         """
         return self._file.find_disk_problem()
 
@@ -224,7 +239,10 @@ class Gate:
     def has_missed_a_start(self, snapshot: Snapshot) -> bool:
         """Whether the gate's file is from before the last `count_start`, and so perhaps the whole disk."""
         counted = self._file.starts
-        return counted is not None and counted < _find_start_count(snapshot, self.node_id)
+        if counted is None:
+            # Earlier releases leave the count out of a new file. But they never count for a node that cannot push.
+            return snapshot.node_starts(self.node_id) is not None
+        return counted < find_start_count(snapshot, self.node_id)
 
     def count_start(self, snapshot: Snapshot) -> int:
         """Raises the count of starts, and returns it. `Copying` does this, with a consistent snapshot.
@@ -235,7 +253,7 @@ class Gate:
         if self.has_missed_a_start(snapshot):
             self._note.report_older_image()
         with self._floor_lock:
-            starts = 1 + max(self._file.starts or 0, _find_start_count(snapshot, self.node_id))
+            starts = 1 + max(self._file.starts or 0, find_start_count(snapshot, self.node_id))
             if self.has_missed_a_start(snapshot):
                 self._damage.require_saved()  # from now on, only that list says which copies are outdated
                 self._save_floor(snapshot, starts)
@@ -250,7 +268,8 @@ class Gate:
 
     def _admission(self, use: _Use, given: Ticket | str) -> Admission:
         ticket = given if isinstance(given, Ticket) else Ticket.parse(given)
-        return Admission(
+        make = self._choose_admission(use, ticket)
+        return make(
             ticket.shard_id,
             partial(self._steps_to_enter, use, ticket),
             partial(self._leave, use, ticket),
@@ -293,6 +312,11 @@ class Gate:
     def _leave(self, use: _Use, ticket: Ticket, has_succeeded: bool) -> None:
         if has_succeeded and use in _EXCLUSIVE:
             self._damage.remove(ticket.shard_id)
+        self._release(use, ticket)
+        if has_succeeded:  # The damage may have been reported while the request was running.
+            self._check_damage(self._store.latest(), use, ticket)
+
+    def _release(self, use: _Use, ticket: Ticket) -> None:
         with self._left:
             inside = self._inside[ticket.shard_id]
             inside.remove((use, ticket))
@@ -302,8 +326,6 @@ class Gate:
                 del self._inside[ticket.shard_id]
             self._release_file_if_done()
             self._left.notify_all()
-        if has_succeeded:  # The damage may have been reported while the request was running.
-            self._check_damage(self._store.latest(), use, ticket)
 
     def _check_damage(self, snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
         """Raises `ShardDamaged` if the node must leave this request to another owner.
@@ -327,6 +349,46 @@ class Gate:
             may_pass = False
         if not may_pass:
             raise make_refusal(self.node_id, shard_id, damage.reason)
+
+    # --- The checks of the disk
+
+    def _make_checks(self, shard_exists: Callable[[int], bool]) -> GateChecks:
+        disk = MissingDiskCheck(self._file.find_disk_problem, self._store.internal.find_agent(self.node_id))
+        return GateChecks(shard_exists, StoredShards(self.path), disk, self.report_damage, self._exclude_removals)
+
+    def _choose_admission(self, use: _Use, ticket: Ticket) -> Callable[..., Admission]:
+        if self._checks is None:
+            return Admission
+        return partial(CheckedAdmission, self._choose_checks(self._checks, use, ticket))
+
+    def _choose_checks(self, checks: GateChecks, use: _Use, ticket: Ticket) -> DiskChecks:
+        shard_id = ticket.shard_id
+        if use in _EXCLUSIVE:
+            end = checks.end_drop if use is _Use.DROP else checks.end_salvage
+            return DiskChecks(checks.disk.require_disk, partial(end, shard_id), checks.threads)
+
+        def check_before() -> None:
+            checks.check(shard_id)
+            self._check_damage(self._store.latest(), use, ticket)
+
+        check_after = checks.confirm_write if use is _Use.WRITE else checks.check
+        return DiskChecks(check_before, partial(check_after, shard_id), checks.threads)
+
+    @contextmanager
+    def _exclude_removals(self, shard_id: int) -> Iterator[bool]:
+        """See `GateChecks`. A check needs a place of its own, because its thread outlasts a cancelled request."""
+        ticket = Ticket(0, 0, self.node_id, shard_id, 0, 0)
+        with self._left:
+            if shard_id not in self._inside:  # After `close`, the requests that are running may still end.
+                self._check_open()
+            is_free = not self._must_wait(_Use.CHECK, ticket)
+            if is_free:
+                self._inside.setdefault(shard_id, []).append((_Use.CHECK, ticket))
+        try:
+            yield is_free
+        finally:
+            if is_free:
+                self._release(_Use.CHECK, ticket)
 
     # --- The metadata by which the gate decides
 
@@ -419,6 +481,11 @@ def find_note(gate: Gate) -> GateNote:
     return gate._note  # noqa: SLF001 - the class is in this module
 
 
+def find_checks(gate: object) -> GateChecks | None:
+    """Returns the checks of a gate with ``shard_exists``. As an attribute, they would be a public name."""
+    return gate._checks if isinstance(gate, Gate) else None  # noqa: SLF001 - the class is in this module
+
+
 def _check_owner(snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
     """Raises `StaleRoute` if the node's part in the shard does not allow this use."""
     node, shard_id = f"node {ticket.node_id}", ticket.shard_id
@@ -444,12 +511,6 @@ def _find_recorded_damage(shard: Shard, node_id: int) -> Damage | None:
     """The damage of a serving owner according to the metadata, which remembers it if the gate has lost its list."""
     owner = shard.owner(node_id)
     return Damage(owner.damage, is_partial=False) if owner is not None and owner.serves and owner.damage else None
-
-
-def _find_start_count(snapshot: Snapshot, node_id: int) -> int:
-    """The highest number that the node has told etcd, at a start or later."""
-    record = snapshot.verification(node_id)
-    return 0 if record is None else max(record.starts, record.running_count)
 
 
 def _is_merge(snapshot: Snapshot, use: _Use, ticket: Ticket) -> bool:

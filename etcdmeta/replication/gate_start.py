@@ -19,6 +19,7 @@ from etcdmeta.errors import (
     WrongCluster,
 )
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.start_counts import find_start_count
 from etcdmeta.replication.gate_file import Floor, GateFile
 from etcdmeta.replication.marks import commit_marks
 from etcdmeta.replication.tickets import require_trusted
@@ -46,7 +47,8 @@ def load_floor(store: MetaStore, node_id: int, file: GateFile, shard_files: Shar
             )
         return floor
     floor = create_floor(store, node_id, str(file.path), shard_files, is_damaged=file.path.exists())
-    file.write(floor)
+    # The node or an operator has just answered for the shards, so the new file must not look like an older image.
+    file.write(floor, find_start_count(store.latest(), node_id))
     announce_gate(store, node_id)
     return floor
 

@@ -17,6 +17,7 @@ from etcdmeta.consensus.base import Strategy
 from etcdmeta.errors import EtcdMetaError, InvalidInput, WaitTimedOut
 from etcdmeta.model.epochs import ID_MARGIN, KnownHistory
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.storage_reports import ProblemReports
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.seconds import check_seconds
 from etcdmeta.store.actors import add_etcd_user
@@ -26,6 +27,10 @@ from etcdmeta.store.listeners import Publication
 from etcdmeta.store.local_cache import LocalCache
 from etcdmeta.store.operations import Clock, Operation, Outcome, SystemClock, check_operation_id, operation_time
 from etcdmeta.supervision import Supervisor
+
+
+def _find_no_agent(_node_id: int) -> None:
+    return None
 
 
 @dataclass
@@ -41,6 +46,8 @@ class StoreInternals:
     """Entered for each submission. Agents measure their commands with it."""
     clock: Clock = field(default_factory=SystemClock)
     """The real time, for all that works with this store. An agent sets one that other nodes can correct."""
+    find_agent: Callable[[int], ProblemReports | None] = _find_no_agent
+    """Returns the agent of the node with this id, if this is its store. A gate reports a missing disk to it."""
 
     def deadline(self, timeout: float | None) -> float:
         """The time in ``timeout`` seconds, or in the store's default timeout, on the clock ``time.monotonic()``."""

@@ -70,19 +70,35 @@ class CheckedNode(Node):
 
     # --- The gate
 
-    def check_owner(self, use, shard_id, token):
+    @contextmanager
+    def gate(self, use, ticket):
+        with super().gate(use, ticket) as shard_id:
+            yield shard_id
+            *_, token, _revision = ticket.split(".")
+            with self.lock:
+                self.check_damage(use, shard_id, int(token))
+
+    def find_owners(self, shard_id):
         owners = self.map.shards[shard_id].owners if shard_id in self.map.shards else ()
-        own = next((owner for owner in owners if owner.node_id == self.id), None)
+        return owners, next((owner for owner in owners if owner.node_id == self.id), None)
+
+    def check_owner(self, use, shard_id, token):
+        _, own = self.find_owners(shard_id)
         if use == "salvage":
             if own and own.takes_writes and not own.damage_accepted:
                 raise Refusal("STALE_ROUTE")
             return
         super().check_owner(use, shard_id, token)
-        if use == "drop" or (use == "export" and token == 0 and self.map.held):
+        self.check_damage(use, shard_id, token)
+
+    def check_damage(self, use, shard_id, token):
+        if use in ("drop", "salvage") or (use == "export" and token == 0 and self.map.held):
             return
-        if shard_id in self.damaged or (own.serves and own.damaged):
+        owners, own = self.find_owners(shard_id)
+        serves = own is not None and own.serves
+        if shard_id in self.damaged or (serves and own.damaged):
             has_intact_copy = any(other.serves and not other.damaged for other in owners if other is not own)
-            if use != "write" or not own.serves or has_intact_copy:
+            if use != "write" or not serves or has_intact_copy:
                 raise Refusal("SHARD_DAMAGED")
 
     # --- Tasks

@@ -79,8 +79,7 @@ def test_a_shard_of_an_older_release_is_recorded(tmp_path):
     checked = CheckedShard(ShardCatalog(storage, Mock()), 1)
     assert checked.catalog.find_unopened() == {1}
     checked.check()
-    storage.rows.clear()
-    assert checked.catalog.find_vanished() == {1}
+    assert checked.catalog.recorded.list_ids() == {1}
 
 
 @pytest.mark.parametrize(("code", "is_damage"), [(errno.EIO, True), (errno.EMFILE, False), (errno.ENOSPC, False)])

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardDamaged, ShardUnavailable
 from etcdmeta.hang_timer import HangTimer
-from etcdmeta.node.storage.full_disk import ProblemReports
+from etcdmeta.model.storage_reports import ProblemReports
 from etcdmeta.node.storage.hangs import Call, HangWatch
 from etcdmeta.node.storage.turns import Purpose, Turns
 from etcdmeta.node.times import NodeTimes

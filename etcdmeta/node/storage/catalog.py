@@ -9,6 +9,7 @@ from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.node.storage.saved_digests import SavedDigests
 from etcdmeta.node.storage.shard_state import ShardState
 from etcdmeta.replication.markers import MarkerFolder
+from etcdmeta.replication.stored_shards import StoredShards
 from etcdmeta.throttle import Throttle
 
 _SHARDS_PER_SEARCH = 20
@@ -23,7 +24,7 @@ class ShardCatalog:
     def __init__(self, storage: AnyStorage, on_damage: Callable[[int, str], None]) -> None:
         self.storage = storage
         self.on_damage = on_damage
-        self.recorded = MarkerFolder(storage.folder / "gate.stored")
+        self.recorded = StoredShards(storage.folder / "gate")
         """The shards that have had rows."""
         self.rescued = MarkerFolder(storage.folder / "gate.salvage")
         """The valid rows of each shard that is being salvaged. Its files are incomplete until that has ended."""
@@ -93,10 +94,9 @@ class ShardCatalog:
         """Returns the shards that have files, and that this process has not opened yet."""
         return {shard_id for shard_id in self.list_ids() if not self.peek(shard_id).files.is_open}
 
-    def find_vanished(self) -> set[int]:
-        """Returns the recorded shards that seem to have no files. A drop may be running, so check each of them."""
-        present = self.list_ids() - self.set_aside.list_ids()
-        return self._leave_out_failed(self.recorded.list_ids() - present)
+    def find_present(self) -> set[int]:
+        """Returns the shards that seem to have files other than those that were set aside."""
+        return self.list_ids() - self.set_aside.list_ids()
 
     def take_next_recorded(self) -> set[int]:
         """Returns a few of the recorded shards. They take turns, so that an idle node with many stays idle."""

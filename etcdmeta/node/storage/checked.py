@@ -29,6 +29,7 @@ from etcdmeta.node.storage.shard_state import FilesState, Presence, ShardState
 from etcdmeta.node.storage.tombstone_file import TombstoneFile
 from etcdmeta.node.storage.unwritable_disk import is_unwritable
 from etcdmeta.replication.gate_file import READ_ERRORS
+from etcdmeta.replication.stored_shards import FILES_MISSING
 
 log = logging.getLogger("etcdmeta.node")
 
@@ -465,7 +466,7 @@ class CheckedShard:
             if is_reading and code in READ_ERRORS:
                 reason = "its files cannot be read"
             elif not may_be_missing and code in (None, errno.ENOENT) and self.catalog.has_vanished(self.id):
-                reason = "its files are missing"
+                reason = FILES_MISSING
             else:
                 raise
             raise self._report(reason) from error

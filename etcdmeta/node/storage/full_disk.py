@@ -12,11 +12,11 @@ import os
 import threading
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Protocol
 
 from etcdmeta.agent.disk_space import read_inodes, read_space
 from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.model.entities import StorageProblemKind
+from etcdmeta.model.storage_reports import ProblemReports
 
 log = logging.getLogger("etcdmeta.node")
 
@@ -30,14 +30,6 @@ _MAX_SHARE_OF_DISK = 0.05
 _MARGIN_FOR_ROOM = 2
 """A full disk needs so many times the minimum, so that a small change does not end the problem and begin it again."""
 _PROBE_BYTES = 64 << 10
-
-
-class ProblemReports(Protocol):
-    """What `FullDiskCheck` needs of an `Agent`."""
-
-    def report_storage_problem(self, kind: StorageProblemKind, detail: str = "") -> None: ...
-
-    def clear_storage_problem(self, kind: StorageProblemKind) -> None: ...
 
 
 class FullDiskCheck:

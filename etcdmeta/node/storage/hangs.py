@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from etcdmeta.hang_timer import HangTimer
 from etcdmeta.model.entities import StorageProblemKind
-from etcdmeta.node.storage.full_disk import ProblemReports
+from etcdmeta.model.storage_reports import ProblemReports
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import NodeTimes
 

@@ -15,6 +15,7 @@ import pyarrow as pa
 from etcdmeta import clock
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import EtcdMetaError, ShardDamaged, ShardUnavailable
+from etcdmeta.model.storage_reports import ProblemReports
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.batches import (
     NO_ROWS,
@@ -41,7 +42,6 @@ from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.compactions import LocalCompactions
 from etcdmeta.node.storage.deletions import LocalDeletions
 from etcdmeta.node.storage.digests import LocalDigests
-from etcdmeta.node.storage.full_disk import ProblemReports
 from etcdmeta.node.storage.hangs import LONG_CALL_SECONDS, Call
 from etcdmeta.node.storage.intact_rows import BlockingPages, IntactRows
 from etcdmeta.node.storage.merges import JoinedMerges, make_merge_call
@@ -58,7 +58,7 @@ from etcdmeta.supervision import Supervisor
 
 _ENDED = object()
 _SHARDS_PER_SECOND = 1000
-"""With many shards, a listing may take longer, and the search for vanished files pauses for longer."""
+"""With many shards, a listing may take longer, and the look at their files pauses for longer."""
 
 
 class _ScanStep(NamedTuple):
@@ -92,6 +92,7 @@ class LocalShards:
         self._times = times
         self._list_reported = list_reported
         self._catalog = ShardCatalog(storage, on_damage)
+        self.stored = self._catalog.recorded
         self._calls = StorageCalls(reports, on_failure, times, require_disk, on_duration)
         self._merges = JoinedMerges(self._calls, self._store_written, self._find_budget)
         self.queries = QueryCalls(storage, self._calls, times)
@@ -438,7 +439,7 @@ class LocalShards:
         return await self.sizes.measure(shard_id)
 
     async def watch_files(self) -> None:
-        """Looks at each shard once, and then for files that vanish, so that damage shows before a request finds it.
+        """Looks at each shard once, and then for single files that vanish. `LostShardSearch` finds whole shards.
 
         These calls also show that the storage hangs while nobody uses it. Runs until it is cancelled.
         """
@@ -448,13 +449,21 @@ class LocalShards:
             looked_at = clock.monotonic()
             self.deletions.resume_erasures()
             await self._report_forgotten_damage()
-            await self._check_all(catalog.find_vanished, CheckedShard.check)
             if isinstance(catalog.storage, ColumnStorage):
                 await self._check_all(catalog.take_next_recorded, CheckedShard.check_each_file)
             await asyncio.sleep(max(self._times.file_search, self._estimate_listing_seconds()))
             if self._last_stored_at < looked_at:
                 with suppress(ShardUnavailable):
                     await self._calls.run(Call("fsync", None, Purpose.READ), self._touch_folder)
+
+    async def list_present(self) -> set[int]:
+        """See `SearchedShards`."""
+        return set(await self._list(self._catalog.find_present))
+
+    async def check(self, shard_id: int) -> None:
+        """See `SearchedShards`. Errors are in the log."""
+        with suppress(ShardUnavailable):
+            await self._check(shard_id, Purpose.BACKGROUND, CheckedShard.check)
 
     async def check_files(self, shard_ids: Iterable[int]) -> None:
         """Looks whether these shards are still there. Damage is reported, and raises no error."""

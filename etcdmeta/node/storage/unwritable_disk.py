@@ -13,7 +13,8 @@ import threading
 from pathlib import Path
 
 from etcdmeta.model.entities import StorageProblemKind
-from etcdmeta.node.storage.full_disk import ProblemReports, write_probe_file
+from etcdmeta.model.storage_reports import ProblemReports
+from etcdmeta.node.storage.full_disk import write_probe_file
 
 log = logging.getLogger("etcdmeta.node")
 

@@ -11,17 +11,17 @@ from collections.abc import Callable
 
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.entities import StorageProblemKind
-from etcdmeta.node.storage.full_disk import ProblemReports
+from etcdmeta.model.storage_reports import ProblemReports
 
-log = logging.getLogger("etcdmeta.node")
+log = logging.getLogger("etcdmeta.replication")
 
 _REMEDY = "mount its disk again; if the disk is there, restart the node"
 
 
 class MissingDiskCheck:
-    """``find_problem`` is `Gate.find_disk_problem`. The methods block."""
+    """``find_problem`` is `Gate.find_disk_problem`. Without ``reports``, `look` only logs. The methods block."""
 
-    def __init__(self, find_problem: Callable[[], str], reports: ProblemReports) -> None:
+    def __init__(self, find_problem: Callable[[], str], reports: ProblemReports | None) -> None:
         self._find_problem = find_problem
         self._reports = reports
         self._problem = ""
@@ -43,8 +43,17 @@ class MissingDiskCheck:
             return
         if problem:
             log.error("the node's disk is missing (%s), so it serves no shard; %s", problem, _REMEDY)
-            self._reports.report_storage_problem(StorageProblemKind.MISSING, problem)
         else:
             log.warning("the node's disk is back")
+        self._report(problem)
+
+    def withdraw(self) -> None:
+        """Ends the report, because no further `look` will. Does not block."""
+        self._report("")
+
+    def _report(self, problem: str) -> None:
+        if self._reports is not None and problem:
+            self._reports.report_storage_problem(StorageProblemKind.MISSING, problem)
+        elif self._reports is not None and self._problem:
             self._reports.clear_storage_problem(StorageProblemKind.MISSING)
         self._problem = problem

@@ -1,0 +1,89 @@
+"""`CheckedTransfer`: a database's transfer, with the checks of its gate around each call."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection, Mapping
+from contextlib import asynccontextmanager, suppress
+
+from etcdmeta.callbacks import await_callback
+from etcdmeta.copies.shard_transfer import CopyJob, ShardTransfer
+from etcdmeta.copies.sharing import ShareJob, ShareResult
+from etcdmeta.errors import ShardUnavailable
+from etcdmeta.replication.gate_checks import GateChecks
+
+
+class CheckedTransfer(ShardTransfer):
+    """For a gate with ``shard_exists``. It is also the `SearchedShards` in which the jobs look for lost shards.
+
+    These calls use the files without passing the gate. In an empty mount point, a copy would succeed, and a listing
+    would say that all files are gone. Only `drop` and `salvage` run inside the gate, which checks them.
+    """
+
+    def __init__(self, transfer: ShardTransfer, checks: GateChecks) -> None:
+        self._transfer = transfer
+        self.stored = checks.stored
+        self._checks = checks
+
+    async def copy(self, job: CopyJob) -> None:
+        """The check comes first, because the copy may create lost files anew, without the points of routers."""
+        await self.check(job.shard.id)
+        await await_callback("copy", self._transfer.copy(job))
+        await self._checks.threads.run(self._checks.record, job.shard.id)
+
+    async def share(self, job: ShareJob) -> ShareResult:
+        await self.check(job.shard_id)
+        result = await self._transfer.share(job)
+        await self.check(job.shard_id)
+        return result
+
+    async def check_files(self, shard_ids: Collection[int]) -> None:
+        """Looks whether the shards exist, and then lets the database look closer if it can."""
+
+        def check_all() -> None:
+            for shard_id in shard_ids:
+                self._checks.check(shard_id)
+
+        async with self._on_own_disk():
+            await self._checks.threads.run(check_all)
+            if getattr(self._transfer, "can_check_files", False) is True:
+                await await_callback("check_files", self._transfer.check_files(shard_ids))
+
+    async def shards(self) -> Collection[int]:
+        async with self._on_own_disk():
+            return list(await self._transfer.shards())
+
+    async def measure_shards(self) -> Mapping[int, int | None]:
+        async with self._on_own_disk():
+            return await self._transfer.measure_shards()
+
+    async def drop(self, shard_id: int) -> None:
+        await await_callback("drop", self._transfer.drop(shard_id))
+
+    async def salvage(self, shard_id: int) -> None:
+        if (salvage := getattr(self._transfer, "salvage", None)) is not None:
+            await await_callback("salvage", salvage(shard_id))
+
+    @asynccontextmanager
+    async def _on_own_disk(self) -> AsyncIterator[None]:
+        await self._checks.threads.run(self._checks.disk.require_disk)
+        yield
+        await self._checks.threads.run(self._checks.disk.require_disk)
+
+    # --- For `LostShardSearch`
+
+    async def list_present(self) -> set[int]:
+        """Also records the shards that exist, which may be from before the gate had ``shard_exists``."""
+        return await self._checks.threads.run(self._keep_existing, await self.shards())
+
+    def _keep_existing(self, listed: Collection[int]) -> set[int]:
+        """A database may list a shard for a file that is not its data, such as a journal."""
+        recorded, existing = self.stored.list_ids(), set()
+        for shard_id in listed:
+            look = self._checks.exists if shard_id in recorded else self._checks.record
+            with suppress(ShardUnavailable):  # The search checks a recorded shard again, and logs that error.
+                if look(shard_id):
+                    existing.add(shard_id)
+        return existing
+
+    async def check(self, shard_id: int) -> None:
+        await self._checks.threads.run(self._checks.check, shard_id)

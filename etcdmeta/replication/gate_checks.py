@@ -1,0 +1,141 @@
+"""`GateChecks`: what a gate with ``shard_exists`` asks of the disk, before and after each use of a shard."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+
+from etcdmeta.callbacks import run_callback, run_without_exit
+from etcdmeta.errors import ConfigurationInvalid, ShardUnavailable
+from etcdmeta.replication.missing_disk import MissingDiskCheck
+from etcdmeta.replication.stored_shards import FILES_MISSING, StoredShards
+from etcdmeta.supervision import describe_error
+from etcdmeta.threads import Threads
+
+_MAX_THREADS = 32
+
+
+class GateChecks:
+    """Notices lost files and a missing disk, for a database that can only say whether a shard exists.
+
+    - ``on_damage`` gets the id of a lost shard, and the reason.
+    - ``exclude_removals`` keeps deletions and salvages of a shard away during its block. It yields False if one runs.
+
+    Any thread may use it. All methods block, and raise `ShardUnavailable` if the disk is missing or cannot answer.
+    An event loop runs them in ``threads``: the gate's other threads may all be waiting for metadata.
+    """
+
+    def __init__(
+        self,
+        shard_exists: Callable[[int], bool],
+        stored: StoredShards,
+        disk: MissingDiskCheck,
+        on_damage: Callable[[int, str], None],
+        exclude_removals: Callable[[int], AbstractContextManager[bool]],
+    ) -> None:
+        self.stored = stored
+        self.disk = disk
+        self.threads = Threads("gate-checks", _MAX_THREADS)
+        self._shard_exists = shard_exists
+        self._on_damage = on_damage
+        self._exclude_removals = exclude_removals
+        self._durable: set[int] = set()
+        """The records that this process has synced. One that is only visible may still be on its way to the disk."""
+
+    def check(self, shard_id: int) -> None:
+        """Reports damage if the shard is recorded, and does not exist."""
+        with self._exclude_removals(shard_id) as is_free:
+            self.disk.require_disk()
+            if is_free and self._is_recorded(shard_id) and not self.exists(shard_id):
+                self._report_loss(shard_id)
+
+    def record(self, shard_id: int) -> bool:
+        """Checks the shard like `check`, and records it if it exists. Returns whether it does."""
+        with self._exclude_removals(shard_id) as is_free:
+            return is_free and self._record(shard_id)
+
+    def confirm_write(self, shard_id: int) -> None:
+        """Records the shard. If it does not exist, the write has stored nothing that lasts."""
+        if not self.record(shard_id):
+            raise ShardUnavailable(
+                f"shard {shard_id} does not exist after a write",
+                value=shard_id,
+                rule="shard_exists returns True from the first write until the shard is dropped or salvaged",
+                remedy="unless somebody has just deleted its files, correct that function",
+            )
+
+    def end_drop(self, shard_id: int) -> None:
+        """Removes the record. The caller has the shard to itself."""
+        self.disk.require_disk()
+        self._durable.discard(shard_id)
+        with _explaining("remove the record of", shard_id):
+            self.stored.remove(shard_id)
+
+    def end_salvage(self, shard_id: int) -> None:
+        """Keeps the record only if the salvage has left any files. The caller has the shard to itself."""
+        if self.exists(shard_id):
+            self._record(shard_id)
+        else:
+            self.end_drop(shard_id)
+
+    def exists(self, shard_id: int) -> bool:
+        with _explaining("look for", shard_id):
+            answer: object = run_without_exit(run_callback, "shard_exists", self._shard_exists, shard_id)
+        if not isinstance(answer, bool):  # A missing `return` would make every shard seem lost.
+            raise ShardUnavailable(
+                f"shard_exists has returned a {type(answer).__name__} for shard {shard_id}",
+                value=type(answer).__name__,
+                rule="it returns True or False",
+                remedy="correct that function",
+            )
+        return answer
+
+    def _record(self, shard_id: int) -> bool:
+        self.disk.require_disk()
+        # The record is read first. Otherwise a first write could create and record the shard between the two answers.
+        was_recorded = self._is_recorded(shard_id)
+        if not self.exists(shard_id):
+            if was_recorded:
+                self._report_loss(shard_id)
+            return False
+        if shard_id not in self._durable:
+            self.disk.require_disk()  # The answer may have been about another disk, which must get no record.
+            with _explaining("record", shard_id):
+                self.stored.add(shard_id)
+            self._durable.add(shard_id)
+        return True
+
+    def _is_recorded(self, shard_id: int) -> bool:
+        with _explaining("read the record of", shard_id):
+            return shard_id in self._durable or self.stored.has(shard_id)
+
+    def _report_loss(self, shard_id: int) -> None:
+        self.disk.require_disk()  # The files may be intact on a disk that has just gone away.
+        self._on_damage(shard_id, FILES_MISSING)
+
+
+def check_shard_exists(shard_exists: object) -> None:
+    """Raises `ConfigurationInvalid` unless it is None or a plain function."""
+    if shard_exists is not None and (not callable(shard_exists) or inspect.iscoroutinefunction(shard_exists)):
+        raise ConfigurationInvalid(
+            "invalid value for shard_exists",
+            value=type(shard_exists).__name__,
+            rule="it is a plain function, which runs in a thread",
+            remedy="define it as `def shard_exists(shard_id): …`, without async",
+        )
+
+
+@contextmanager
+def _explaining(action: str, shard_id: int) -> Iterator[None]:
+    """Turns any error into one that makes the sender use another owner. Its text may reach the metadata."""
+    try:
+        yield
+    except ShardUnavailable:
+        raise
+    except Exception as error:
+        raise ShardUnavailable(
+            f"cannot {action} shard {shard_id}: {describe_error(error)}",
+            value=shard_id,
+            remedy="check the node's disk, and its function shard_exists",
+        ) from error

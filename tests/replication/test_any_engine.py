@@ -1,0 +1,417 @@
+"""With ``shard_exists``, the copies of an engine are safe although it has only copy, drop and shards."""
+
+import asyncio
+import threading
+
+import pytest
+
+from etcdmeta import Agent, AgentConfig, errors
+from etcdmeta.commands.damage import AcceptDamage, CountWithoutPush
+from etcdmeta.commands.file_check import RequestFileCheck
+from etcdmeta.model.start_counts import can_push, find_start_count
+from etcdmeta.placement import plan_decommission
+from etcdmeta.replication import Gate
+from etcdmeta.replication.gate import OLD_DISK
+from tests.cli.conftest import cli, environ, etcd_cli
+from tests.copies.test_older_agent import make_unknown
+from tests.rigs.log_store import LogStore
+from tests.rigs.waiting import TIMEOUT, wait_until
+from tests.store.worlds import etcd_world
+
+__all__ = ["cli", "environ", "etcd_cli"]
+
+MISSING = "its files are missing"
+
+
+@pytest.fixture
+def db(etcd_cluster, etcd_prefix, tmp_path):
+    with LogStore(etcd_world(etcd_cluster, etcd_prefix), tmp_path) as database:
+        yield database
+
+
+def wait_for_owner(db, node_id, condition):
+    db.store.wait_for(lambda now: (owner := now.shard(1).owner(node_id)) and condition(owner), TIMEOUT)
+
+
+def wait_until_healed(db, node):
+    wait_for_owner(db, node.id, lambda owner: owner.attempt > 0 and owner.has_intact_copy)
+    db.check()
+
+
+def wait_until_serving(node):
+    """By the node's own cache, because its gate decides by that."""
+    node.store.read_consistent()
+    node.store.wait_for(lambda now: now.shard(1).owner(node.id).has_intact_copy, TIMEOUT)
+
+
+def wait_for_count(db, node, action):
+    """Returns when the node has raised its count after ``action`` began."""
+    before = find_start_count(db.store.read_consistent(), node.id)
+    action()
+    db.store.wait_for(lambda now: find_start_count(now, node.id) > before, TIMEOUT)
+
+
+def restart(db, node, **options):
+    node.open_gate(**options)
+    wait_for_count(db, node, node.start)
+
+
+# --- Damage that the engine reports
+
+
+def test_a_copy_does_not_count_if_its_source_reports_damage_meanwhile(db):
+    (source,) = db.create(nodes=1, replicas=1)
+
+    def remove_damaged_lines(shard_id):
+        source.gate.report_damage(shard_id, "a bad line")
+        source.file(shard_id).write_text("")
+
+    source.during_export = remove_damaged_lines
+    db.add_node().start()
+    db.store.begin_copy(1, 1, 2)
+    wait_for_owner(db, 2, lambda owner: owner.status != "copying")
+    assert db.statuses()[2] == "failed"
+
+
+# --- Lost files
+
+
+def test_a_write_does_not_hide_lost_files(db):
+    node, _ = db.create(nodes=2, replicas=2)
+    node.file(1).unlink()
+    db.write()
+    assert (node.gate.damaged_shards(), node.exists(1)) == ({1: MISSING}, False)
+    node.start()
+    wait_until_healed(db, node)
+
+
+@pytest.mark.parametrize("use", ["read", "export"])
+@pytest.mark.parametrize("when", ["before", "before a restart", "meanwhile", "between pages"])
+def test_lost_files_are_no_empty_shard(db, use, when):
+    (node,) = db.create(nodes=1, replicas=1)
+
+    def lose_files_at(moment):
+        if moment == when:
+            node.file(1).unlink()
+
+    def request():
+        lose_files_at("before a restart")
+        node.open_gate()
+        lose_files_at("before")
+        with getattr(node.gate, use)(ticket := db.ticket(1)):
+            resume = node.gate.prepare_resume(ticket)
+            lose_files_at("meanwhile")
+        assert when == "between pages"
+        lose_files_at("between pages")
+        with resume():
+            pytest.fail("the engine could create the files anew")
+
+    with pytest.raises(errors.ShardDamaged, match=MISSING):
+        request()
+
+
+@pytest.mark.long
+def test_a_drain_spreads_no_lost_files(db):
+    victim, drained = db.create(nodes=2, replicas=2)
+    target = db.add_node()
+    victim.file(1).unlink()
+    db.store.begin_copy(1, victim.id, target.id)
+    target.start()
+    wait_for_owner(db, target.id, lambda owner: owner.status != "copying")
+    assert db.statuses()[target.id] == "failed"
+    db.store.remove_owner(1, target.id)
+    victim.start()
+    wait_until_healed(db, victim)
+    drained.start()
+    db.apply(plan_decommission, [drained.id])
+    db.check()
+    wait_until(lambda: not (drained.exists(1) or (drained.folder / "gate.stored" / "1").exists()))
+    assert drained.gate.damaged_shards() == {}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("origin", ["a write", "a copy", "before the option"])
+def test_an_idle_shard_that_is_lost_heals(db, origin):
+    node, _ = db.create(nodes=2, replicas=2)
+    if origin == "a copy":
+        node = db.add_node()
+        node.start()
+        db.store.begin_copy(1, 1, node.id)
+        db.wait_until_all_serve()
+    record = node.folder / "gate.stored" / "1"
+    if origin == "before the option":
+        record.unlink()
+    assert record.exists() != (origin == "before the option")
+    node.open_gate()
+    node.start(file_search=0.02)
+    wait_until(record.exists)
+    attempt = db.store.read_consistent().shard(1).owner(node.id).attempt
+    node.file(1).unlink()
+    wait_for_owner(db, node.id, lambda owner: owner.attempt > attempt and owner.has_intact_copy)
+    db.check()
+
+
+@pytest.mark.long
+def test_a_copy_does_not_hide_that_its_target_has_lost_the_points_of_routers(db):
+    db.create(nodes=1, replicas=1)
+    target = db.add_node()
+    db.store.begin_copy(1, 1, target.id)
+    db.write()
+    target.file(1).unlink()
+    target.start(file_search=3600)
+    wait_for_owner(db, target.id, lambda owner: owner.has_intact_copy)
+    assert db.store.latest().shard(1).owner(target.id).attempt > 1
+    db.check()
+
+
+@pytest.mark.long
+def test_a_lost_last_copy_takes_writes_and_serves_only_with_consent(db, etcd_cli):
+    (node,) = db.create(nodes=1, replicas=1)
+    restart(db, node)
+    node.file(1).unlink()
+    ticket = db.ticket(1)
+    db.acknowledged.clear()
+    db.write()
+    wait_for_owner(db, node.id, lambda owner: owner.damage == MISSING)
+    with pytest.raises(errors.ShardDamaged):
+        node.read(ticket)
+    explained = etcd_cli("shard", "explain", "1").out
+    assert ("serves what is left" in explained, "merges" in explained) == (True, False)
+    said = etcd_cli("shard", "repair", "1", stdin="y\n", terminal=True).messages
+    assert ("n1 cannot merge copies" in said, "shard verify" in said) == (True, False)
+    wait_until_serving(node)
+    assert node.read(db.ticket(1)) == set(db.acknowledged)
+
+
+def test_a_shard_that_a_salvage_has_left_without_files_is_empty(db):
+    (node,) = db.create(nodes=1, replicas=1)
+    node.file(1).unlink()
+    node.start()
+    wait_for_owner(db, node.id, lambda owner: owner.damage)
+    db.store.execute(AcceptDamage(shard_id=1, node_id=node.id))
+    wait_until_serving(node)
+    assert node.read(db.ticket(1)) == set()
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_a_write_is_not_confirmed_if_its_files_vanish_meanwhile(db, is_first):
+    (node,) = db.create(nodes=1, replicas=1)
+    if is_first:
+        (node.folder / "gate.stored" / "1").unlink()
+        node.open_gate()
+    with pytest.raises(errors.ShardUnavailable, match="does not exist after a write"), node.gate.admit(db.ticket(1)):
+        node.file(1).unlink()
+    assert bool(node.gate.damaged_shards()) != is_first
+
+
+def test_without_the_option_a_shard_may_lose_its_files(db):
+    (node,) = db.create(nodes=1, replicas=1)
+    node.open_gate(shard_exists=None)
+    node.file(1).unlink()
+    assert node.read(db.ticket(1)) == set()
+
+
+@pytest.mark.long
+def test_with_share_the_option_answers_a_check_of_the_files(db):
+    node, _ = db.create(nodes=2, replicas=2)
+    node.can_share = True
+    restart(db, node)
+    node.file(1).unlink()
+    db.store.execute(RequestFileCheck(node_id=node.id))
+    db.store.wait_for(lambda now: now.verification(node.id).file_check.answered, TIMEOUT)
+    assert db.store.history(commands=["report damage"])
+
+
+# --- A missing disk
+
+
+@pytest.mark.parametrize("use", ["admit", "read", "export"])
+@pytest.mark.parametrize("is_meanwhile", [False, True])
+def test_a_missing_disk_fails_a_request_and_is_no_damage(db, use, is_meanwhile):
+    (node,) = db.create(nodes=1, replicas=1)
+    ticket = db.ticket(1)
+    with node.gate.export(ticket):  # An export that has to raise the floor would fail for that.
+        pass
+
+    def request():
+        if not is_meanwhile:
+            node.unmount()
+        with getattr(node.gate, use)(ticket):
+            node.unmount()
+
+    with pytest.raises(errors.ShardUnavailable, match="disk is missing"):
+        request()
+    node.mount()
+    assert node.read(ticket) == set(db.acknowledged)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_meanwhile", [False, True])
+def test_a_copy_to_a_missing_disk_does_not_count(db, is_meanwhile):
+    db.create(nodes=1, replicas=1)
+    target = db.add_node()
+    restart(db, target)
+    if is_meanwhile:
+        db.after_export = target.unmount
+    else:
+        target.unmount()
+    db.store.begin_copy(1, 1, target.id)
+    wait_for_owner(db, target.id, lambda owner: owner.status != "copying")
+    assert "disk is missing" in db.store.latest().shard(1).owner(target.id).reason
+    target.mount()
+
+
+@pytest.mark.long
+def test_an_agent_in_the_same_process_reports_the_missing_disk(db, etcd_cluster, etcd_prefix):
+    config = AgentConfig(
+        endpoints=etcd_cluster.endpoints,
+        cluster=etcd_prefix,
+        data_dir=db.folder / "agent",
+        host="n1:1",
+        listen="127.0.0.1:0",
+    )
+    with Agent(config) as agent:
+        node = db.attach(db.store.read_consistent().node(agent.node_id), agent.store)
+        db.store.create_database("metrics")
+        db.write()
+        wait_for_count(db, node, lambda: node.start(file_search=0.02, raise_start_count=3600))
+        node.unmount()
+        db.store.wait_for(lambda now: now.storage_problem(node.id, "missing"), TIMEOUT)
+        node.mount()
+        db.store.wait_for(lambda now: not now.storage_problems(node.id), TIMEOUT)
+        assert node.gate.damaged_shards() == {}
+        node.stop()
+
+
+# --- An older image of the disk
+
+
+@pytest.mark.parametrize(
+    ("shares_in_image", "shares_later", "shares_at_end"),
+    [
+        (False, False, False),
+        *(
+            pytest.param(*case, marks=pytest.mark.long)
+            for case in [(False, False, True), (True, True, False), (True, False, True), (False, True, False)]
+        ),
+    ],
+)
+def test_an_older_image_heals(db, shares_in_image, shares_later, shares_at_end):
+    node, _ = db.create(nodes=2, replicas=2)
+    node.can_share = shares_in_image
+    restart(db, node)
+    image = node.take_image()
+    node.can_share = shares_later
+    restart(db, node)
+    db.write()
+    node.put_back(image)
+    node.can_share = shares_at_end
+    node.open_gate()
+    with pytest.raises(errors.ShardDamaged, match=OLD_DISK):
+        node.read(db.ticket(1))
+    wait_for_count(db, node, node.start)
+    wait_until_healed(db, node)
+    assert can_push(db.store.latest(), node.id) == shares_at_end
+    assert (db.store.latest().verification(node.id) is None) != (shares_in_image or shares_later or shares_at_end)
+
+
+@pytest.mark.long
+def test_an_image_of_a_running_node_is_outdated_by_later_writes(db):
+    node, _ = db.create(nodes=2, replicas=2)
+    restart(db, node)
+    gate_file = node.gate.path.read_bytes()
+    wait_for_count(db, node, db.write)
+    node.stop()
+    node.gate.path.write_bytes(gate_file)
+    node.open_gate()
+    assert node.gate.has_missed_a_start(db.store.latest())
+
+
+@pytest.mark.long
+def test_an_image_from_before_the_option_is_noticed_and_a_new_file_is_none(db):
+    node, _ = db.create(nodes=2, replicas=2)
+    image = node.take_image()
+    restart(db, node)
+    node.put_back(image)
+    node.open_gate()
+    assert node.gate.has_missed_a_start(db.store.latest())
+    node.gate.path.unlink()
+    node.open_gate(shard_files="intact")
+    assert not node.gate.has_missed_a_start(db.store.latest())
+
+
+@pytest.mark.long
+def test_a_refused_count_holds_up_no_healing_and_is_made_up_for(db, monkeypatch):
+    node, _ = db.create(nodes=2, replicas=2)
+    refused = make_unknown(monkeypatch, CountWithoutPush)
+    node.file(1).unlink()
+    node.start()
+    wait_until_healed(db, node)
+    wait_until(lambda: refused)
+    wait_for_count(db, node, monkeypatch.undo)
+
+
+def test_the_removal_of_a_node_deletes_its_count(db):
+    node = db.add_node()
+    db.store.execute(CountWithoutPush(node_id=node.id, count=1))
+    db.store.remove_node(node.id)
+    assert db.store.latest().node_starts(node.id) is None
+
+
+# --- The function
+
+
+async def exists_later(_shard_id):
+    return True
+
+
+def fails(_shard_id):
+    raise ValueError("password=geheim")
+
+
+@pytest.mark.parametrize("shard_exists", [True, exists_later])
+def test_the_option_must_be_a_plain_function(db, shard_exists):
+    with pytest.raises(errors.ConfigurationInvalid, match="shard_exists"):
+        Gate(db.store, 1, db.folder / "gate", shard_exists=shard_exists)
+    assert list(db.folder.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("shard_exists", "words"),
+    [(fails, "ValueError"), (lambda _: None, "returned a NoneType"), (lambda i: exists_later(i), "TypeError")],  # noqa: PLW0108 - it hides the coroutine
+)
+def test_a_faulty_function_fails_the_request_and_is_no_damage(db, shard_exists, words):
+    (node,) = db.create(nodes=1, replicas=1)
+    node.open_gate(shard_exists=shard_exists)
+    with pytest.raises(errors.ShardUnavailable, match=words) as raised:
+        node.read(db.ticket(1))
+    assert "geheim" not in str(raised.value)
+    assert node.gate.damaged_shards() == {}
+    node.open_gate()  # The failed request has left, or the old gate would still lock the file.
+
+
+def test_a_check_blocks_no_loop_and_keeps_a_deletion_away_after_its_request_is_cancelled(db):
+    (node,) = db.create(nodes=1, replicas=1)
+    has_begun, may_return = threading.Event(), threading.Event()
+
+    def exists_slowly(shard_id):
+        has_begun.set()
+        assert may_return.wait(TIMEOUT)
+        return node.exists(shard_id)
+
+    async def cancel_an_export(ticket):
+        exporting = asyncio.ensure_future(node.export(ticket))
+        assert await asyncio.to_thread(has_begun.wait, TIMEOUT)
+        exporting.cancel()
+        await asyncio.wait([exporting])
+        assert exporting.cancelled()
+
+    node.open_gate(shard_exists=exists_slowly, timeout=0.2)
+    ticket = db.ticket(1)
+    wait_until(lambda: node.store.latest().revision >= ticket.revision)
+    asyncio.run(cancel_an_export(ticket))
+    db.move(1, node.id, db.add_node().id)
+    node.store.read_consistent()
+    with pytest.raises(errors.WaitTimedOut), node.gate.drop(1):
+        pytest.fail("the check would take the deletion for damage")
+    may_return.set()
