@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from etcdmeta.commands.file_check import RequestFileCheck
 from etcdmeta.errors import OutcomeUnknown, PermissionDenied, ReadOnly, Unavailable, UnknownCommand
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.start_counts import can_push
 from etcdmeta.report.stop_check import FileFindings
 from etcdmeta.store import MetaStore
 
@@ -62,7 +63,7 @@ class FileChecks:
     def _collect_one(self, snapshot: Snapshot, node_id: int, findings: FileFindings) -> None:
         record = snapshot.verification(node_id)
         check = None if record is None else record.current_file_check
-        if check is None:
+        if check is None or not can_push(snapshot, node_id):
             findings.unasked[node_id] = _CANNOT_CHECK
             return
         request = self._requests.get(node_id)

@@ -24,13 +24,14 @@ from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.leftover_files_rules import (
     Origin,
-    can_hand_over,
     find_leftovers,
     find_listed_leftovers,
     find_released,
+    is_known_to_delete_files,
 )
 from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.start_counts import can_push
 from etcdmeta.report.hold_notices import describe_kept_files
 from etcdmeta.report.leftover_files import LeftoverItem, make_leftover_items
 from etcdmeta.report.leftover_notices import find_stuck_files, name_shards
@@ -158,7 +159,7 @@ def _is_late(snapshot: Snapshot, node_id: int, cause: HistoryEntry) -> bool:
 def _runs_older_release(snapshot: Snapshot, node_id: int) -> bool:
     """Only the version of the agent is known. The database may be newer, and then it shows that by its records."""
     agent = snapshot.liveness(node_id)
-    if agent is None or snapshot.leftovers(node_id) is not None or can_hand_over(snapshot, node_id):
+    if agent is None or is_known_to_delete_files(snapshot, node_id):
         return False
     return agent.version.split(".")[:2] in _RELEASES_WITHOUT_LISTS
 
@@ -170,7 +171,7 @@ def _describe_unreached(snapshot: Snapshot, node_ids: Sequence[int], late: Colle
     if down := [node_id for node_id in node_ids if snapshot.is_live(node_id) is False]:
         yield f"down: {name_nodes(down)}; files that are not listed yet need this command again after the return"
     if old := [node_id for node_id in node_ids if _runs_older_release(snapshot, node_id)]:
-        yield f"an older release runs on {name_nodes(old)}: it lists no files, and deletes them after its grace period"
+        yield f"an older release runs on {name_nodes(old)}: it lists no files, so this command cannot reach them"
     if late and (turn := _find_turn_seconds(snapshot)):
         yield (
             f"no new files are listed by {name_nodes(late)} since the last change: there may be none, but after a "
@@ -179,7 +180,7 @@ def _describe_unreached(snapshot: Snapshot, node_ids: Sequence[int], late: Colle
     elif late:
         yield (
             f"no new files are listed by {name_nodes(late)} since the last change: there are none, or the database "
-            "is busy, does not run, or uses an older release; you can repeat this command"
+            "is busy, does not run, uses an older release, or does not use Copying; you can repeat this command"
         )
 
 
@@ -213,7 +214,7 @@ def _split_moved(snapshot: Snapshot, chosen: _Chosen, discard: bool) -> tuple[se
         record = snapshot.leftovers(node_id)
         moved = {shard_id for shard_id, origin in files.items() if origin is Origin.MOVED}
         given_up = find_released(snapshot, node_id).union(record.discarded if record else ())
-        shared = moved - given_up if can_hand_over(snapshot, node_id) and not discard else set()
+        shared = moved - given_up if can_push(snapshot, node_id) and not discard else set()
         handed_over |= shared
         unchecked |= moved - shared
     return handed_over, unchecked

@@ -24,6 +24,7 @@ from etcdmeta.model.moves import describe_down
 from etcdmeta.model.names import list_some, name_nodes, pluralize
 from etcdmeta.model.plans import Move
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.start_counts import find_owners_without_push
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import choose_first_owners
@@ -183,9 +184,15 @@ def prepare_damage_acceptance(store: MetaStore, shards: Collection[int] | None =
     causes = list_some(
         list(dict.fromkeys(f"n{owner.node_id}: {quote_text(owner.damage)}" for owner in chosen.values()))
     )
+    result = "this removes the damaged parts and merges all copies; points that no node has intact are lost"
+    if unable := find_owners_without_push(snapshot, chosen):
+        result = (
+            "this removes the damaged parts; their points can be lost even if another node has them, because "
+            f"the database on {name_nodes(unable)} cannot merge copies"
+        )
     question = (
-        f"the only serving copy of {describe_shard_data(snapshot, chosen)} is damaged ({causes}); this removes the "
-        f"damaged parts and merges all copies; points that no node has intact are lost; {_EXTENT_OF_DAMAGE}"
+        f"the only serving copy of {describe_shard_data(snapshot, chosen)} is damaged ({causes}); {result}; "
+        f"{_EXTENT_OF_DAMAGE}"
     )
     return PreparedChange(store, commands, question, warnings, together=_OWNERS_PER_TRANSACTION)
 

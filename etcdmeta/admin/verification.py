@@ -19,6 +19,7 @@ from etcdmeta.model.files_after_restore_rules import never_merged_files
 from etcdmeta.model.moves import describe_down
 from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.start_counts import can_push
 from etcdmeta.model.verification_record import MAX_REQUESTED_SHARDS, Finding, Verification, VerificationAnswer
 from etcdmeta.model.verification_results import find_current_record
 from etcdmeta.report.verification import Difference, MissedDeletions, VerificationProgress, VerificationResult
@@ -337,7 +338,7 @@ class _Inquiry:
             return
         if snapshot.is_live(self.node_id) is False:
             self._give_up(describe_down(snapshot, self.node_id))
-        elif record is None:
+        elif not can_push(snapshot, self.node_id):
             self._give_up(f"node {self.node_id} cannot compare rows: its database is too old, or has not opted in")
         elif not self._awaited:
             self._ask()

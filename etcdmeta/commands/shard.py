@@ -33,6 +33,7 @@ from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress, ShardOwner
 from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
 from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.model.start_counts import can_push
 from etcdmeta.model.states import SERVING_STATUSES, NodeState, OwnerStatus, check_owner_transition
 from etcdmeta.model.times import format_time
 from etcdmeta.quoting import quote_text
@@ -372,7 +373,7 @@ def _force_active(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: boo
         edit.delete_progress(other)
         edit.set_status(other, OwnerStatus.FAILED, f"n{node_id} was forced to active, and may have other points")
         on_return = "save its files before a repair or a plan replaces them"
-        if edit.context.snapshot.verification(other.node_id) is not None:
+        if can_push(edit.context.snapshot, other.node_id):
             on_return = f"`etcdmeta shard verify {shard.id}` brings the copies together"
         notices.append(
             f"node {other.node_id} fails at shard {shard.id}; if it returns, {on_return}"

@@ -101,9 +101,13 @@ def find_last_copies(snapshot: Snapshot, node_id: int, unlisted: Iterable[int] =
     return last
 
 
-def can_hand_over(snapshot: Snapshot, node_id: int) -> bool:
-    """Whether the node's database has said that it can share its rows."""
-    return node_id in snapshot.tables.verifications
+def is_known_to_delete_files(snapshot: Snapshot, node_id: int) -> bool:
+    """Whether the node has shown that it runs `Copying`, which lists and deletes its leftovers.
+
+    Only those jobs write these records. Without one, the node may run them and have had nothing to report.
+    """
+    tables = snapshot.tables
+    return any(node_id in table for table in (tables.leftovers, tables.verifications, tables.starts, tables.size_pages))
 
 
 def find_released(snapshot: Snapshot, node_id: int) -> set[int]:

@@ -17,7 +17,12 @@ from etcdmeta.model.copy_space import bytes_on_target, is_copy_running, list_ser
 from etcdmeta.model.disks import DiskLevel, level_of, levelling_limit, room_for_copies
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import DiskUsage
-from etcdmeta.model.leftover_files_rules import DEFAULT_GRACE, can_hand_over, find_leftovers, find_listed_leftovers
+from etcdmeta.model.leftover_files_rules import (
+    DEFAULT_GRACE,
+    find_leftovers,
+    find_listed_leftovers,
+    is_known_to_delete_files,
+)
 from etcdmeta.model.plans import Move, MovePlan, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus, StoredOwnerStatus
@@ -280,7 +285,7 @@ def _may_have_unlisted_files(snapshot: Snapshot, node: int, plan: MovePlan, now:
     if record is not None and record.mod_revision > plan.mod_revision:
         return False
     # A database that never lists its files still keeps them for the grace period.
-    lists_files = record is not None or can_hand_over(snapshot, node)
+    lists_files = is_known_to_delete_files(snapshot, node)
     return now is None or now - plan.changed_at < (_TIME_TO_LIST if lists_files else DEFAULT_GRACE)
 
 

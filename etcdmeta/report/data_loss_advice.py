@@ -10,6 +10,8 @@ from etcdmeta.model.health import (
     ShardStatus,
 )
 from etcdmeta.model.moves import PlannedMove
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.start_counts import can_push, find_owners_without_push
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.copy_advice import cancel_copy, list_serving_owners
@@ -23,9 +25,9 @@ def has_only_incomplete_copies(status: ShardStatus) -> bool:
     return bool(status.owners) and all(owner.status in _INCOMPLETE for owner in status.owners)
 
 
-def give_up_data(status: ShardStatus, plans: Sequence[PlannedMove]) -> list[Advice]:
+def give_up_data(snapshot: Snapshot, status: ShardStatus, plans: Sequence[PlannedMove]) -> list[Advice]:
     """For a shard of which no owner has a complete copy. Only a shard without owners can get an empty one."""
-    forced = force_best_copy(status, "if its files are usable")
+    forced = force_best_copy(snapshot, status, "if its files are usable")
     is_damaged = all(owner.record.damage for owner in status.owners)
     state = "Every copy is damaged, and none can heal" if is_damaged else "No owner has a complete copy"
     return [
@@ -44,21 +46,29 @@ def is_served_only_damaged(status: ShardStatus) -> bool:
     return bool(serving) and all(record.damage for record in serving)
 
 
-def advise_on_last_damaged_copy(status: ShardStatus) -> list[Advice]:
+def advise_on_last_damaged_copy(snapshot: Snapshot, status: ShardStatus) -> list[Advice]:
     serving = [owner for owner in status.owners if owner.record.serves]
     repair = f"etcdmeta shard repair {status.shard_id}"
+    can_merge = _can_merge(snapshot, status)
     if not any(owner.is_up for owner in serving):
         node = f"n{serving[0].node_id}"
-        forced = force_best_copy(status, f"only if the data of {node} is gone for good")
-        return [Advice(repair, f"when {node} is back; gives up what no copy has intact"), *forced]
+        forced = force_best_copy(snapshot, status, f"only if the data of {node} is gone for good")
+        lost = "what no copy has intact" if can_merge else "the damaged parts"
+        return [Advice(repair, f"when {node} is back; gives up {lost}"), *forced]
+    last_step = "merges all copies" if can_merge else "serves what is left"
     if any(owner.healing_problem for owner in serving):
-        return [Advice(repair, "once that cause is removed; merges all copies")]
+        return [Advice(repair, f"once that cause is removed; {last_step}")]
     if any(owner.record.damage_accepted for owner in serving):
-        return [Advice(repair, "the loss is accepted; waits, then merges all copies")]
-    return [Advice(repair, "merges all copies; gives up what none has intact")]
+        return [Advice(repair, f"the loss is accepted; waits, then {last_step}")]
+    lost = "what none has intact" if can_merge else "the damaged parts"
+    return [Advice(repair, f"{last_step}; gives up {lost}")]
 
 
-def advise_on_unreachable_intact_copies(status: ShardStatus) -> list[Advice]:
+def _can_merge(snapshot: Snapshot, status: ShardStatus) -> bool:
+    return not find_owners_without_push(snapshot, [status.shard_id])
+
+
+def advise_on_unreachable_intact_copies(snapshot: Snapshot, status: ShardStatus) -> list[Advice]:
     """If nobody serves the shard and no intact copy is on a node that is up, offer to use a failed copy instead."""
     intact = [owner for owner in status.owners if owner.record.has_intact_copy]
     if list_serving_owners(status) or not intact:
@@ -67,10 +77,10 @@ def advise_on_unreachable_intact_copies(status: ShardStatus) -> list[Advice]:
     if any(owner.is_up for owner in intact):
         return []
     nodes = " and ".join(f"n{owner.node_id}" for owner in intact)
-    return force_best_copy(status, f"only if the data of {nodes} is gone for good")
+    return force_best_copy(snapshot, status, f"only if the data of {nodes} is gone for good")
 
 
-def force_best_copy(status: ShardStatus, condition: str) -> list[Advice]:
+def force_best_copy(snapshot: Snapshot, status: ShardStatus, condition: str) -> list[Advice]:
     """Offer the failed owner that probably has most points: it had a complete copy, and was the last to fail."""
 
     def rank(owner: OwnerDetails) -> tuple[bool, bool, bool, bool, int]:
@@ -87,6 +97,6 @@ def force_best_copy(status: ShardStatus, condition: str) -> list[Advice]:
     command = f"etcdmeta shard set-status {status.shard_id} {best.node_id} active --force --reason 'best copy left'"
     lost = f"the points that n{best.node_id} lacks" + ", and its damaged ones" * bool(best.damage)
     advice = [Advice(command, f"{condition}; gives up {lost}")]
-    if len(status.owners) > 1:
+    if any(can_push(snapshot, owner.node_id) for owner in status.owners if owner.node_id != best.node_id):
         advice.append(Advice(f"etcdmeta shard verify {status.shard_id}", "afterwards; brings the copies together"))
     return advice

@@ -7,25 +7,28 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.entities import Node, ShardGroup
 from etcdmeta.model.health import format_seconds
-from etcdmeta.model.leftover_files_rules import Origin, can_hand_over, find_last_copies, find_leftovers
+from etcdmeta.model.leftover_files_rules import Origin, find_last_copies, find_leftovers, is_known_to_delete_files
 from etcdmeta.model.moves import MoveState, find_live_shard, move_state
 from etcdmeta.model.names import format_policy, list_some, name_nodes, pluralize
 from etcdmeta.model.plans import MovePlan, PlanState
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.shard_index import nodes_of
 from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.start_counts import can_push
 from etcdmeta.model.states import NodeState
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.disks import find_disks_above, name_disks
 from etcdmeta.report.text import format_time_to_second
 
 ShardsByNode = Mapping[int, Collection[int]]
+_DescribeWait = Callable[[Snapshot, Collection[int]], str]
+"""Says how long the files stay on these nodes."""
 
 DELETE_FILES = "etcdmeta cluster delete-files"
 _UNTIL_PRUNED = "until retention removes the records of the groups, in one to two days"
@@ -38,13 +41,13 @@ def describe_dropped_files(snapshot: Snapshot, policies: Iterable[PolicyView]) -
     """For dropping these policies, or their database."""
     group_ids = [group_id for policy in policies for group_id in policy.group_ids(include_deleted=True)]
     files = _find_files_of_groups(snapshot, group_ids)
-    return _describe(snapshot, files, _describe_grace(snapshot, files, time.time_ns()), f"`{DELETE_FILES}`")
+    return _describe(snapshot, files, _describe_grace_from_now, f"`{DELETE_FILES}`")
 
 
 def describe_deleted_files(snapshot: Snapshot, group_ids: Iterable[int]) -> str:
     """For marking these shard groups as deleted."""
     files = _find_files_of_groups(snapshot, group_ids)
-    return _describe(snapshot, files, _describe_wait_for_pruning(snapshot, files), f"`{DELETE_FILES}`")
+    return _describe(snapshot, files, _describe_wait_for_pruning, f"`{DELETE_FILES}`")
 
 
 def describe_expiring_files(policy: PolicyView, duration: Duration | None, new_name: str | None = None) -> str:
@@ -53,7 +56,7 @@ def describe_expiring_files(policy: PolicyView, duration: Duration | None, new_n
     files = _find_files_of_groups(snapshot, [group.id for group in find_expiring_groups(policy, duration)])
     name = quote_arguments(format_policy(policy.database.name, new_name or policy.name))
     steps = f"`etcdmeta group delete --expired {name}`, then `{DELETE_FILES}`"
-    text = _describe(snapshot, files, _describe_wait_for_pruning(snapshot, files), steps)
+    text = _describe(snapshot, files, _describe_wait_for_pruning, steps)
     return text and f"the expired groups are served until retention deletes them, a few every 30 min; then {text}"
 
 
@@ -70,21 +73,18 @@ def describe_moved_files(snapshot: Snapshot, files: ShardsByNode, *, is_done: bo
     """For taking shards from nodes. ``files``: their ids by node id. ``is_done``: False if a plan will do that."""
     files = {node_id: shard_ids for node_id, shard_ids in files.items() if shard_ids}
     command = format_delete_command(files)
-    until = _describe_grace(snapshot, files, time.time_ns() if is_done else None)
-    sharing = {node_id: shard_ids for node_id, shard_ids in files.items() if can_hand_over(snapshot, node_id)}
-    if is_done and any(_lacks_other_owner(snapshot, node_id, shard_ids) for node_id, shard_ids in sharing.items()):
-        until += ", and for as long as no owner serves the shard and can take their points"
-        command += " --discard"
-    if is_done:
-        return _describe(snapshot, files, until, f"`{command}`")
-    return _describe(snapshot, files, f"after the move, {until}", f"`{command}`", when="sooner")
+    if not is_done:
+        return _describe(snapshot, files, _describe_wait_for_move, f"`{command}`", when="sooner")
+    sharing = {node_id: shard_ids for node_id, shard_ids in files.items() if can_push(snapshot, node_id)}
+    if any(_lacks_other_owner(snapshot, node_id, shard_ids) for node_id, shard_ids in sharing.items()):
+        return _describe(snapshot, files, _describe_wait_for_owner, f"`{command} --discard`")
+    return _describe(snapshot, files, _describe_grace_from_now, f"`{command}`")
 
 
 def describe_dropped_shard(snapshot: Snapshot, shard_id: int) -> str:
     """For ``DROP SHARD``, if its group stays. These files need no hand-over."""
     files = {owner.node_id: [shard_id] for owner in snapshot.shard(shard_id).owners}
-    until = _describe_grace(snapshot, files, time.time_ns())
-    return _describe(snapshot, files, until, f"`{DELETE_FILES} --shard {shard_id}`")
+    return _describe(snapshot, files, _describe_grace_from_now, f"`{DELETE_FILES} --shard {shard_id}`")
 
 
 def describe_files_of_removed_node(snapshot: Snapshot, node_id: int, moved: Iterable[int] | None = None) -> str:
@@ -100,9 +100,17 @@ def describe_files_of_removed_node(snapshot: Snapshot, node_id: int, moved: Iter
         return f"{text}; keep them, because they may have the last copy of points of {name_shards(last_copies)}"
     # Nobody may have noticed yet that the copy on a new owner is damaged.
     return (
-        f"{text}; keep them until `etcdmeta shard verify` succeeds; then stop the node and delete its data there, "
-        "unless you need points that were given up"
+        f"{text}; keep them until {_describe_proof_of_copies(snapshot, node_id)}; then stop the node and delete its "
+        "data there, unless you need points that were given up"
     )
+
+
+def _describe_proof_of_copies(snapshot: Snapshot, removed_id: int) -> str:
+    """A verification succeeds only if all owners can take part. A node that takes shards may be one by then."""
+    owners = (node.id for node in snapshot.nodes() if node.takes_shards or snapshot.owner_counts().get(node.id))
+    if unable := [node_id for node_id in owners if node_id != removed_id and not can_push(snapshot, node_id)]:
+        return f"you have checked that the owners have its points (the database on {name_nodes(unable)} cannot verify)"
+    return "`etcdmeta shard verify` succeeds"
 
 
 def describe_plan_files(snapshot: Snapshot, plans: Collection[MovePlan]) -> list[str]:
@@ -159,8 +167,7 @@ def describe_surplus_copies(policy: PolicyView, replicas: int | None, new_name: 
 
 def describe_released_files(snapshot: Snapshot, files: ShardsByNode) -> str:
     """For giving up files that were kept after a restore."""
-    until = _describe_grace(snapshot, files, time.time_ns())
-    return _describe(snapshot, files, until, f"`{format_delete_command(files)}`", is_released=True)
+    return _describe(snapshot, files, _describe_grace_from_now, f"`{format_delete_command(files)}`", is_released=True)
 
 
 def format_delete_command(files: ShardsByNode) -> str:
@@ -177,16 +184,37 @@ def format_delete_on_nodes(node_ids: Collection[int]) -> str:
 
 
 def _describe(
-    snapshot: Snapshot, files: ShardsByNode, until: str, steps: str, *, when: str = "now", is_released: bool = False
+    snapshot: Snapshot,
+    files: ShardsByNode,
+    until: _DescribeWait,
+    steps: str,
+    *,
+    when: str = "now",
+    is_released: bool = False,
 ) -> str:
+    """Promises a deletion only for the nodes that are known to do it."""
     if not files:
         return ""
-    shard_ids = _all_shards(files)
-    shards = f"shard {min(shard_ids)}" if len(shard_ids) == 1 else pluralize(len(shard_ids), "shard")
-    text = f"the files of {shards} stay on {name_nodes(files)} {until}; to delete them {when}: {steps}"
+    known = {node_id: ids for node_id, ids in files.items() if is_known_to_delete_files(snapshot, node_id)}
+    unknown = {node_id: ids for node_id, ids in files.items() if node_id not in known}
+    parts = []
+    if known:
+        parts.append(f"{_name_files(known)} {until(snapshot, known)}; to delete them {when}: {steps}")
+    if unknown:
+        parts.append(
+            f"{_name_files(unknown)} until the database deletes them; if it uses Copying, it does so after a grace "
+            f"period, or {when} with {steps}"
+        )
+    text = "; ".join(parts)
     if snapshot.is_held and not is_released:
         return f"{text}; those from before the restore stay until you release them, see `etcdmeta cluster files`"
     return text
+
+
+def _name_files(files: ShardsByNode) -> str:
+    shard_ids = _all_shards(files)
+    shards = f"shard {min(shard_ids)}" if len(shard_ids) == 1 else pluralize(len(shard_ids), "shard")
+    return f"the files of {shards} stay on {name_nodes(files)}"
 
 
 def _describe_grace(snapshot: Snapshot, node_ids: Collection[int], start: int | None) -> str:
@@ -213,8 +241,21 @@ def _describe_period(snapshot: Snapshot, node_id: int, start: int | None) -> str
     return length if start is None else f"{length}, until {format_time_to_second(start + record.grace)}"
 
 
-def _describe_wait_for_pruning(snapshot: Snapshot, files: ShardsByNode) -> str:
-    return f"{_UNTIL_PRUNED}, and then {_describe_grace(snapshot, files, None)}"
+def _describe_grace_from_now(snapshot: Snapshot, node_ids: Collection[int]) -> str:
+    return _describe_grace(snapshot, node_ids, time.time_ns())
+
+
+def _describe_wait_for_pruning(snapshot: Snapshot, node_ids: Collection[int]) -> str:
+    return f"{_UNTIL_PRUNED}, and then {_describe_grace(snapshot, node_ids, None)}"
+
+
+def _describe_wait_for_move(snapshot: Snapshot, node_ids: Collection[int]) -> str:
+    return f"after the move, {_describe_grace(snapshot, node_ids, None)}"
+
+
+def _describe_wait_for_owner(snapshot: Snapshot, node_ids: Collection[int]) -> str:
+    grace = _describe_grace_from_now(snapshot, node_ids)
+    return f"{grace}, and for as long as no owner serves the shard and can take their points"
 
 
 def _find_files_of_groups(snapshot: Snapshot, group_ids: Iterable[int]) -> ShardsByNode:

@@ -66,7 +66,7 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
         )
     yield Advice(remark="If its data is lost, for example because it was rebuilt with an empty disk:")
     for shard in shards:
-        if not shard.ready and (forced := force_best_copy(shard, "another node may have a part of it")):
+        if not shard.ready and (forced := force_best_copy(snapshot, shard, "another node may have a part of it")):
             yield from forced
             yield Advice(remark="Look here again for further such shards, before you go on.")
             break

@@ -58,10 +58,10 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
 
     # If no intact copy can be reached, the remaining ways out can lose points.
     if has_only_incomplete_copies(status):
-        return advice + give_up_data(status, plans)
+        return advice + give_up_data(snapshot, status, plans)
     if is_served_only_damaged(status):
-        return advice + advise_on_last_damaged_copy(status)
-    advice += advise_on_unreachable_intact_copies(status)
+        return advice + advise_on_last_damaged_copy(snapshot, status)
+    advice += advise_on_unreachable_intact_copies(snapshot, status)
 
     # While a plan moves the shard, changing its owners is left to that plan.
     if unsettled := find_unsettled_plans(plans):

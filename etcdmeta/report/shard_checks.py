@@ -9,6 +9,7 @@ from etcdmeta.model.leftover_files_rules import has_given_intact_rows
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.start_counts import can_push
 from etcdmeta.model.verification_record import format_rows_and_tombstones
 from etcdmeta.model.verification_results import find_current_record, findings_of, last_verified
 from etcdmeta.report.advice import Advice
@@ -73,7 +74,7 @@ def describe_last_verification(snapshot: Snapshot, shard: Shard) -> str:
     time = last_verified(snapshot, snapshot.group_of_shard(shard.id), shard)
     if time is not None:
         return f"Last verified: {format_time_to_second(time)}."
-    unable = [f"n{owner.node_id}" for owner in shard.serving_owners() if snapshot.verification(owner.node_id) is None]
+    unable = [f"n{owner.node_id}" for owner in shard.serving_owners() if not can_push(snapshot, owner.node_id)]
     if unable:
         return f"Last verified: unknown; the database on {list_some(unable)} cannot verify."
     return "Last verified: unknown."

@@ -5,6 +5,7 @@ import shlex
 
 import pytest
 
+from etcdmeta.commands.damage import CountWithoutPush
 from etcdmeta.model.entities import Liveness
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -31,7 +32,7 @@ def test_the_printed_command_frees_the_space_after_a_drop(site, monkeypatch):
     site.set_down(2)
     site.world.commit(Put(keys.liveness(3), encode_record(Liveness(node_id=3, instance=1, since=1, version="0.2.0"))))
     said = site.run("db", "drop", "d", "--yes").err
-    assert f"the files of 3 shards {BY_DEFAULT}" in said
+    assert "the files of 3 shards stay on n1 until the database deletes them; if it uses Copying" in said
     command = shlex.split(re.search("`etcdmeta (.*)`", said)[1])
     wait_for = MetaStore.wait_for
 
@@ -135,6 +136,7 @@ def test_screens_say_which_files_stay_and_why(site, monkeypatch):
 
 @pytest.mark.long
 def test_commands_say_what_they_leave(site):
+    site.store.execute(CountWithoutPush(node_id=1, count=1))
     cases = {
         "rp drop d.autogen": f"the files of 3 shards {BY_DEFAULT}",
         "query 'DROP DATABASE d'": BY_DEFAULT,

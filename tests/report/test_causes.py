@@ -13,11 +13,13 @@ from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress, Liveness
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.plans import Move, PlanState
+from etcdmeta.model.starts_record import NodeStarts
+from etcdmeta.model.verification_record import Verification
 from etcdmeta.records import keys
 from etcdmeta.replication.marks import describe_failed_send
 from etcdmeta.report.changes import describe_change
 from etcdmeta.report.cluster_health import ClusterHealth, count_nodes
-from etcdmeta.report.leftover_notices import describe_dropped_files
+from etcdmeta.report.leftover_notices import describe_dropped_files, describe_files_of_removed_node
 from etcdmeta.report.nodes import make_node_listing
 from etcdmeta.report.shard_explain import ShardHistory, explain_shard
 from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
@@ -199,8 +201,23 @@ def test_the_verdict_while_nodes_are_down(cluster, options, verdict):
 def test_different_grace_periods_are_listed_by_node():
     cluster = build_cluster(owner(1), owner(2), owner(3))
     cluster.put(keys.leftovers(2), Leftovers(node_id=2, epoch=1))
+    cluster.put(keys.starts(1), NodeStarts(node_id=1, count=1))
     snapshot = cluster.snapshot()
-    assert (
-        "stay on n1, n2, n3 for each node's grace period (n1, n3: a day by default; n2: until an operator deletes "
-        "them); to delete"
-    ) in describe_dropped_files(snapshot, snapshot.database("db").policies())
+    assert describe_dropped_files(snapshot, snapshot.database("db").policies()) == (
+        "the files of shard 1 stay on n1, n2 for each node's grace period (n1: a day by default; n2: until an operator "
+        "deletes them); to delete them now: `etcdmeta cluster delete-files`; the files of shard 1 stay on n3 until the "
+        "database deletes them; if it uses Copying, it does so after a grace period, or now with "
+        "`etcdmeta cluster delete-files`"
+    )
+
+
+@pytest.mark.parametrize(("count_without_push", "is_verifying"), [(0, True), (4, True), (6, False)])
+def test_a_removal_waits_for_a_verification_only_if_all_owners_can_verify(count_without_push, is_verifying):
+    cluster = build_cluster(owner(1), owner(2))
+    for node_id in (1, 2, 3):
+        cluster.put(keys.verification(node_id), Verification(node_id=node_id, starts=3, running_count=5))
+    if count_without_push:
+        cluster.put(keys.starts(2), NodeStarts(node_id=2, count=count_without_push))
+    text = describe_files_of_removed_node(cluster.snapshot(), 4)
+    assert ("`etcdmeta shard verify` succeeds" in text) == is_verifying
+    assert ("the database on n2 cannot verify" in text) != is_verifying

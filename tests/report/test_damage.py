@@ -1,5 +1,7 @@
 """What the screens, the advice, `ok-to-stop` and the metrics make of damaged copies and of verification."""
 
+from copy import deepcopy
+
 import pytest
 
 from etcdmeta.model.catch_up import LocalFacts, NoCatchUp, why_no_catch_up
@@ -26,6 +28,7 @@ from tests.report.test_shard_advice import (
     WAIT,
     behind,
     build_cluster,
+    let_push,
     plan,
     suggest,
 )
@@ -104,7 +107,7 @@ def test_a_damaged_owner_is_shown_and_is_never_ready(case):
     (node,) = make_node_listing(view.snapshot, [view.snapshot.node(2)]).items
     assert "1 damaged" in format_node_state(node)
     assert words in " ".join(explain(cluster).why)
-    assert suggest(cluster) == advice
+    assert suggest(let_push(deepcopy(cluster))) == advice
     assert not check_stop(view.snapshot, {1, 3}, NOW).ok or len(status.owners) == 1
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from dataclasses import replace
 
 import pytest
@@ -11,6 +12,7 @@ from etcdmeta.errors import PlanConflict
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.moves import MoveState, PlannedMove, find_active_moves
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
+from etcdmeta.model.verification_record import Verification
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_moves
 from etcdmeta.report.node_advice import advise_on_lost_node
@@ -28,6 +30,12 @@ def build_cluster(*owners: ShardOwner, down: int = 0, gone: int = 0, unreported:
         cluster.node(node_id, live=live, state="removed" if node_id == gone else "joined")
     cluster.policy("db", "p", replicas=2)
     cluster.group(1, ("db", "p"), "2026-11-23", {1: owners})
+    return cluster
+
+
+def let_push(cluster: ClusterBuilder) -> ClusterBuilder:
+    for node_id in range(1, 5):
+        cluster.put(keys.verification(node_id), Verification(node_id=node_id, starts=1))
     return cluster
 
 
@@ -100,7 +108,8 @@ TABLE = {
 @pytest.mark.parametrize("case", TABLE)
 def test_suggested_commands(case: str) -> None:
     cluster, wanted = TABLE[case]
-    assert suggest(cluster) == wanted
+    assert suggest(cluster) == tuple(step for step in wanted if not step.startswith("shard verify"))
+    assert suggest(let_push(deepcopy(cluster))) == wanted
 
 
 @pytest.mark.parametrize(("unreported", "expected"), [(0, False), (1, False), (2, True)])

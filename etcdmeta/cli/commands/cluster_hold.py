@@ -46,7 +46,7 @@ OnlyShards = Annotated[
     "files",
     epilog="LEFTOVER: why the node no longer needs the files; the shard has moved, its group is deleted, or it was "
     "dropped. DELETION: when the grace period ends. That of a deleted group begins after pruning, when retention has "
-    "removed its record. Nodes of an older release list no leftover files.\n\n"
+    "removed its record. Nodes without Copying, or of an older release, list no leftover files.\n\n"
     "After a restore, KEPT: shards of which the node has files, although it does not serve them. UNLISTED: those "
     "that the restored metadata does not have. UNMERGED: those whose owners may lack points of these files. ?: the "
     "node has not reported, because its database does not run or uses an older version.",
@@ -80,9 +80,10 @@ def files(session: CliSession) -> None:
     "delete-files",
     YES,
     DRY_RUN,
-    epilog="A node keeps the files of shards that were moved, deleted or dropped for its grace period, a day by "
-    "default; cluster files lists them. Before it deletes the files of a shard that still exists, it gives the owners "
-    "the points that they lack, if its database can do that. If this hand-over fails, the files stay.",
+    epilog="A node that uses Copying, as each DatabaseNode does, keeps the files of shards that were moved, deleted or "
+    "dropped for its grace period, a day by default; cluster files lists them. Before it deletes the files of a "
+    "shard that still exists, it gives the owners the points that they lack, if its database can do that. "
+    "If this hand-over fails, the files stay.",
 )
 def delete_files(
     session: CliSession,

@@ -102,8 +102,8 @@ def create(
     epilog="Expired groups are deleted automatically. After a policy was shortened or a clock has jumped, these are "
     "at most 10 groups or 5 % (whichever is more) every 30 minutes. "
     "--expired deletes the rest at once. If the clock of this machine is ahead, the clocks of the nodes "
-    "count. The record of a deleted group is removed after one to two days, and its files after the nodes' grace "
-    "period from then on; cluster delete-files frees the space at once.",
+    "count. The record of a deleted group is removed after one to two days. Nodes that use Copying delete "
+    "its files after their grace period from then on; cluster delete-files frees the space at once.",
 )
 def delete(
     session: CliSession,

@@ -42,6 +42,7 @@ from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.start_counts import find_owners_without_push
 from etcdmeta.model.states import OWNER_STATUSES, OwnerStatus
 from etcdmeta.placement import plan_repair
 from etcdmeta.quoting import quote_text
@@ -331,10 +332,13 @@ def _accept_damage(session: CliSession, shards: set[int] | None) -> set[int]:
 
 def _merge_copies(session: CliSession, shard_ids: set[int]) -> bool:
     """Returns whether the copies of all these shards were merged."""
-    session.note(
-        "waiting until the damaged parts are removed, running copies have ended, and all copies are merged; "
-        "after Ctrl-C, `etcdmeta shard verify` merges them"
-    )
+    if unable := find_owners_without_push(session.store().latest(), shard_ids):
+        session.note("waiting until the damaged parts are removed, and running copies have ended")
+    else:
+        session.note(
+            "waiting until the damaged parts are removed, running copies have ended, and all copies are merged; "
+            "after Ctrl-C, `etcdmeta shard verify` merges them"
+        )
     try:
         result = merge_after_damage(
             session.store(), shard_ids, timeout=session.remaining_seconds(), on_wait=session.status_line.draw
@@ -346,9 +350,12 @@ def _merge_copies(session: CliSession, shard_ids: set[int]) -> bool:
     if result.problems:
         first, count = min(result.problems), pluralize(len(result.problems), "shard")
         command = " ".join(["etcdmeta shard verify", *map(str, result.problems if len(result.problems) == 1 else ())])
+        way_out = f"remove the cause, and then run `{command}`"
+        if unable:
+            way_out = "only the database's own tools can bring those back"
         session.note(
             f"the copies of {count} are not merged (shard {first}: {result.problems[first]}), so reads can lack points "
-            f"that another node still has; remove the cause, and then run `{command}`",
+            f"that another node still has; {way_out}",
             level="warning",
         )
     if session.output.is_table:
