@@ -144,7 +144,13 @@ class OwnerDetails(NamedTuple):
     @property
     def impairment(self) -> Impairment | None:
         """Why its node only half works. None if the node is down, or works."""
-        return self.capabilities.impairment
+        return self._find_capabilities().impairment
+
+    def _find_capabilities(self) -> NodeCapabilities:
+        """A program may have built this object with only the ``storage_problem``."""
+        if self.storage_problem is None or self.capabilities.impairments:
+            return self.capabilities
+        return derive_capabilities([impairment_of(self.storage_problem)], is_joined=True)
 
     @property
     def impairing_problem(self) -> StorageProblem | None:
@@ -603,7 +609,7 @@ def health_of(owners: tuple[OwnerDetails, ...], ready: int, wanted: int) -> Heal
     """The health of a shard, if the snapshot is recent enough."""
     if ready == 0:
         return Health.UNAVAILABLE
-    cannot_store = sum(owner.serves for owner in owners if not owner.capabilities.takes_writes)
+    cannot_store = sum(owner.serves for owner in owners if owner.storage_problem or not owner.capabilities.takes_writes)
     if ready - cannot_store < wanted or any(owner.condition == DAMAGED for owner in owners):
         return Health.DEGRADED
     if any(owner.availability is NodeAvailability.GONE for owner in owners):

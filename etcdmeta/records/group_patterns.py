@@ -47,7 +47,7 @@ def _pattern(shard: pb.Shard) -> OwnerPattern:
 
 
 def _peculiarity(shard: pb.Shard, o: pb.ShardOwner) -> Hashable:
-    """Every field of an owner on which `etcdmeta.model.health` depends."""
+    """Every field of an owner that a summary of shards reads. A test has the list of those that none does."""
     if o.status == OwnerStatus.COPYING:
         return shard.id
     missed_writes = o.HasField("catch_up_attempt") and o.catch_up_attempt == o.attempt

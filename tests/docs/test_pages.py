@@ -265,7 +265,7 @@ def test_the_architecture_page_names_what_exists() -> None:
     assert len(files) > 20
     code = "".join(file.read_text() for file in package.rglob("*.py"))
     for name in files:
-        assert (package / name).exists(), name
+        assert ((ROOT if name.startswith("tests/") else package) / name).exists(), name
     defined = set(re.findall(r"\n(?:class )?(\w+)", code))
     for name in re.findall(r"`([A-Z]\w+)(?:\.\w+)?`", text):
         assert name in defined

@@ -8,8 +8,15 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from etcdmeta.cache.builder import apply_revision
-from etcdmeta.model.entities import Liveness, Node, StorageProblem, StorageProblemKind
-from etcdmeta.model.health import ShardStatusBuilder, summarise_health, worst_first
+from etcdmeta.model.entities import Liveness, Node, ShardOwner, StorageProblem, StorageProblemKind
+from etcdmeta.model.health import (
+    NodeAvailability,
+    OwnerDetails,
+    ShardStatusBuilder,
+    health_of,
+    summarise_health,
+    worst_first,
+)
 from etcdmeta.model.shard_statuses import evaluate_node_shards, evaluate_statuses
 from etcdmeta.records import codec, keys
 from etcdmeta.records.transaction import DELETE_EVENT, PUT_EVENT, Event, KeyValue
@@ -29,7 +36,30 @@ VARIANTS = {
     "has_served": [False, True],
     "retries": [0, 1, 50, 51],
     "since": [None, NOW, NOW - DAY],
+    "damage": ["", "", "a bad row"],
+    "damage_accepted": [False, True],
+    "faulty_source": [0, 1],
+    "healing_problem": ["", "no room"],
 }
+"""Values for each field of an owner. The last one differs from the first."""
+PAST = {"attempt", "since"}
+"""The fields that no summary of shards may read, because shards that differ in them share a pattern."""
+
+
+@pytest.mark.parametrize("field", sorted(ShardOwner.model_fields.keys() - {"node_id"}))
+def test_each_field_of_an_owner_tells_shards_apart(field):
+    """If this fails for a new field, follow "A new field of an owner" in etcdmeta/README.md."""
+    troubled = {"status": "failed", "attempt": 1}
+    first, *_, last = VARIANTS[field]
+    owners = {1: owner(1, **troubled | {field: first}), 2: owner(1, **troubled | {field: last})}
+    cluster = ClusterBuilder()
+    cluster.node(1)
+    cluster.policy("a", "one", replicas=1)
+    cluster.group(1, ("a", "one"), NOW, {shard_id: [record] for shard_id, record in owners.items()})
+    snapshot = cluster.snapshot()
+    statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, NOW))
+    assert {status.shard_id: status.owners[0].record for status in statuses} == owners
+    assert len(statuses.counted()) == (1 if field in PAST else 2)
 
 
 def random_cluster(random):
@@ -86,7 +116,9 @@ def evaluate_each(snapshot, builder, deleted):
 
 
 def without_past(status):
-    owners = [(o.node_id, o.condition, o.record.reason, *o[1:]) for o in status.owners]
+    owners = [
+        (o.node_id, o.condition, o.record.reason, o.record.damage, o.catch_up_failure, *o[1:]) for o in status.owners
+    ]
     return status._replace(owners=owners, last_attempt=0)
 
 
@@ -218,3 +250,9 @@ def test_index_follows_a_commit_that_changes_most_groups():
     before = on_node(1)
     assert count_patterns(before) == {(1,): 1200}
     assert count_patterns(commit_groups(before, on_node(2), range(1, 1101))) == {(1,): 100, (2,): 1100}
+
+
+def test_an_owner_that_a_program_has_built_shows_its_storage_problem():
+    problem = StorageProblem(kind=StorageProblemKind.FULL)
+    details = OwnerDetails(owner(1), NodeAvailability.LIVE, serves=True, storage_problem=problem)
+    assert (details.node_state, health_of((details,), ready=1, wanted=1)) == ("disk full", "degraded")
