@@ -18,7 +18,7 @@ PATIENCE_SECONDS = 60.0
 _RETRY_SECONDS = 5.0
 """The pause before a node is asked again that could not look at its files."""
 
-_CANNOT_CHECK = "the database is too old, or has not opted in"
+_CANNOT_CHECK = "the database is too old, cannot push its rows, or has not opted in"
 
 
 @dataclass

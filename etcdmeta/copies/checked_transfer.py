@@ -25,15 +25,27 @@ class CheckedTransfer(ShardTransfer):
         self._checks = checks
 
     async def copy(self, job: CopyJob) -> None:
-        """The check comes first, because the copy may create lost files anew, without the points of routers."""
-        await self.check(job.shard.id)
-        await await_callback("copy", self._transfer.copy(job))
-        await self._checks.threads.run(self._checks.record, job.shard.id)
+        if not await self._copy_and_record(job):
+            # Either the shard is empty, and a second copy costs nothing, or its new files were just deleted.
+            await self._copy_and_record(job)
+
+    async def _copy_and_record(self, job: CopyJob) -> bool:
+        """Returns whether the shard exists afterwards."""
+        async with self._on_own_disk():
+            await self.check(job.shard.id)  # The copy may create lost files anew, without the points of routers.
+            await await_callback("copy", self._transfer.copy(job))
+            return await self._checks.threads.run(self._checks.record, job.shard.id)
+
+    async def note_progress(self, shard_id: int) -> None:
+        """Records a shard as soon as its copy has created it. Otherwise a write could hide the loss of these files."""
+        if not self._checks.has_recorded(shard_id):
+            await self._checks.threads.run(self._checks.record, shard_id)
 
     async def share(self, job: ShareJob) -> ShareResult:
-        await self.check(job.shard_id)
-        result = await self._transfer.share(job)
-        await self.check(job.shard_id)
+        async with self._on_own_disk():
+            await self.check(job.shard_id)
+            result = await self._transfer.share(job)
+            await self.check(job.shard_id)
         return result
 
     async def check_files(self, shard_ids: Collection[int]) -> None:
@@ -65,9 +77,9 @@ class CheckedTransfer(ShardTransfer):
 
     @asynccontextmanager
     async def _on_own_disk(self) -> AsyncIterator[None]:
-        await self._checks.threads.run(self._checks.disk.require_disk)
+        absences = await self._checks.threads.run(self._checks.disk.begin_use)
         yield
-        await self._checks.threads.run(self._checks.disk.require_disk)
+        await self._checks.threads.run(self._checks.disk.end_use, absences)
 
     # --- For `LostShardSearch`
 

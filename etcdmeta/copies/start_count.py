@@ -22,6 +22,9 @@ class StartCount(NodeJob):
     """Raises the count at the start, and then from time to time if the node has stored rows.
 
     Each commit is repeated until it succeeds. Through an older agent, that is after the agent's upgrade.
+
+    A node with neither ``share`` nor ``shard_exists`` counts only if its gate finds an older image by an earlier count.
+    The gate would otherwise refuse all requests for ever.
     """
 
     NAME = "raising the node's count of starts"
@@ -29,17 +32,23 @@ class StartCount(NodeJob):
     def __init__(self, context: JobContext, gate: DamageGate) -> None:
         super().__init__(context)
         self._gate = gate
+        self._always_counts = context.sharing is not None or context.gate_checks is not None
         self._is_start_counted = False
         self._uncommitted: int | None = None
         """A number that is on the disk, and not yet in etcd."""
         self._counted_changes = 0
         """The result of `JobContext.count_changes` just before the last raise."""
 
-    def notice(self, _publication: Publication) -> Urgency:
-        return Urgency.NONE
+    def notice(self, publication: Publication) -> Urgency:
+        is_news = not self._always_counts and self._gate.has_missed_a_start(publication.snapshot)
+        return Urgency.USUAL if is_news else Urgency.NONE
 
     async def step(self) -> Sleep:
         context, is_start = self._context, not self._is_start_counted
+        if not self._always_counts:
+            if self._uncommitted is not None or self._gate.has_missed_a_start(context.store.latest()):
+                await self._raise_count()
+            return Sleep()
         if is_start or self._is_raise_due():
             await self._raise_count()
         if context.count_ended_writes is None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from etcdmeta.callbacks import await_callback
+from etcdmeta.copies.checked_transfer import CheckedTransfer
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_requests import RequestedCopy
 from etcdmeta.copies.copy_room import Claim, CopyRoom, Report
@@ -53,7 +54,8 @@ async def copy_shard(
     """
     source = _find_source(snapshot, copy.source)
     ticket = make_destination(snapshot, copy.group, copy.shard, copy.source).ticket
-    job = _ObservedJob(copy.shard, copy.group, source, copy.attempt, _with_pace(context, report), ticket, note_fraction)
+    report = _extend_report(context, copy.shard.id, report)
+    job = _ObservedJob(copy.shard, copy.group, source, copy.attempt, report, ticket, note_fraction)
     await await_callback("copy", context.transfer.copy(job))
     context.finished_copies += 1
     source_node = context.store.latest().find_node(copy.source)
@@ -75,7 +77,7 @@ async def merge_shard(context: JobContext, step: MergeStep) -> None:
     ticket = make_destination(snapshot, group, shard, step.source).ticket._replace(token=MERGE_TOKEN)
 
     async def merge(report: Report) -> None:
-        job = CopyJob(shard, group, source, 0, _with_pace(context, report), ticket)
+        job = CopyJob(shard, group, source, 0, _extend_report(context, shard.id, report), ticket)
         await await_callback("copy", context.transfer.copy(job))
 
     await CopyRoom(context).run(Claim(shard.id, is_new=False), merge, _no_report)
@@ -87,10 +89,13 @@ def _find_source(snapshot: Snapshot, node_id: int) -> CopySource:
     return CopySource(node_id, "" if node is None else node.host, "" if liveness is None else liveness.agent_address)
 
 
-def _with_pace(context: JobContext, report: Report) -> Report:
+def _extend_report(context: JobContext, shard_id: int, report: Report) -> Report:
+    """Adds what a copy must do from time to time."""
     pace = Pace(context.count_writes, context.times)
 
     async def report_and_yield(done: int | None, total: int | None) -> None:
+        if isinstance(context.transfer, CheckedTransfer):
+            await context.transfer.note_progress(shard_id)
         await report(done, total)
         await pace.yield_to_writes()
 

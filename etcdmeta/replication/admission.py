@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from etcdmeta import clock
 from etcdmeta.errors import WaitTimedOut
+from etcdmeta.replication.missing_disk import MissingDiskCheck
 from etcdmeta.threads import Threads
 
 _NEVER_ENTERED = (
@@ -99,6 +100,7 @@ class Admission:
 class DiskChecks(NamedTuple):
     """What blocks, and must succeed inside the gate before and after a request's block. A loop uses ``threads``."""
 
+    disk: MissingDiskCheck
     before: Callable[[], None]
     after: Callable[[], None]
     threads: Threads
@@ -110,30 +112,39 @@ class CheckedAdmission(Admission):
     def __init__(self, checks: DiskChecks, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._checks = checks
+        self._absences = 0
 
     def __enter__(self) -> int:
         shard_id = super().__enter__()
         with self._leaving_on_error():
-            self._checks.before()
+            self._check_before()
         return shard_id
 
     def __exit__(self, error_type: object = None, *_: object) -> None:
         if error_type is None:
             with self._leaving_on_error():
-                self._checks.after()
+                self._check_after()
         super().__exit__(error_type)
 
     async def __aenter__(self) -> int:
         shard_id = await super().__aenter__()
         with self._leaving_on_error():
-            await self._checks.threads.run(self._checks.before)
+            await self._checks.threads.run(self._check_before)
         return shard_id
 
     async def __aexit__(self, error_type: object = None, *_: object) -> None:
         if error_type is None:
             with self._leaving_on_error():
-                await self._checks.threads.run(self._checks.after)
+                await self._checks.threads.run(self._check_after)
         await super().__aexit__(error_type)
+
+    def _check_before(self) -> None:
+        self._absences = self._checks.disk.begin_use()
+        self._checks.before()
+
+    def _check_after(self) -> None:
+        self._checks.disk.end_use(self._absences)
+        self._checks.after()
 
     @contextmanager
     def _leaving_on_error(self) -> Iterator[None]:

@@ -240,7 +240,7 @@ class Gate:
         """Whether the gate's file is from before the last `count_start`, and so perhaps the whole disk."""
         counted = self._file.starts
         if counted is None:
-            # Earlier releases leave the count out of a new file. But they never count for a node that cannot push.
+            # An earlier release has written the file, perhaps after a count. But none counts without a push.
             return snapshot.node_starts(self.node_id) is not None
         return counted < find_start_count(snapshot, self.node_id)
 
@@ -312,9 +312,21 @@ class Gate:
     def _leave(self, use: _Use, ticket: Ticket, has_succeeded: bool) -> None:
         if has_succeeded and use in _EXCLUSIVE:
             self._damage.remove(ticket.shard_id)
-        self._release(use, ticket)
-        if has_succeeded:  # The damage may have been reported while the request was running.
-            self._check_damage(self._store.latest(), use, ticket)
+        try:
+            if has_succeeded:  # This comes first, because a salvage that waits for this request ends the damage.
+                self._check_late_damage(use, ticket)
+        finally:
+            self._release(use, ticket)
+
+    def _check_late_damage(self, use: _Use, ticket: Ticket) -> None:
+        """Raises `ShardDamaged` for damage that was reported while the request was running."""
+        try:
+            snapshot = self._store.latest()
+        except StoreClosed:  # The program is stopping, and the requests of intact shards may still end.
+            if self._damage.find(ticket.shard_id) is not None:
+                raise
+        else:
+            self._check_damage(snapshot, use, ticket)
 
     def _release(self, use: _Use, ticket: Ticket) -> None:
         with self._left:
@@ -365,14 +377,14 @@ class Gate:
         shard_id = ticket.shard_id
         if use in _EXCLUSIVE:
             end = checks.end_drop if use is _Use.DROP else checks.end_salvage
-            return DiskChecks(checks.disk.require_disk, partial(end, shard_id), checks.threads)
+            return DiskChecks(checks.disk, lambda: None, partial(end, shard_id), checks.threads)
 
         def check_before() -> None:
             checks.check(shard_id)
             self._check_damage(self._store.latest(), use, ticket)
 
         check_after = checks.confirm_write if use is _Use.WRITE else checks.check
-        return DiskChecks(check_before, partial(check_after, shard_id), checks.threads)
+        return DiskChecks(checks.disk, check_before, partial(check_after, shard_id), checks.threads)
 
     @contextmanager
     def _exclude_removals(self, shard_id: int) -> Iterator[bool]:

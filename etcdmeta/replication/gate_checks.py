@@ -22,8 +22,9 @@ class GateChecks:
     - ``on_damage`` gets the id of a lost shard, and the reason.
     - ``exclude_removals`` keeps deletions and salvages of a shard away during its block. It yields False if one runs.
 
-    Any thread may use it. All methods block, and raise `ShardUnavailable` if the disk is missing or cannot answer.
-    An event loop runs them in ``threads``: the gate's other threads may all be waiting for metadata.
+    Any thread may use it. All methods block, and raise `ShardUnavailable` if the disk cannot answer. They change
+    nothing while it is missing, but only `MissingDiskCheck.end_use` shows that their result counts. An event loop runs
+    them in ``threads``, because the gate's other threads may all be waiting for metadata.
     """
 
     def __init__(
@@ -46,7 +47,6 @@ class GateChecks:
     def check(self, shard_id: int) -> None:
         """Reports damage if the shard is recorded, and does not exist."""
         with self._exclude_removals(shard_id) as is_free:
-            self.disk.require_disk()
             if is_free and self._is_recorded(shard_id) and not self.exists(shard_id):
                 self._report_loss(shard_id)
 
@@ -55,6 +55,10 @@ class GateChecks:
         with self._exclude_removals(shard_id) as is_free:
             return is_free and self._record(shard_id)
 
+    def has_recorded(self, shard_id: int) -> bool:
+        """Whether `record` has succeeded in this process. Does not block."""
+        return shard_id in self._durable
+
     def confirm_write(self, shard_id: int) -> None:
         """Records the shard. If it does not exist, the write has stored nothing that lasts."""
         if not self.record(shard_id):
@@ -62,7 +66,7 @@ class GateChecks:
                 f"shard {shard_id} does not exist after a write",
                 value=shard_id,
                 rule="shard_exists returns True from the first write until the shard is dropped or salvaged",
-                remedy="unless somebody has just deleted its files, correct that function",
+                remedy="unless its files were just deleted, let each write create the shard, or correct that function",
             )
 
     def end_drop(self, shard_id: int) -> None:
@@ -92,7 +96,6 @@ class GateChecks:
         return answer
 
     def _record(self, shard_id: int) -> bool:
-        self.disk.require_disk()
         # The record is read first. Otherwise a first write could create and record the shard between the two answers.
         was_recorded = self._is_recorded(shard_id)
         if not self.exists(shard_id):

@@ -49,8 +49,8 @@ class Floor(NamedTuple):
 class GateFile:
     """Stores a floor. Only one process can have the file open, because a gate must see all writes of its node.
 
-    ``starts`` is stored with the floor: how often the node has started. None if the starts are not counted, or if a
-    release that does not count them has written the file.
+    ``starts`` is stored with the floor: how often the node has started. None if an earlier release has written the
+    file without counting.
 
     So is ``note``, the text of a `GateNote`. ``found_note`` is the one that was read, which a write does not repeat.
     """
@@ -126,7 +126,7 @@ class GateFile:
 
     def write(self, floor: Floor, starts: int | None = None) -> None:
         """Returns when the floor survives a power failure. ``starts``: a new number. Raises `ConfigurationInvalid`."""
-        starts = starts or self.starts
+        starts = self.starts if starts is None else starts
         counted = {} if starts is None else {"starts": starts}
         noted = {"note": self.note} if self.note else {}
         try:

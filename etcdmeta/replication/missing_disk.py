@@ -25,6 +25,8 @@ class MissingDiskCheck:
         self._find_problem = find_problem
         self._reports = reports
         self._problem = ""
+        self._absences = 0
+        """Changes whenever any thread finds the disk missing."""
 
     @property
     def is_missing(self) -> bool:
@@ -33,12 +35,30 @@ class MissingDiskCheck:
 
     def require_disk(self) -> None:
         """Raises `ShardUnavailable` if the disk is missing at this moment. Any thread may call this."""
-        if problem := self._find_problem():
+        if problem := self._ask():
             raise ShardUnavailable(f"the node's disk is missing ({problem})", remedy=_REMEDY)
+
+    def begin_use(self) -> int:
+        """Like `require_disk`, before work that may take long. Pass the result to `end_use`."""
+        absences = self._absences
+        self.require_disk()
+        return absences
+
+    def end_use(self, absences: int) -> None:
+        """Like `require_disk`, but also raises if the disk was seen missing meanwhile, and is back."""
+        self.require_disk()
+        if self._absences != absences:
+            raise ShardUnavailable("the node's disk was missing for a time", remedy="try again")
+
+    def _ask(self) -> str:
+        problem = self._find_problem()
+        if problem:
+            self._absences += 1
+        return problem
 
     def look(self) -> None:
         """Reports a change. The calls must not overlap."""
-        problem = self._find_problem()
+        problem = self._ask()
         if problem == self._problem:
             return
         if problem:

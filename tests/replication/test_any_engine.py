@@ -2,16 +2,18 @@
 
 import asyncio
 import threading
+from contextlib import closing
 
 import pytest
 
 from etcdmeta import Agent, AgentConfig, errors
-from etcdmeta.commands.damage import AcceptDamage, CountWithoutPush
+from etcdmeta.commands.damage import AcceptDamage, CountWithoutPush, ReportDamage
 from etcdmeta.commands.file_check import RequestFileCheck
 from etcdmeta.model.start_counts import can_push, find_start_count
 from etcdmeta.placement import plan_decommission
 from etcdmeta.replication import Gate
-from etcdmeta.replication.gate import OLD_DISK
+from etcdmeta.replication.gate import OLD_DISK, find_checks
+from etcdmeta.replication.gate_file import GateFile
 from tests.cli.conftest import cli, environ, etcd_cli
 from tests.copies.test_older_agent import make_unknown
 from tests.rigs.log_store import LogStore
@@ -71,6 +73,35 @@ def test_a_copy_does_not_count_if_its_source_reports_damage_meanwhile(db):
     db.store.begin_copy(1, 1, 2)
     wait_for_owner(db, 2, lambda owner: owner.status != "copying")
     assert db.statuses()[2] == "failed"
+
+
+def test_a_waiting_salvage_does_not_hide_the_damage_from_an_export(db, monkeypatch):
+    node, _ = db.create(nodes=2, replicas=2)
+    release = Gate._release
+
+    def release_and_salvage(gate, *request):
+        monkeypatch.undo()
+        release(gate, *request)
+        with gate.salvage(1):
+            pass
+
+    def report_damage(shard_id):
+        node.gate.report_damage(shard_id, "a bad line")
+        node.store.execute(ReportDamage(shard_id=shard_id, node_id=node.id, reason="a bad line"))
+        monkeypatch.setattr(Gate, "_release", release_and_salvage)
+
+    node.open_gate(shard_exists=None)
+    node.during_export = report_damage
+    with pytest.raises(errors.ShardDamaged):
+        asyncio.run(node.export(db.ticket(1)))
+
+
+@pytest.mark.parametrize("use", ["admit", "read", "export"])
+def test_a_request_may_end_after_the_store_is_closed(db, use):
+    (node,) = db.create(nodes=1, replicas=1)
+    with getattr(node.gate, use)(db.ticket(1)):
+        node.store.close()
+    assert node.gate.damaged_shards() == {}
 
 
 # --- Lost files
@@ -162,6 +193,40 @@ def test_a_copy_does_not_hide_that_its_target_has_lost_the_points_of_routers(db)
     wait_for_owner(db, target.id, lambda owner: owner.has_intact_copy)
     assert db.store.latest().shard(1).owner(target.id).attempt > 1
     db.check()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_written", [False, True])
+def test_files_that_are_lost_during_their_first_copy_are_copied_again(db, is_written):
+    db.create(nodes=1, replicas=1)
+    target, jobs = db.add_node(), []
+    copy = target.copy
+
+    async def copy_and_lose_once(job):
+        jobs.append(job)
+        await copy(job)
+        if len(jobs) == 1:
+            if is_written:
+                await job.report(1, 1)
+            target.file(1).unlink()
+            if is_written:
+                await asyncio.to_thread(db.write)
+
+    target.copy = copy_and_lose_once
+    restart(db, target)
+    db.store.begin_copy(1, 1, target.id)
+    wait_until_healed(db, target)
+
+
+@pytest.mark.long
+def test_an_empty_shard_is_copied_without_files(db):
+    db.create(nodes=1, replicas=1)
+    (shard,) = db.store.create_shard_group("metrics", "", 0).shards
+    target = db.add_node()
+    target.start()
+    db.store.begin_copy(shard.id, 1, target.id)
+    db.wait_status(target.id, "active", shard.id)
+    assert not target.exists(shard.id)
 
 
 @pytest.mark.long
@@ -262,6 +327,26 @@ def test_a_copy_to_a_missing_disk_does_not_count(db, is_meanwhile):
 
 
 @pytest.mark.long
+def test_a_copy_and_a_write_fail_if_the_disk_was_missing_in_between(db):
+    (source,) = db.create(nodes=1, replicas=1)
+    target = db.add_node()
+
+    def lose_disk_for_a_moment(node):
+        node.unmount()
+        with pytest.raises(errors.ShardUnavailable):
+            find_checks(node.gate).disk.require_disk()
+        node.mount()
+
+    with pytest.raises(errors.ShardUnavailable, match="was missing"), source.gate.admit(db.ticket(1)):
+        lose_disk_for_a_moment(source)
+
+    db.after_export = lambda: lose_disk_for_a_moment(target)
+    restart(db, target)
+    db.store.begin_copy(1, 1, target.id)
+    assert "was missing" in db.wait_status(target.id, "failed").reason
+
+
+@pytest.mark.long
 def test_an_agent_in_the_same_process_reports_the_missing_disk(db, etcd_cluster, etcd_prefix):
     config = AgentConfig(
         endpoints=etcd_cluster.endpoints,
@@ -328,15 +413,34 @@ def test_an_image_of_a_running_node_is_outdated_by_later_writes(db):
 
 
 @pytest.mark.long
-def test_an_image_from_before_the_option_is_noticed_and_a_new_file_is_none(db):
+@pytest.mark.parametrize(("is_of_release", "can_share"), [(True, False), (False, False), (False, True)])
+def test_an_image_from_before_the_first_count_is_noticed_and_a_new_file_is_none(db, is_of_release, can_share):
     node, _ = db.create(nodes=2, replicas=2)
+    node.stop()
+    if is_of_release:
+        with closing(GateFile(node.gate.path)) as file:
+            floor, file.starts = file.read(), None
+            file.write(floor)
     image = node.take_image()
+    node.can_share = can_share
     restart(db, node)
     node.put_back(image)
     node.open_gate()
     assert node.gate.has_missed_a_start(db.store.latest())
     node.gate.path.unlink()
     node.open_gate(shard_files="intact")
+    assert not node.gate.has_missed_a_start(db.store.latest())
+
+
+@pytest.mark.long
+def test_an_older_image_heals_after_the_option_was_removed(db):
+    node, _ = db.create(nodes=2, replicas=2)
+    image = node.take_image()
+    restart(db, node)
+    db.write()
+    node.put_back(image)
+    restart(db, node, shard_exists=None)
+    wait_until_healed(db, node)
     assert not node.gate.has_missed_a_start(db.store.latest())
 
 

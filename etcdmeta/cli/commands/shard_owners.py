@@ -179,7 +179,8 @@ def cancel(
     epilog="The work is done by a plan; plan show, plan pause, plan abort and plan undo accept it. A failed copy is "
     "repeated on the same node. An owner whose node is down or removed is replaced on another node. A shard that no "
     "owner serves cannot be copied: start one of its nodes. A shard without owners gets a new, empty one. If "
-    "the only serving copy is damaged, its damaged parts are given up, and all copies are merged."
+    "the only serving copy is damaged, its damaged parts are given up, and all copies are merged if the database "
+    "can push its rows."
     "\n\nExit code: 0 repaired, or nothing to repair; 4 the copies do not fit, or no "
     "shard can be repaired; 8 some shards could not be repaired or merged, or the plan was paused or aborted.",
 )
