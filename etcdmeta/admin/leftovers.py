@@ -27,7 +27,7 @@ from etcdmeta.model.leftover_files_rules import (
     find_leftovers,
     find_listed_leftovers,
     find_released,
-    is_known_to_delete_files,
+    is_known_to_use_copying,
 )
 from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.snapshot import Snapshot
@@ -159,7 +159,7 @@ def _is_late(snapshot: Snapshot, node_id: int, cause: HistoryEntry) -> bool:
 def _runs_older_release(snapshot: Snapshot, node_id: int) -> bool:
     """Only the version of the agent is known. The database may be newer, and then it shows that by its records."""
     agent = snapshot.liveness(node_id)
-    if agent is None or is_known_to_delete_files(snapshot, node_id):
+    if agent is None or is_known_to_use_copying(snapshot, node_id):
         return False
     return agent.version.split(".")[:2] in _RELEASES_WITHOUT_LISTS
 

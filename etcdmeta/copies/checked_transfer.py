@@ -10,6 +10,7 @@ from etcdmeta.copies.shard_transfer import CopyJob, ShardTransfer
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.replication.gate_checks import GateChecks
+from etcdmeta.replication.stored_shards import FILES_MISSING
 
 
 class CheckedTransfer(ShardTransfer):
@@ -19,15 +20,26 @@ class CheckedTransfer(ShardTransfer):
     would say that all files are gone. Only `drop` and `salvage` run inside the gate, which checks them.
     """
 
-    def __init__(self, transfer: ShardTransfer, checks: GateChecks) -> None:
+    def __init__(self, node_id: int, transfer: ShardTransfer, checks: GateChecks) -> None:
+        self._node_id = node_id
         self._transfer = transfer
         self.stored = checks.stored
         self._checks = checks
 
     async def copy(self, job: CopyJob) -> None:
-        if not await self._copy_and_record(job):
-            # Either the shard is empty, and a second copy costs nothing, or its new files were just deleted.
-            await self._copy_and_record(job)
+        if await self._copy_and_record(job):
+            return
+        # Either the shard is empty, and a second copy costs nothing, or its new files were just deleted.
+        if await self._copy_and_record(job):
+            return
+        owner = job.shard.owner(self._node_id)
+        if owner is not None and owner.damage == FILES_MISSING and not job.shard.data_losses:
+            # The source has data, so a database that keeps its files open has stored it in the deleted ones.
+            raise ShardUnavailable(
+                "the copy has left no files, although the shard had some; salvage must close lost files",
+                value=job.shard.id,
+                remedy="restart the node, or implement ShardTransfer.salvage; let a copy create even an empty shard",
+            )
 
     async def _copy_and_record(self, job: CopyJob) -> bool:
         """Returns whether the shard exists afterwards."""

@@ -91,7 +91,7 @@ class JobContext:
         self.searched_shards = searched_shards
         self.gate_checks = find_checks(gate)
         if self.gate_checks is not None:
-            self.transfer = self.searched_shards = CheckedTransfer(transfer, self.gate_checks)
+            self.transfer = self.searched_shards = CheckedTransfer(node_id, transfer, self.gate_checks)
         self.gate = gate
         self.clock = clock or store.internal.clock
         self.monotonic = monotonic

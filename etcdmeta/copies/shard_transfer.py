@@ -106,8 +106,9 @@ class ShardTransfer(ABC):
         """Remove the damaged parts of a shard, and keep all data that is valid. Afterwards it must take writes.
 
         This is called after `Gate.report_damage`, while the gate keeps all requests away from the shard. A copy then
-        brings what is missing. After an exception it is called again, and after a crash, too. By default it does
-        nothing, which suits only a database whose `copy` replaces the damaged parts.
+        brings what is missing. After an exception it is called again, and after a crash, too. It is also called for
+        a shard whose files are lost: close what is still open of them. By default it does nothing, which suits a
+        database that keeps no file open, and whose `copy` mends the damage that it reports.
         """
 
     async def share(self, job: ShareJob) -> ShareResult:

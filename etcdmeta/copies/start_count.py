@@ -9,13 +9,15 @@ from etcdmeta.commands.damage import CountStart, CountWithoutPush, RaiseStartCou
 from etcdmeta.copies.context import DamageGate, JobContext
 from etcdmeta.copies.healing import mark_own_copies
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
-from etcdmeta.errors import InvalidInput
+from etcdmeta.errors import EtcdMetaError, InvalidInput
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.gate import OLD_DISK
 from etcdmeta.store.listeners import Publication
 
 log = logging.getLogger(__name__)
+
+_STOP_TIMEOUT_SECONDS = 2.0
 
 
 class StartCount(NodeJob):
@@ -59,6 +61,20 @@ class StartCount(NodeJob):
             return Sleep(pace.turn)  # Nodes that have started together would otherwise always commit together.
         return Sleep(period)
 
+    async def close(self) -> None:
+        """With ``shard_exists``, counts once more. Without ``share``, nothing else would mend a recent image."""
+        if self._context.gate_checks is not None and self._is_start_counted and self._is_raise_due():
+            try:
+                await self._context.threads.run(self._count_at_stop)
+            except EtcdMetaError as error:
+                log.info("the count of starts is not raised at the stop: %s", error.message)
+
+    def _count_at_stop(self) -> None:
+        """It does not wait long for etcd, because the program waits for it."""
+        snapshot = self._context.store.latest()
+        if not self._gate.has_missed_a_start(snapshot):
+            self._commit_raise(self._gate.count_start(snapshot), timeout=_STOP_TIMEOUT_SECONDS)
+
     def _is_raise_due(self) -> bool:
         return self._uncommitted is not None or self._context.count_changes() != self._counted_changes
 
@@ -76,13 +92,15 @@ class StartCount(NodeJob):
         self._uncommitted = None
 
     def _commit_count(self, count: int) -> None:
-        context = self._context
-        if context.sharing is None:
-            context.commits.execute(CountWithoutPush(node_id=context.node_id, count=count))
-        elif self._is_start_counted:
-            context.commits.execute(RaiseStartCount(node_id=context.node_id, count=count))
+        if self._context.sharing is None or self._is_start_counted:
+            self._commit_raise(count)
         else:
             self._commit_start(count)
+
+    def _commit_raise(self, count: int, timeout: float | None = None) -> None:
+        context = self._context
+        command = CountWithoutPush if context.sharing is None else RaiseStartCount
+        context.commits.execute(command(node_id=context.node_id, count=count), timeout=timeout)
 
     def _commit_start(self, starts: int) -> None:
         """An older agent refuses an offer that it does not know, so the offers are given up from the newest on."""

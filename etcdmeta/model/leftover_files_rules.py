@@ -101,7 +101,7 @@ def find_last_copies(snapshot: Snapshot, node_id: int, unlisted: Iterable[int] =
     return last
 
 
-def is_known_to_delete_files(snapshot: Snapshot, node_id: int) -> bool:
+def is_known_to_use_copying(snapshot: Snapshot, node_id: int) -> bool:
     """Whether the node has shown that it runs `Copying`, which lists and deletes its leftovers.
 
     Only those jobs write these records. Without one, the node may run them and have had nothing to report.

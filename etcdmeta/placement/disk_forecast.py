@@ -21,7 +21,7 @@ from etcdmeta.model.leftover_files_rules import (
     DEFAULT_GRACE,
     find_leftovers,
     find_listed_leftovers,
-    is_known_to_delete_files,
+    is_known_to_use_copying,
 )
 from etcdmeta.model.plans import Move, MovePlan, PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -285,7 +285,7 @@ def _may_have_unlisted_files(snapshot: Snapshot, node: int, plan: MovePlan, now:
     if record is not None and record.mod_revision > plan.mod_revision:
         return False
     # A database that never lists its files still keeps them for the grace period.
-    lists_files = is_known_to_delete_files(snapshot, node)
+    lists_files = is_known_to_use_copying(snapshot, node)
     return now is None or now - plan.changed_at < (_TIME_TO_LIST if lists_files else DEFAULT_GRACE)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
@@ -12,6 +13,8 @@ from etcdmeta.replication.missing_disk import MissingDiskCheck
 from etcdmeta.replication.stored_shards import FILES_MISSING, StoredShards
 from etcdmeta.supervision import describe_error
 from etcdmeta.threads import Threads
+
+log = logging.getLogger("etcdmeta.replication")
 
 _MAX_THREADS = 32
 
@@ -41,6 +44,7 @@ class GateChecks:
         self._shard_exists = shard_exists
         self._on_damage = on_damage
         self._exclude_removals = exclude_removals
+        self._logged: set[type] = set()
         self._durable: set[int] = set()
         """The records that this process has synced. One that is only visible may still be on its way to the disk."""
 
@@ -66,14 +70,15 @@ class GateChecks:
                 f"shard {shard_id} does not exist after a write",
                 value=shard_id,
                 rule="shard_exists returns True from the first write until the shard is dropped or salvaged",
-                remedy="unless its files were just deleted, let each write create the shard, or correct that function",
+                remedy="unless its files were just deleted: correct that function, let each write create the shard, "
+                "and let salvage close files that were lost",
             )
 
     def end_drop(self, shard_id: int) -> None:
         """Removes the record. The caller has the shard to itself."""
         self.disk.require_disk()
         self._durable.discard(shard_id)
-        with _explaining("remove the record of", shard_id):
+        with self._explaining("remove the record of", shard_id):
             self.stored.remove(shard_id)
 
     def end_salvage(self, shard_id: int) -> None:
@@ -84,7 +89,7 @@ class GateChecks:
             self.end_drop(shard_id)
 
     def exists(self, shard_id: int) -> bool:
-        with _explaining("look for", shard_id):
+        with self._explaining("look for", shard_id):
             answer: object = run_without_exit(run_callback, "shard_exists", self._shard_exists, shard_id)
         if not isinstance(answer, bool):  # A missing `return` would make every shard seem lost.
             raise ShardUnavailable(
@@ -104,18 +109,33 @@ class GateChecks:
             return False
         if shard_id not in self._durable:
             self.disk.require_disk()  # The answer may have been about another disk, which must get no record.
-            with _explaining("record", shard_id):
+            with self._explaining("record", shard_id):
                 self.stored.add(shard_id)
             self._durable.add(shard_id)
         return True
 
     def _is_recorded(self, shard_id: int) -> bool:
-        with _explaining("read the record of", shard_id):
+        with self._explaining("read the record of", shard_id):
             return shard_id in self._durable or self.stored.has(shard_id)
 
     def _report_loss(self, shard_id: int) -> None:
         self.disk.require_disk()  # The files may be intact on a disk that has just gone away.
         self._on_damage(shard_id, FILES_MISSING)
+
+    @contextmanager
+    def _explaining(self, action: str, shard_id: int) -> Iterator[None]:
+        """Turns any error into one that makes the sender use another owner. Its text may reach the metadata."""
+        try:
+            yield
+        except ShardUnavailable:
+            raise
+        except Exception as error:
+            problem = f"cannot {action} shard {shard_id}: {describe_error(error)}"
+            if type(error) not in self._logged:  # Otherwise each request would add a traceback.
+                self._logged.add(type(error))
+                log.exception("%s", problem)
+            remedy = "check the node's disk, and its function shard_exists; its log has the first such error"
+            raise ShardUnavailable(problem, value=shard_id, remedy=remedy) from error
 
 
 def check_shard_exists(shard_exists: object) -> None:
@@ -125,20 +145,5 @@ def check_shard_exists(shard_exists: object) -> None:
             "invalid value for shard_exists",
             value=type(shard_exists).__name__,
             rule="it is a plain function, which runs in a thread",
-            remedy="define it as `def shard_exists(shard_id): …`, without async",
+            remedy="pass a function like `def shard_exists(shard_id): return …`, which is not async",
         )
-
-
-@contextmanager
-def _explaining(action: str, shard_id: int) -> Iterator[None]:
-    """Turns any error into one that makes the sender use another owner. Its text may reach the metadata."""
-    try:
-        yield
-    except ShardUnavailable:
-        raise
-    except Exception as error:
-        raise ShardUnavailable(
-            f"cannot {action} shard {shard_id}: {describe_error(error)}",
-            value=shard_id,
-            remedy="check the node's disk, and its function shard_exists",
-        ) from error

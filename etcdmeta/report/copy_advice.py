@@ -13,7 +13,7 @@ from etcdmeta.model.health import (
     OwnerDetails,
     ShardStatus,
 )
-from etcdmeta.model.leftover_files_rules import find_listed_leftovers
+from etcdmeta.model.leftover_files_rules import find_listed_leftovers, is_known_to_use_copying
 from etcdmeta.model.moves import PlannedMove, find_active_moves
 from etcdmeta.model.names import format_size, pluralize
 from etcdmeta.model.other_etcd import find_move_away
@@ -171,10 +171,16 @@ def advise_on_catching_up(
         elif not any(owner.stalled or owner.missing_bytes for _, owner in owned):
             is_damaged = any(owner.record.damage for _, owner in owned)
             what = "has a damaged copy, which heals" if is_damaged else "missed writes and catches up"
-            condition = "" if snapshot.is_live(node_id) else " if its database runs"
-            text = f"n{node_id} {what} by itself: no operator is needed{condition}."
+            text = f"n{node_id} {what} by itself: no operator is needed{_describe_doubt(snapshot, node_id)}."
             unaided.append(Advice(remark=text + " If this recurs, check its disk." * is_damaged))
     return [*dict.fromkeys(advice), *unaided][:max_nodes] + repairs[:1]
+
+
+def _describe_doubt(snapshot: Snapshot, node_id: int) -> str:
+    """What must hold for the node to catch up, as far as the metadata does not show it."""
+    if not snapshot.is_live(node_id):
+        return " if its database runs"
+    return "" if is_known_to_use_copying(snapshot, node_id) else " if its database uses Copying"
 
 
 def _find_help_to_catch_up(snapshot: Snapshot, status: ShardStatus, owner: OwnerDetails) -> Advice | None:

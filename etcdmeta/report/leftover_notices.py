@@ -13,7 +13,7 @@ from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.entities import Node, ShardGroup
 from etcdmeta.model.health import format_seconds
-from etcdmeta.model.leftover_files_rules import Origin, find_last_copies, find_leftovers, is_known_to_delete_files
+from etcdmeta.model.leftover_files_rules import Origin, find_last_copies, find_leftovers, is_known_to_use_copying
 from etcdmeta.model.moves import MoveState, find_live_shard, move_state
 from etcdmeta.model.names import format_policy, list_some, name_nodes, pluralize
 from etcdmeta.model.plans import MovePlan, PlanState
@@ -195,7 +195,7 @@ def _describe(
     """Promises a deletion only for the nodes that are known to do it."""
     if not files:
         return ""
-    known = {node_id: ids for node_id, ids in files.items() if is_known_to_delete_files(snapshot, node_id)}
+    known = {node_id: ids for node_id, ids in files.items() if is_known_to_use_copying(snapshot, node_id)}
     unknown = {node_id: ids for node_id, ids in files.items() if node_id not in known}
     parts = []
     if known:

@@ -11,7 +11,7 @@ from etcdmeta.model.health import (
     ShardStatus,
     format_seconds,
 )
-from etcdmeta.model.leftover_files_rules import is_known_to_delete_files
+from etcdmeta.model.leftover_files_rules import is_known_to_use_copying
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
@@ -62,10 +62,10 @@ def advise_on_storage(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advi
     yield Advice(remark="Or give data up: drop a database, or delete old shard groups.")
     if former_shards:
         yield Advice(remark="Afterwards, delete the files again: only this frees the space.")
-    elif is_known_to_delete_files(snapshot, node.id):
+    elif is_known_to_use_copying(snapshot, node.id):
         yield Advice(delete_files, "afterwards; only this frees the space")
     else:
-        yield Advice(delete_files, "afterwards, if its database uses Copying")
+        yield Advice(delete_files, "afterwards; with Copying, only this frees the space")
 
 
 def _start_with_new_disk(snapshot: Snapshot, node: Node, now: int) -> Advice:

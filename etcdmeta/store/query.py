@@ -26,7 +26,7 @@ from etcdmeta.influxql.results import Series, StatementResult
 from etcdmeta.influxql.show import show_metadata
 from etcdmeta.influxql.statements import DataAccess, DropShard, NewContinuousQuery, NewPassword, Show, Statement
 from etcdmeta.model.entities import User
-from etcdmeta.model.leftover_files_rules import is_known_to_delete_files
+from etcdmeta.model.leftover_files_rules import is_known_to_use_copying
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
@@ -189,7 +189,7 @@ def _drop_shard(action: DropShard, snapshot: Snapshot) -> list[Command]:
         # A node that is down could not list the shards that it has lost meanwhile.
         may_have_files = is_owner or is_listed or is_kept or snapshot.is_live(node.id) is False
         # Any other node might never report that the files are gone, and so could never get the shard again.
-        if may_have_files and is_known_to_delete_files(snapshot, node.id):
+        if may_have_files and is_known_to_use_copying(snapshot, node.id):
             commands.append(DiscardShardFiles(shard_id=shard_id, node_id=node.id, epoch=epoch))
     return commands
 

@@ -9,6 +9,7 @@ import pytest
 from etcdmeta import Agent, AgentConfig, errors
 from etcdmeta.commands.damage import AcceptDamage, CountWithoutPush, ReportDamage
 from etcdmeta.commands.file_check import RequestFileCheck
+from etcdmeta.commands.replication import MarkMissedWrites
 from etcdmeta.model.start_counts import can_push, find_start_count
 from etcdmeta.placement import plan_decommission
 from etcdmeta.replication import Gate
@@ -219,6 +220,16 @@ def test_files_that_are_lost_during_their_first_copy_are_copied_again(db, is_wri
 
 
 @pytest.mark.long
+def test_an_engine_that_heals_into_its_deleted_file_does_not_serve(db):
+    node, _ = db.create(nodes=2, replicas=2)
+    node.file(1).unlink()
+    node.copy = lambda _job: asyncio.sleep(0)
+    node.start()
+    wait_for_owner(db, node.id, lambda owner: "salvage must close" in owner.reason or (owner.attempt and owner.serves))
+    assert not db.store.latest().shard(1).owner(node.id).serves
+
+
+@pytest.mark.long
 def test_an_empty_shard_is_copied_without_files(db):
     db.create(nodes=1, replicas=1)
     (shard,) = db.store.create_shard_group("metrics", "", 0).shards
@@ -243,19 +254,26 @@ def test_a_lost_last_copy_takes_writes_and_serves_only_with_consent(db, etcd_cli
     explained = etcd_cli("shard", "explain", "1").out
     assert ("serves what is left" in explained, "merges" in explained) == (True, False)
     said = etcd_cli("shard", "repair", "1", stdin="y\n", terminal=True).messages
+    assert "if another node has files of shard 1" in said
     assert ("n1 cannot merge copies" in said, "shard verify" in said) == (True, False)
     wait_until_serving(node)
     assert node.read(db.ticket(1)) == set(db.acknowledged)
 
 
-def test_a_shard_that_a_salvage_has_left_without_files_is_empty(db):
-    (node,) = db.create(nodes=1, replicas=1)
+@pytest.mark.long
+def test_a_shard_that_has_lost_all_files_is_empty_after_consent(db):
+    node, other = db.create(nodes=2, replicas=2)
+    db.store.execute(MarkMissedWrites(node_id=other.id, marks=((1, 0, node.id),), reason="silent"))
     node.file(1).unlink()
+    other.file(1).unlink()
     node.start()
     wait_for_owner(db, node.id, lambda owner: owner.damage)
+    other.start()
+    wait_for_owner(db, other.id, lambda owner: owner.damage)
     db.store.execute(AcceptDamage(shard_id=1, node_id=node.id))
     wait_until_serving(node)
     assert node.read(db.ticket(1)) == set()
+    db.wait_until_all_serve()
 
 
 @pytest.mark.parametrize("is_first", [True, False])
@@ -401,11 +419,15 @@ def test_an_older_image_heals(db, shares_in_image, shares_later, shares_at_end):
 
 
 @pytest.mark.long
-def test_an_image_of_a_running_node_is_outdated_by_later_writes(db):
+@pytest.mark.parametrize("counts", ["while it runs", "at its stop"])
+def test_an_image_of_a_running_node_is_outdated_by_later_writes(db, counts):
     node, _ = db.create(nodes=2, replicas=2)
-    restart(db, node)
+    wait_for_count(db, node, lambda: node.start(raise_start_count=3600 if counts == "at its stop" else 0.02))
     gate_file = node.gate.path.read_bytes()
-    wait_for_count(db, node, db.write)
+    if counts == "at its stop":
+        db.write()
+    else:
+        wait_for_count(db, node, db.write)
     node.stop()
     node.gate.path.write_bytes(gate_file)
     node.open_gate()
@@ -484,12 +506,13 @@ def test_the_option_must_be_a_plain_function(db, shard_exists):
     ("shard_exists", "words"),
     [(fails, "ValueError"), (lambda _: None, "returned a NoneType"), (lambda i: exists_later(i), "TypeError")],  # noqa: PLW0108 - it hides the coroutine
 )
-def test_a_faulty_function_fails_the_request_and_is_no_damage(db, shard_exists, words):
+def test_a_faulty_function_fails_the_request_and_is_no_damage(db, caplog, shard_exists, words):
     (node,) = db.create(nodes=1, replicas=1)
     node.open_gate(shard_exists=shard_exists)
     with pytest.raises(errors.ShardUnavailable, match=words) as raised:
         node.read(db.ticket(1))
     assert "geheim" not in str(raised.value)
+    assert ("Traceback" in caplog.text) == words.endswith("Error")
     assert node.gate.damaged_shards() == {}
     node.open_gate()  # The failed request has left, or the old gate would still lock the file.
 

@@ -39,14 +39,14 @@ from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.commands.shard import AssignOwner
 from etcdmeta.errors import CopyCancelled, MoveBlocked, PlanDoesNotFit, Refused
 from etcdmeta.model.moves import find_active_moves
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import find_owners_without_push
 from etcdmeta.model.states import OWNER_STATUSES, OwnerStatus
 from etcdmeta.placement import plan_repair
 from etcdmeta.quoting import quote_text
-from etcdmeta.report.leftover_notices import describe_moved_files
+from etcdmeta.report.leftover_notices import describe_moved_files, name_shards
 from etcdmeta.report.listing import Listing
 from etcdmeta.report.plan_review import describe_left_out, describe_shard_data
 from etcdmeta.report.shard_json import ShardStatusItem, make_status_listing
@@ -348,15 +348,18 @@ def _merge_copies(session: CliSession, shard_ids: set[int]) -> bool:
         session.status_line.draw("")
     for warning in result.warnings:
         session.note(warning, level="warning")
-    if result.problems:
+    if unable and result.problems:
+        session.note(
+            f"the database on {name_nodes(unable)} cannot merge copies: if another node has files of "
+            f"{name_shards(result.problems)}, reads can lack its points",
+            level="warning",
+        )
+    elif result.problems:
         first, count = min(result.problems), pluralize(len(result.problems), "shard")
         command = " ".join(["etcdmeta shard verify", *map(str, result.problems if len(result.problems) == 1 else ())])
-        way_out = f"remove the cause, and then run `{command}`"
-        if unable:
-            way_out = "only the database's own tools can bring those back"
         session.note(
             f"the copies of {count} are not merged (shard {first}: {result.problems[first]}), so reads can lack points "
-            f"that another node still has; {way_out}",
+            f"that another node still has; remove the cause, and then run `{command}`",
             level="warning",
         )
     if session.output.is_table:
