@@ -10,6 +10,7 @@ from etcdmeta import Agent, AgentConfig, errors
 from etcdmeta.commands.damage import AcceptDamage, CountWithoutPush, ReportDamage
 from etcdmeta.commands.file_check import RequestFileCheck
 from etcdmeta.commands.replication import MarkMissedWrites
+from etcdmeta.copies.lost_shards import LostShardSearch
 from etcdmeta.model.start_counts import can_push, find_start_count
 from etcdmeta.placement import plan_decommission
 from etcdmeta.replication import Gate
@@ -30,6 +31,12 @@ MISSING = "its files are missing"
 def db(etcd_cluster, etcd_prefix, tmp_path):
     with LogStore(etcd_world(etcd_cluster, etcd_prefix), tmp_path) as database:
         yield database
+
+
+@pytest.fixture
+def _no_search(monkeypatch):
+    """The search at the start would find lost files before the check that is tested."""
+    monkeypatch.setattr(LostShardSearch, "step", lambda _: asyncio.Event().wait())
 
 
 def wait_for_owner(db, node_id, condition):
@@ -184,13 +191,14 @@ def test_an_idle_shard_that_is_lost_heals(db, origin):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("_no_search")
 def test_a_copy_does_not_hide_that_its_target_has_lost_the_points_of_routers(db):
     db.create(nodes=1, replicas=1)
     target = db.add_node()
     db.store.begin_copy(1, 1, target.id)
     db.write()
     target.file(1).unlink()
-    target.start(file_search=3600)
+    target.start()
     wait_for_owner(db, target.id, lambda owner: owner.has_intact_copy)
     assert db.store.latest().shard(1).owner(target.id).attempt > 1
     db.check()
@@ -198,6 +206,7 @@ def test_a_copy_does_not_hide_that_its_target_has_lost_the_points_of_routers(db)
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_written", [False, True])
+@pytest.mark.usefixtures("_no_search")
 def test_files_that_are_lost_during_their_first_copy_are_copied_again(db, is_written):
     db.create(nodes=1, replicas=1)
     target, jobs = db.add_node(), []
@@ -295,6 +304,7 @@ def test_without_the_option_a_shard_may_lose_its_files(db):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("_no_search")
 def test_with_share_the_option_answers_a_check_of_the_files(db):
     node, _ = db.create(nodes=2, replicas=2)
     node.can_share = True
