@@ -2,6 +2,7 @@
 
 import itertools
 import time
+from collections import Counter
 from contextlib import contextmanager
 from functools import partial
 
@@ -71,7 +72,11 @@ class HalfWorkingNode:
 
     def _require_rest(self, since_generation):
         recent = [each for each in self._stage.store.history(limit=100) if each.generation > since_generation]
-        commits = [each.summary for each in recent if each.command not in _ROUTINE_COMMANDS]
+        # A node reports once for each shard that it cannot verify. With silent peers, the turn of a shard comes late.
+        findings = Counter(each.summary for each in self._stage.store.history(commands=["report finding"], limit=1000))
+        commits = [
+            each.summary for each in recent if each.command not in _ROUTINE_COMMANDS and findings[each.summary] != 1
+        ]
         require(not commits, f"the commits do not come to rest: {'; '.join(commits[:3])}")
 
     def _stop_an_allowed_node(self, faulty, others, dice):
