@@ -150,6 +150,7 @@ def test_the_verification_after_a_start_is_reported_at_the_turn(cluster, turns, 
 
 def test_nodes_that_start_together_raise_their_counts_apart(cluster):
     async def start(node):
+        node.can_share = True
         context = JobContext(cluster.store, node.id, node, gate=node.gate)
         return round((await StartCount(context, node.gate).step()).seconds)
 
