@@ -2,7 +2,6 @@
 
 import itertools
 import time
-from collections import Counter
 from contextlib import contextmanager
 from functools import partial
 
@@ -73,10 +72,12 @@ class HalfWorkingNode:
     def _require_rest(self, since_generation):
         recent = [each for each in self._stage.store.history(limit=100) if each.generation > since_generation]
         # A node reports once for each shard that it cannot verify. With silent peers, the turn of a shard comes late.
-        findings = Counter(each.summary for each in self._stage.store.history(commands=["report finding"], limit=1000))
-        commits = [
-            each.summary for each in recent if each.command not in _ROUTINE_COMMANDS and findings[each.summary] != 1
-        ]
+        findings = self._stage.store.history(commands=["report finding"], limit=1000)
+        problems = sorted(
+            (each for each in findings if "cannot verify" in each.summary), key=lambda each: -each.generation
+        )
+        expected = list({(each.result["reported_by"], each.shard_id): each for each in problems}.values())  # the oldest
+        commits = [each.summary for each in recent if each.command not in _ROUTINE_COMMANDS and each not in expected]
         require(not commits, f"the commits do not come to rest: {'; '.join(commits[:3])}")
 
     def _stop_an_allowed_node(self, faulty, others, dice):
