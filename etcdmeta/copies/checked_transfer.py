@@ -14,7 +14,7 @@ from etcdmeta.replication.stored_shards import FILES_MISSING
 
 
 class CheckedTransfer(ShardTransfer):
-    """For a gate with ``shard_exists``. It is also the `SearchedShards` in which the jobs look for lost shards.
+    """Calls a transfer between the checks of a gate with ``shard_exists``. It also implements `SearchedShards`.
 
     These calls use the files without passing the gate. In an empty mount point, a copy would succeed, and a listing
     would say that all files are gone. Only `drop` and `salvage` run inside the gate, which checks them.
@@ -42,7 +42,7 @@ class CheckedTransfer(ShardTransfer):
             )
 
     async def _copy_and_record(self, job: CopyJob) -> bool:
-        """Returns whether the shard exists afterwards."""
+        """Copies the shard once, and returns whether it exists afterwards."""
         async with self._on_own_disk():
             await self.check(job.shard.id)  # The copy may create lost files anew, without the points of routers.
             await await_callback("copy", self._transfer.copy(job))
@@ -96,11 +96,11 @@ class CheckedTransfer(ShardTransfer):
     # --- For `LostShardSearch`
 
     async def list_present(self) -> set[int]:
-        """Also records the shards that exist, which may be from before the gate had ``shard_exists``."""
+        """Returns the shards that exist. It records them, because they may be older than ``shard_exists``."""
         return await self._checks.threads.run(self._keep_existing, await self.shards())
 
     def _keep_existing(self, listed: Collection[int]) -> set[int]:
-        """A database may list a shard for a file that is not its data, such as a journal."""
+        """Returns the listed shards that exist. A database may list one only for another file, such as a journal."""
         recorded, existing = self.stored.list_ids(), set()
         for shard_id in listed:
             look = self._checks.exists if shard_id in recorded else self._checks.record

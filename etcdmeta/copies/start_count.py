@@ -62,7 +62,7 @@ class StartCount(NodeJob):
         return Sleep(period)
 
     async def close(self) -> None:
-        """With ``shard_exists``, counts once more. Without ``share``, nothing else would mend a recent image."""
+        """Raises the count once more if the gate has ``shard_exists``, so that a recent image is noticed, too."""
         if self._context.gate_checks is not None and self._is_start_counted and self._is_raise_due():
             try:
                 await self._context.threads.run(self._count_at_stop)
@@ -70,7 +70,7 @@ class StartCount(NodeJob):
                 log.info("the count of starts is not raised at the stop: %s", error.message)
 
     def _count_at_stop(self) -> None:
-        """It does not wait long for etcd, because the program waits for it."""
+        """Raises the count with a short timeout, because the program is waiting to stop."""
         snapshot = self._context.store.latest()
         if not self._gate.has_missed_a_start(snapshot):
             self._commit_raise(self._gate.count_start(snapshot), timeout=_STOP_TIMEOUT_SECONDS)

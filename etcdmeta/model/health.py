@@ -147,7 +147,7 @@ class OwnerDetails(NamedTuple):
         return self._find_capabilities().impairment
 
     def _find_capabilities(self) -> NodeCapabilities:
-        """A program may have built this object with only the ``storage_problem``."""
+        """Returns the capabilities, also if a program has built this object with only the ``storage_problem``."""
         if self.storage_problem is None or self.capabilities.impairments:
             return self.capabilities
         return derive_capabilities([impairment_of(self.storage_problem)], is_joined=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -29,6 +30,7 @@ class Admission:
     damaged meanwhile. So confirm a write, and end a response, only after the block.
 
     If the gate has ``shard_exists``, both also raise `ShardUnavailable` while the disk is missing or cannot answer.
+    With ``async with``, they raise `WaitTimedOut` if that check hangs.
 
     Nothing is checked before it is entered. So one that is discarded unused causes a RuntimeWarning, as a coroutine
     does that is never awaited.
@@ -98,7 +100,7 @@ class Admission:
 
 
 class DiskChecks(NamedTuple):
-    """What blocks, and must succeed inside the gate before and after a request's block. A loop uses ``threads``."""
+    """The checks that must succeed before and after a request's block. A loop runs them in ``threads``."""
 
     disk: MissingDiskCheck
     before: Callable[[], None]
@@ -129,14 +131,26 @@ class CheckedAdmission(Admission):
     async def __aenter__(self) -> int:
         shard_id = await super().__aenter__()
         with self._leaving_on_error():
-            await self._checks.threads.run(self._check_before)
+            await self._run_check(self._check_before)
         return shard_id
 
     async def __aexit__(self, error_type: object = None, *_: object) -> None:
         if error_type is None:
             with self._leaving_on_error():
-                await self._checks.threads.run(self._check_after)
+                await self._run_check(self._check_after)
         await super().__aexit__(error_type)
+
+    async def _run_check(self, check: Callable[[], None]) -> None:
+        """Runs a check in a thread, within the gate's timeout. Otherwise requests would pile up on a hanging disk."""
+        try:
+            async with asyncio.timeout(self._deadline() - clock.monotonic()):
+                await self._checks.threads.run(check)
+        except TimeoutError:
+            raise WaitTimedOut(
+                f"the check of the files of shard {self._shard_id} has not returned",
+                value=self._shard_id,
+                remedy="use another owner; check this node's disk, and its function shard_exists",
+            ) from None
 
     def _check_before(self) -> None:
         self._absences = self._checks.disk.begin_use()

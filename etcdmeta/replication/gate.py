@@ -178,7 +178,7 @@ class Gate:
             return iter(())
 
         def leave(has_succeeded: bool) -> None:
-            """If a read and an export have the same ticket, either may be the caller. So the rules of both apply."""
+            """Leaves as each use. If a read and an export have the same ticket, either may be the caller."""
             with ExitStack() as leaving:
                 for use in uses:
                     leaving.callback(self._leave, use, parsed, has_succeeded)
@@ -388,7 +388,10 @@ class Gate:
 
     @contextmanager
     def _exclude_removals(self, shard_id: int) -> Iterator[bool]:
-        """See `GateChecks`. A check needs a place of its own, because its thread outlasts a cancelled request."""
+        """Keeps deletions and salvages of the shard away during the block. Yields False if one is running.
+
+        A check cannot rely on its request for that, because its thread may outlast the request.
+        """
         ticket = Ticket(0, 0, self.node_id, shard_id, 0, 0)
         with self._left:
             if shard_id not in self._inside:  # After `close`, the requests that are running may still end.

@@ -23,7 +23,7 @@ class GateChecks:
     """Notices lost files and a missing disk, for a database that can only say whether a shard exists.
 
     - ``on_damage`` gets the id of a lost shard, and the reason.
-    - ``exclude_removals`` keeps deletions and salvages of a shard away during its block. It yields False if one runs.
+    - ``exclude_removals``: see `Gate._exclude_removals`.
 
     Any thread may use it. All methods block, and raise `ShardUnavailable` if the disk cannot answer. They change
     nothing while it is missing, but only `MissingDiskCheck.end_use` shows that their result counts. An event loop runs

@@ -106,7 +106,10 @@ def describe_files_of_removed_node(snapshot: Snapshot, node_id: int, moved: Iter
 
 
 def _describe_proof_of_copies(snapshot: Snapshot, removed_id: int) -> str:
-    """A verification succeeds only if all owners can take part. A node that takes shards may be one by then."""
+    """Says when the files of a removed node are no longer needed.
+
+    A verification succeeds only if all owners can take part. A node that takes shards may be one by then.
+    """
     owners = (node.id for node in snapshot.nodes() if node.takes_shards or snapshot.owner_counts().get(node.id))
     if unable := [node_id for node_id in owners if node_id != removed_id and not can_push(snapshot, node_id)]:
         return f"you have checked that the owners have its points (the database on {name_nodes(unable)} cannot verify)"

@@ -527,7 +527,7 @@ def test_a_faulty_function_fails_the_request_and_is_no_damage(db, caplog, shard_
     node.open_gate()  # The failed request has left, or the old gate would still lock the file.
 
 
-def test_a_check_blocks_no_loop_and_keeps_a_deletion_away_after_its_request_is_cancelled(db):
+def test_a_check_that_hangs_blocks_no_loop_fails_its_request_and_keeps_a_deletion_away(db):
     (node,) = db.create(nodes=1, replicas=1)
     has_begun, may_return = threading.Event(), threading.Event()
 
@@ -536,17 +536,13 @@ def test_a_check_blocks_no_loop_and_keeps_a_deletion_away_after_its_request_is_c
         assert may_return.wait(TIMEOUT)
         return node.exists(shard_id)
 
-    async def cancel_an_export(ticket):
-        exporting = asyncio.ensure_future(node.export(ticket))
-        assert await asyncio.to_thread(has_begun.wait, TIMEOUT)
-        exporting.cancel()
-        await asyncio.wait([exporting])
-        assert exporting.cancelled()
-
     node.open_gate(shard_exists=exists_slowly, timeout=0.2)
     ticket = db.ticket(1)
-    wait_until(lambda: node.store.latest().revision >= ticket.revision)
-    asyncio.run(cancel_an_export(ticket))
+    node.store.read_consistent()
+    with pytest.raises(errors.WaitTimedOut, match="has not returned"):
+        asyncio.run(node.gate.admit(ticket).__aenter__())
+    assert node.gate.count_writes() == {}
+    assert has_begun.wait(TIMEOUT)
     db.move(1, node.id, db.add_node().id)
     node.store.read_consistent()
     with pytest.raises(errors.WaitTimedOut), node.gate.drop(1):
