@@ -20,6 +20,7 @@ from etcdmeta import clock, errors
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH
 from etcdmeta.agent.metric_families import counter
 from etcdmeta.agent.metrics import DURATION_BUCKETS, MAX_LABELLED_DATABASES
+from etcdmeta.dataplane.wire.encoding import is_busy
 from etcdmeta.model.entities import NodeProblemKind
 from etcdmeta.node.asking.intake import take_admission_time
 from etcdmeta.node.data.batches import count_points, last_key
@@ -27,7 +28,6 @@ from etcdmeta.node.data.streams import Pages
 from etcdmeta.node.failing_requests import FailingRequests
 from etcdmeta.node.load_meter import LoadMeter
 from etcdmeta.node.wire.busy_answers import BusyAnswers
-from etcdmeta.node.wire.encoding import is_busy
 from etcdmeta.store import MetaStore
 
 _BUCKETS = (*DURATION_BUCKETS, 30.0, 60.0)

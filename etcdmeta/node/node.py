@@ -1,33 +1,31 @@
-"""`DatabaseNode`: an agent, and everything else that a storage needs to be a node of a cluster."""
+"""`DatabaseNode`: what rows add to a `BaseNode`, which starts and stops the parts."""
 
 from __future__ import annotations
 
-import asyncio
 import inspect
-import logging
 import threading
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, AsyncExitStack, aclosing, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, aclosing, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 from aiohttp import web
 
-from etcdmeta.agent.agent import Agent, AgentJobRun
-from etcdmeta.agent.config import DEFAULT_SERVICES, AgentConfig, parse_host_port
-from etcdmeta.agent.disk_monitor import WatchedDisk
+from etcdmeta.agent.agent import AgentJobRun
+from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.jobs import Job
 from etcdmeta.agent.tls import ServerCertificates
-from etcdmeta.copies.context import JobContext
-from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS, DEFAULT_MAX_COPIES, DROP_INTERVAL_SECONDS
-from etcdmeta.copies.node_jobs import NodeJobs
-from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
-from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed, Unavailable, WaitTimedOut
-from etcdmeta.model.entities import NodeLoad, ProbeReport
-from etcdmeta.model.names import is_loopback
+from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
+from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
+from etcdmeta.dataplane.base_node import BaseNode, EngineParts
+from etcdmeta.dataplane.loop_calls import LoopCalls
+from etcdmeta.dataplane.query_limits import DEFAULT_QUERY_TIMEOUT_SECONDS
+from etcdmeta.dataplane.wire.access import PortAccess
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed
+from etcdmeta.model.entities import NodeLoad
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
 from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
 from etcdmeta.node.asking.check_threads import CheckThreads
@@ -44,31 +42,25 @@ from etcdmeta.node.asking.write_check import WriteChecker
 from etcdmeta.node.asking.writing import PointWriter
 from etcdmeta.node.data.batches import Batch, to_rows
 from etcdmeta.node.data.pages import PageBudget
-from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS, Edge
+from etcdmeta.node.data.queries import Edge
 from etcdmeta.node.data.rows import AnyPoint, Row
 from etcdmeta.node.data.selection import Selection, check_selection
 from etcdmeta.node.data.streams import Pages
 from etcdmeta.node.failing_requests import FailingRequests
 from etcdmeta.node.issued_versions import IssuedVersions
 from etcdmeta.node.load_meter import LoadMeter
-from etcdmeta.node.loop_calls import LoopCalls, make_stopping_error
 from etcdmeta.node.metrics import NodeMetrics
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.repair.digest_saving import DigestSaver
 from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.node.storage.digest_file import DigestFile
-from etcdmeta.node.storage.full_disk import FullDiskCheck
 from etcdmeta.node.storage.shards import LocalShards
-from etcdmeta.node.storage.unwritable_disk import UnwritableDiskCheck
 from etcdmeta.node.tables.conversion import make_shaper
 from etcdmeta.node.tables.wide import TableLayout
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
-from etcdmeta.node.wire.access import PortAccess, check_own_certificate
 from etcdmeta.node.wire.peers import Peers
-from etcdmeta.node.wire.reachability import Reachability
 from etcdmeta.node.wire.server import NodeServer
-from etcdmeta.page import page_routes
 from etcdmeta.replication import Destination, Gate
 from etcdmeta.replication.gate import find_note
 from etcdmeta.replication.gate_start import ShardFiles
@@ -78,11 +70,7 @@ from etcdmeta.store import Fence
 from etcdmeta.store.async_store import AsyncMetaStore
 from etcdmeta.threads import run_in_thread
 
-log = logging.getLogger("etcdmeta.node")
-
-_STORAGE_DRAIN_SECONDS = 0.5
-"""How long the shutdown waits for calls of the storage, after the writes and copies have ended."""
-_MIN_DROP_INTERVAL_SECONDS = 0.1
+_SAVE_AT_END_SECONDS = 0.5
 
 
 class _Serving(NamedTuple):
@@ -109,7 +97,7 @@ class JobRun(AgentJobRun):
     """Give it to each point that the run writes. Later runs have greater ones, so a late write replaces nothing."""
 
 
-class DatabaseNode(Agent):
+class DatabaseNode(BaseNode[LocalShards, _Serving]):
     """A node of a clustered database that keeps its rows in ``storage``.
 
     It is an `Agent` that also serves the status page, replicates writes, reads from any owner, moves shards, catches up
@@ -153,31 +141,23 @@ class DatabaseNode(Agent):
         jobs: Iterable[Job] = (),
         times: NodeTimes = DEFAULT_TIMES,
     ) -> None:
-        _check_arguments(config, storage, grace)
-        check_period(verify_every)
+        _check_storage(storage)
         _check_write_check(check_write)
-        super().__init__(config, routes=page_routes, jobs=jobs, times=times)
+        super().__init__(
+            config,
+            storage.folder,
+            grace=grace,
+            times=times,
+            shard_files=shard_files,
+            default_services=default_services,
+            verify_every=verify_every,
+            jobs=jobs,
+        )
         self._job_versions = defaultdict[str, Versions](lambda: Versions(self._clock.version_time))
-        if default_services and not config.services:
-            self._service_names = DEFAULT_SERVICES
         self._storage = storage
-        self._gate_file = storage.folder / "gate"
-        self._disk = self._disk or WatchedDisk(storage.folder, has_all_shards=False)
         self._own_routes = routes
         self._check_write = None if check_write is None else partial(check_write, self)
-        self._grace = grace
-        self._verify_every = verify_every
-        self._shard_files = shard_files
-        self._parts = AsyncExitStack()
-        """What has been started. It ends in the opposite order."""
-        self._gate: Gate | None = None
         self._missing_disk = MissingDiskCheck(self._find_disk_problem, self)
-        self._full_disk = FullDiskCheck(storage.folder, self)
-        self._unwritable_disk = UnwritableDiskCheck(storage.folder, self)
-        self._reachability: Reachability | None = None
-        self._serving: _Serving | None = None
-        self._is_stopping = False
-        self._has_started = asyncio.Event()
         self._intake = Intake()
         self._load_meter = LoadMeter(times.load_window)
         failing = FailingRequests(
@@ -188,17 +168,6 @@ class DatabaseNode(Agent):
         )
         self._problems.add_source(failing.find_problems)
         self._node_metrics = NodeMetrics(self._metrics.registry, self._load_meter, failing, lambda: self.store)
-
-    async def __aenter__(self) -> Self:
-        try:
-            await run_in_thread(self.start)
-        except asyncio.CancelledError:
-            self.end()
-            raise
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await run_in_thread(self.stop)
 
     # --- Writes and reads
 
@@ -566,26 +535,10 @@ class DatabaseNode(Agent):
             while (page := await serving.calls.call_async(_next_page(pages))) is not None:
                 yield page
 
-    def _require_serving(self) -> _Serving:
-        serving = self._serving  # read once, because the shutdown clears it in another thread
-        if serving is not None:
-            return serving
-        if self._is_stopping:
-            raise make_stopping_error()
-        raise Unavailable("the node has not started yet", remedy="wait until it is ready, or use another node")
+    # --- The parts for rows, in the order in which `BaseNode` asks for them
 
-    async def _wait_for_shards(self) -> GuardedShards:
-        """Waits a moment for the gate, because other nodes write to this one as soon as it is live."""
-        if self._serving is None:
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._has_started.wait(), self._times.start_wait)
-        return self._require_serving().shards
-
-    # --- The start and the shutdown
-
-    async def _start(self) -> None:
-        self._disk_watch.check_room = self._look_at_disk
-        shards = LocalShards(
+    def _open_storage(self) -> LocalShards:
+        return LocalShards(
             self._storage,
             self._report_damage,
             list_reported=self._list_damaged,
@@ -596,62 +549,54 @@ class DatabaseNode(Agent):
             times=self._times,
             supervisor=self._supervisor,
         )
-        self._parts.push_async_callback(self._close_storage, shards)
-        # The port comes first, so that a node which nobody could reach does not join the cluster.
-        certificates = await self._open_port()
-        await super()._start()
-        await self._wait_until_seen_as_live()
-        await self._start_serving(shards, certificates)
 
-    async def _wait_until_seen_as_live(self) -> None:
-        """Waits until the node's own cache shows that it is live.
+    def _make_port(self, certificates: ServerCertificates | None, access: PortAccess | None) -> NodeServer:
+        async def wait_for_shards() -> GuardedShards:
+            return (await self._wait_until_serving()).shards
 
-        Until then it would take itself for down, and begin no catch-up.
-        """
-        if self.fence() is not None:  # otherwise it starts without etcd
-            with suppress(WaitTimedOut):
-                await run_in_thread(self.store.wait_for, lambda snapshot: snapshot.is_live(self.node_id))
-
-    async def _open_port(self) -> ServerCertificates | None:
-        """Returns the certificates, if the nodes use mutual TLS."""
-        config, certificates, access = self.config, None, None
-        host, port = parse_host_port(config.host)
-        if config.listens_on_all_addresses:
-            host, _ = parse_host_port(config.listen)
-        if config.has_mutual_tls:
-            certificates = self._load_certificates()
-            check_own_certificate(certificates.mutual_tls(), config.host, config.rules)
-            access = PortAccess(certificates, config.rules, lambda: self.store)
-        elif not is_loopback(host):
-            log.warning("INSECURE: everybody who can connect to %s can read and write all points", config.host)
         routes = () if self._own_routes is None else self._own_routes(self)
-        server = NodeServer(self._wait_for_shards, routes, certificates, access, self._node_metrics.count_error_answer)
-        await server.start(host, port)
-        self._parts.push_async_callback(server.stop)
-        return certificates
+        return NodeServer(wait_for_shards, routes, certificates, access, self._node_metrics.count_error_answer)
 
-    async def _start_serving(self, shards: LocalShards, certificates: ServerCertificates | None) -> None:
-        store, node_id, parts = self.store, self.node_id, self._parts
-        assert self._gate_file is not None
-        open_gate = partial(Gate, store, node_id, self._gate_file, shard_files=self._shard_files)
-        gate = self._gate = await run_in_thread(open_gate)
+    async def _make_parts(
+        self, gate: Gate, shards: LocalShards, certificates: ServerCertificates | None
+    ) -> EngineParts[_Serving]:
+        store, node_id = self.store, self.node_id
         await run_in_thread(self._open_digests, gate, shards)
         guarded = GuardedShards(gate, shards, self._times)
         peers = Peers(node_id, guarded, certificates, lambda other: store.latest().verification(other) is not None)
-        parts.push_async_callback(peers.close)
-        reachability = self._reachability = Reachability(store, node_id, peers.client, self._times)
-        self._problems.add_source(reachability.find_problems)
-        parts.callback(self._keep_running("probing other nodes", reachability.run).cancel)
+        self._parts.push_async_callback(peers.close)
+        transfer = RowTransfer(store, node_id, shards, peers, self._times, gate.has_missed_a_start)
 
-        self._start_jobs(gate, shards, RowTransfer(store, node_id, shards, peers, self._times, gate.has_missed_a_start))
-        parts.callback(self._keep_running("looking for lost files", shards.watch_files).cancel)
+        async def start_serving(calls: LoopCalls) -> _Serving:
+            self._start_maintenance(gate, shards)
+            return await self._start_router(shards, guarded, peers, calls)
+
+        return EngineParts(peers.client, transfer, searched_shards=shards, start_serving=start_serving)
+
+    def _open_digests(self, gate: Gate, shards: LocalShards) -> None:
+        assert self._directory is not None
+        saved, note = shards.digests.saved, find_note(gate)
+        note.on_older_image = saved.forget_all
+        saved.open(DigestFile(self._storage.folder, note, self._directory.lock, self._missing_disk.require_disk))
+
+    def _start_maintenance(self, gate: Gate, shards: LocalShards) -> None:
+        self._run_in_background("looking for lost files", shards.watch_files)
         is_writing = partial(self._is_writing, gate)
-        saver = DigestSaver(store, node_id, shards, is_writing, self._clock.now, self._times)
-        parts.callback(self._keep_running("saving the digests of shards", saver.run).cancel)
+        saver = DigestSaver(self.store, self.node_id, shards, is_writing, self._clock.now, self._times)
+        self._run_in_background("saving the digests of shards", saver.run)
         if shards.compactions.is_wanted:
             # Digests go first. Catching up needs them, and a compaction may make rows slower to scan.
             compact = partial(shards.compactions.run, is_busy=lambda: is_writing() or saver.is_working)
-            parts.callback(self._keep_running("compacting shards", compact).cancel)
+            self._run_in_background("compacting shards", compact)
+
+    def _is_writing(self, gate: Gate) -> bool:
+        """Whether the node works on a write, for a client or as an owner."""
+        return bool(self._intake.backlogs.bytes or gate.count_writes())
+
+    async def _start_router(
+        self, shards: LocalShards, guarded: GuardedShards, peers: Peers, calls: LoopCalls
+    ) -> _Serving:
+        store, node_id = self.store, self.node_id
 
         async def send(to: Destination, parts: Sequence[RoutedRows]) -> None:
             with self._load_meter.waiting_for(to.node_id):
@@ -664,15 +609,12 @@ class DatabaseNode(Agent):
         issued = await self._follow_issued_versions()
         checker = self._make_checker()
         writer = PointWriter(store, router, versions, admit, choose_budget, count_written, issued.note, checker)
-        parts.callback(writer.close)
-        calls = LoopCalls()
-        parts.push_async_callback(calls.close, self._times.drain)
+        self._parts.callback(writer.close)
         reader = RowReader(router, peers, self._times)
         make_query = partial(ClusterQuery, reader, peers, shards.queries)
         make_listing = partial(ClusterListing, reader, peers)
         make_deletion = partial(Deletion, AsyncMetaStore(store), peers.deletions, versions, self._times)
-        self._serving = _Serving(guarded, writer, reader, make_query, make_listing, make_deletion, calls)
-        self._has_started.set()
+        return _Serving(guarded, writer, reader, make_query, make_listing, make_deletion, calls)
 
     async def _follow_issued_versions(self) -> IssuedVersions:
         assert self._directory is not None
@@ -685,7 +627,7 @@ class DatabaseNode(Agent):
             saving.cancel()
             with suppress(StoreClosed):  # The program may have closed it.
                 issued.take_recent()
-            await self._run_with_timeout("saving the greatest versions", issued.save, _STORAGE_DRAIN_SECONDS)
+            await self._run_with_timeout("saving the greatest versions", issued.save, _SAVE_AT_END_SECONDS)
 
         self._parts.push_async_callback(save_at_end)
         return issued
@@ -697,48 +639,7 @@ class DatabaseNode(Agent):
         self._problems.add_source(threads.find_problems)
         return WriteChecker(self.store, self._check_write, threads)
 
-    def _open_digests(self, gate: Gate, shards: LocalShards) -> None:
-        assert self._directory is not None
-        saved, note = shards.digests.saved, find_note(gate)
-        note.on_older_image = saved.forget_all
-        saved.open(DigestFile(self._storage.folder, note, self._directory.lock, self._missing_disk.require_disk))
-
-    def _is_writing(self, gate: Gate) -> bool:
-        """Whether the node works on a write, for a client or as an owner."""
-        return bool(self._intake.backlogs.bytes or gate.count_writes())
-
-    def _start_jobs(self, gate: Gate, shards: LocalShards, transfer: RowTransfer) -> None:
-        context = JobContext(
-            self.store, self.node_id, transfer, gate=gate, fence=self.fence, times=self._times, searched_shards=shards
-        )
-        jobs = NodeJobs(
-            context,
-            at_once=DEFAULT_MAX_COPIES,
-            grace=self._grace,
-            look_every=min(DROP_INTERVAL_SECONDS, max(_MIN_DROP_INTERVAL_SECONDS, self._grace)),
-            verify_every=self._verify_every,
-        )
-        running = asyncio.ensure_future(jobs.run())
-
-        async def stop_jobs() -> None:
-            jobs.stop()
-            await asyncio.wait([running], timeout=self._times.drain)
-
-        self._parts.push_async_callback(stop_jobs)
-
-    def _start_services(self) -> None:
-        """With jobs, the elections begin only when the node can read and write."""
-        start = super()._start_services
-
-        async def start_when_serving() -> None:
-            await self._has_started.wait()
-            if not self._is_stopping:
-                start()
-
-        if self._own_jobs:
-            self._create_task(start_when_serving())
-        else:
-            start()
+    # --- What rows add to the jobs, the reports and the shutdown
 
     def _make_run(self, job: Job, fence: Fence, stopping: threading.Event) -> JobRun:
         version = self._job_versions[job.name].reserve(1)
@@ -747,23 +648,9 @@ class DatabaseNode(Agent):
     def _measure_load(self) -> NodeLoad:
         return self._load_meter.measure()
 
-    def _report_probes(self) -> ProbeReport:
-        """The results of probes. The port is open before the node is live, so even the first record has a report."""
-        return ProbeReport() if self._reachability is None else self._reachability.make_report()
-
-    def _note_storage_failure(self) -> None:
-        self._full_disk.note_failure()
-        self._unwritable_disk.note_failure()
-
     def _look_at_disk(self) -> None:
         self._missing_disk.look()
-        if not self._missing_disk.is_missing:  # otherwise it would measure, and write to, another disk
-            self._unwritable_disk.look()
-            self._full_disk.look()
-
-    def _find_disk_problem(self) -> str:
-        """Returns why the disk is no longer the node's own. Until the gate is open, there is no known problem."""
-        return "" if self._gate is None else self._gate.find_disk_problem()
+        super()._look_at_disk()
 
     def _report_damage(self, shard_id: int, reason: str) -> None:
         """Reports partial damage. The node checks whatever it reads, so the rest of the shard can still be read."""
@@ -774,32 +661,9 @@ class DatabaseNode(Agent):
     def _list_damaged(self) -> Iterable[int]:
         return () if self._gate is None else self._gate.damaged_shards()
 
-    async def _shut_down(self) -> None:
-        # The agent ends last, because running writes need its store, and its lease keeps the node live for them.
-        self.health.is_ready = False
-        self._is_stopping = True
-        try:
-            if self._own_jobs:  # They end first, so that a run can still store its result.
-                await self._stop_services()
-            await self._parts.aclose()
-        finally:
-            self._serving = None
-            await super()._shut_down()
-
-    async def _close_storage(self, shards: LocalShards) -> None:
-        """Closes the shards and the gate, whose file stays locked while a call of the storage hangs.
-
-        Otherwise the next node in this folder could acknowledge points that a late ``drop`` of this one deletes.
-        """
-
-        def close_gate_when_idle() -> None:
-            shards.join()
-            if self._gate is not None:
-                self._gate.close()
-            shards.queries.join()
-
-        shards.close()
-        await self._run_with_timeout("a call of the storage", close_gate_when_idle, _STORAGE_DRAIN_SECONDS)
+    def _close_gate_when_idle(self, shards: LocalShards) -> None:
+        super()._close_gate_when_idle(shards)
+        shards.queries.join()
 
 
 async def _next_page(pages: Pages) -> Batch | None:
@@ -824,24 +688,11 @@ def _check_write_check(check_write: object) -> None:
         )
 
 
-def _check_arguments(config: AgentConfig, storage: AnyStorage, grace: float) -> None:
-    if config.data_dir is None:
-        raise ConfigurationInvalid(
-            "a database node needs a data directory",
-            rule="its agent keeps the identity of the node there",
-            remedy="pass data_dir and host to AgentConfig",
-        )
+def _check_storage(storage: AnyStorage) -> None:
     if not hasattr(storage, "folder"):
         raise ConfigurationInvalid(
             f"the storage is a {type(storage).__name__} without a folder",
             value=type(storage).__name__,
             rule="its class is a ColumnStorage or ShardStorage, whose constructor calls super().__init__(folder)",
             remedy="pass MyStorage(folder)",
-        )
-    if not grace >= 0:
-        raise ConfigurationInvalid(
-            f"invalid grace: {grace} s",
-            value=grace,
-            rule="it is at least 0",
-            remedy="leave it out to keep the files of moved shards for a day",
         )

@@ -13,12 +13,12 @@ from pathlib import Path
 from textwrap import shorten
 from typing import TypeVar
 
+from etcdmeta.dataplane.wire.encoding import decode_error_text
 from etcdmeta.demo.writer import Answer, ask_node
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.reaper import Reaper
 from etcdmeta.errors import EtcdMetaError, WaitTimedOut
 from etcdmeta.model.entities import Node
-from etcdmeta.node.wire.encoding import decode_error_text
 from etcdmeta.nodetest.machines import Machine, is_listening
 from etcdmeta.nodetest.results import RuleBroken
 from etcdmeta.records import keys

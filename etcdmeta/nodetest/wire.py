@@ -8,8 +8,8 @@ from typing import TypeAlias
 
 import pyarrow as pa
 
+from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.errors import EtcdMetaError, ShardUnavailable
-from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.wire.abilities import KnownPeers
 from etcdmeta.node.wire.client import DeletionsUnknown, NodeClient, PathUnknown
 from etcdmeta.nodetest.results import NotOffered

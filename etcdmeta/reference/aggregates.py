@@ -15,11 +15,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pydantic import ConfigDict, Field, PositiveInt
 
+from etcdmeta.dataplane.query_limits import check_answer_size
 from etcdmeta.errors import InvalidQuery, QueriesUnsupported
 from etcdmeta.model.bounded_json import BoundedModel
 from etcdmeta.model.times import MIN_TIME
 from etcdmeta.node.data.batches import int64, join_batches
-from etcdmeta.node.data.queries import EDGES, Edge, check_answer_size
+from etcdmeta.node.data.queries import EDGES, Edge
 from etcdmeta.node.data.series_keys import SplitKeys
 from etcdmeta.node.storage.answer_memory import report_memory
 from etcdmeta.node.tables.table_column import find_inconvertible

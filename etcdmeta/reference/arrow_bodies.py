@@ -11,11 +11,11 @@ from aiohttp import web
 
 from etcdmeta.agent.http.body import stream_body
 from etcdmeta.agent.http.cuts import has_left
+from etcdmeta.dataplane.wire.encoding import encode_error
 from etcdmeta.errors import PointsRefused
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.restore import Restore
 from etcdmeta.node.tables.row_streams import StreamEncoder
-from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.threads import run_in_thread
 
 ARROW_TYPE = "application/vnd.apache.arrow.stream"

@@ -21,6 +21,7 @@ from etcdmeta.agent.http.query_forms import (
     parse_form,
 )
 from etcdmeta.commands.query import ONLY_STORED_NOTICE
+from etcdmeta.dataplane.wire.encoding import encode_error
 from etcdmeta.errors import (
     DeletionIncomplete,
     EtcdMetaError,
@@ -36,7 +37,6 @@ from etcdmeta.model.times import MIN_TIME, CalendarTime, format_time
 from etcdmeta.node import DatabaseNode, DeletionResult, RemainingFiles, Selection
 from etcdmeta.node.asking.deletion.pausing import PausedDeletion
 from etcdmeta.node.data.tombstones import make_tombstone
-from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.reference.parameters import check_deletion_parameters, get_database, get_min_copies
 from etcdmeta.reference.senders import find_actor, is_from_web_page
 from etcdmeta.threads import run_in_thread

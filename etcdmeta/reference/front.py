@@ -26,6 +26,9 @@ from etcdmeta.agent.http.connection import find_connection
 from etcdmeta.agent.http.cuts import cancelled_if_client_leaves, has_left
 from etcdmeta.agent.http.reads import INCOMPLETE_HEADER, READ_PATHS, SELECTS_HEADER
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, get_write_parameters
+from etcdmeta.dataplane.query_limits import DEFAULT_QUERY_TIMEOUT_SECONDS
+from etcdmeta.dataplane.wire.encoding import encode_error
+from etcdmeta.dataplane.write_queue import LOOK_SECONDS
 from etcdmeta.errors import (
     ClusterDestroyed,
     EtcdMetaError,
@@ -40,10 +43,7 @@ from etcdmeta.errors import (
 )
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.asking.reading import WantedRows
-from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
-from etcdmeta.node.owner.write_queue import LOOK_SECONDS
 from etcdmeta.node.storage.answer_memory import AnswerMemory, Place
-from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.reference.arrow_bodies import ARROW_TYPE, format_arrow, write_arrow
 from etcdmeta.reference.bodies import ParserThreads, receive_body
 from etcdmeta.reference.deleting import delete_points

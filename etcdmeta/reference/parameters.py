@@ -9,12 +9,13 @@ from typing import TypeVar
 import pyarrow as pa
 from aiohttp import web
 
+from etcdmeta.dataplane.query_limits import DEFAULT_QUERY_TIMEOUT_SECONDS
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import SECOND, parse_typed_duration
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, CalendarTime, parse_typed_time
 from etcdmeta.node import Selection
 from etcdmeta.node.asking.reading import WantedRows
-from etcdmeta.node.data.queries import DEFAULT_QUERY_TIMEOUT_SECONDS, EDGES
+from etcdmeta.node.data.queries import EDGES
 from etcdmeta.node.data.series_keys import find_tag
 from etcdmeta.reference.aggregates import FUNCTIONS, MAX_GROUPING_TAGS, Aggregation
 from etcdmeta.reference.operators import OPERATOR_RULE

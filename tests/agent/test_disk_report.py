@@ -15,10 +15,10 @@ from etcdmeta.agent.disk_space import FolderWalk, read_space
 from etcdmeta.agent.disk_watch import DiskWatch
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.commands.leftovers import ReportLeftovers
+from etcdmeta.dataplane.storage.full_disk import FullDiskCheck
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node import DatabaseNode
-from etcdmeta.node.storage.full_disk import FullDiskCheck
 from tests.agent.disks import BLOCK, SIZE, Disk
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NodeRig

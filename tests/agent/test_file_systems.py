@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from etcdmeta.agent.disk_monitor import DiskMonitor, WatchedDisk
+from etcdmeta.dataplane.storage.full_disk import LOOKS_WITH_ROOM, FullDiskCheck, is_full
 from etcdmeta.model.entities import StorageProblemKind
-from etcdmeta.node.storage.full_disk import LOOKS_WITH_ROOM, FullDiskCheck, is_full
 
 BLOCK = 4096
 MILLION = 10**6

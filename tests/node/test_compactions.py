@@ -5,8 +5,8 @@ import queue
 
 import pytest
 
+from etcdmeta.dataplane.storage.turns import Purpose, Turns
 from etcdmeta.node import Selection
-from etcdmeta.node.storage.turns import Purpose, Turns
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.rigs.nodes import NOW, NodeRig, make_points, times
 from tests.rigs.times import patient_times

@@ -283,7 +283,7 @@ def test_only_an_old_source_that_hangs_up_is_copied_in_full(site, monkeypatch, i
         request.transport.abort()
         raise errors.Unavailable("it has hung up")
 
-    monkeypatch.setattr("etcdmeta.node.wire.server._read_body", hang_up)
+    monkeypatch.setattr("etcdmeta.node.wire.server.read_body", hang_up)
     if is_old:
         monkeypatch.setattr(Snapshot, "verification", lambda *_: None)
     site.store.begin_copy(shard.id, source.node_id, target.node_id)

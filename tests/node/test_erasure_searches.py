@@ -6,10 +6,10 @@ from unittest.mock import patch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.node import Row, Selection
 from etcdmeta.node.data.batches import from_rows, keep_times, to_rows
 from etcdmeta.node.data.pages import PageBudget
-from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.data.tombstones import make_tombstone
 from etcdmeta.node.storage import erasure_searches
 from etcdmeta.node.storage.erasure_searches import merge_scans, plan_searches

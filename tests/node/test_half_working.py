@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.dataplane.storage import full_disk
+from etcdmeta.dataplane.wire.reachability import Reachability
 from etcdmeta.errors import ShardUnavailable
-from etcdmeta.node.storage import full_disk
 from etcdmeta.node.wire.client import NodeClient
-from etcdmeta.node.wire.reachability import Reachability
 from etcdmeta.report.node_problems import find_unreachable_nodes
 from tests.node.test_problems import SOON, wait_for_screen
 from tests.rigs.nodes import NOW, NodeRig, make_points, times

@@ -8,12 +8,12 @@ from unittest.mock import Mock
 import pytest
 
 from etcdmeta import clock, errors
+from etcdmeta.dataplane.backlogs import Backlogs, Sender
 from etcdmeta.node import Row
 from etcdmeta.node.asking import join_queue
 from etcdmeta.node.asking.batch_router import WriteOptions
 from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.small_writes import SmallWrite
-from etcdmeta.node.backlogs import Backlogs, Sender
 from etcdmeta.node.data.batches import from_rows
 from etcdmeta.node.storage.shards import LocalShards
 from tests.rigs.memory_storage import MemoryStorage

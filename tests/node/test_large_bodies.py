@@ -21,6 +21,7 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 
 import etcdmeta.node
 from etcdmeta import MetaStore
+from etcdmeta.dataplane.wire.encoding import MAX_BODY_BYTES, WriteReport
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.errors import PointsRefused
 from etcdmeta.model import bounded_json
@@ -114,7 +115,7 @@ def list_bounded_models():
     importlib.import_module("etcdmeta.reference.aggregates")
     modules = [module for name, module in sys.modules.copy().items() if name.startswith("etcdmeta.")]
     kinds = {value for module in modules for value in vars(module).values() if type(value) is type(BaseModel)}
-    of_nodes = [kind for kind in kinds if kind.__module__.startswith("etcdmeta.node.")]
+    of_nodes = [kind for kind in kinds if kind.__module__.startswith(("etcdmeta.node.", "etcdmeta.dataplane."))]
     of_nodes = [kind for kind in of_nodes if "[" not in kind.__name__]  # RootModel[…] is only the base of one.
     return [kind for kind in kinds if kind in of_nodes or issubclass(kind, BoundedModel)]
 
@@ -130,7 +131,7 @@ def count_errors(model, body):
 def test_each_model_stops_at_the_first_wrong_element_and_has_the_limits():
     """These are also the decoders of responses."""
     models = list_bounded_models()
-    assert encoding.WriteReport in models
+    assert WriteReport in models
     for model in models:
         for element in ("{}", "[]", "null", "0"):
             for body in make_floods(model.model_json_schema(), element, 400):
@@ -214,7 +215,7 @@ def test_each_route_refuses_a_wrong_ticket_or_length_without_the_body(routes, ca
     for path in routes:
         status, text = post(host, f"{path}?ticket=wrong", length=1000)
         assert (status, "ticket" in text) == (400, True), path
-        status, text = post(host, f"{path}?ticket={ticket}", length=encoding.MAX_BODY_BYTES + 1)
+        status, text = post(host, f"{path}?ticket={ticket}", length=MAX_BODY_BYTES + 1)
         assert (status, "000,000 bytes" in text) == (413, True), path
 
 

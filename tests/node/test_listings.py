@@ -11,9 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from etcdmeta import errors
+from etcdmeta.dataplane import query_limits
 from etcdmeta.node import DataPoint, Selection
 from etcdmeta.node.asking.reading import RowReader
-from etcdmeta.node.data import listings, queries, row_arrow
+from etcdmeta.node.data import listings, row_arrow
 from tests.docs.pages import find_blocks
 from tests.rigs.nodes import HOUR, NOW, TIMEOUT, shared_rig
 from tests.rigs.times import patient_times
@@ -196,7 +197,7 @@ def test_an_unknown_kind_of_names_is_refused(site, database, only):
 
 
 def test_a_list_that_is_too_large_fails(site, database, monkeypatch):
-    monkeypatch.setattr(queries, "MAX_ANSWER_BYTES", 100)
+    monkeypatch.setattr(query_limits, "MAX_ANSWER_BYTES", 100)
     with pytest.raises(errors.InvalidQuery, match="fewer series"):
         site.nodes[0].list_series(database)
 
@@ -209,7 +210,7 @@ def test_the_only_name_of_a_batch_is_not_listed_unless_it_is_selected(only):
 
 
 def test_a_long_field_counts_for_each_of_its_series(monkeypatch):
-    monkeypatch.setattr(queries, "MAX_ANSWER_BYTES", 2000)
+    monkeypatch.setattr(query_limits, "MAX_ANSWER_BYTES", 2000)
     listing = listings.make_listing("")
     listing.add(pa.table({"series": list("abc"), "field": ["x" * 1000] * 3}))
     with pytest.raises(errors.InvalidQuery):
@@ -228,7 +229,7 @@ def test_a_refused_stream_is_released_without_a_garbage_collection(site, monkeyp
 
     monkeypatch.setattr(node.storage, "list_series", lambda _: pa.RecordBatchReader.from_batches(batch.schema, read()))
     monkeypatch.setattr(listings, "_MAX_WAITING_BYTES", 0)
-    monkeypatch.setattr(queries, "MAX_ANSWER_BYTES", 1)
+    monkeypatch.setattr(query_limits, "MAX_ANSWER_BYTES", 1)
     with pytest.raises(errors.InvalidQuery) as refusal:
         node.list_series(database, end=NOW + 1)
     assert released, refusal

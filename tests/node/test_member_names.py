@@ -1,7 +1,7 @@
 """Which names in a certificate stand for a member of the cluster."""
 
+from etcdmeta.dataplane.wire.access import MemberNames
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.node.wire.access import MemberNames
 
 
 def test_names_follow_the_members(meta_store):

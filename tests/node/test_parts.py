@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from etcdmeta import errors, point_hash
+from etcdmeta.dataplane.wire import encoding
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import DataPoint, KeyedPoint, Row
 from etcdmeta.node.asking.page_merger import PageMerger
@@ -24,7 +25,6 @@ from etcdmeta.node.data.points import open_points
 from etcdmeta.node.data.rows import compute_checksum
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.storage.shards import LocalShards
-from etcdmeta.node.wire import encoding
 from etcdmeta.replication import Gate
 from etcdmeta.replication.tickets import make_destination
 from tests.rigs.memory_storage import MemoryStorage

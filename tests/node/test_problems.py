@@ -16,11 +16,11 @@ from aiohttp import TCPConnector
 
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.agent.times import AgentTimes
+from etcdmeta.dataplane.wire import client
 from etcdmeta.errors import ConcurrentDeletion, EtcdMetaError, LimitReached, NotAcknowledged, Unavailable
 from etcdmeta.model.durations import DAY, MINUTE
 from etcdmeta.model.times import format_time
 from etcdmeta.node import DataPoint, Selection
-from etcdmeta.node.wire import client
 from etcdmeta.reference.front import make_routes
 from etcdmeta.report.cluster_health import count_nodes
 from etcdmeta.store import SystemClock

@@ -14,9 +14,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from etcdmeta import errors
+from etcdmeta.dataplane.asking.parallel import MAX_PARALLEL_SHARDS, map_in_parallel
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.node import ColumnStorage, DataPoint, Selection
-from etcdmeta.node.asking.parallel import MAX_PARALLEL_SHARDS, map_in_parallel
 from etcdmeta.node.asking.query_parts import Part, divide
 from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.storage.query_calls import MAX_RUNNING_QUERIES
@@ -267,7 +267,7 @@ def test_answers_must_agree_and_fit(site, answer_with, monkeypatch):
     answer_with(site.nodes, lambda _: pa.table({"n": pa.arange(0, 200_000)}))
     assert len(node.query(database, b"")) == 600_000
     with monkeypatch.context() as patch:
-        patch.setattr("etcdmeta.node.data.queries.MAX_ANSWER_BYTES", 4_000_000)
+        patch.setattr("etcdmeta.dataplane.query_limits.MAX_ANSWER_BYTES", 4_000_000)
         with pytest.raises(errors.InvalidQuery, match="at most 4,000,000 bytes"):
             node.query(database, b"")
     answer_with([node], lambda _: pa.table({"other": [1]}))
@@ -327,7 +327,7 @@ def test_owner_without_a_free_thread_is_passed(site, answer_with):
 
 @pytest.mark.long
 def test_stopping_node_ends_its_queries_and_waits_for_them(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.node._STORAGE_DRAIN_SECONDS", TIMEOUT)
+    monkeypatch.setattr("etcdmeta.dataplane.base_node._STORAGE_DRAIN_SECONDS", TIMEOUT)
     threads = SimpleQueue()
 
     def answer(query):

@@ -136,7 +136,7 @@ def test_a_refusal_counts_once(site, path, body, labels, written):
 @pytest.mark.long
 def test_the_screens_name_a_busy_node_and_the_owner_that_holds_it_up(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
     with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
-        monkeypatch.setattr("etcdmeta.node.backlogs.MAX_WRITES", 1)
+        monkeypatch.setattr("etcdmeta.dataplane.backlogs.MAX_WRITES", 1)
         site.start_nodes(2, routes=make_routes, config=WITH_METRICS | {"ttl": 6})
         shard = site.create_shard(replicas=1)
         (owner,), (router,) = shard.owners, shard.others

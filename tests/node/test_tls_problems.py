@@ -134,7 +134,7 @@ def test_a_node_whose_certificate_has_expired_is_unreachable_and_may_be_stopped(
     expired, partner = rig.create_shard(replicas=2).owners
     write(expired.config.tls.cert.parent, authority.server(expired=True), authority.pem)
     expired.stop()
-    with patch("etcdmeta.node.node.check_own_certificate"):  # Open connections would outlast the certificate.
+    with patch("etcdmeta.dataplane.base_node.check_own_certificate"):  # Open connections would outlast the certificate.
         rig.make_successor(expired).start()
     wait_for_screen(rig, "health", 10, f"unreachable: n{expired.node_id}", "certificate has expired")
     rig.do(f"node ok-to-stop {expired.node_id} --wait")

@@ -19,11 +19,11 @@ from unittest.mock import patch
 from etcdmeta import errors
 from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.copies.catching_up import CatchingUp
+from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.model.routing import Route
 from etcdmeta.node.asking import querying
 from etcdmeta.node.asking.deletion.survey import Survey
 from etcdmeta.node.data import pages, row_json
-from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.repair.healing import RowHealing

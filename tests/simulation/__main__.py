@@ -10,7 +10,19 @@ from tests.simulation.world import stdlib
 
 _LIBRARIES = ("aiohttp.web", "grpc", "prometheus_client", "pyarrow.acero", "pyarrow.parquet", "unittest.mock")
 """These keep their real locks, because they never wait while they hold one."""
-_PACKAGES = ("admin", "agent", "commands", "copies", "model", "node", "placement", "report", "services", "store")
+_PACKAGES = (
+    "admin",
+    "agent",
+    "commands",
+    "copies",
+    "dataplane",
+    "model",
+    "node",
+    "placement",
+    "report",
+    "services",
+    "store",
+)
 """All their modules are imported before the run, because `fix_orders` must see each class."""
 
 

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from unittest.mock import patch
 
 from etcdmeta.copies.context import JobContext
+from etcdmeta.dataplane.storage.calls import StorageCalls
+from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.node.owner.deletions import GuardedDeletions
 from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.repair.transfer import RowTransfer
-from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.digests import LocalDigests
 from etcdmeta.node.storage.shards import LocalShards
-from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.storage.whole_files import LocalFiles
 from etcdmeta.replication import Admission, Gate
 from etcdmeta.store import MetaStore

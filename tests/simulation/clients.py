@@ -9,10 +9,10 @@ from functools import partial
 from queue import Empty
 
 from etcdmeta import errors
+from etcdmeta.dataplane.wire.encoding import encode_error, is_busy
 from etcdmeta.model.durations import SECOND
 from etcdmeta.node import KeyedPoint, Selection
 from etcdmeta.node.data.batches import to_rows
-from etcdmeta.node.wire.encoding import encode_error, is_busy
 from tests.points_campaign import questions
 from tests.points_campaign.clients import DATABASE, Answer, NodeClient, Outcome
 from tests.simulation.probes import require

@@ -4,8 +4,8 @@ from collections import Counter
 from operator import attrgetter
 
 from etcdmeta.cache.state import FollowerState
+from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.node.storage.shard_state import Presence, ShardState
-from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.replication.gate import _EXCLUSIVE, OLD_DISK, _Use
 from tests.simulation.digests import DigestInvariant
 from tests.simulation.world.scheduler import scheduler

@@ -12,6 +12,7 @@ import pytest
 
 from etcdmeta import errors
 from etcdmeta.commands.damage import CountStart
+from etcdmeta.dataplane.storage.full_disk import LOOKS_WITH_ROOM, FullDiskCheck
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.demo.shard_files import find_shard
 from etcdmeta.demo.writer import ask_node
@@ -19,7 +20,6 @@ from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
-from etcdmeta.node.storage.full_disk import LOOKS_WITH_ROOM, FullDiskCheck
 from etcdmeta.reference.storage import Storage
 from etcdmeta.replication import Gate
 from etcdmeta.replication.gate_file import Floor, GateFile

@@ -11,12 +11,12 @@ from unittest.mock import Mock
 import pytest
 
 from etcdmeta import errors
+from etcdmeta.dataplane.storage import calls as storage_calls
+from etcdmeta.dataplane.storage import hangs
 from etcdmeta.model.catch_up import NoCatchUp
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row
 from etcdmeta.node.data.batches import from_rows, to_rows
-from etcdmeta.node.storage import calls as storage_calls
-from etcdmeta.node.storage import hangs
 from etcdmeta.node.storage.shards import LocalShards
 from tests.rigs.joining import turn_off_joining
 from tests.rigs.memory_storage import MemoryStorage

@@ -11,12 +11,12 @@ import pytest
 from aiohttp import web
 
 from etcdmeta import errors
+from etcdmeta.dataplane.asking.slow_owners import MAX_EXTRA_REQUESTS, SlowOwners
+from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.model.entities import Shard, ShardGroup, StorageProblemKind
 from etcdmeta.node import Row
 from etcdmeta.node.asking.shard_reader import ShardReader
-from etcdmeta.node.asking.slow_owners import MAX_EXTRA_REQUESTS, SlowOwners
 from etcdmeta.node.data.batches import from_rows, to_rows
-from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.replication import Destination, Router, ShardRead, Ticket
 from tests.rigs import simulated_time

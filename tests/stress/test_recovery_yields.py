@@ -18,6 +18,7 @@ from etcdmeta.copies.copy_progress import ProgressReporter
 from etcdmeta.copies.copy_requests import RequestedCopies
 from etcdmeta.copies.copying import Copying
 from etcdmeta.copies.times import CopyTimes
+from etcdmeta.dataplane.write_queue import WriteQueue
 from etcdmeta.model.catch_up import NoCatchUp
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row
@@ -25,7 +26,6 @@ from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.data.digests import Comparison
 from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.node.owner.shards import GuardedShards
-from etcdmeta.node.owner.write_queue import WriteQueue
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.replication.marks import commit_marks
 from etcdmeta.replication.tickets import make_destination

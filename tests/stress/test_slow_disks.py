@@ -14,10 +14,11 @@ import pytest
 from aiohttp import web
 
 from etcdmeta import errors
+from etcdmeta.dataplane.wire.encoding import CAN_WAIT_HEADER
+from etcdmeta.dataplane.write_queue import WriteQueue
 from etcdmeta.node.data import row_json
 from etcdmeta.node.data.batches import from_rows
 from etcdmeta.node.data.rows import Row
-from etcdmeta.node.owner.write_queue import WriteQueue
 from etcdmeta.node.wire import encoding
 from etcdmeta.reference.front import make_routes
 from etcdmeta.replication.sends import DEFAULT_SEND_TIMEOUT_SECONDS
@@ -26,7 +27,7 @@ from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points
 from tests.rigs.times import patient_times
 from tests.sizes import soak
 
-CAN_WAIT = {encoding.CAN_WAIT_HEADER: "1"}
+CAN_WAIT = {CAN_WAIT_HEADER: "1"}
 
 
 @pytest.fixture
@@ -147,7 +148,7 @@ def test_owner_that_is_far_slower_than_its_peer_is_marked(site, monkeypatch):
 
 
 def test_full_owner_refuses_only_routers_that_can_wait(site, accepted, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.owner.write_queue.MAX_WAITING_BYTES", 1)
+    monkeypatch.setattr("etcdmeta.dataplane.write_queue.MAX_WAITING_BYTES", 1)
     (node,) = site.start_nodes(1)
     shard = site.create_shard(replicas=1, points=1)
     with node.storage.hold("merge") as is_held:
@@ -221,7 +222,7 @@ def test_accepted_write_without_a_result_is_not_stored(site, body, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("limit", ["etcdmeta.node.asking.intake.MAX_BYTES", "etcdmeta.node.backlogs.MAX_WRITES"])
+@pytest.mark.parametrize("limit", ["etcdmeta.node.asking.intake.MAX_BYTES", "etcdmeta.dataplane.backlogs.MAX_WRITES"])
 def test_client_beyond_the_backlog_gets_503_with_retry_after(site, limit, monkeypatch, caplog):
     monkeypatch.setattr(limit, 1)
     monkeypatch.setattr("etcdmeta.node.asking.intake.SMALL_BYTES", 0)

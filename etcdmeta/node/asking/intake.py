@@ -8,9 +8,9 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 
 from etcdmeta import clock
+from etcdmeta.dataplane.backlogs import Backlogs, Place, Sender
 from etcdmeta.errors import Unavailable
 from etcdmeta.node.asking.lane import Lane, Turn
-from etcdmeta.node.backlogs import Backlogs, Place, Sender
 from etcdmeta.replication.backlog import MAX_WAIT_SECONDS, make_busy_error
 
 MAX_BYTES = 100_000_000

@@ -14,11 +14,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from etcdmeta import clock
+from etcdmeta.dataplane.asking.parallel import run_all
 from etcdmeta.errors import EtcdMetaError, InvalidTime, NotAcknowledged, PointsRefused, ShardUnavailable
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
 from etcdmeta.node.asking.outcome import Outcome
-from etcdmeta.node.asking.parallel import run_all
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
 from etcdmeta.node.asking.small_writes import JoinedRows
 from etcdmeta.node.asking.write_check import JoinedCheck, WriteChecker

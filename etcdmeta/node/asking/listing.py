@@ -7,7 +7,7 @@ from functools import partial
 
 import pyarrow as pa
 
-from etcdmeta.node.asking.parallel import map_in_parallel
+from etcdmeta.dataplane.asking.parallel import map_in_parallel
 from etcdmeta.node.asking.querying import run_query
 from etcdmeta.node.asking.reading import RowReader, WantedRows
 from etcdmeta.node.data.listings import Listing, make_listing

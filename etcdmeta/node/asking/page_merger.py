@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 
-from etcdmeta.node.asking.parallel import map_in_parallel
+from etcdmeta.dataplane.asking.parallel import map_in_parallel
 from etcdmeta.node.data.batches import (
     NO_ROWS,
     Batch,

@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from functools import partial
 
 import pyarrow as pa
 
-from etcdmeta.errors import InvalidQuery, QueriesUnsupported, QueryTimedOut
-from etcdmeta.node.asking.parallel import map_in_parallel
+from etcdmeta.dataplane.asking.parallel import map_in_parallel
+from etcdmeta.dataplane.query_limits import check_answer_size, check_request, run_with_deadline
+from etcdmeta.dataplane.streams import WORKING
+from etcdmeta.errors import InvalidQuery, QueriesUnsupported
 from etcdmeta.node.asking.query_parts import divide
 from etcdmeta.node.asking.reading import Part, RowReader, WantedRows
 from etcdmeta.node.data.batches import key_at, last_key
-from etcdmeta.node.data.queries import EDGES, Edge, Question, check_answer_size
-from etcdmeta.node.data.streams import WORKING
+from etcdmeta.node.data.queries import EDGES, Edge, Question
 from etcdmeta.node.storage.answer_memory import report_memory, run_with_room
 from etcdmeta.node.storage.query_calls import QueryCalls
 from etcdmeta.node.wire.peers import Peers
-from etcdmeta.replication.sends import check_positive
-
-MAX_REQUEST_BYTES = 1_000_000
 
 
 class ClusterQuery:
@@ -36,7 +33,7 @@ class ClusterQuery:
         request: bytes,
         edge: Edge | None,
     ) -> None:
-        _check_request(request)
+        check_request(request, "name the series in the selection, or split the query")
         _check_edge(edge)
         self._reader = reader
         self._peers = peers
@@ -95,36 +92,13 @@ class ClusterQuery:
 
 async def run_query(ask_all: Callable[[], Awaitable[pa.Table]], timeout: float) -> pa.Table:
     """Raises `QueryTimedOut`. ``ask_all`` runs a second time if it has had to wait for memory."""
-    check_positive("timeout", timeout)
-    deadline = asyncio.timeout(timeout)
-    try:
-        async with deadline:
-            return await run_with_room(ask_all)
-    except TimeoutError:
-        if not deadline.expired():
-            raise
-        remedy = "select fewer points, or give it a longer timeout"
-        raise QueryTimedOut(f"the query has not ended in {timeout:g} s", value=timeout, remedy=remedy) from None
+    return await run_with_deadline(partial(run_with_room, ask_all), timeout)
 
 
 def _check_edge(edge: object) -> None:
     if edge is not None and edge not in EDGES:
         rule, remedy = 'it is "first" or "last"', "leave it out to ask all shards"
         raise InvalidQuery(f"invalid value for find: {edge!r}", value=edge, rule=rule, remedy=remedy)
-
-
-def _check_request(request: object) -> None:
-    if not isinstance(request, bytes):
-        kind = type(request).__name__
-        remedy = "encode it, for example with json.dumps(request).encode()"
-        raise InvalidQuery(f"the request has the type {kind}", value=kind, rule="it is bytes", remedy=remedy)
-    if len(request) > MAX_REQUEST_BYTES:
-        raise InvalidQuery(
-            f"the request has {len(request):,} bytes",
-            value=len(request),
-            rule=f"it has at most {MAX_REQUEST_BYTES:,}",
-            remedy="name the series in the selection, or split the query",
-        )
 
 
 def _has_value(answer: pa.Table) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from operator import attrgetter
@@ -10,13 +10,12 @@ from typing import NamedTuple, TypeVar
 
 import pyarrow as pa
 
-from etcdmeta.errors import Unavailable, WaitTimedOut
+from etcdmeta.dataplane.asking.failover import Failover, find_current_owners
+from etcdmeta.dataplane.asking.slow_owners import SlowOwners
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.node.asking.batch_router import BatchRouter
-from etcdmeta.node.asking.failover import Failover
 from etcdmeta.node.asking.page_merger import PageMerger
 from etcdmeta.node.asking.shard_reader import ShardReader
-from etcdmeta.node.asking.slow_owners import SlowOwners
 from etcdmeta.node.data.queries import Edge
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.node.data.streams import Answering, Pages
@@ -107,13 +106,10 @@ class RowReader:
         )
 
     async def _find_owners(self, shard: ShardRead, wanted: WantedRows) -> list[Destination]:
-        # The router refuses a range in which any shard lacks an owner, and earlier groups no longer matter.
-        of_group = wanted._replace(start=max(wanted.start, shard.group.start), end=min(wanted.end, shard.group.end))
-        try:
-            current = await self._find_shards(of_group)
-        except (Unavailable, WaitTimedOut):
-            return []  # the failures of the owners explain more
-        return [owner for found in current if found.shard.id == shard.shard.id for owner in found.owners]
+        def find_shards(start: int, end: int) -> Awaitable[list[ShardRead]]:
+            return self._find_shards(wanted._replace(start=start, end=end))
+
+        return await find_current_owners(shard, wanted.start, wanted.end, find_shards)
 
 
 def by_overlapping_groups(shards: Sequence[ShardRead]) -> Iterator[list[ShardRead]]:

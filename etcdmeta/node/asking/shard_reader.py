@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from etcdmeta.node.asking.failover import Failover, FindOwners
-from etcdmeta.node.asking.slow_owners import SlowOwners
+from etcdmeta.dataplane.asking.failover import Failover, FindOwners
+from etcdmeta.dataplane.asking.slow_owners import SlowOwners
+from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.node.data.batches import Batch, count_until, last_key
 from etcdmeta.node.data.rows import key_before
-from etcdmeta.node.data.streams import WORKING, OwnerPages, Working
+from etcdmeta.node.data.streams import OwnerPages
 from etcdmeta.replication import Destination, ShardRead
 
 

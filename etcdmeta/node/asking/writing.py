@@ -12,6 +12,8 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from etcdmeta.dataplane.asking.parallel import run_all
+from etcdmeta.dataplane.backlogs import Sender
 from etcdmeta.errors import EtcdMetaError, NodeBusy, NotAcknowledged, PointsRefused, Unavailable
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.node.asking import small_writes
@@ -19,13 +21,11 @@ from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
 from etcdmeta.node.asking.join_queue import JoinQueue
 from etcdmeta.node.asking.joined_batch import JoinedBatch
 from etcdmeta.node.asking.outcome import Outcome
-from etcdmeta.node.asking.parallel import run_all
 from etcdmeta.node.asking.pieces import Piece, convert_pieces, read_pieces
 from etcdmeta.node.asking.routed_rows import RoutedRows
 from etcdmeta.node.asking.small_writes import GivenTable, SmallWrite, join_writes
 from etcdmeta.node.asking.versions import Versions
 from etcdmeta.node.asking.write_check import WriteChecker
-from etcdmeta.node.backlogs import Sender
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, open_points
 from etcdmeta.node.data.rows import AnyPoint

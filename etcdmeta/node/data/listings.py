@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from etcdmeta.dataplane.query_limits import check_answer_size
 from etcdmeta.errors import InvalidQuery, QueriesUnsupported
 from etcdmeta.node.data.batches import (
     NAMES,
@@ -24,7 +25,6 @@ from etcdmeta.node.data.batches import (
     to_names,
 )
 from etcdmeta.node.data.name_table import NameTable
-from etcdmeta.node.data.queries import check_answer_size
 from etcdmeta.node.data.selection import EVERYTHING, Selection, check_tag_name
 from etcdmeta.node.data.series_keys import find_measurements, find_tag, split_series_keys, unescape_fields
 

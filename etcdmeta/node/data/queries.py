@@ -1,4 +1,4 @@
-"""`ShardQuery`, which a storage gets, and the rules for its answers."""
+"""`ShardQuery`, which a storage gets, and the `Question` from which its node makes it."""
 
 from __future__ import annotations
 
@@ -8,16 +8,11 @@ from typing import Literal, NamedTuple, get_args
 
 import pyarrow as pa
 
-from etcdmeta.errors import InvalidQuery
 from etcdmeta.node.data.selection import Selection
 
 Edge = Literal["first", "last"]
 """An end of a range of time."""
 EDGES: tuple[Edge, ...] = get_args(Edge)
-
-DEFAULT_QUERY_TIMEOUT_SECONDS = 60.0
-MAX_ANSWER_BYTES = 100_000_000
-"""Of all answers to one query. They stay in memory, because an answer counts only when it is complete."""
 
 
 class Question(NamedTuple):
@@ -50,13 +45,3 @@ class ShardQuery:
     """The shard whose files a `ColumnStorage` may read in place of ``rows``. If it is None, only ``rows`` is right."""
     ended: threading.Event = field(default_factory=threading.Event)
     """Set as soon as nobody waits for the answer any more. ``rows`` then raises an error."""
-
-
-def check_answer_size(size: int) -> None:
-    if size > MAX_ANSWER_BYTES:
-        raise InvalidQuery(
-            f"the answer to the query has {size:,} bytes or more",
-            value=size,
-            rule=f"the answers of all shards together have at most {MAX_ANSWER_BYTES:,} bytes",
-            remedy="ask for less time, fewer series or fewer groups, or read the points",
-        )

@@ -1,4 +1,4 @@
-"""How rows and answers come step by step, and how their sender says that it is still working.
+"""How rows and answers come step by step.
 
 Close each of these generators if you do not read it to its end. That ends the sender's work.
 """
@@ -6,22 +6,11 @@ Close each of these generators if you do not read it to its end. That ends the s
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from enum import Enum
-from typing import Final
 
 import pyarrow as pa
 
+from etcdmeta.dataplane.streams import Working
 from etcdmeta.node.data.batches import Batch
-
-
-class Working(Enum):
-    """The type of `WORKING`."""
-
-    WORKING = "still working"
-
-
-WORKING: Final = Working.WORKING
-"""A stream yields this while it has nothing else, so that its receiver can tell long work from a hang."""
 
 Pages = AsyncGenerator[Batch, None]
 """Batches of rows, in the order of their keys. None of them is empty."""

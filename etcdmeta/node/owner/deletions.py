@@ -8,9 +8,10 @@ from enum import StrEnum
 
 import pyarrow as pa
 
+from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.errors import NodeBusy, ShardUnavailable, StaleRoute, WaitTimedOut
 from etcdmeta.model.bounded_json import BoundedModel
-from etcdmeta.node.data.streams import WORKING, Answering
+from etcdmeta.node.data.streams import Answering
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.replication import Gate, Ticket

@@ -10,9 +10,10 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.node.data.batches import Batch, drop_unused_names
-from etcdmeta.node.data.streams import WORKING, Answering, OwnerPages
+from etcdmeta.node.data.streams import Answering, OwnerPages
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.threads import run_in_thread
 

@@ -2,27 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
 from typing import NamedTuple
 
 from etcdmeta import clock
+from etcdmeta.dataplane.storage.turns import Purpose
+from etcdmeta.dataplane.streams import WORKING
+from etcdmeta.dataplane.write_queue import Reports, WriteQueue
 from etcdmeta.errors import NodeBusy, ShardDamaged, ShardUnavailable, WaitTimedOut
 from etcdmeta.node.data.batches import Batch, join_batches
 from etcdmeta.node.data.digests import Comparison, find_runs
-from etcdmeta.node.data.pages import PAGE_BYTES
+from etcdmeta.node.data.pages import PAGE_BYTES, PageBudget
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.selection import EVERYTHING, Selection
-from etcdmeta.node.data.streams import WORKING, Answering, OwnerPages
+from etcdmeta.node.data.streams import Answering, OwnerPages
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.data.windows import WindowDigests
 from etcdmeta.node.owner.deletions import GuardedDeletions, TicketUse
 from etcdmeta.node.owner.extent import measure_extent
 from etcdmeta.node.owner.whole_files import GuardedFiles
-from etcdmeta.node.owner.write_queue import Reports, WriteQueue
 from etcdmeta.node.storage.shards import LocalShards
-from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.replication import Admission, Gate, Ticket
 from etcdmeta.replication.tickets import MERGE_TOKEN
@@ -53,13 +54,17 @@ class GuardedShards:
         self._gate = gate
         self._shards = shards
         self._keep_alive = times.keep_alive
-        self.writes = WriteQueue(gate.node_id, self.write, self.has_columns, times.send_timeout)
+        self.writes = WriteQueue(gate.node_id, self.write, times.send_timeout, self._split_write)
         """The writes of routers go through this."""
         self.deletions = GuardedDeletions(gate, shards)
         self.files = GuardedFiles(gate, shards, times)
 
     def has_columns(self, ticket: Ticket) -> bool:
         return self._shards.has_columns(ticket.shard_id)
+
+    def _split_write(self, ticket: Ticket, rows: Batch) -> Iterable[Batch]:
+        # A router sends a full batch of columns until it learns that this shard keeps rows.
+        return PageBudget.AS_ROWS.split(rows) if rows and not self.has_columns(ticket) else [rows]
 
     async def write(self, ticket: Ticket, rows: Batch) -> None:
         async with self._gate.admit(ticket) as shard_id:

@@ -6,9 +6,9 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 
 from etcdmeta import clock
+from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.errors import NodeBusy, ShardDamaged, ShardUnavailable, WaitTimedOut
 from etcdmeta.node.data.file_choice import FileRequest
-from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.whole_files import NO_FILES, CheckedWindow
 from etcdmeta.node.storage.file_export import ExportEnd, SentFile
 from etcdmeta.node.storage.rests import rest_after_step

@@ -12,13 +12,14 @@ from functools import partial
 from typing import NamedTuple
 
 from etcdmeta.copies.copying import CopyJob
+from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.errors import NodeBusy
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, time_range
 from etcdmeta.node.data.column_digests import RANGES_FOR_COPY, describe_page
 from etcdmeta.node.data.digests import RANGE_ROWS, Comparison
 from etcdmeta.node.data.rows import RowKey, key_before
-from etcdmeta.node.data.streams import WORKING, OwnerPages, Working
+from etcdmeta.node.data.streams import OwnerPages
 from etcdmeta.node.data.windows import ALL_TIMES, TimeRange, WindowDigests
 from etcdmeta.node.repair.source_errors import blaming_source
 from etcdmeta.node.repair.time_progress import TimeProgress

@@ -7,8 +7,8 @@ from contextlib import AsyncExitStack, aclosing, suppress
 from typing import NamedTuple
 
 from etcdmeta.copies.sharing import ShareJob
+from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.data.whole_files import CheckedWindow
 from etcdmeta.node.data.windows import EMPTY_DIGEST, TimeRange, Windows
 from etcdmeta.node.owner.whole_files import CheckedWindows

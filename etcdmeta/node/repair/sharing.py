@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 
 from etcdmeta import clock
 from etcdmeta.copies.sharing import ShareJob, ShareResult
+from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.errors import NodeBusy
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
@@ -21,7 +22,6 @@ from etcdmeta.node.data.batches import FALSE, TRUE, Batch, find_zeroed_keys, key
 from etcdmeta.node.data.column_digests import RANGES_FOR_VERIFICATION, describe_page
 from etcdmeta.node.data.digests import Comparison
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
-from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.data.windows import Windows
 from etcdmeta.node.owner.deletions import TicketUse

@@ -7,11 +7,11 @@ from contextlib import aclosing, suppress
 
 from etcdmeta.copies.copying import CopyJob, ShardTransfer
 from etcdmeta.copies.sharing import ShareJob, ShareResult
+from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.files_after_restore_rules import find_owner
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.data.pages import count_text_bytes
-from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.data.windows import ALL_TIMES
 from etcdmeta.node.owner.deletions import TicketUse, TombstonesFirst
 from etcdmeta.node.repair.copy_reports import CopyReports

@@ -11,6 +11,8 @@ from typing import TypeVar
 
 from etcdmeta import clock
 from etcdmeta.callbacks import run_callback
+from etcdmeta.dataplane.storage.full_disk import is_full
+from etcdmeta.dataplane.storage.unwritable_disk import is_unwritable
 from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.errors import EtcdMetaError, ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -23,11 +25,9 @@ from etcdmeta.node.data.whole_files import WholeFile, WholeFiles
 from etcdmeta.node.storage.base import BaseStorage, ColumnStorage
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.forms import ColumnShard, RowShard, ValidRows
-from etcdmeta.node.storage.full_disk import is_full
 from etcdmeta.node.storage.room import has_ample_room, has_room
 from etcdmeta.node.storage.shard_state import FilesState, Presence, ShardState
 from etcdmeta.node.storage.tombstone_file import TombstoneFile
-from etcdmeta.node.storage.unwritable_disk import is_unwritable
 from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.stored_shards import FILES_MISSING
 

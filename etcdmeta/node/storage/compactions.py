@@ -7,14 +7,14 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from etcdmeta import clock
+from etcdmeta.dataplane.storage.calls import StorageCalls
+from etcdmeta.dataplane.storage.hangs import Call
+from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.node.storage.base import ColumnStorage
-from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
-from etcdmeta.node.storage.hangs import Call
 from etcdmeta.node.storage.rests import rest_after_step
-from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.throttle import Throttle
 

@@ -7,16 +7,16 @@ from collections.abc import AsyncGenerator, Sequence
 from functools import partial
 
 from etcdmeta import clock
+from etcdmeta.dataplane.storage.calls import StorageCalls, make_stopping_refusal
+from etcdmeta.dataplane.storage.hangs import LONG_CALL_SECONDS, Call
+from etcdmeta.dataplane.storage.turns import Purpose
+from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.errors import EtcdMetaError, ShardUnavailable
-from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.storage.base import find_missing_method
-from etcdmeta.node.storage.calls import StorageCalls, make_stopping_refusal
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.erasure import REPEAT_SECONDS, Erasure, Step
-from etcdmeta.node.storage.hangs import LONG_CALL_SECONDS, Call
-from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.supervision import Supervisor
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from etcdmeta.dataplane.storage.calls import StorageCalls
+from etcdmeta.dataplane.storage.hangs import Call
+from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.batches import last_key
 from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.node.data.windows import WindowDigests, Windows
-from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.digest_scan import DigestScan
-from etcdmeta.node.storage.hangs import Call
-from etcdmeta.node.storage.turns import Purpose
 
 
 class LocalDigests:

@@ -6,12 +6,12 @@ from collections.abc import Generator, Iterator
 from enum import Enum, auto
 
 from etcdmeta import clock
+from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, last_key, replace_column
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.data.selection import CheckedKeys, Selection
-from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
 from etcdmeta.node.storage.checked import CheckedShard

@@ -7,11 +7,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import NamedTuple
 
+from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, count_until, join_batches, keep_newest, last_key
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.selection import CheckedKeys, Selection
-from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.tombstones import Tombstone
 
 _MAX_JOINED_NAMES = 20_000

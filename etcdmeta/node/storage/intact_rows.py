@@ -8,11 +8,11 @@ from typing import TypeAlias, TypeVar
 
 import pyarrow.compute as pc
 
+from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, find_zeroed_keys, int64, keep_newest, last_key
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
-from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.data.windows import ALL_TIMES, TimeRange
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.rescue_file import load_pages

@@ -7,14 +7,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from etcdmeta.dataplane.storage.calls import StorageCalls, outlast
+from etcdmeta.dataplane.storage.hangs import Call
+from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.hang_timer import HangTimer
 from etcdmeta.node.bisection import Bisection
 from etcdmeta.node.data.batches import NO_ROWS, Batch
 from etcdmeta.node.data.pages import PageBudget
-from etcdmeta.node.storage.calls import StorageCalls, outlast
-from etcdmeta.node.storage.hangs import Call
-from etcdmeta.node.storage.turns import Purpose
 
 _SLOWEST_BYTES_PER_SECOND = 1_000_000
 """A merge of large values gets the extra time that they would need at this speed."""

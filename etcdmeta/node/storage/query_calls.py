@@ -12,18 +12,20 @@ from functools import partial
 import pyarrow as pa
 
 from etcdmeta import clock
+from etcdmeta.dataplane.loop_calls import LoopCalls
+from etcdmeta.dataplane.query_limits import check_answer_size
+from etcdmeta.dataplane.storage.calls import StorageCalls, make_stopping_refusal, make_storage_threads, submit_call
+from etcdmeta.dataplane.storage.hangs import Call
+from etcdmeta.dataplane.storage.turns import Purpose
+from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidQuery, QueriesUnsupported, ShardDamaged
 from etcdmeta.node.data.batches import ROW_SCHEMA, Batch
 from etcdmeta.node.data.listings import Listing, make_listing
-from etcdmeta.node.data.queries import Question, ShardQuery, check_answer_size
+from etcdmeta.node.data.queries import Question, ShardQuery
 from etcdmeta.node.data.selection import EVERYTHING
-from etcdmeta.node.data.streams import WORKING, Answering, OwnerPages
-from etcdmeta.node.loop_calls import LoopCalls
+from etcdmeta.node.data.streams import Answering, OwnerPages
 from etcdmeta.node.storage.answer_memory import AnswerMemory, NoRoom, report_memory
 from etcdmeta.node.storage.base import AnyStorage
-from etcdmeta.node.storage.calls import StorageCalls, make_stopping_refusal, make_storage_threads, submit_call
-from etcdmeta.node.storage.hangs import Call
-from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import NodeTimes
 
 MAX_RUNNING_QUERIES = 12

@@ -6,12 +6,12 @@ import gzip
 from collections.abc import Iterable
 
 from etcdmeta.callbacks import run_callback
+from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.durable_files import sync_folder, write_atomically
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.batches import Batch
 from etcdmeta.node.data.rows import FIRST_KEY
-from etcdmeta.node.data.streams import WORKING
 from etcdmeta.node.storage.base import ColumnStorage
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.intact_rows import BlockingPages, IntactRows

@@ -7,8 +7,8 @@ from collections.abc import Generator
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+from etcdmeta.dataplane.streams import Working
 from etcdmeta.model.times import MIN_TIME
-from etcdmeta.node.data.streams import Working
 from etcdmeta.node.storage.forms import ColumnShard, RowShard
 from etcdmeta.node.storage.tombstone_file import TombstoneFile
 

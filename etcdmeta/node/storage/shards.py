@@ -13,6 +13,10 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from etcdmeta import clock
+from etcdmeta.dataplane.storage.calls import StorageCalls
+from etcdmeta.dataplane.storage.hangs import LONG_CALL_SECONDS, Call
+from etcdmeta.dataplane.storage.turns import Purpose
+from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import EtcdMetaError, ShardDamaged, ShardUnavailable
 from etcdmeta.model.storage_reports import ProblemReports
@@ -33,16 +37,14 @@ from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.data.selection import EVERYTHING, Selection
-from etcdmeta.node.data.streams import WORKING, OwnerPages, Pages
+from etcdmeta.node.data.streams import OwnerPages, Pages
 from etcdmeta.node.storage import row_digests
 from etcdmeta.node.storage.base import AnyStorage, ColumnStorage
-from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.compactions import LocalCompactions
 from etcdmeta.node.storage.deletions import LocalDeletions
 from etcdmeta.node.storage.digests import LocalDigests
-from etcdmeta.node.storage.hangs import LONG_CALL_SECONDS, Call
 from etcdmeta.node.storage.intact_rows import BlockingPages, IntactRows
 from etcdmeta.node.storage.merges import JoinedMerges, make_merge_call
 from etcdmeta.node.storage.query_calls import QueryCalls
@@ -51,7 +53,6 @@ from etcdmeta.node.storage.salvage import has_valid_rows, salvage
 from etcdmeta.node.storage.scan_end import ScanEnd
 from etcdmeta.node.storage.sizes import LocalSizes
 from etcdmeta.node.storage.slices import RangeSlices
-from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.storage.whole_files import LocalFiles
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.supervision import Supervisor

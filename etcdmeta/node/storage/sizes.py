@@ -8,10 +8,10 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TypeVar
 
+from etcdmeta.dataplane.storage.calls import make_stopping_refusal, make_storage_threads, submit_call
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.size_record import to_size
 from etcdmeta.node.storage.base import BaseStorage
-from etcdmeta.node.storage.calls import make_stopping_refusal, make_storage_threads, submit_call
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.threads import Threads

@@ -6,18 +6,18 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
+from etcdmeta.dataplane.storage.calls import StorageCalls
+from etcdmeta.dataplane.storage.hangs import Call
+from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.node.data.file_choice import FileRequest
 from etcdmeta.node.data.whole_files import OfferedDigest, WholeFile, WholeFiles, count_bytes, is_tiny, make_fingerprints
 from etcdmeta.node.data.windows import Windows
 from etcdmeta.node.storage.base import ColumnStorage
-from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.file_export import ExportEnd, FileExport, SentFile
 from etcdmeta.node.storage.file_listing import list_all_rows_as_files, list_valid_files
-from etcdmeta.node.storage.hangs import Call
 from etcdmeta.node.storage.room import require_room
-from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.storage.window_check import WantsDigest, WindowCheck
 
 

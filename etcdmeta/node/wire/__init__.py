@@ -1,1 +1,1 @@
-"""HTTP between nodes. `peers` and `server` are its two ends, `encoding` has the formats, and `access` the rights."""
+"""Rows on the wire between nodes. `peers` and `server` are its two ends, and `encoding` has the formats."""

@@ -3,8 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from http import HTTPStatus
 
+from etcdmeta.dataplane.wire.client import (
+    OnProgress,
+    as_remote_errors,
+    await_own_result,
+    await_result,
+    ignore_progress,
+    relay,
+)
+from etcdmeta.dataplane.wire.encoding import receive_page
 from etcdmeta.errors import InvalidInput, PointsRefused, ShardUnavailable
 from etcdmeta.node.data.batches import Batch
 from etcdmeta.node.data.selection import Selection
@@ -14,15 +22,7 @@ from etcdmeta.node.data.tombstones import Tombstone, decode_tombstones, encode_t
 from etcdmeta.node.owner.deletions import Inventory, TicketUse
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.wire import encoding, questions
-from etcdmeta.node.wire.client import (
-    NodeClient,
-    OnProgress,
-    as_remote_errors,
-    await_own_result,
-    await_result,
-    ignore_progress,
-    relay,
-)
+from etcdmeta.node.wire.client import NodeClient
 from etcdmeta.replication import Destination, remote_error
 from etcdmeta.threads import run_in_thread
 
@@ -74,15 +74,14 @@ class DeletionPeers:
         path, body = encoding.ADD_TOMBSTONES_PATH, encode_tombstones(tombstones)
         query = f"&{encoding.MORE_FOLLOW}=1" if more_follow else ""
         async with self._client.request("POST", to, path, query=query, body=body, on_progress=on_progress) as response:
-            if response.status == HTTPStatus.ACCEPTED:
-                await await_result(to, response, on_progress or ignore_progress)
+            await await_result(to, response, on_progress or ignore_progress)
 
     async def list_tombstones(self, owner: Destination, use: TicketUse) -> list[Tombstone]:
         if owner.node_id == self._node_id:
             with as_remote_errors():
                 return await self._own.deletions.list_tombstones(owner.ticket, use)
         async with self._client.request("GET", owner, encoding.LIST_TOMBSTONES_PATH, query=f"&use={use}") as response:
-            page = await encoding.receive_page(response.content)
+            page = await receive_page(response.content)
         try:
             return await run_in_thread(decode_tombstones, page)
         except InvalidInput:

@@ -7,13 +7,15 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
+from etcdmeta.dataplane.streams import WORKING, Working
+from etcdmeta.dataplane.wire.answers import raise_if_failure
+from etcdmeta.dataplane.wire.encoding import KEEP_ALIVE, receive_page
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.bounded_json import is_within_limits
 from etcdmeta.node.data.file_choice import FileRequest
-from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.node.owner.whole_files import CheckedWindows, ExportedFiles
 from etcdmeta.node.storage.window_check import CheckRequest
-from etcdmeta.node.wire import encoding, file_encoding, questions
+from etcdmeta.node.wire import encoding, file_encoding
 from etcdmeta.node.wire.client import NodeClient, PathUnknown
 from etcdmeta.replication import Destination
 from etcdmeta.threads import run_in_thread
@@ -46,10 +48,10 @@ class FilePeers:
             return
         with suppress(PathUnknown):  # It comes only before the answer's first page.
             async with self._client.request("POST", to, path, query=query, body=body) as response:
-                while page := await encoding.receive_page(response.content):
+                while page := await receive_page(response.content):
                     try:
-                        questions.raise_if_failure(page)
-                        part = WORKING if page == encoding.KEEP_ALIVE else decode(page)
+                        raise_if_failure(page)
+                        part = WORKING if page == KEEP_ALIVE else decode(page)
                     except ValueError:
                         raise ShardUnavailable(f"a page from {to.host} has arrived damaged") from None
                     yield part

@@ -7,9 +7,7 @@ from contextlib import contextmanager
 
 from aiohttp import ClientResponse
 
-
-class ReadInterrupted(Exception):
-    """The reading node has closed a stream whose rows nobody fetched. The owner has not failed: ask it again."""
+from etcdmeta.dataplane.streams import ReadInterrupted
 
 
 class PausedReads:

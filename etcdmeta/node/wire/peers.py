@@ -4,13 +4,22 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
-from http import HTTPStatus
 from typing import NamedTuple
 
 from aiohttp import ClientResponse
 
 from etcdmeta.agent.open_files import PAUSED_READS_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.dataplane.streams import WORKING, Working
+from etcdmeta.dataplane.wire.answers import owner_error, raise_if_failure
+from etcdmeta.dataplane.wire.client import (
+    OnProgress,
+    await_result,
+    ignore_progress,
+    relay,
+    write_own,
+)
+from etcdmeta.dataplane.wire.encoding import KEEP_ALIVE, receive_page
 from etcdmeta.errors import PointsRefused, QueriesUnsupported, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data import row_arrow, row_json
@@ -21,23 +30,12 @@ from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.rows import key_before
 from etcdmeta.node.data.selection import EVERYTHING, Selection
-from etcdmeta.node.data.streams import WORKING, Answering, OwnerPages, Working
+from etcdmeta.node.data.streams import Answering, OwnerPages
 from etcdmeta.node.data.windows import WindowDigests
 from etcdmeta.node.owner.shards import Differences, GuardedShards
 from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.abilities import KnownPeers
-from etcdmeta.node.wire.client import (
-    JSON_TYPE,
-    ColumnsUnknown,
-    NodeClient,
-    OnProgress,
-    PathUnknown,
-    as_remote_errors,
-    await_own_result,
-    await_result,
-    ignore_progress,
-    relay,
-)
+from etcdmeta.node.wire.client import JSON_TYPE, ColumnsUnknown, NodeClient, PathUnknown
 from etcdmeta.node.wire.deletion_peers import DeletionPeers
 from etcdmeta.node.wire.file_peers import FilePeers
 from etcdmeta.node.wire.paused_reads import PausedReads
@@ -94,8 +92,7 @@ class Peers:
 
     async def _write(self, to: Destination, rows: Batch, on_progress: OnProgress | None) -> None:
         if to.node_id == self._node_id:
-            with as_remote_errors():
-                await self._write_own(to, rows, on_progress or ignore_progress)
+            await write_own(self._own.writes, to, rows, on_progress or ignore_progress)
             self.known.note_write(has_columns=self._own.has_columns(to.ticket))
             return
         may_try_columns = True
@@ -115,16 +112,7 @@ class Peers:
             "POST", to, path, body=body, body_type=body_type, on_progress=on_progress
         ) as response:
             self.known.note_write(has_columns=response.headers.get(encoding.KEEPS_HEADER) == encoding.KEEPS_COLUMNS)
-            if response.status == HTTPStatus.ACCEPTED:
-                await await_result(to, response, on_progress or ignore_progress)
-
-    async def _write_own(self, to: Destination, rows: Batch, on_progress: OnProgress) -> None:
-        writes = self._own.writes
-        if (refusal := writes.find_refusal(to.ticket)) is not None:
-            on_progress(writes.progress)
-            raise refusal
-        # The rows count for no bytes here, because the request that has brought them holds them anyway.
-        await await_own_result(writes.store(to.ticket, rows, size=0), on_progress)
+            await await_result(to, response, on_progress or ignore_progress)
 
     def read(self, owner: Destination, start: int, end: int, selection: Selection = EVERYTHING) -> OwnerPages:
         """Yields an owner's selected rows. Also raises `ReadInterrupted`."""
@@ -135,7 +123,7 @@ class Peers:
     def query(self, owner: Destination, question: Question, timeout: float) -> Answering:
         """Asks an owner for its answer. Also raises `InvalidQuery` and `QueriesUnsupported`."""
         if owner.node_id == self._node_id:
-            return relay(self._own.query(owner.ticket, question), questions.owner_error)
+            return relay(self._own.query(owner.ticket, question), owner_error)
         if question.is_listing:
             return self._list_remote(owner, question, timeout)
         return self._query_remote(owner, question, timeout)
@@ -162,7 +150,7 @@ class Peers:
         query = encoding.HAS_TOMBSTONES_QUERY if has_tombstones else ""
         async with self.client.request("GET", source, encoding.EXPORT_DIGESTS_PATH, query=query) as response:
             try:
-                return encoding.decode_digests(await encoding.receive_page(response.content))
+                return encoding.decode_digests(await receive_page(response.content))
             except ValueError:
                 raise ShardUnavailable(f"{source.host} sent invalid digests") from None
 
@@ -173,7 +161,7 @@ class Peers:
         body = encoding.encode_comparison(comparison)
         async with self.client.request("POST", owner, path, query=query, body=body) as response:
             try:
-                ranges = encoding.decode_ranges(await encoding.receive_page(response.content), comparison)
+                ranges = encoding.decode_ranges(await receive_page(response.content), comparison)
             except ValueError:
                 raise ShardUnavailable(f"{owner.host} sent invalid ranges") from None
             async with aclosing(_receive_rows(owner, response, row_json.decode_checked_rows)) as pages:
@@ -257,12 +245,12 @@ async def _receive_rows(
 ) -> OwnerPages:
     decode = row_arrow.decode_batch if response.content_type == encoding.COLUMNS_TYPE else decode_json
     may_skip_rows = response.url.path == encoding.SELECT_PATH or encoding.DELETIONS_HEADER in response.headers
-    while page := await encoding.receive_page(response.content):
-        if page == encoding.KEEP_ALIVE and may_skip_rows:
+    while page := await receive_page(response.content):
+        if page == KEEP_ALIVE and may_skip_rows:
             yield WORKING
             continue
         try:
-            questions.raise_if_failure(page)
+            raise_if_failure(page)
             rows = decode(page)
         except (PointsRefused, ValueError):
             raise ShardUnavailable(f"{owner.host} sent invalid rows") from None

@@ -14,7 +14,7 @@ from aiohttp import web
 
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.errors import Unavailable
-from etcdmeta.node.wire.server import _NODE_PATHS
+from etcdmeta.node.wire.server import NodeServer
 from tests.agent import certs
 from tests.agent.client import SECONDS
 from tests.agent.http_client import ask
@@ -156,7 +156,7 @@ def test_a_selection_does_not_grow_beyond_the_limit_of_the_node(agent, database)
 
 
 def test_no_route_between_nodes_is_reachable(agent, database):
-    for path in _NODE_PATHS:
+    for path in NodeServer(None, [], None, None, None).node_paths:
         for spelling in (path, f"/read/..{path}", f"/read%2F..{path}", f"/read%3F{path}", f"/{path}"):
             for method in ("GET", "POST"):
                 answer = ask(agent.metrics_port, f"{method} {spelling}", db="mine", u="admin", p="pw")

@@ -4,11 +4,11 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from etcdmeta.copies.start_count import StartCount
+from etcdmeta.dataplane.storage.calls import StorageCalls
+from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.owner.shards import GuardedShards
-from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.shards import LocalShards
-from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.replication.gate import Gate, _Use
 from tests.points_campaign.node import wrap
 from tests.simulation.cluster import list_write_set

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from etcdmeta.commands.deletion import BeginDeletion, FinishDeletion
 from etcdmeta.commands.hold import require_not_held
+from etcdmeta.dataplane.asking.parallel import map_in_parallel
 from etcdmeta.errors import (
     ClusterRestored,
     DeletionIncomplete,
@@ -29,7 +30,6 @@ from etcdmeta.node.asking.deletion.pausing import PAUSED_DELETION
 from etcdmeta.node.asking.deletion.request import DeletionRequest
 from etcdmeta.node.asking.deletion.results import DeletionResult, NodeFiles, RemainingFiles, warn_of_refused_writes
 from etcdmeta.node.asking.deletion.survey import NodeFindings, Survey, require_able_nodes
-from etcdmeta.node.asking.parallel import map_in_parallel
 from etcdmeta.node.asking.versions import MAX_LEAD, Versions
 from etcdmeta.node.data.tombstones import Tombstone, make_tombstone
 from etcdmeta.node.owner.extent import Extent, join_series

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.errors import DeletionUnsupported, EtcdMetaError, ShardUnavailable
 from etcdmeta.model.deletions import can_delete_points
 from etcdmeta.model.entities import Node
@@ -16,7 +17,7 @@ from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.asking.deletion.request import DeletionRequest
-from etcdmeta.node.data.streams import WORKING, Answering
+from etcdmeta.node.data.streams import Answering
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.owner.deletions import TicketUse
 from etcdmeta.node.owner.extent import Extent, join_series

@@ -12,9 +12,9 @@ import os
 import threading
 from pathlib import Path
 
+from etcdmeta.dataplane.storage.full_disk import write_probe_file
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.storage_reports import ProblemReports
-from etcdmeta.node.storage.full_disk import write_probe_file
 
 log = logging.getLogger("etcdmeta.node")
 

@@ -12,10 +12,10 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from etcdmeta import clock
+from etcdmeta.dataplane.times import DataPlaneTimes
+from etcdmeta.dataplane.wire.client import PeerClient
 from etcdmeta.model.entities import NodeProblem, NodeProblemKind, ProbeReport
 from etcdmeta.model.probes import SAMPLE_SIZE, choose_named, choose_sample, find_probed_nodes, is_widespread
-from etcdmeta.node.times import NodeTimes
-from etcdmeta.node.wire.client import NodeClient
 from etcdmeta.store import MetaStore
 
 
@@ -35,7 +35,7 @@ class _Findings(NamedTuple):
 class Reachability:
     """Its facts come from its own probes, and from the other requests of ``client``."""
 
-    def __init__(self, store: MetaStore, node_id: int, client: NodeClient, times: NodeTimes) -> None:
+    def __init__(self, store: MetaStore, node_id: int, client: PeerClient, times: DataPlaneTimes) -> None:
         self._store = store
         self._node_id = node_id
         self._client = client

@@ -8,7 +8,7 @@ from collections import defaultdict
 from typing import Any, NamedTuple
 
 from etcdmeta import clock
-from etcdmeta.node.times import NodeTimes
+from etcdmeta.dataplane.times import DataPlaneTimes
 
 MAX_PATIENCE_SECONDS = 5.0
 MAX_EXTRA_REQUESTS = 4
@@ -27,7 +27,7 @@ class SlowOwners:
     owners are loaded, it only adds to the load. So there are few at a time, and they come later when they did not help.
     """
 
-    def __init__(self, times: NodeTimes) -> None:
+    def __init__(self, times: DataPlaneTimes) -> None:
         self._times = times
         self._stalled_at: dict[int, float] = {}
         self._extra_waits: dict[int, _Wait] = {}

@@ -9,11 +9,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+from etcdmeta.dataplane.storage.turns import Purpose
+from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.hang_timer import HangTimer
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.storage_reports import ProblemReports
-from etcdmeta.node.storage.turns import Purpose
-from etcdmeta.node.times import NodeTimes
 
 log = logging.getLogger("etcdmeta.node")
 
@@ -48,13 +48,13 @@ class Call(NamedTuple):
 class HangWatch:
     """Belongs to one event loop.
 
-    A call hangs after `NodeTimes.hang`. If recent calls of the same method, or any scan of the same shard, were slow
+    A call hangs after ``times.hang``. If recent calls of the same method, or any scan of the same shard, were slow
     and did return, it gets more time. Otherwise a slow disk or a large page would be reported again and again.
 
-    ``stuck``: by shard id, the calls that have hung for `NodeTimes.refusal`. ``on_stuck`` is called for each new one.
+    ``stuck``: by shard id, the calls that have hung for ``times.refusal``. ``on_stuck`` is called for each new one.
     """
 
-    def __init__(self, reports: ProblemReports | None, on_stuck: Callable[[], None], times: NodeTimes) -> None:
+    def __init__(self, reports: ProblemReports | None, on_stuck: Callable[[], None], times: DataPlaneTimes) -> None:
         self._times = times
         self.stuck: dict[int | None, Call] = {}
         self._hanging: set[int | None] = set()

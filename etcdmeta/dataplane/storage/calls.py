@@ -10,12 +10,12 @@ from functools import partial
 from typing import Any, TypeVar
 
 from etcdmeta import clock
+from etcdmeta.dataplane.storage.hangs import Call, HangWatch
+from etcdmeta.dataplane.storage.turns import Purpose, Turns
+from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardDamaged, ShardUnavailable
 from etcdmeta.hang_timer import HangTimer
 from etcdmeta.model.storage_reports import ProblemReports
-from etcdmeta.node.storage.hangs import Call, HangWatch
-from etcdmeta.node.storage.turns import Purpose, Turns
-from etcdmeta.node.times import NodeTimes
 from etcdmeta.supervision import describe_error
 from etcdmeta.threads import Threads
 from etcdmeta.throttle import Throttle
@@ -40,7 +40,7 @@ class StorageCalls:
         self,
         reports: ProblemReports | None,
         on_failure: Callable[[], None],
-        times: NodeTimes,
+        times: DataPlaneTimes,
         require_disk: Callable[[], None] = lambda: None,
         on_duration: Callable[[str, float], None] = lambda _method, _seconds: None,
     ) -> None:

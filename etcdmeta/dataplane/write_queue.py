@@ -4,23 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sized
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from etcdmeta import clock
+from etcdmeta.dataplane.backlogs import Backlogs, Sender
+from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.errors import NodeBusy
-from etcdmeta.node.backlogs import Backlogs, Sender
-from etcdmeta.node.data.batches import NO_ROWS, Batch
-from etcdmeta.node.data.pages import PageBudget
-from etcdmeta.node.data.streams import WORKING, Working
 from etcdmeta.replication import Ticket
+
+Items = TypeVar("Items", bound=Sized)
+"""The data of one write. The queue only counts them."""
 
 LOOK_SECONDS = 0.25
 MAX_WAITING_BYTES = 32_000_000
-"""Of rows on the wire."""
-_ROWS_PER_STEP = 500
+"""Of bodies on the wire."""
+_ITEMS_PER_STEP = 500
 """A large write counts as several steps of progress. Otherwise a node would seem slow to the sender of a small one."""
 
 Reports = AsyncGenerator[int | Working, None]
@@ -33,21 +34,24 @@ class _Waiting:
     next_report: int | Working = WORKING
 
 
-class WriteQueue:
-    """The writes that wait at this node. ``write`` stores rows inside the gate."""
+class WriteQueue(Generic[Items]):
+    """The writes that wait at this node. ``write`` stores items inside the gate.
+
+    ``split`` cuts the items of a write into the parts that ``write`` gets one after the other.
+    """
 
     def __init__(
         self,
         node_id: int,
-        write: Callable[[Ticket, Batch], Awaitable[None]],
-        has_columns: Callable[[Ticket], bool],
+        write: Callable[[Ticket, Items], Awaitable[None]],
         send_timeout: float,
+        split: Callable[[Ticket, Items], Iterable[Items]] = lambda _ticket, items: [items],
     ) -> None:
         self.progress = 0
         """Grows with each write that is stored."""
         self._node_id = node_id
         self._write = write
-        self._has_columns = has_columns
+        self._split = split
         self._send_timeout = send_timeout
         self._backlogs = Backlogs()
         self._waiting: dict[asyncio.Task[None], _Waiting] = {}
@@ -62,19 +66,19 @@ class WriteQueue:
             return refusal
         return None
 
-    def store(self, ticket: Ticket, rows: Batch, size: int) -> Reports:
-        """Stores rows, and reports every `LOOK_SECONDS` until they are durable.
+    def store(self, ticket: Ticket, items: Items, size: int) -> Reports:
+        """Stores items that took ``size`` bytes on the wire, and reports every `LOOK_SECONDS` until they are durable.
 
         Raises the errors of ``write``. Closing the reports gives the write up.
         """
-        return self._report(partial(self._store, ticket, rows, size))
+        return self._report(partial(self._store, ticket, items, size))
 
     def follow(self, write: Callable[[], Awaitable[None]]) -> Reports:
-        """Like `store`, for a write of something other than rows."""
+        """Like `store`, for a write of something other than items."""
 
         async def store(own: _Waiting) -> None:
             await write()
-            self._note_stored(NO_ROWS, own)
+            self._note_stored(0, own)
 
         return self._report(store)
 
@@ -93,16 +97,14 @@ class WriteQueue:
         finally:
             task.cancel()  # it is not awaited, because it continues until a running call of the storage returns
 
-    async def _store(self, ticket: Ticket, rows: Batch, size: int, own: _Waiting) -> None:
-        # A router sends a full batch of columns until it learns that this shard keeps rows.
-        pages = PageBudget.AS_ROWS.split(rows) if rows and not self._has_columns(ticket) else [rows]
+    async def _store(self, ticket: Ticket, items: Items, size: int, own: _Waiting) -> None:
         with self._backlogs.holding(Sender(ticket.shard_id), size):
-            for page in pages:
-                await self._write(ticket, page)
-                self._note_stored(page, own)
+            for part in self._split(ticket, items):
+                await self._write(ticket, part)
+                self._note_stored(len(part), own)
 
-    def _note_stored(self, rows: Batch, own: _Waiting) -> None:
-        self.progress += max(1, math.ceil(len(rows) / _ROWS_PER_STEP))
+    def _note_stored(self, item_count: int, own: _Waiting) -> None:
+        self.progress += max(1, math.ceil(item_count / _ITEMS_PER_STEP))
         for other in self._waiting.values():
             # A write that is overtaken by much later ones waits for a shard that hangs.
             if own.since < other.since + self._send_timeout:

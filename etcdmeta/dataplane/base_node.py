@@ -1,0 +1,316 @@
+"""`BaseNode`: the order in which the parts of a node start and stop, whatever its engine stores."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
+
+from etcdmeta.agent.agent import Agent
+from etcdmeta.agent.config import DEFAULT_SERVICES, AgentConfig, parse_host_port
+from etcdmeta.agent.disk_monitor import WatchedDisk
+from etcdmeta.agent.jobs import Job
+from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.copies.context import JobContext, SearchedShards
+from etcdmeta.copies.copying import DEFAULT_MAX_COPIES, DROP_INTERVAL_SECONDS
+from etcdmeta.copies.node_jobs import NodeJobs
+from etcdmeta.copies.shard_transfer import ShardTransfer
+from etcdmeta.copies.verifying import check_period
+from etcdmeta.dataplane.loop_calls import LoopCalls, make_stopping_error
+from etcdmeta.dataplane.storage.full_disk import FullDiskCheck
+from etcdmeta.dataplane.storage.unwritable_disk import UnwritableDiskCheck
+from etcdmeta.dataplane.times import DataPlaneTimes
+from etcdmeta.dataplane.wire.access import PortAccess, check_own_certificate
+from etcdmeta.dataplane.wire.client import PeerClient
+from etcdmeta.dataplane.wire.port import NodePort
+from etcdmeta.dataplane.wire.reachability import Reachability
+from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
+from etcdmeta.model.entities import ProbeReport
+from etcdmeta.model.names import is_loopback
+from etcdmeta.page import page_routes
+from etcdmeta.replication import Gate
+from etcdmeta.replication.gate_start import ShardFiles
+from etcdmeta.threads import run_in_thread
+
+log = logging.getLogger("etcdmeta.node")
+
+_STORAGE_DRAIN_SECONDS = 0.5
+"""How long the shutdown waits for calls of the storage, after the writes and copies have ended."""
+_MIN_DROP_INTERVAL_SECONDS = 0.1
+
+
+class _Closable(Protocol):
+    def close(self) -> None: ...
+
+    def join(self) -> None: ...
+
+
+Storage = TypeVar("Storage", bound=_Closable)
+"""What calls the engine. It ends like `StorageCalls`."""
+Serving = TypeVar("Serving")
+"""What the requests of a kind of node need. It exists from the end of the start until the shutdown."""
+
+
+class EngineParts(NamedTuple, Generic[Serving]):
+    """What a kind of node builds on its gate. ``client`` is for the probes, and `JobContext` describes the next two.
+
+    ``start_serving`` is called when the jobs run. It starts the router, and any further work in the background.
+    """
+
+    client: PeerClient
+    transfer: ShardTransfer
+    searched_shards: SearchedShards | None
+    start_serving: Callable[[LoopCalls], Awaitable[Serving]]
+
+
+class BaseNode(Agent, Generic[Storage, Serving]):
+    """An `Agent` with a storage, a port, a gate, probes, jobs and a router. They end in the opposite order of `_start`.
+
+    A kind of node implements the three abstract methods. It adds to ``_parts`` what must end with the node.
+
+    ``folder`` has the shards, and gets the gate's file. `Gate` describes ``shard_exists``, and `DatabaseNode` the rest.
+    """
+
+    _times: DataPlaneTimes
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        folder: Path,
+        *,
+        grace: float,
+        times: DataPlaneTimes,
+        shard_files: ShardFiles | None = None,
+        shard_exists: Callable[[int], bool] | None = None,
+        default_services: bool = True,
+        verify_every: float | None = None,
+        jobs: Iterable[Job] = (),
+    ) -> None:
+        _check_arguments(config, grace)
+        check_period(verify_every)
+        super().__init__(config, routes=page_routes, jobs=jobs, times=times)
+        if default_services and not config.services:
+            self._service_names = DEFAULT_SERVICES
+        self._gate_file = folder / "gate"
+        self._open_gate = partial(Gate, path=self._gate_file, shard_files=shard_files, shard_exists=shard_exists)
+        self._disk = self._disk or WatchedDisk(folder, has_all_shards=False)
+        self._grace = grace
+        self._verify_every = verify_every
+        self._parts = AsyncExitStack()
+        """What has been started. It ends in the opposite order."""
+        self._gate: Gate | None = None
+        self._full_disk = FullDiskCheck(folder, self)
+        self._unwritable_disk = UnwritableDiskCheck(folder, self)
+        self._reachability: Reachability | None = None
+        self._serving: Serving | None = None
+        self._is_stopping = False
+        self._has_started = asyncio.Event()
+
+    async def __aenter__(self) -> Self:
+        try:
+            await run_in_thread(self.start)
+        except asyncio.CancelledError:
+            self.end()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await run_in_thread(self.stop)
+
+    # --- What a kind of node adds
+
+    @abstractmethod
+    def _open_storage(self) -> Storage:
+        """Prepares the calls of the engine. None may begin before there is a gate."""
+
+    @abstractmethod
+    def _make_port(self, certificates: ServerCertificates | None, access: PortAccess | None) -> NodePort[Any]:
+        """Makes the port. Its handlers get their parts from `_wait_until_serving`."""
+
+    @abstractmethod
+    async def _make_parts(
+        self, gate: Gate, storage: Storage, certificates: ServerCertificates | None
+    ) -> EngineParts[Serving]:
+        """Makes what needs the gate. The node has joined, or has the metadata from its cache file."""
+
+    # --- For requests
+
+    def _require_serving(self) -> Serving:
+        serving = self._serving  # read once, because the shutdown clears it in another thread
+        if serving is not None:
+            return serving
+        if self._is_stopping:
+            raise make_stopping_error()
+        raise Unavailable("the node has not started yet", remedy="wait until it is ready, or use another node")
+
+    async def _wait_until_serving(self) -> Serving:
+        """Waits a moment for the gate, because other nodes write to this one as soon as it is live."""
+        if self._serving is None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._has_started.wait(), self._times.start_wait)
+        return self._require_serving()
+
+    # --- The start
+
+    async def _start(self) -> None:
+        self._disk_watch.check_room = self._look_at_disk
+        storage = self._open_storage()
+        self._parts.push_async_callback(self._close_storage, storage)
+        # The port comes first, so that a node which nobody could reach does not join the cluster.
+        certificates = await self._open_port()
+        await super()._start()
+        await self._wait_until_seen_as_live()
+        await self._start_serving(storage, certificates)
+
+    async def _wait_until_seen_as_live(self) -> None:
+        """Waits until the node's own cache shows that it is live.
+
+        Until then it would take itself for down, and begin no catch-up.
+        """
+        if self.fence() is not None:  # otherwise it starts without etcd
+            with suppress(WaitTimedOut):
+                await run_in_thread(self.store.wait_for, lambda snapshot: snapshot.is_live(self.node_id))
+
+    async def _open_port(self) -> ServerCertificates | None:
+        """Returns the certificates, if the nodes use mutual TLS."""
+        config, certificates, access = self.config, None, None
+        host, port = parse_host_port(config.host)
+        if config.listens_on_all_addresses:
+            host, _ = parse_host_port(config.listen)
+        if config.has_mutual_tls:
+            certificates = self._load_certificates()
+            check_own_certificate(certificates.mutual_tls(), config.host, config.rules)
+            access = PortAccess(certificates, config.rules, lambda: self.store)
+        elif not is_loopback(host):
+            log.warning("INSECURE: everybody who can connect to %s can read and write all points", config.host)
+        server = self._make_port(certificates, access)
+        await server.start(host, port)
+        self._parts.push_async_callback(server.stop)
+        return certificates
+
+    async def _start_serving(self, storage: Storage, certificates: ServerCertificates | None) -> None:
+        gate = self._gate = await run_in_thread(self._open_gate, self.store, self.node_id)
+        engine = await self._make_parts(gate, storage, certificates)
+        self._start_probes(engine.client)
+        self._start_jobs(gate, engine)
+        calls = LoopCalls()
+        serving = await engine.start_serving(calls)
+        self._parts.push_async_callback(calls.close, self._times.drain)
+        self._serving = serving
+        self._has_started.set()
+
+    def _start_probes(self, client: PeerClient) -> None:
+        reachability = self._reachability = Reachability(self.store, self.node_id, client, self._times)
+        self._problems.add_source(reachability.find_problems)
+        self._run_in_background("probing other nodes", reachability.run)
+
+    def _run_in_background(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
+        """Keeps work running until all that was started after it has ended."""
+        self._parts.callback(self._keep_running(name, work).cancel)
+
+    def _start_jobs(self, gate: Gate, engine: EngineParts[Serving]) -> None:
+        context = JobContext(
+            self.store,
+            self.node_id,
+            engine.transfer,
+            gate=gate,
+            fence=self.fence,
+            times=self._times,
+            searched_shards=engine.searched_shards,
+        )
+        jobs = NodeJobs(
+            context,
+            at_once=DEFAULT_MAX_COPIES,
+            grace=self._grace,
+            look_every=min(DROP_INTERVAL_SECONDS, max(_MIN_DROP_INTERVAL_SECONDS, self._grace)),
+            verify_every=self._verify_every,
+        )
+        running = asyncio.ensure_future(jobs.run())
+
+        async def stop_jobs() -> None:
+            jobs.stop()
+            await asyncio.wait([running], timeout=self._times.drain)
+
+        self._parts.push_async_callback(stop_jobs)
+
+    def _start_services(self) -> None:
+        """With jobs, the elections begin only when the node can read and write."""
+        start = super()._start_services
+
+        async def start_when_serving() -> None:
+            await self._has_started.wait()
+            if not self._is_stopping:
+                start()
+
+        if self._own_jobs:
+            self._create_task(start_when_serving())
+        else:
+            start()
+
+    # --- What the node reports
+
+    def _report_probes(self) -> ProbeReport:
+        """The results of probes. The port is open before the node is live, so even the first record has a report."""
+        return ProbeReport() if self._reachability is None else self._reachability.make_report()
+
+    def _note_storage_failure(self) -> None:
+        self._full_disk.note_failure()
+        self._unwritable_disk.note_failure()
+
+    def _look_at_disk(self) -> None:
+        if not self._find_disk_problem():  # otherwise it would measure, and write to, another disk
+            self._unwritable_disk.look()
+            self._full_disk.look()
+
+    def _find_disk_problem(self) -> str:
+        """Returns why the disk is no longer the node's own. Until the gate is open, there is no known problem."""
+        return "" if self._gate is None else self._gate.find_disk_problem()
+
+    # --- The shutdown
+
+    async def _shut_down(self) -> None:
+        # The agent ends last, because running writes need its store, and its lease keeps the node live for them.
+        self.health.is_ready = False
+        self._is_stopping = True
+        try:
+            if self._own_jobs:  # They end first, so that a run can still store its result.
+                await self._stop_services()
+            await self._parts.aclose()
+        finally:
+            self._serving = None
+            await super()._shut_down()
+
+    async def _close_storage(self, storage: Storage) -> None:
+        storage.close()
+        wait = partial(self._close_gate_when_idle, storage)
+        await self._run_with_timeout("a call of the storage", wait, _STORAGE_DRAIN_SECONDS)
+
+    def _close_gate_when_idle(self, storage: Storage) -> None:
+        """Blocks, so that the gate's file stays locked while a call of the storage hangs.
+
+        Otherwise the next node in this folder could acknowledge points that a late ``drop`` of this one deletes.
+        """
+        storage.join()
+        if self._gate is not None:
+            self._gate.close()
+
+
+def _check_arguments(config: AgentConfig, grace: float) -> None:
+    if config.data_dir is None:
+        raise ConfigurationInvalid(
+            "a database node needs a data directory",
+            rule="its agent keeps the identity of the node there",
+            remedy="pass data_dir and host to AgentConfig",
+        )
+    if not grace >= 0:
+        raise ConfigurationInvalid(
+            f"invalid grace: {grace} s",
+            value=grace,
+            rule="it is at least 0",
+            remedy="leave it out to keep the files of moved shards for a day",
+        )

@@ -1,0 +1,50 @@
+"""`DataPlaneTimes`: how long the parts wait. Only etcdmeta's own tests pass other values than the defaults."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from etcdmeta.agent.times import AgentTimes
+from etcdmeta.copies.times import CopyTimes
+from etcdmeta.replication.sends import DEFAULT_SEND_TIMEOUT_SECONDS
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataPlaneTimes(CopyTimes, AgentTimes):
+    """All times are in seconds."""
+
+    # --- The storage
+
+    hang: float = 5.0
+    """After this time, a call of the storage hangs."""
+
+    refusal: float = 10.0
+    """How long other calls still wait for one that hangs. A refused write marks its owner, but all disks may stall."""
+
+    shortest_yield: float = 0.002
+    """How long a background call lets writes go first, however quick the previous one was."""
+
+    # --- Other nodes
+
+    send_timeout: float = DEFAULT_SEND_TIMEOUT_SECONDS
+    """See `Router`."""
+
+    read_patience: float = 0.5
+    """How long a read waits for a page before it asks another owner as well, unless that one is known to be loaded."""
+
+    keep_alive: float = 0.1
+    """How often an owner shows that it is working on a selection or a query. It is well below ``read_patience``."""
+
+    page_timeout: float = 15.0
+    """An owner that brings no page in this time has failed."""
+
+    slow_owner_memory: float = 10.0
+    """After this time, an owner that was slow gets a new chance."""
+
+    # --- The start and the shutdown
+
+    start_wait: float = 1.0
+    """How long a request waits for a node that is starting. It is less than the time after which a router marks it."""
+
+    drain: float = 1.0
+    """How long running writes, and then copies, may take during the shutdown."""

@@ -1,0 +1,100 @@
+"""How headers, pages and errors look between nodes. etcdmeta/docs/wire.md describes it for other languages.
+
+Nodes of all releases share a cluster, so nothing here may change. A node need not know `CAN_WAIT_HEADER`.
+"""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+
+from aiohttp import StreamReader, web
+
+from etcdmeta import errors
+from etcdmeta.model.bounded_json import BoundedModel
+
+PROBE_PATH = "/shard/read"
+"""Every node refuses a GET of this path without a ticket, and does no work for it."""
+NODE_HEADER = "X-Node"
+"""The id of the node that answers. It shows that an address leads to another node than its owner."""
+REASON_HEADER = "X-Reason"
+CAN_WAIT_HEADER = "X-Can-Wait"
+"""The sender of a write understands `NodeBusy`, and an answer that begins with reports of progress."""
+PROGRESS_HEADER = "X-Progress"
+_RETRY_AFTER_SECONDS = 1
+MAX_BODY_BYTES = 500_000_000
+"""For what a shard stores, and what a program selects from it."""
+
+_LENGTH_BYTES = 8
+END_OF_PAGES = bytes(_LENGTH_BYTES)
+"""An empty page ends a stream, so that a part is never taken for the whole."""
+KEEP_ALIVE = b"[]"
+"""The content of a page by which an owner shows that it is still working, although it has nothing to send."""
+
+
+class WriteReport(BoundedModel):
+    """One line of the answer to a write that has to wait. The last one has ``is_stored``, or an ``error``."""
+
+    progress: int | None = None
+    is_stored: bool = False
+    reason: str = ""
+    error: str | None = None
+
+    def encode(self) -> bytes:
+        return self.model_dump_json(exclude_defaults=True).encode() + b"\n"
+
+
+class _ErrorText(BoundedModel):
+    error: object
+
+
+_STATUSES = (
+    (errors.MessageTooLarge, HTTPStatus.REQUEST_ENTITY_TOO_LARGE),
+    (errors.InvalidInput, HTTPStatus.BAD_REQUEST),
+    (errors.NotFound, HTTPStatus.NOT_FOUND),
+    (errors.QueriesUnsupported, HTTPStatus.NOT_IMPLEMENTED),
+    (errors.DeletionUnsupported, HTTPStatus.NOT_IMPLEMENTED),
+)
+
+
+def frame(page: bytes) -> bytes:
+    """A page as it is sent."""
+    return len(page).to_bytes(_LENGTH_BYTES) + page
+
+
+async def receive_page(stream: StreamReader) -> bytes:
+    """The next page without its length; empty at the end. Raises EOFError if the stream is cut off."""
+    length = int.from_bytes(await stream.readexactly(_LENGTH_BYTES))
+    return await stream.readexactly(length)
+
+
+def format_error(error: errors.EtcdMetaError) -> str:
+    """The text for the node that has asked. About damage, that node gives its own advice, once for all owners."""
+    return error.message if isinstance(error, errors.ShardDamaged) else str(error)
+
+
+def encode_error(error: errors.EtcdMetaError, status: HTTPStatus | None = None) -> web.Response:
+    """``{"error": "…"}``, as InfluxDB answers. Its clients repeat a write after 5xx, and discard it after 4xx."""
+    cause = error
+    if isinstance(error, errors.NotAcknowledged) and not error.is_retryable:
+        _, cause = error.failures[0]
+    if status is None:
+        status = next((code for kind, code in _STATUSES if isinstance(cause, kind)), HTTPStatus.SERVICE_UNAVAILABLE)
+    headers = {REASON_HEADER: error.reason}
+    if is_busy(error):
+        headers = {REASON_HEADER: errors.NodeBusy.reason, "Retry-After": str(_RETRY_AFTER_SECONDS)}
+    return web.json_response({"error": format_error(error)}, status=status, headers=headers)
+
+
+def is_busy(error: errors.EtcdMetaError) -> bool:
+    """Whether the answer tells its receiver to pause."""
+    if isinstance(error, errors.NotAcknowledged):
+        return any(isinstance(cause, errors.NodeBusy) for _, cause in error.failures)
+    return isinstance(error, errors.NodeBusy)
+
+
+def decode_error_text(body: bytes) -> str:
+    """The text of `encode_error`, or the beginning of any other answer."""
+    try:
+        return str(_ErrorText.model_validate_json(body).error)
+    except ValueError:
+        return body[:200].decode(errors="replace")
