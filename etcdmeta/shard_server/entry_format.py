@@ -1,0 +1,61 @@
+"""How entries look on the wire, and which ones fit there."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+
+from etcdmeta.errors import MessageTooLarge, PointsRefused
+from etcdmeta.shard_server.engine import Entry
+
+MAX_WRITE_BYTES = 25_000_000
+"""An owner gets its entries of a write in one request, and seems silent while it stores them."""
+_HEADER = struct.Struct(">qII")
+"""The time, and the lengths of the series in UTF-8 and of the data, which follow."""
+
+
+def check_entries(entries: Sequence[Entry]) -> None:
+    """Raises an error for what cannot be sent. The router would take a failed send for the owner's fault."""
+    size = 0
+    for index, entry in enumerate(entries):
+        try:
+            size += len(_encode_entry(entry))
+        except (AttributeError, TypeError, UnicodeError, struct.error):
+            rule = "its time is an int of 64 bits, its series a str of valid Unicode, and its data are bytes"
+            remedy = "pass Entry(time, series, data)"
+            raise PointsRefused(f"invalid entry at index {index}", value=index, rule=rule, remedy=remedy) from None
+    if size > MAX_WRITE_BYTES:
+        rule, remedy = f"it has at most {MAX_WRITE_BYTES:,}", "split it into several writes"
+        raise MessageTooLarge(f"the write has {size:,} bytes", value=size, rule=rule, remedy=remedy)
+
+
+def encode_entries(entries: Sequence[Entry]) -> bytes:
+    return b"".join(map(_encode_entry, entries))
+
+
+def _encode_entry(entry: Entry) -> bytes:
+    if not isinstance(entry.data, bytes):  # This node's engine gets the entry itself, so it must not change.
+        raise TypeError
+    series = entry.series.encode()
+    return _HEADER.pack(entry.time, len(series), len(entry.data)) + series + entry.data
+
+
+def decode_entries(body: bytes) -> list[Entry]:
+    """Raises `PointsRefused`."""
+    entries, position = [], 0
+    try:
+        while position < len(body):
+            time, series_bytes, data_bytes = _HEADER.unpack_from(body, position)
+            series_start = position + _HEADER.size
+            data_start = series_start + series_bytes
+            position = data_start + data_bytes
+            entries.append(Entry(time, body[series_start:data_start].decode(), body[data_start:position]))
+    except (UnicodeError, struct.error):
+        raise _refuse_body() from None
+    if position > len(body):
+        raise _refuse_body()
+    return entries
+
+
+def _refuse_body() -> PointsRefused:
+    return PointsRefused("the body is not a list of entries", remedy="run the same release on all nodes")
