@@ -20,7 +20,6 @@ from etcdmeta.copies.context import JobContext, SearchedShards
 from etcdmeta.copies.copying import DEFAULT_MAX_COPIES, DROP_INTERVAL_SECONDS
 from etcdmeta.copies.node_jobs import NodeJobs
 from etcdmeta.copies.shard_transfer import ShardTransfer
-from etcdmeta.copies.verifying import check_period
 from etcdmeta.dataplane.loop_calls import LoopCalls, make_stopping_error
 from etcdmeta.dataplane.storage.full_disk import FullDiskCheck
 from etcdmeta.dataplane.storage.unwritable_disk import UnwritableDiskCheck
@@ -73,7 +72,7 @@ class BaseNode(Agent, Generic[Storage, Serving]):
 
     A kind of node implements the three abstract methods. It adds to ``_parts`` what must end with the node.
 
-    ``folder`` has the shards, and gets the gate's file. `Gate` describes ``shard_exists``, and `DatabaseNode` the rest.
+    ``folder`` has the shards, and gets the gate's file. `DatabaseNode` describes the other arguments.
     """
 
     _times: DataPlaneTimes
@@ -82,25 +81,23 @@ class BaseNode(Agent, Generic[Storage, Serving]):
         self,
         config: AgentConfig,
         folder: Path,
-        *,
         grace: float,
         times: DataPlaneTimes,
         shard_files: ShardFiles | None = None,
-        shard_exists: Callable[[int], bool] | None = None,
         default_services: bool = True,
-        verify_every: float | None = None,
         jobs: Iterable[Job] = (),
     ) -> None:
         _check_arguments(config, grace)
-        check_period(verify_every)
         super().__init__(config, routes=page_routes, jobs=jobs, times=times)
         if default_services and not config.services:
             self._service_names = DEFAULT_SERVICES
         self._gate_file = folder / "gate"
-        self._open_gate = partial(Gate, path=self._gate_file, shard_files=shard_files, shard_exists=shard_exists)
+        self._shard_files = shard_files
+        self._shard_exists: Callable[[int], bool] | None = None
+        """A kind of node sets it if the gate is to notice lost files and a missing disk. See `Gate`."""
         self._disk = self._disk or WatchedDisk(folder, has_all_shards=False)
         self._grace = grace
-        self._verify_every = verify_every
+        self._verify_every: float | None = None
         self._parts = AsyncExitStack()
         """What has been started. It ends in the opposite order."""
         self._gate: Gate | None = None
@@ -194,34 +191,27 @@ class BaseNode(Agent, Generic[Storage, Serving]):
         return certificates
 
     async def _start_serving(self, storage: Storage, certificates: ServerCertificates | None) -> None:
-        gate = self._gate = await run_in_thread(self._open_gate, self.store, self.node_id)
+        assert self._gate_file is not None
+        open_gate = partial(Gate, shard_files=self._shard_files, shard_exists=self._shard_exists)
+        gate = self._gate = await run_in_thread(open_gate, self.store, self.node_id, self._gate_file)
         engine = await self._make_parts(gate, storage, certificates)
-        self._start_probes(engine.client)
-        self._start_jobs(gate, engine)
+        reachability = self._reachability = Reachability(self.store, self.node_id, engine.client, self._times)
+        self._problems.add_source(reachability.find_problems)
+        self._run_in_background("probing other nodes", reachability.run)
+        self._start_jobs(gate, engine.transfer, engine.searched_shards)
         calls = LoopCalls()
         serving = await engine.start_serving(calls)
         self._parts.push_async_callback(calls.close, self._times.drain)
         self._serving = serving
         self._has_started.set()
 
-    def _start_probes(self, client: PeerClient) -> None:
-        reachability = self._reachability = Reachability(self.store, self.node_id, client, self._times)
-        self._problems.add_source(reachability.find_problems)
-        self._run_in_background("probing other nodes", reachability.run)
-
     def _run_in_background(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
         """Keeps work running until all that was started after it has ended."""
         self._parts.callback(self._keep_running(name, work).cancel)
 
-    def _start_jobs(self, gate: Gate, engine: EngineParts[Serving]) -> None:
+    def _start_jobs(self, gate: Gate, transfer: ShardTransfer, shards: SearchedShards | None) -> None:
         context = JobContext(
-            self.store,
-            self.node_id,
-            engine.transfer,
-            gate=gate,
-            fence=self.fence,
-            times=self._times,
-            searched_shards=engine.searched_shards,
+            self.store, self.node_id, transfer, gate=gate, fence=self.fence, times=self._times, searched_shards=shards
         )
         jobs = NodeJobs(
             context,

@@ -19,7 +19,7 @@ from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.jobs import Job
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
-from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
+from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
 from etcdmeta.dataplane.base_node import BaseNode, EngineParts
 from etcdmeta.dataplane.loop_calls import LoopCalls
 from etcdmeta.dataplane.query_limits import DEFAULT_QUERY_TIMEOUT_SECONDS
@@ -142,17 +142,10 @@ class DatabaseNode(BaseNode[LocalShards, _Serving]):
         times: NodeTimes = DEFAULT_TIMES,
     ) -> None:
         _check_storage(storage)
+        check_period(verify_every)
         _check_write_check(check_write)
-        super().__init__(
-            config,
-            storage.folder,
-            grace=grace,
-            times=times,
-            shard_files=shard_files,
-            default_services=default_services,
-            verify_every=verify_every,
-            jobs=jobs,
-        )
+        super().__init__(config, storage.folder, grace, times, shard_files, default_services, jobs)
+        self._verify_every = verify_every
         self._job_versions = defaultdict[str, Versions](lambda: Versions(self._clock.version_time))
         self._storage = storage
         self._own_routes = routes
@@ -566,11 +559,7 @@ class DatabaseNode(BaseNode[LocalShards, _Serving]):
         peers = Peers(node_id, guarded, certificates, lambda other: store.latest().verification(other) is not None)
         self._parts.push_async_callback(peers.close)
         transfer = RowTransfer(store, node_id, shards, peers, self._times, gate.has_missed_a_start)
-
-        async def start_serving(calls: LoopCalls) -> _Serving:
-            self._start_maintenance(gate, shards)
-            return await self._start_router(shards, guarded, peers, calls)
-
+        start_serving = partial(self._start_serving_rows, gate, shards, guarded, peers)
         return EngineParts(peers.client, transfer, searched_shards=shards, start_serving=start_serving)
 
     def _open_digests(self, gate: Gate, shards: LocalShards) -> None:
@@ -593,10 +582,11 @@ class DatabaseNode(BaseNode[LocalShards, _Serving]):
         """Whether the node works on a write, for a client or as an owner."""
         return bool(self._intake.backlogs.bytes or gate.count_writes())
 
-    async def _start_router(
-        self, shards: LocalShards, guarded: GuardedShards, peers: Peers, calls: LoopCalls
+    async def _start_serving_rows(
+        self, gate: Gate, shards: LocalShards, guarded: GuardedShards, peers: Peers, calls: LoopCalls
     ) -> _Serving:
         store, node_id = self.store, self.node_id
+        self._start_maintenance(gate, shards)
 
         async def send(to: Destination, parts: Sequence[RoutedRows]) -> None:
             with self._load_meter.waiting_for(to.node_id):

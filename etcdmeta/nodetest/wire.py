@@ -10,8 +10,7 @@ import pyarrow as pa
 
 from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.errors import EtcdMetaError, ShardUnavailable
-from etcdmeta.node.wire.abilities import KnownPeers
-from etcdmeta.node.wire.client import DeletionsUnknown, NodeClient, PathUnknown
+from etcdmeta.node.wire.client import DeletionsUnknown, KnownPeers, NodeClient, PathUnknown
 from etcdmeta.nodetest.results import NotOffered
 from etcdmeta.replication import Destination
 

@@ -14,12 +14,7 @@ from http import HTTPStatus
 from aiohttp import web
 
 from etcdmeta.agent.http.forms import Form, read_form
-from etcdmeta.agent.http.query_forms import (
-    MAX_STATEMENTS,
-    NOT_EXECUTED,
-    encode_results,
-    parse_form,
-)
+from etcdmeta.agent.http.query_forms import MAX_STATEMENTS, NOT_EXECUTED, encode_results, parse_form
 from etcdmeta.commands.query import ONLY_STORED_NOTICE
 from etcdmeta.dataplane.wire.encoding import encode_error
 from etcdmeta.errors import (

@@ -5,13 +5,13 @@ from __future__ import annotations
 import random
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import permutations
 from typing import Final, NamedTuple
 
 from etcdmeta.commands.base import require_readable_range
-from etcdmeta.errors import InvalidTime, ShardUnavailable
+from etcdmeta.errors import InvalidTime, ShardUnavailable, Unavailable, WaitTimedOut
 from etcdmeta.model.capabilities import ReadOrder
 from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.routing import AnySeries, to_series_hashes
@@ -148,6 +148,18 @@ def find_groups(snapshot: Snapshot, database: str, policy: str, start: AnyTime, 
     _check_unit(low, view)
     _check_unit(high, view)
     return list(view.groups_between(low, high - 1)) if low < high else []
+
+
+async def find_current_owners(
+    shard: ShardRead, start: int, end: int, find_shards: Callable[[int, int], Awaitable[list[ShardRead]]]
+) -> list[Destination]:
+    """Returns who serves a shard of a read now. ``find_shards`` asks the router for a range of time."""
+    try:
+        # The router refuses a range in which any shard lacks an owner, and earlier groups no longer matter.
+        current = await find_shards(max(start, shard.group.start), min(end, shard.group.end))
+    except (Unavailable, WaitTimedOut):
+        return []  # the failures of the owners explain more
+    return [owner for found in current if found.shard.id == shard.shard.id for owner in found.owners]
 
 
 def _find_shards_of_series(

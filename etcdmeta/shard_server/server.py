@@ -11,7 +11,7 @@ from typing import NamedTuple
 from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
-from etcdmeta.dataplane.asking.failover import Failover, find_current_owners
+from etcdmeta.dataplane.asking.failover import Failover
 from etcdmeta.dataplane.asking.parallel import map_in_parallel
 from etcdmeta.dataplane.asking.slow_owners import SlowOwners
 from etcdmeta.dataplane.base_node import BaseNode, EngineParts
@@ -25,16 +25,15 @@ from etcdmeta.dataplane.query_limits import (
 from etcdmeta.dataplane.storage.calls import StorageCalls
 from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.dataplane.wire.access import PortAccess
-from etcdmeta.dataplane.wire.client import PeerClient
-from etcdmeta.dataplane.wire.port import NodePort
 from etcdmeta.model.times import AnyTime, to_time
 from etcdmeta.replication import AsyncRouter, Destination, Gate, ShardRead
+from etcdmeta.replication.reads import find_current_owners
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 from etcdmeta.shard_server.engine import Engine, Entry
 from etcdmeta.shard_server.entry_format import check_entries
 from etcdmeta.shard_server.owner import GuardedEngine, Question
 from etcdmeta.shard_server.transfer import EntryTransfer
-from etcdmeta.shard_server.wire import EntryPeers, make_routes
+from etcdmeta.shard_server.wire import EntryPeers, EntryPort
 from etcdmeta.store.async_store import AsyncMetaStore
 
 _DEFAULT_TIMES = DataPlaneTimes()
@@ -60,7 +59,8 @@ class ShardServer(BaseNode[StorageCalls, _Serving]):
         grace: float = DEFAULT_GRACE_SECONDS,
         times: DataPlaneTimes = _DEFAULT_TIMES,
     ) -> None:
-        super().__init__(config, engine.folder, grace=grace, times=times, shard_exists=engine.exists)
+        super().__init__(config, engine.folder, grace, times)
+        self._shard_exists = engine.exists
         self._engine = engine
         self._slow_owners = SlowOwners(times)
 
@@ -112,25 +112,24 @@ class ShardServer(BaseNode[StorageCalls, _Serving]):
     def _open_storage(self) -> StorageCalls:
         return StorageCalls(self, self._note_storage_failure, self._times)
 
-    def _make_port(self, certificates: ServerCertificates | None, access: PortAccess | None) -> NodePort[GuardedEngine]:
+    def _make_port(self, certificates: ServerCertificates | None, access: PortAccess | None) -> EntryPort:
         async def wait_for_owner() -> GuardedEngine:
             return (await self._wait_until_serving()).owner
 
-        return NodePort(wait_for_owner, make_routes(wait_for_owner), certificates, access)
+        return EntryPort(wait_for_owner, (), certificates, access)
 
     async def _make_parts(
         self, gate: Gate, storage: StorageCalls, certificates: ServerCertificates | None
     ) -> EngineParts[_Serving]:
         owner = GuardedEngine(gate, self._engine, storage, self._times)
-        client = PeerClient(certificates)
-        self._parts.push_async_callback(client.close)
-        peers = EntryPeers(owner, client)
+        peers = EntryPeers(owner, certificates)
+        self._parts.push_async_callback(peers.close)
 
         async def start_serving(calls: LoopCalls) -> _Serving:
             return _Serving(owner, peers, self._make_router(peers), calls)
 
         transfer = EntryTransfer(self._engine, storage, peers)
-        return EngineParts(client, transfer, searched_shards=None, start_serving=start_serving)
+        return EngineParts(peers, transfer, searched_shards=None, start_serving=start_serving)
 
     def _make_router(self, peers: EntryPeers) -> AsyncRouter[Entry]:
         async def send(to: Destination, entries: list[Entry]) -> None:

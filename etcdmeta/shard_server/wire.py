@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
-from functools import partial
 
 from aiohttp import ClientResponse, StreamReader, web
 
+from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.dataplane.query_limits import DEFAULT_QUERY_TIMEOUT_SECONDS, MAX_REQUEST_BYTES, check_answer_size
 from etcdmeta.dataplane.streams import WORKING
-from etcdmeta.dataplane.wire import handling
-from etcdmeta.dataplane.wire.answers import join_answer, owner_error, raise_if_failure, split_answer
+from etcdmeta.dataplane.wire import port
 from etcdmeta.dataplane.wire.client import OnProgress, PeerClient, await_result, receive_stream, relay, write_own
-from etcdmeta.dataplane.wire.encoding import NODE_HEADER, receive_page
-from etcdmeta.errors import ShardUnavailable
+from etcdmeta.dataplane.wire.encoding import (
+    NODE_HEADER,
+    PROBE_PATH,
+    join_answer,
+    owner_error,
+    raise_if_failure,
+    receive_page,
+    split_answer,
+)
+from etcdmeta.errors import InvalidInput, ShardUnavailable
 from etcdmeta.replication import Destination
 from etcdmeta.shard_server.engine import Entry
 from etcdmeta.shard_server.entry_format import decode_entries, encode_entries
@@ -23,62 +30,78 @@ from etcdmeta.shard_server.owner import Answering, GuardedEngine, Question
 WRITE_PATH = "/shard/write-entries"
 QUERY_PATH = "/shard/query-entries"
 EXPORT_PATH = "/shard/export-entries"
+_BYTES = "application/octet-stream"
 _PART = b"P"
 """The first byte of each page of an export. Without it, a part could look like an error, or like the end."""
 
 
-def make_routes(wait_for_owner: Callable[[], Awaitable[GuardedEngine]]) -> list[web.RouteDef]:
-    async def write(request: web.Request) -> web.StreamResponse:
-        return await handling.receive_write(request, (await wait_for_owner()).writes, decode_entries)
+class EntryPort(port.NodePort[GuardedEngine]):
+    """A `NodePort` with the endpoints for entries."""
 
-    async def query(request: web.Request) -> web.StreamResponse:
-        question = Question(await handling.read_body(request, MAX_REQUEST_BYTES), *handling.get_time_range(request))
-        answering = (await wait_for_owner()).query(handling.get_ticket(request), question)
-        return await handling.stream_answer(
+    def _list_node_routes(self) -> list[web.RouteDef]:
+        return [
+            web.post(WRITE_PATH, self._write),
+            web.post(QUERY_PATH, self._query),
+            web.get(EXPORT_PATH, self._export, allow_head=False),
+            web.get(PROBE_PATH, _refuse_probe, allow_head=False),
+        ]
+
+    async def _write(self, request: web.Request) -> web.StreamResponse:
+        return await port.receive_write(request, (await self._wait_for_shards()).writes, decode_entries)
+
+    async def _query(self, request: web.Request) -> web.StreamResponse:
+        question = Question(await port.read_body(request, MAX_REQUEST_BYTES), *port.get_time_range(request))
+        answering = (await self._wait_for_shards()).query(port.get_ticket(request), question)
+        return await port.stream_answer(
             request, answering, lambda answer: split_answer([answer]), DEFAULT_QUERY_TIMEOUT_SECONDS
         )
 
-    async def export(request: web.Request) -> web.StreamResponse:
-        parts = (await wait_for_owner()).export(handling.get_ticket(request))
-        return await handling.stream_parts(request, parts, lambda part: _PART + part)
-
-    return [web.post(WRITE_PATH, write), web.post(QUERY_PATH, query), web.get(EXPORT_PATH, export, allow_head=False)]
+    async def _export(self, request: web.Request) -> web.StreamResponse:
+        parts = (await self._wait_for_shards()).export(port.get_ticket(request))
+        return await port.stream_parts(request, parts, lambda part: _PART + part)
 
 
-class EntryPeers:
+async def _refuse_probe(request: web.Request) -> web.StreamResponse:
+    raise InvalidInput(
+        f"this kind of node does not serve {request.path}",
+        value=request.path,
+        rule="all nodes of a cluster keep the same kind of data",
+        remedy="give each kind of node a cluster of its own, with --cluster",
+    )
+
+
+class EntryPeers(PeerClient):
     """Reaches other nodes over the wire, and this node directly. The methods raise what `owner_error` returns."""
 
-    def __init__(self, own: GuardedEngine, client: PeerClient) -> None:
+    WRITING_PATHS = (WRITE_PATH,)
+
+    def __init__(self, own: GuardedEngine, certificates: ServerCertificates | None) -> None:
+        super().__init__(certificates)
         self._own = own
-        self._client = client
 
     async def write(self, to: Destination, entries: Sequence[Entry], on_progress: OnProgress) -> None:
         """Returns when the entries are durable on that owner. It has no timeout: the router must cancel it."""
         if to.node_id == self._own.node_id:
             await write_own(self._own.writes, to, entries, on_progress)
             return
-        body, check = encode_entries(entries), partial(_require_same_kind, to)
-        async with self._client.send(
-            "POST", to, WRITE_PATH, body=body, is_write=True, on_progress=on_progress, check_answer=check
-        ) as response:
-            await await_result(to, response, on_progress)
+        body = encode_entries(entries)
+        async with self.request("POST", to, WRITE_PATH, body=body, body_type=_BYTES, on_progress=on_progress) as answer:
+            await await_result(to, answer, on_progress)
 
     def query(self, owner: Destination, question: Question) -> Answering:
         if owner.node_id == self._own.node_id:
             return relay(self._own.query(owner.ticket, question), owner_error)
-        times, check = f"&start={question.start}&end={question.end}", partial(_require_same_kind, owner)
-        request = self._client.send("POST", owner, QUERY_PATH, query=times, body=question.request, check_answer=check)
+        times = f"&start={question.start}&end={question.end}"
+        request = self.request("POST", owner, QUERY_PATH, query=times, body=question.request, body_type=_BYTES)
         return receive_stream(owner, request, _receive_answer)
 
     def export(self, source: Destination) -> AsyncGenerator[bytes, None]:
-        request = self._client.send("GET", source, EXPORT_PATH, check_answer=partial(_require_same_kind, source))
-        return receive_stream(source, request, _receive_parts)
+        return receive_stream(source, self.request("GET", source, EXPORT_PATH), _receive_parts)
 
-
-async def _require_same_kind(to: Destination, response: ClientResponse) -> None:
-    """A port names its node only on the paths that it has for nodes. On others, any route may say that all is well."""
-    if response.ok and NODE_HEADER not in response.headers:
-        raise ShardUnavailable(f"{to.host} does not keep entries", remedy="run the same kind of node on all hosts")
+    async def _check_answer(self, to: Destination, _path: str, _body_type: str, response: ClientResponse) -> None:
+        # A port names its node only on the paths that it has for nodes.
+        if response.ok and NODE_HEADER not in response.headers:
+            raise ShardUnavailable(f"{to.host} does not keep entries", remedy="run the same kind of node on all hosts")
 
 
 async def _receive_answer(stream: StreamReader) -> Answering:

@@ -9,7 +9,7 @@ from etcdmeta.copies.commits import Commits
 from etcdmeta.errors import InvalidInput
 from etcdmeta.node import Row, Selection
 from etcdmeta.node.data.batches import from_rows
-from etcdmeta.node.wire import abilities
+from etcdmeta.node.wire import client as abilities
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults

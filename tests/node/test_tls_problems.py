@@ -14,8 +14,7 @@ from etcdmeta.agent.client_errors import explain_client_error
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import NotAcknowledged, ShardUnavailable, Unavailable
 from etcdmeta.node.wire import encoding
-from etcdmeta.node.wire.abilities import KnownPeers
-from etcdmeta.node.wire.client import NodeClient
+from etcdmeta.node.wire.client import KnownPeers, NodeClient
 from etcdmeta.node.wire.server import NodeServer
 from etcdmeta.replication import Destination, Ticket
 from tests.agent.certs import Authority, write

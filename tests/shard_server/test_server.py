@@ -19,7 +19,6 @@ from etcdmeta import errors
 from etcdmeta.agent import AgentConfig
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.dataplane.times import DataPlaneTimes
-from etcdmeta.dataplane.wire.client import PeerClient
 from etcdmeta.embedded import TlsFiles
 from etcdmeta.shard_server import wire
 from etcdmeta.shard_server.engine import Entry
@@ -247,7 +246,7 @@ def test_only_nodes_may_use_the_port_and_probes_find_that_out(rig, shard, tmp_pa
             assert connection.getresponse().status == 403
 
     async def probe(tls, node_id):
-        client = PeerClient(ServerCertificates(tls))
+        client = wire.EntryPeers(None, ServerCertificates(tls))
         try:
             return await client.probe(node_id, owner.config.host)
         finally:

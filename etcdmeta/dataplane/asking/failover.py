@@ -10,15 +10,7 @@ from typing import Any, Generic, TypeVar
 from etcdmeta import clock
 from etcdmeta.dataplane.asking.slow_owners import SlowOwners
 from etcdmeta.dataplane.streams import WORKING, ReadInterrupted, Working
-from etcdmeta.errors import (
-    EtcdMetaError,
-    InvalidQuery,
-    QueriesUnsupported,
-    ShardUnavailable,
-    StaleRoute,
-    Unavailable,
-    WaitTimedOut,
-)
+from etcdmeta.errors import EtcdMetaError, InvalidQuery, QueriesUnsupported, ShardUnavailable, StaleRoute
 from etcdmeta.replication import Destination, ShardRead
 
 Page = TypeVar("Page")
@@ -231,18 +223,6 @@ class Failover(Generic[Page]):
             value=self._shard_id,
             remedy=f"read again; `etcdmeta shard explain {self._shard_id}` shows the owners",
         )
-
-
-async def find_current_owners(
-    shard: ShardRead, start: int, end: int, find_shards: Callable[[int, int], Awaitable[list[ShardRead]]]
-) -> list[Destination]:
-    """`FindOwners` for a read from ``start`` to ``end``. ``find_shards`` asks the router for a range of time."""
-    try:
-        # The router refuses a range in which any shard lacks an owner, and earlier groups no longer matter.
-        current = await find_shards(max(start, shard.group.start), min(end, shard.group.end))
-    except (Unavailable, WaitTimedOut):
-        return []  # the failures of the owners explain more
-    return [owner for found in current if found.shard.id == shard.shard.id for owner in found.owners]
 
 
 def _is_interrupted(stream: _Stream[Page]) -> bool:

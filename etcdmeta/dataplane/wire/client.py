@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, suppress
 from http import HTTPStatus
-from types import MappingProxyType
-from typing import TypeVar
+from typing import ClassVar, TypeVar
 
 from aiohttp import (
     ClientConnectorError,
@@ -35,6 +35,7 @@ from etcdmeta.replication import Destination, remote_error
 
 _SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
 _WHILE_ROUTER_WAITS = ClientTimeout(sock_connect=5)
+JSON_TYPE = "application/json"
 _NOT_A_NODE = "it refuses the names in the client certificate; see --allow-join"
 _MAX_ERROR_BYTES = 4096
 
@@ -43,8 +44,12 @@ OnProgress = Callable[[int], None]
 _ConvertError = Callable[[str, str], EtcdMetaError]
 
 
-class PeerClient:
+class PeerClient(ABC):
     """Sends HTTP requests to other nodes, and notes who leaves them unanswered. ``certificates``: for mutual TLS."""
+
+    ACCEPT: ClassVar[str] = "*/*"
+    WRITING_PATHS: ClassVar[tuple[str, ...]]
+    """An owner may refuse these for now, or report progress. Pass their responses to `await_result`."""
 
     def __init__(self, certificates: ServerCertificates | None) -> None:
         self.unanswered_since: dict[int, float] = {}
@@ -83,7 +88,7 @@ class PeerClient:
         return ""
 
     @asynccontextmanager
-    async def send(
+    async def request(
         self,
         method: str,
         to: Destination,
@@ -91,24 +96,17 @@ class PeerClient:
         *,
         query: str = "",
         body: bytes | None = None,
-        headers: Mapping[str, str] = MappingProxyType({}),
-        is_write: bool = False,
+        body_type: str = JSON_TYPE,
         on_progress: OnProgress | None = None,
-        check_answer: Callable[[ClientResponse], Awaitable[None]],
-        on_hang_up: Callable[[], None] = lambda: None,
     ) -> AsyncIterator[ClientResponse]:
-        """Sends a request with the ticket of ``to``. Raises what `remote_error` returns, also while the block reads.
-
-        - ``is_write``: the owner may refuse it for now, or report progress. Pass the response to `await_result`.
-        - ``on_progress``: gets the progress in a refusal. With it, there is no timeout: the caller must cancel.
-        - ``check_answer``: sees each answer first. It must raise an error if the node does not know the request,
-          because a route of that node's author may have answered instead.
-        - ``on_hang_up``: may raise another error if the node has closed the connection without an answer.
-        """
+        """Raises what `remote_error` returns, also in the block. With ``on_progress``, it has no timeout."""
         url, tls = self._address(to.host, f"{path}?ticket={to.ticket}{query}")
+        headers = {"Accept": self.ACCEPT}
+        if body is not None:
+            headers["Content-Type"] = body_type
         good_statuses = {HTTPStatus.OK, HTTPStatus.NO_CONTENT}
-        if is_write:
-            headers = {**headers, encoding.CAN_WAIT_HEADER: "1"}
+        if path in self.WRITING_PATHS:
+            headers[encoding.CAN_WAIT_HEADER] = "1"
             good_statuses.add(HTTPStatus.ACCEPTED)
         timeout = _SILENCE if on_progress is None else _WHILE_ROUTER_WAITS
         has_answer = False
@@ -119,7 +117,7 @@ class PeerClient:
             ) as response:
                 has_answer = True
                 self._note_answer(to.node_id, response)
-                await check_answer(response)
+                await self._check_answer(to, path, body_type, response)
                 if on_progress is not None:
                     _report_progress_header(response, on_progress)
                 if response.status not in good_statuses:
@@ -127,10 +125,17 @@ class PeerClient:
                 yield response
         except (ClientError, OSError, EOFError) as error:
             if not has_answer and not isinstance(error, ClientConnectorError | TimeoutError):
-                on_hang_up()
+                self._explain_hang_up(to, path, body_type)
             cause, remedy = explain_client_error(error, uses_tls=self._certificates is not None, has_answer=has_answer)
             failure = ShardUnavailable(f"no complete answer from {to.host}: {cause}", remedy=remedy)
             raise note_silence(failure, Silence.NO_CONNECTION) from error
+
+    @abstractmethod
+    async def _check_answer(self, to: Destination, path: str, body_type: str, response: ClientResponse) -> None:
+        """Raises an error if the node does not know the request. A route of its author may have answered instead."""
+
+    def _explain_hang_up(self, to: Destination, path: str, body_type: str) -> None:  # noqa: B027 - it is optional
+        """May raise another error if the node has closed the connection without an answer."""
 
 
 async def read_error(to: Destination, response: ClientResponse) -> EtcdMetaError:

@@ -1,16 +1,19 @@
-"""How headers, pages and errors look between nodes. etcdmeta/docs/wire.md describes it for other languages.
+"""How pages, answers and errors look between nodes. etcdmeta/docs/wire.md describes it for other languages.
 
 Nodes of all releases share a cluster, so nothing here may change. A node need not know `CAN_WAIT_HEADER`.
 """
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from http import HTTPStatus
 
 from aiohttp import StreamReader, web
 
 from etcdmeta import errors
+from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.model.bounded_json import BoundedModel
+from etcdmeta.replication import remote_error
 
 PROBE_PATH = "/shard/read"
 """Every node refuses a GET of this path without a ticket, and does no work for it."""
@@ -29,6 +32,10 @@ END_OF_PAGES = bytes(_LENGTH_BYTES)
 """An empty page ends a stream, so that a part is never taken for the whole."""
 KEEP_ALIVE = b"[]"
 """The content of a page by which an owner shows that it is still working, although it has nothing to send."""
+_ANSWER, _ERROR = b"A", b"E"
+"""The first byte of a page of an answer."""
+_PIECE_BYTES = 1_000_000
+_QUERY_ERRORS = {kind.reason: kind for kind in (errors.InvalidQuery, errors.QueriesUnsupported)}
 
 
 class WriteReport(BoundedModel):
@@ -45,6 +52,11 @@ class WriteReport(BoundedModel):
 
 class _ErrorText(BoundedModel):
     error: object
+
+
+class _ErrorBody(BoundedModel):
+    reason: str
+    error: str
 
 
 _STATUSES = (
@@ -98,3 +110,55 @@ def decode_error_text(body: bytes) -> str:
         return str(_ErrorText.model_validate_json(body).error)
     except ValueError:
         return body[:200].decode(errors="replace")
+
+
+def split_answer(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Yields the contents of pages. There are several, so that a slow network does not look like a silent owner."""
+    page = bytearray()
+    for part in parts:
+        rest = memoryview(part)
+        while rest:
+            room = _PIECE_BYTES - len(page)
+            page += rest[:room]
+            rest = rest[room:]
+            if len(page) == _PIECE_BYTES:
+                yield _ANSWER + page
+                page.clear()
+    if page:
+        yield _ANSWER + page
+
+
+async def join_answer(
+    stream: StreamReader, note_size: Callable[[int], None]
+) -> AsyncGenerator[bytearray | Working, None]:
+    """Yields `WORKING` for each page, and finally the whole answer. ``note_size`` gets its bytes as they grow.
+
+    Raises the errors of `raise_if_failure`, and EOFError if the answer is cut off.
+    """
+    body = bytearray()
+    while page := await receive_page(stream):
+        raise_if_failure(page)
+        if page.startswith(_ANSWER):
+            body += page.removeprefix(_ANSWER)
+            note_size(len(body))
+        yield WORKING
+    yield body
+
+
+def encode_failure(error: errors.EtcdMetaError) -> bytes:
+    failure = _ErrorBody(reason=error.reason, error=format_error(error))
+    return _ERROR + failure.model_dump_json().encode()
+
+
+def raise_if_failure(page: bytes) -> None:
+    """For a page of `encode_failure`, raises what `owner_error` returns, or a ValueError if it is invalid."""
+    if page.startswith(_ERROR):
+        failure = _ErrorBody.model_validate_json(page.removeprefix(_ERROR))
+        raise owner_error(failure.reason, failure.error)
+
+
+def owner_error(reason: str, message: str) -> errors.EtcdMetaError:
+    """`remote_error` for a query."""
+    if reason in _QUERY_ERRORS:
+        return _QUERY_ERRORS[reason](message)
+    return remote_error(reason, message)

@@ -1,33 +1,42 @@
-"""`NodePort`: the port of a node, with its TLS, its rights, its limit of connections and its errors."""
+"""`NodePort`: the port of a node, with its TLS, its rights and its limits, and the steps that its handlers share."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import ssl
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from contextlib import aclosing, suppress
 from http import HTTPStatus
-from typing import Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from etcdmeta.agent.http.connection import follow_request
-from etcdmeta.agent.http.cuts import reset_cut_responses
+from etcdmeta.agent.http.cuts import has_left, reset_cut_responses
 from etcdmeta.agent.http.listener import Listener
 from etcdmeta.agent.http.refusal_reasons import add_reasons
 from etcdmeta.agent.http.server import ServerLog
 from etcdmeta.agent.open_files import NODE_PORT_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.dataplane.wire import encoding
 from etcdmeta.dataplane.wire.access import PortAccess
+from etcdmeta.dataplane.write_queue import LOOK_SECONDS, Items, Reports, WriteQueue
 from etcdmeta.errors import (
     ConfigurationInvalid,
     EtcdMetaError,
     InvalidInput,
+    MessageTooLarge,
     NodeBusy,
     PermissionDenied,
+    Unavailable,
 )
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.replication import Ticket
 
 log = logging.getLogger("etcdmeta.node")
 
@@ -40,29 +49,26 @@ class _OfNode(Protocol):
     node_id: int
 
 
+T = TypeVar("T")
 Shards = TypeVar("Shards", bound=_OfNode)
 
 
-class NodePort(Generic[Shards]):
-    """Serves on the event loop on which it is started. A handler may raise any `EtcdMetaError`.
+class NodePort(ABC, Generic[Shards]):
+    """Serves other nodes, and the author's ``routes``, on the event loop on which it is started.
 
-    - ``wait_for_shards`` returns the node's shards, or raises `Unavailable` if the node does not serve.
-    - ``node_routes`` are only for other nodes. ``routes`` are the author's.
-    - With ``certificates`` and ``access``, each client must show a certificate.
-    - ``count_error_answer`` gets the path and the error of each request of a client that fails.
+    ``wait_for_shards`` returns the node's shards, or raises `Unavailable` if the node does not serve. With
+    ``certificates`` and ``access``, each client must show a certificate.
     """
 
     def __init__(
         self,
         wait_for_shards: Callable[[], Awaitable[Shards]],
-        node_routes: Sequence[web.RouteDef],
+        routes: Iterable[web.AbstractRouteDef],
         certificates: ServerCertificates | None,
         access: PortAccess | None,
-        routes: Iterable[web.AbstractRouteDef] = (),
         count_error_answer: Callable[[str, EtcdMetaError], None] = lambda _path, _error: None,
     ) -> None:
-        if not any(route.path == encoding.PROBE_PATH for route in node_routes):
-            node_routes = [*node_routes, web.get(encoding.PROBE_PATH, _refuse_probe, allow_head=False)]
+        node_routes = self._list_node_routes()
         self.node_paths = frozenset(route.path for route in node_routes)
         self._count_error_answer = count_error_answer
         self._wait_for_shards = wait_for_shards
@@ -83,6 +89,10 @@ class NodePort(Generic[Shards]):
         )
         tls_context = self._make_tls_context()
         self._listener = Listener(runner, count_files(NODE_PORT_PART), choose_tls=lambda _: tls_context)
+
+    @abstractmethod
+    def _list_node_routes(self) -> list[web.RouteDef]:
+        """Returns the routes that only nodes may use. One must be for `encoding.PROBE_PATH`."""
 
     async def start(self, host: str, port: int) -> None:
         """Starts to listen. An empty host means all addresses. Raises `ConfigurationInvalid`."""
@@ -161,16 +171,163 @@ class NodePort(Generic[Shards]):
         return resource is not None and resource.canonical in self.node_paths
 
 
-async def _refuse_probe(request: web.Request) -> web.StreamResponse:
-    raise InvalidInput(
-        f"this kind of node does not serve {request.path}",
-        value=request.path,
-        rule="all nodes of a cluster keep the same kind of data",
-        remedy="give each kind of node a cluster of its own, with --cluster",
-    )
-
-
 def _describe_listen_error(error: OSError | UnicodeError) -> str:
     if isinstance(error, OSError) and error.errno is not None and error.errno > 0:
         return os.strerror(error.errno)
     return "the name cannot be resolved"
+
+
+# --- For handlers: what a request has
+
+
+def get_ticket(request: web.Request) -> Ticket:
+    return Ticket.parse(request.query.get("ticket", ""))
+
+
+def get_time_range(request: web.Request) -> tuple[int, int]:
+    """Returns the parameters ``start`` and ``end``; by default all times. Raises `InvalidInput`."""
+    return _get_time(request, "start", MIN_TIME), _get_time(request, "end", MAX_TIME)
+
+
+def _get_time(request: web.Request, name: str, default: int) -> int:
+    text = request.query.get(name)
+    try:
+        return max(MIN_TIME, min(int(text or default), MAX_TIME))
+    except ValueError:
+        raise InvalidInput(
+            f"invalid value for {name}: {text!r}",
+            value=text,
+            rule="a time is an integer of nanoseconds since 1970",
+            remedy=f"for example {name}=1767225600000000000; leave it out for all times",
+        ) from None
+
+
+async def read_body(request: web.Request, max_bytes: int = encoding.MAX_BODY_BYTES) -> bytes:
+    """Raises `InvalidInput`. It reads nothing if the ticket is invalid, or if the announced length is too great."""
+    get_ticket(request)
+    if (request.content_length or 0) > max_bytes:
+        raise _refuse_size(request, max_bytes)
+    try:
+        return await request.clone(client_max_size=max_bytes).read()
+    except web.HTTPRequestEntityTooLarge:
+        raise _refuse_size(request, max_bytes) from None
+    except ConnectionError:  # a router that gives up does this, and aiohttp would log a traceback
+        raise Unavailable("the sender has disconnected") from None
+
+
+def _refuse_size(request: web.Request, max_bytes: int) -> MessageTooLarge:
+    return MessageTooLarge(
+        f"the body of {request.path} is too large",
+        value=request.content_length,
+        rule=f"it has at most {max_bytes:,} bytes",
+        remedy="split it into several requests",
+    )
+
+
+# --- For handlers: writes
+
+
+async def receive_write(
+    request: web.Request, writes: WriteQueue[Items], decode: Callable[[bytes], Items]
+) -> web.StreamResponse:
+    """Stores the body of a write. It reads the body only when the queue has room for it."""
+    ticket = get_ticket(request)
+    if encoding.CAN_WAIT_HEADER not in request.headers:
+        await _wait_for_room(request, writes, ticket)
+    elif (refusal := writes.find_refusal(ticket)) is not None:
+        return _encode_refusal(refusal, writes.progress)
+    body = await read_body(request)
+    async with aclosing(writes.store(ticket, decode(body), len(body))) as reports:
+        return await answer_write(request, reports)
+
+
+async def _wait_for_room(request: web.Request, writes: WriteQueue[Items], ticket: Ticket) -> None:
+    """Holds the write of an older router, with its body unread. That router would mark this node for `NodeBusy`."""
+    while writes.find_refusal(ticket) is not None:
+        _require_sender(request)
+        await asyncio.sleep(LOOK_SECONDS)
+
+
+def _encode_refusal(refusal: NodeBusy, progress: int) -> web.Response:
+    response = encoding.encode_error(refusal)
+    response.headers[encoding.PROGRESS_HEADER] = str(progress)
+    return response
+
+
+async def answer_write(request: web.Request, reports: Reports) -> web.StreamResponse:
+    """Answers when the write has ended, or earlier if there is progress to report to a sender that can wait."""
+    async for progress in reports:
+        _require_sender(request)
+        if progress is not WORKING and encoding.CAN_WAIT_HEADER in request.headers:
+            return await _stream_reports(request, progress, reports)
+    return web.Response(status=HTTPStatus.NO_CONTENT)
+
+
+async def _stream_reports(request: web.Request, first: int, reports: Reports) -> web.StreamResponse:
+    response = web.StreamResponse(status=HTTPStatus.ACCEPTED, headers={"Content-Type": "application/x-ndjson"})
+    with suppress(ConnectionError):
+        await response.prepare(request)
+        await response.write(encoding.WriteReport(progress=first).encode())
+        try:
+            async for progress in reports:
+                _require_sender(request)
+                if progress is not WORKING:
+                    await response.write(encoding.WriteReport(progress=progress).encode())
+            result = encoding.WriteReport(is_stored=True)
+        except EtcdMetaError as error:
+            result = encoding.WriteReport(reason=error.reason, error=encoding.format_error(error))
+        await response.write_eof(result.encode())
+    return response
+
+
+def _require_sender(request: web.Request) -> None:
+    """Raises `Unavailable` if the sender has left.
+
+    It has acknowledged nothing then, so its write need not keep others waiting.
+    """
+    if has_left(request):
+        raise Unavailable("the sender has disconnected")
+
+
+# --- For handlers: streams, with signs of life
+
+
+async def stream_parts(
+    request: web.Request, parts: AsyncGenerator[Any, None], encode: Callable[[Any], bytes]
+) -> web.StreamResponse:
+    """Sends a page for each part. A later error gets a page, too, so that the receiver can name the cause."""
+    response = web.StreamResponse()
+    async with aclosing(parts):
+        part = await anext(parts, None)  # This comes before the status, so that a refusal can still be reported.
+        with suppress(ConnectionError):
+            await response.prepare(request)
+            try:
+                while part is not None:
+                    await response.write(encoding.frame(encoding.KEEP_ALIVE if part is WORKING else encode(part)))
+                    part = await anext(parts, None)
+            except EtcdMetaError as error:
+                await response.write(encoding.frame(encoding.encode_failure(error)))
+            await response.write_eof(encoding.END_OF_PAGES)
+    return response
+
+
+async def stream_answer(
+    request: web.Request,
+    answering: AsyncGenerator[T | Working, None],
+    encode: Callable[[T], Iterable[bytes]],
+    timeout: float | None = None,
+) -> web.StreamResponse:
+    """Sends an answer. The query ends when a page cannot be written, or after ``timeout`` for a frozen asker."""
+    response = web.StreamResponse()
+    with suppress(ConnectionError, TimeoutError):
+        async with aclosing(answering), asyncio.timeout(timeout):
+            await response.prepare(request)
+            try:
+                while (answer := await anext(answering)) is WORKING:
+                    await response.write(encoding.frame(encoding.KEEP_ALIVE))
+                for content in encode(answer):
+                    await response.write(encoding.frame(content))
+            except EtcdMetaError as error:
+                await response.write(encoding.frame(encoding.encode_failure(error)))
+            await response.write_eof(encoding.END_OF_PAGES)
+    return response

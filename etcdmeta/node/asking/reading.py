@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar
 
 import pyarrow as pa
 
-from etcdmeta.dataplane.asking.failover import Failover, find_current_owners
+from etcdmeta.dataplane.asking.failover import Failover
 from etcdmeta.dataplane.asking.slow_owners import SlowOwners
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.node.asking.batch_router import BatchRouter
@@ -22,7 +22,7 @@ from etcdmeta.node.data.streams import Answering, Pages
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import Destination, ShardRead
-from etcdmeta.replication.reads import find_groups
+from etcdmeta.replication.reads import find_current_owners, find_groups
 
 T = TypeVar("T")
 

@@ -8,8 +8,7 @@ from functools import partial
 from typing import TypeVar
 
 from etcdmeta.dataplane.streams import WORKING, Working
-from etcdmeta.dataplane.wire.answers import raise_if_failure
-from etcdmeta.dataplane.wire.encoding import KEEP_ALIVE, receive_page
+from etcdmeta.dataplane.wire.encoding import KEEP_ALIVE, raise_if_failure, receive_page
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.bounded_json import is_within_limits
 from etcdmeta.node.data.file_choice import FileRequest

@@ -11,15 +11,8 @@ from aiohttp import ClientResponse
 from etcdmeta.agent.open_files import PAUSED_READS_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.dataplane.streams import WORKING, Working
-from etcdmeta.dataplane.wire.answers import owner_error, raise_if_failure
-from etcdmeta.dataplane.wire.client import (
-    OnProgress,
-    await_result,
-    ignore_progress,
-    relay,
-    write_own,
-)
-from etcdmeta.dataplane.wire.encoding import KEEP_ALIVE, receive_page
+from etcdmeta.dataplane.wire.client import JSON_TYPE, OnProgress, await_result, ignore_progress, relay, write_own
+from etcdmeta.dataplane.wire.encoding import KEEP_ALIVE, owner_error, raise_if_failure, receive_page
 from etcdmeta.errors import PointsRefused, QueriesUnsupported, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data import row_arrow, row_json
@@ -34,8 +27,7 @@ from etcdmeta.node.data.streams import Answering, OwnerPages
 from etcdmeta.node.data.windows import WindowDigests
 from etcdmeta.node.owner.shards import Differences, GuardedShards
 from etcdmeta.node.wire import encoding, questions
-from etcdmeta.node.wire.abilities import KnownPeers
-from etcdmeta.node.wire.client import JSON_TYPE, ColumnsUnknown, NodeClient, PathUnknown
+from etcdmeta.node.wire.client import ColumnsUnknown, KnownPeers, NodeClient, PathUnknown
 from etcdmeta.node.wire.deletion_peers import DeletionPeers
 from etcdmeta.node.wire.file_peers import FilePeers
 from etcdmeta.node.wire.paused_reads import PausedReads

@@ -12,7 +12,7 @@ from pydantic import PositiveFloat
 
 from etcdmeta.dataplane.query_limits import check_answer_size
 from etcdmeta.dataplane.streams import WORKING
-from etcdmeta.dataplane.wire.answers import join_answer, split_answer
+from etcdmeta.dataplane.wire.encoding import join_answer, split_answer
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.bounded_json import JSON_LIMITS, BoundedModel
 from etcdmeta.node.data import row_arrow

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
 
 from aiohttp import web
 
-from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.dataplane.streams import WORKING, Working
-from etcdmeta.dataplane.wire.access import PortAccess
-from etcdmeta.dataplane.wire.answers import encode_failure
-from etcdmeta.dataplane.wire.encoding import END_OF_PAGES, KEEP_ALIVE, frame
-from etcdmeta.dataplane.wire.handling import (
+from etcdmeta.dataplane.wire.encoding import END_OF_PAGES, KEEP_ALIVE, encode_failure, frame
+from etcdmeta.dataplane.wire.port import (
+    NodePort,
     answer_write,
     get_ticket,
     get_time_range,
@@ -22,11 +20,7 @@ from etcdmeta.dataplane.wire.handling import (
     stream_answer,
     stream_parts,
 )
-from etcdmeta.dataplane.wire.port import NodePort
-from etcdmeta.errors import (
-    EtcdMetaError,
-    InvalidInput,
-)
+from etcdmeta.errors import EtcdMetaError, InvalidInput
 from etcdmeta.node.data import row_arrow, row_json
 from etcdmeta.node.data.batches import Batch
 from etcdmeta.node.data.pages import PageBudget
@@ -41,17 +35,10 @@ from etcdmeta.threads import run_in_thread
 
 
 class NodeServer(NodePort[GuardedShards]):
-    """A `NodePort` with the endpoints for rows. That class describes the arguments."""
+    """A `NodePort` with the endpoints for rows."""
 
-    def __init__(
-        self,
-        wait_for_shards: Callable[[], Awaitable[GuardedShards]],
-        routes: Iterable[web.AbstractRouteDef],
-        certificates: ServerCertificates | None,
-        access: PortAccess | None,
-        count_error_answer: Callable[[str, EtcdMetaError], None],
-    ) -> None:
-        node_routes = [
+    def _list_node_routes(self) -> list[web.RouteDef]:
+        return [
             web.post(encoding.WRITE_PATH, self._write),
             web.get(encoding.READ_PATH, self._read, allow_head=False),
             web.post(encoding.SELECT_PATH, self._select),
@@ -69,7 +56,6 @@ class NodeServer(NodePort[GuardedShards]):
             web.get(encoding.LIST_TOMBSTONES_PATH, self._list_tombstones, allow_head=False),
             web.get(encoding.ERASURE_PATH, self._await_erasure, allow_head=False),
         ]
-        super().__init__(wait_for_shards, node_routes, certificates, access, routes, count_error_answer)
 
     async def _announce_abilities(self, request: web.Request, response: web.StreamResponse) -> None:
         if not self._is_for_nodes(request):
