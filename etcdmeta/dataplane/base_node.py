@@ -68,9 +68,10 @@ class EngineParts(NamedTuple, Generic[Serving]):
 
 
 class BaseNode(Agent, Generic[Storage, Serving]):
-    """An `Agent` with a storage, a port, a gate, probes, jobs and a router. They end in the opposite order of `_start`.
+    """An `Agent` with a storage, a port, a gate, probes, jobs and a router. The agent ends last.
 
-    A kind of node implements the three abstract methods. It adds to ``_parts`` what must end with the node.
+    A kind of node implements `_open_storage`, `_make_port` and `_make_parts`. It adds to ``_parts`` what must end with
+    the node. This is no `abc.ABC`, because that would change the metaclass of programs' subclasses of `DatabaseNode`.
 
     ``folder`` has the shards, and gets the gate's file. `DatabaseNode` describes the other arguments.
     """

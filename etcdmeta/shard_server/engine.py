@@ -16,7 +16,7 @@ class Entry(NamedTuple):
 
 
 class Engine(Protocol):
-    """Keeps shards below ``folder``. The methods block, and run in any thread.
+    """Keeps shards in ``folder``, where the gate adds files of its own. The methods block, and run in any thread.
 
     Calls for one shard never overlap, except those of `exists`. Entries and parts may come twice, and in any order.
     """
@@ -24,13 +24,19 @@ class Engine(Protocol):
     folder: Path
 
     def store(self, shard_id: int, entries: Sequence[Entry]) -> None:
-        """Returns when the entries are durable. Creates the shard if necessary. May raise `PointsRefused`."""
+        """Returns when the entries are durable. Creates the shard if necessary. `PointsRefused` fails all of them."""
 
     def answer(self, shard_id: int, request: bytes, start: int, end: int) -> bytes:
-        """Answers for the entries with ``start <= time < end``. A shard that does not exist has none."""
+        """Answers for the entries with ``start <= time < end``. A shard that does not exist has none.
+
+        It may refuse the request with `InvalidQuery`. After any other error, or if it hangs, another owner is asked.
+        """
 
     def export(self, shard_id: int) -> Generator[bytes, None, None]:
-        """Yields all entries that the shard has now, in parts of about 1 MB. Other calls run between the parts."""
+        """Yields all entries that the shard has now, in parts of about 1 MB. A shard that does not exist has none.
+
+        Other calls run between the parts, and each part may be read in another thread.
+        """
 
     def merge(self, shard_id: int, part: bytes) -> None:
         """Like `store`, for a part of another node's `export`."""

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Sequence
 
 from etcdmeta.errors import MessageTooLarge, PointsRefused
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.shard_server.engine import Entry
 
 MAX_WRITE_BYTES = 25_000_000
 """An owner gets its entries of a write in one request, and seems silent while it stores them."""
+_SURROGATE = re.compile("[\ud800-\udfff]")
 _HEADER = struct.Struct(">qII")
 """The time, and the lengths of the series in UTF-8 and of the data, which follow."""
 
@@ -18,15 +21,23 @@ def check_entries(entries: Sequence[Entry]) -> None:
     """Raises an error for what cannot be sent. The router would take a failed send for the owner's fault."""
     size = 0
     for index, entry in enumerate(entries):
-        try:
-            size += len(_encode_entry(entry))
-        except (AttributeError, TypeError, UnicodeError, struct.error):
-            rule = "its time is an int of 64 bits, its series a str of valid Unicode, and its data are bytes"
+        if rule := _find_broken_rule(entry):
             remedy = "pass Entry(time, series, data)"
-            raise PointsRefused(f"invalid entry at index {index}", value=index, rule=rule, remedy=remedy) from None
+            raise PointsRefused(f"invalid entry at index {index}", value=index, rule=rule, remedy=remedy)
+        size += _HEADER.size + len(entry.series.encode()) + len(entry.data)
     if size > MAX_WRITE_BYTES:
         rule, remedy = f"it has at most {MAX_WRITE_BYTES:,}", "split it into several writes"
         raise MessageTooLarge(f"the write has {size:,} bytes", value=size, rule=rule, remedy=remedy)
+
+
+def _find_broken_rule(entry: object) -> str:
+    if not isinstance(entry, Entry):
+        return "it must be an Entry"
+    if type(entry.time) is not int or not MIN_TIME <= entry.time <= MAX_TIME:
+        return "its time must be an int of 64 bits"
+    if type(entry.series) is not str or not entry.series or _SURROGATE.search(entry.series):
+        return "its series must be a str of valid Unicode that is not empty"
+    return "" if type(entry.data) is bytes else "its data must be bytes"
 
 
 def encode_entries(entries: Sequence[Entry]) -> bytes:
@@ -34,8 +45,6 @@ def encode_entries(entries: Sequence[Entry]) -> bytes:
 
 
 def _encode_entry(entry: Entry) -> bytes:
-    if not isinstance(entry.data, bytes):  # This node's engine gets the entry itself, so it must not change.
-        raise TypeError
     series = entry.series.encode()
     return _HEADER.pack(entry.time, len(series), len(entry.data)) + series + entry.data
 

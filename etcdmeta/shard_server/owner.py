@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -14,7 +14,7 @@ from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.dataplane.write_queue import WriteQueue
-from etcdmeta.errors import ShardUnavailable
+from etcdmeta.errors import InvalidQuery, ShardUnavailable
 from etcdmeta.replication import Gate, Ticket
 from etcdmeta.shard_server.engine import Engine, Entry
 
@@ -62,8 +62,18 @@ class GuardedEngine:
         async with self._gate.read(ticket) as shard_id:
             # The signs of life must end with a hang, or the asker would never turn to another owner.
             call = Call("answer", shard_id, Purpose.READ, ends_at_hang=True)
-            ask_engine = partial(self._engine.answer, shard_id, question.request, question.start, question.end)
-            return await self._calls.run(call, ask_engine)
+            answer = await self._calls.run(call, partial(self._ask_engine, shard_id, question))
+        if isinstance(answer, InvalidQuery):
+            raise answer
+        return answer
+
+    def _ask_engine(self, shard_id: int, question: Question) -> bytes | InvalidQuery:
+        """Returns a refusal of the request, because `StorageCalls` would take a raised one for a fault of the node."""
+        try:
+            answer = self._engine.answer(shard_id, question.request, question.start, question.end)
+        except InvalidQuery as refusal:
+            return refusal
+        return _require_bytes(answer)
 
     async def export(self, ticket: Ticket) -> AsyncGenerator[bytes, None]:
         """Is inside the gate only while it reads a part or the end, so no receiver can hold up a deletion."""
@@ -74,10 +84,21 @@ class GuardedEngine:
         try:
             while True:
                 async with resume():
-                    part = await self._calls.run(call, partial(next, parts, None))
+                    part = await self._calls.run(call, partial(_read_part, parts))
                 if part is None:
                     return
                 yield part
         finally:
             with suppress(ShardUnavailable):  # The engine may have a file open.
                 await self._calls.run(call, parts.close)
+
+
+def _read_part(parts: Iterator[bytes]) -> bytes | None:
+    """Returns None only at the end. A None from the engine would otherwise make half a copy look complete."""
+    return next(map(_require_bytes, parts), None)
+
+
+def _require_bytes(result: object) -> bytes:
+    if not isinstance(result, bytes):
+        raise ShardUnavailable(f"the engine has returned a {type(result).__name__}, and not bytes")
+    return result

@@ -27,6 +27,7 @@ from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.dataplane.wire.access import PortAccess
 from etcdmeta.model.times import AnyTime, to_time
 from etcdmeta.replication import AsyncRouter, Destination, Gate, ShardRead
+from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.replication.reads import find_current_owners
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 from etcdmeta.shard_server.engine import Engine, Entry
@@ -57,9 +58,11 @@ class ShardServer(BaseNode[StorageCalls, _Serving]):
         engine: Engine,
         *,
         grace: float = DEFAULT_GRACE_SECONDS,
+        shard_files: ShardFiles | None = None,
         times: DataPlaneTimes = _DEFAULT_TIMES,
     ) -> None:
-        super().__init__(config, engine.folder, grace, times)
+        """`Copying` describes ``grace``, and `Gate` describes ``shard_files``. ``times`` is for etcdmeta's tests."""
+        super().__init__(config, engine.folder, grace, times, shard_files)
         self._shard_exists = engine.exists
         self._engine = engine
         self._slow_owners = SlowOwners(times)
@@ -67,7 +70,11 @@ class ShardServer(BaseNode[StorageCalls, _Serving]):
     async def write(
         self, database: str, policy: str, entries: Iterable[Entry], *, timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS
     ) -> None:
-        """Stores entries on all owners that serve their shards. Raises the errors of `Router.write`."""
+        """Stores entries on all owners that serve their shards. An empty ``policy`` means the default one.
+
+        Raises the errors of `Router.write`. After `PointsRefused` for an invalid entry, and after `MessageTooLarge` for
+        more than 25 MB, nothing is stored.
+        """
         serving, listed = self._require_serving(), list(entries)
         check_entries(listed)
         writing = serving.router.write(database, policy, listed, timeout=timeout, series=attrgetter("series"))
@@ -83,7 +90,11 @@ class ShardServer(BaseNode[StorageCalls, _Serving]):
         *,
         timeout: float = DEFAULT_QUERY_TIMEOUT_SECONDS,
     ) -> list[bytes]:
-        """Returns one owner's `Engine.answer` for each shard. Raises `ShardUnavailable` if a shard has none."""
+        """Returns one owner's `Engine.answer` for each shard, those of the oldest shard groups first.
+
+        Raises `ShardUnavailable` if no owner of a shard answers, and `QueryTimedOut`. Raises `InvalidQuery` if an
+        engine refuses the request, if that has more than 1 MB, or if the answers have more than 100 MB.
+        """
         check_request(request, "split the query")
         serving, question = self._require_serving(), Question(request, to_time(start), to_time(end))
         ask_all = partial(self._ask_all, serving, database, policy, question)

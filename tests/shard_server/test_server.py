@@ -167,6 +167,32 @@ def test_a_query_turns_to_the_next_owner_and_fails_only_without_one(rig, shard):
 
 
 @pytest.mark.long
+def test_an_engine_may_refuse_a_request_and_must_answer_with_bytes(rig, shard):
+    def answer(_shard_id, request, *_):
+        if request == b"invalid":
+            raise errors.InvalidQuery("the request makes no sense")
+        return {b"None": None, b"text": "text"}[request]
+
+    for owner in shard.owners:
+        owner.storage.answer = answer
+    for server in rig.nodes:
+        with pytest.raises(errors.InvalidQuery, match="makes no sense"):
+            query(server, shard, b"invalid")
+        for request in (b"None", b"text"):
+            with pytest.raises(errors.ShardUnavailable, match="not bytes"):
+                query(server, shard, request)
+
+
+@pytest.mark.long
+def test_an_export_that_yields_none_is_no_copy(rig, shard):
+    source, (target,) = shard.owners[0], shard.others
+    source.storage.export = lambda _shard_id: (part for part in [None])
+    rig.store.begin_copy(shard.id, source.node_id, target.node_id)
+    rig.wait_for(lambda now: now.shard(shard.id).owner(target.node_id).status != "copying")
+    assert shard.statuses()[target.node_id] == "failed"
+
+
+@pytest.mark.long
 def test_a_hanging_engine_is_reported_and_another_owner_answers(rig, shard):
     owner = shard.owners[0]
     with hanging(owner, "answer") as is_hanging:
@@ -216,10 +242,12 @@ def test_the_files_of_a_dropped_database_are_deleted(rig, shard):
 def test_bad_input_stores_nothing_and_marks_nobody(rig, shard):
     good = Entry(NOW + 1, SERIES, b"good")
     cases = [
-        (good._replace(data="text"), errors.PointsRefused, "index 1"),
-        (good._replace(series="\ud800"), errors.PointsRefused, "index 1"),
-        (good._replace(time=1.5), errors.PointsRefused, "index 1"),
-        (tuple(good), errors.PointsRefused, "index 1"),
+        (good._replace(data="text"), errors.PointsRefused, "index 1; its data"),
+        (good._replace(series="\ud800"), errors.PointsRefused, "index 1; its series"),
+        (good._replace(series=""), errors.PointsRefused, "index 1; its series"),
+        (good._replace(time=True), errors.PointsRefused, "index 1; its time"),
+        (good._replace(time=2**63), errors.PointsRefused, "index 1; its time"),
+        (tuple(good), errors.PointsRefused, "index 1; it must be an Entry"),
         (good._replace(data=bytes(25_000_000)), errors.MessageTooLarge, "split it"),
         (good._replace(data=REFUSED), errors.NotAcknowledged, "the engine refuses"),
     ]
