@@ -186,8 +186,9 @@ def test_ids_and_generations_continue_above_the_lost_ones(cluster: LocalCluster,
     assert outcome.generation is not None
     assert outcome.generation > lost_generation
     assert store.create_database("more").id > lost_id
+    assert not isinstance(store.freshness().problem, errors.ClusterRestored)
+    store.wait_live(10)  # The watch that the restore has ended may be noticed only now.
     assert store.freshness().problem is None
-    store.wait_live(10)
 
 
 def test_new_store_accepts_a_restore_with_given_margins(cluster: LocalCluster, store: MetaStore) -> None:
