@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from etcdmeta.agent.agent import Agent
 from etcdmeta.agent.config import DEFAULT_SERVICES, AgentConfig, parse_host_port
@@ -43,35 +43,24 @@ _STORAGE_DRAIN_SECONDS = 0.5
 _MIN_DROP_INTERVAL_SECONDS = 0.1
 
 
-class _Closable(Protocol):
-    def close(self) -> None: ...
-
-    def join(self) -> None: ...
-
-
-Storage = TypeVar("Storage", bound=_Closable)
-"""What calls the engine. It ends like `StorageCalls`."""
-Serving = TypeVar("Serving")
-"""What the requests of a kind of node need. It exists from the end of the start until the shutdown."""
-
-
-class EngineParts(NamedTuple, Generic[Serving]):
+class EngineParts(NamedTuple):
     """What a kind of node builds on its gate. ``client`` is for the probes, and `JobContext` describes the next two.
 
-    ``start_serving`` is called when the jobs run. It starts the router, and any further work in the background.
+    ``start_serving`` is called when the jobs run. It starts the router and any further work in the background, and
+    returns what requests need.
     """
 
     client: PeerClient
     transfer: ShardTransfer
     searched_shards: SearchedShards | None
-    start_serving: Callable[[LoopCalls], Awaitable[Serving]]
+    start_serving: Callable[[LoopCalls], Awaitable[Any]]
 
 
-class BaseNode(Agent, Generic[Storage, Serving]):
+class BaseNode(Agent):
     """An `Agent` with a storage, a port, a gate, probes, jobs and a router. The agent ends last.
 
     A kind of node implements `_open_storage`, `_make_port` and `_make_parts`. It adds to ``_parts`` what must end with
-    the node. This is no `abc.ABC`, because that would change the metaclass of programs' subclasses of `DatabaseNode`.
+    the node. This is neither an `abc.ABC` nor generic, because either could break a subclass of `DatabaseNode`.
 
     ``folder`` has the shards, and gets the gate's file. `DatabaseNode` describes the other arguments.
     """
@@ -105,7 +94,7 @@ class BaseNode(Agent, Generic[Storage, Serving]):
         self._full_disk = FullDiskCheck(folder, self)
         self._unwritable_disk = UnwritableDiskCheck(folder, self)
         self._reachability: Reachability | None = None
-        self._serving: Serving | None = None
+        self._serving: Any = None
         self._is_stopping = False
         self._has_started = asyncio.Event()
 
@@ -123,22 +112,20 @@ class BaseNode(Agent, Generic[Storage, Serving]):
     # --- What a kind of node adds
 
     @abstractmethod
-    def _open_storage(self) -> Storage:
-        """Prepares the calls of the engine. None may begin before there is a gate."""
+    def _open_storage(self) -> Any:
+        """Returns what calls the engine, once there is a gate. It has ``close`` and ``join``, like `StorageCalls`."""
 
     @abstractmethod
     def _make_port(self, certificates: ServerCertificates | None, access: PortAccess | None) -> NodePort[Any]:
         """Makes the port. Its handlers get their parts from `_wait_until_serving`."""
 
     @abstractmethod
-    async def _make_parts(
-        self, gate: Gate, storage: Storage, certificates: ServerCertificates | None
-    ) -> EngineParts[Serving]:
+    async def _make_parts(self, gate: Gate, storage: Any, certificates: ServerCertificates | None) -> EngineParts:
         """Makes what needs the gate. The node has joined, or has the metadata from its cache file."""
 
     # --- For requests
 
-    def _require_serving(self) -> Serving:
+    def _require_serving(self) -> Any:
         serving = self._serving  # read once, because the shutdown clears it in another thread
         if serving is not None:
             return serving
@@ -146,7 +133,7 @@ class BaseNode(Agent, Generic[Storage, Serving]):
             raise make_stopping_error()
         raise Unavailable("the node has not started yet", remedy="wait until it is ready, or use another node")
 
-    async def _wait_until_serving(self) -> Serving:
+    async def _wait_until_serving(self) -> Any:
         """Waits a moment for the gate, because other nodes write to this one as soon as it is live."""
         if self._serving is None:
             with suppress(TimeoutError):
@@ -191,7 +178,7 @@ class BaseNode(Agent, Generic[Storage, Serving]):
         self._parts.push_async_callback(server.stop)
         return certificates
 
-    async def _start_serving(self, storage: Storage, certificates: ServerCertificates | None) -> None:
+    async def _start_serving(self, storage: Any, certificates: ServerCertificates | None) -> None:
         assert self._gate_file is not None
         open_gate = partial(Gate, shard_files=self._shard_files, shard_exists=self._shard_exists)
         gate = self._gate = await run_in_thread(open_gate, self.store, self.node_id, self._gate_file)
@@ -276,12 +263,12 @@ class BaseNode(Agent, Generic[Storage, Serving]):
             self._serving = None
             await super()._shut_down()
 
-    async def _close_storage(self, storage: Storage) -> None:
+    async def _close_storage(self, storage: Any) -> None:
         storage.close()
         wait = partial(self._close_gate_when_idle, storage)
         await self._run_with_timeout("a call of the storage", wait, _STORAGE_DRAIN_SECONDS)
 
-    def _close_gate_when_idle(self, storage: Storage) -> None:
+    def _close_gate_when_idle(self, storage: Any) -> None:
         """Blocks, so that the gate's file stays locked while a call of the storage hangs.
 
         Otherwise the next node in this folder could acknowledge points that a late ``drop`` of this one deletes.

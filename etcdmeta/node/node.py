@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import threading
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, aclosing, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -97,7 +97,7 @@ class JobRun(AgentJobRun):
     """Give it to each point that the run writes. Later runs have greater ones, so a late write replaces nothing."""
 
 
-class DatabaseNode(BaseNode[LocalShards, _Serving]):
+class DatabaseNode(BaseNode):
     """A node of a clustered database that keeps its rows in ``storage``.
 
     It is an `Agent` that also serves the status page, replicates writes, reads from any owner, moves shards, catches up
@@ -126,6 +126,8 @@ class DatabaseNode(BaseNode[LocalShards, _Serving]):
     """
 
     _times: NodeTimes
+    _require_serving: Callable[[], _Serving]
+    _wait_until_serving: Callable[[], Coroutine[Any, Any, _Serving]]
 
     def __init__(
         self,
@@ -552,7 +554,7 @@ class DatabaseNode(BaseNode[LocalShards, _Serving]):
 
     async def _make_parts(
         self, gate: Gate, shards: LocalShards, certificates: ServerCertificates | None
-    ) -> EngineParts[_Serving]:
+    ) -> EngineParts:
         store, node_id = self.store, self.node_id
         await run_in_thread(self._open_digests, gate, shards)
         guarded = GuardedShards(gate, shards, self._times)

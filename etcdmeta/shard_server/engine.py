@@ -30,6 +30,7 @@ class Engine(Protocol):
         """Answers for the entries with ``start <= time < end``. A shard that does not exist has none.
 
         It may refuse the request with `InvalidQuery`. After any other error, or if it hangs, another owner is asked.
+        Writes of the shard wait meanwhile, so an answer that takes seconds can get this owner marked.
         """
 
     def export(self, shard_id: int) -> Generator[bytes, None, None]:

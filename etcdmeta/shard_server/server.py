@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import aclosing
 from functools import partial
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.tls import ServerCertificates
@@ -49,8 +49,11 @@ class _Serving(NamedTuple):
     calls: LoopCalls
 
 
-class ShardServer(BaseNode[StorageCalls, _Serving]):
+class ShardServer(BaseNode):
     """A node that keeps entries in ``engine``. It starts like an `Agent`. Then any event loop may write and query."""
+
+    _require_serving: Callable[[], _Serving]
+    _wait_until_serving: Callable[[], Coroutine[Any, Any, _Serving]]
 
     def __init__(
         self,
@@ -131,7 +134,7 @@ class ShardServer(BaseNode[StorageCalls, _Serving]):
 
     async def _make_parts(
         self, gate: Gate, storage: StorageCalls, certificates: ServerCertificates | None
-    ) -> EngineParts[_Serving]:
+    ) -> EngineParts:
         owner = GuardedEngine(gate, self._engine, storage, self._times)
         peers = EntryPeers(owner, certificates)
         self._parts.push_async_callback(peers.close)

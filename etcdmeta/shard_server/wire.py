@@ -11,7 +11,15 @@ from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.dataplane.query_limits import DEFAULT_QUERY_TIMEOUT_SECONDS, MAX_REQUEST_BYTES, check_answer_size
 from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.dataplane.wire import port
-from etcdmeta.dataplane.wire.client import OnProgress, PeerClient, await_result, receive_stream, relay, write_own
+from etcdmeta.dataplane.wire.client import (
+    OnProgress,
+    PeerClient,
+    SentRequest,
+    await_result,
+    receive_stream,
+    relay,
+    write_own,
+)
 from etcdmeta.dataplane.wire.encoding import (
     NODE_HEADER,
     PROBE_PATH,
@@ -91,17 +99,18 @@ class EntryPeers(PeerClient):
     def query(self, owner: Destination, question: Question) -> Answering:
         if owner.node_id == self._own.node_id:
             return relay(self._own.query(owner.ticket, question), owner_error)
-        times = f"&start={question.start}&end={question.end}"
+        times = f"&start={question.start:d}&end={question.end:d}"
         request = self.request("POST", owner, QUERY_PATH, query=times, body=question.request, body_type=_BYTES)
         return receive_stream(owner, request, _receive_answer)
 
     def export(self, source: Destination) -> AsyncGenerator[bytes, None]:
         return receive_stream(source, self.request("GET", source, EXPORT_PATH), _receive_parts)
 
-    async def _check_answer(self, to: Destination, _path: str, _body_type: str, response: ClientResponse) -> None:
+    async def _check_answer(self, sent: SentRequest, response: ClientResponse) -> None:
         # A port names its node only on the paths that it has for nodes.
         if response.ok and NODE_HEADER not in response.headers:
-            raise ShardUnavailable(f"{to.host} does not keep entries", remedy="run the same kind of node on all hosts")
+            remedy = "run the same kind of node on all hosts"
+            raise ShardUnavailable(f"{sent.to.host} does not keep entries", remedy=remedy)
 
 
 async def _receive_answer(stream: StreamReader) -> Answering:

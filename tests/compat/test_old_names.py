@@ -12,6 +12,7 @@ import signal
 import subprocess
 import sys
 from importlib import import_module
+from typing import Generic, TypeVar
 from unittest.mock import AsyncMock
 
 import pytest
@@ -25,6 +26,7 @@ from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.copies.copying import CopyJob
 from etcdmeta.model.durations import HOUR
+from etcdmeta.node import DatabaseNode
 from etcdmeta.records.pb.backup_pb2 import BackupHeader
 from tests.influxdb.fixture_files import FIXTURES
 
@@ -36,6 +38,16 @@ def store(etcd_cluster, etcd_prefix):
     with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix) as opened:
         opened.add_node("db-1:8088")
         yield opened
+
+
+def test_a_subclass_of_the_node_may_have_any_other_base():
+    class Plugin(metaclass=type("Registering", (type,), {})):
+        pass
+
+    class MyNode(Generic[TypeVar("T")], DatabaseNode, Plugin):
+        pass
+
+    assert issubclass(MyNode, DatabaseNode)
 
 
 def test_every_successor_exists():

@@ -73,7 +73,7 @@ class StorageCalls:
     async def run(self, call: Call, work: Callable[[], T]) -> T:
         """Runs ``work`` in a thread, when it has the shard's turn.
 
-        Raises only `ShardUnavailable` and `PointsRefused`.
+        Raises only `ShardUnavailable` and `PointsRefused`. Before ``work`` raises `ShardDamaged`, it tells the gate.
 
         A thread cannot be interrupted, so the shard's turn lasts until the work returns, even if this has raised. Any
         later call for the shard therefore sees its effect, and the caller need not stay in the gate.

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, suppress
 from http import HTTPStatus
-from typing import ClassVar, TypeVar
+from typing import ClassVar, NamedTuple, TypeVar
 
 from aiohttp import (
     ClientConnectorError,
@@ -42,6 +42,15 @@ _MAX_ERROR_BYTES = 4096
 T = TypeVar("T")
 OnProgress = Callable[[int], None]
 _ConvertError = Callable[[str, str], EtcdMetaError]
+
+
+class SentRequest(NamedTuple):
+    """What the checks of a `PeerClient` know of a request."""
+
+    to: Destination
+    path: str
+    body_type: str
+    may_lack_path: bool
 
 
 class PeerClient(ABC):
@@ -109,6 +118,7 @@ class PeerClient(ABC):
             headers[encoding.CAN_WAIT_HEADER] = "1"
             good_statuses.add(HTTPStatus.ACCEPTED)
         timeout = _SILENCE if on_progress is None else _WHILE_ROUTER_WAITS
+        sent = SentRequest(to, path, body_type, self._may_lack_path(to, path))
         has_answer = False
         self.unanswered_since.setdefault(to.node_id, clock.monotonic())
         try:
@@ -117,7 +127,7 @@ class PeerClient(ABC):
             ) as response:
                 has_answer = True
                 self._note_answer(to.node_id, response)
-                await self._check_answer(to, path, body_type, response)
+                await self._check_answer(sent, response)
                 if on_progress is not None:
                     _report_progress_header(response, on_progress)
                 if response.status not in good_statuses:
@@ -125,16 +135,20 @@ class PeerClient(ABC):
                 yield response
         except (ClientError, OSError, EOFError) as error:
             if not has_answer and not isinstance(error, ClientConnectorError | TimeoutError):
-                self._explain_hang_up(to, path, body_type)
+                self._explain_hang_up(sent)
             cause, remedy = explain_client_error(error, uses_tls=self._certificates is not None, has_answer=has_answer)
             failure = ShardUnavailable(f"no complete answer from {to.host}: {cause}", remedy=remedy)
             raise note_silence(failure, Silence.NO_CONNECTION) from error
 
+    def _may_lack_path(self, _to: Destination, _path: str) -> bool:
+        """Returns whether the metadata, before a request, leaves open that the node does not know its path."""
+        return False
+
     @abstractmethod
-    async def _check_answer(self, to: Destination, path: str, body_type: str, response: ClientResponse) -> None:
+    async def _check_answer(self, sent: SentRequest, response: ClientResponse) -> None:
         """Raises an error if the node does not know the request. A route of its author may have answered instead."""
 
-    def _explain_hang_up(self, to: Destination, path: str, body_type: str) -> None:  # noqa: B027 - it is optional
+    def _explain_hang_up(self, sent: SentRequest) -> None:  # noqa: B027 - it is optional
         """May raise another error if the node has closed the connection without an answer."""
 
 

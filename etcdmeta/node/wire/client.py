@@ -12,7 +12,7 @@ from aiohttp import ClientResponse
 
 from etcdmeta import clock
 from etcdmeta.agent.tls import ServerCertificates
-from etcdmeta.dataplane.wire.client import PeerClient, read_error, receive_stream
+from etcdmeta.dataplane.wire.client import PeerClient, SentRequest, read_error, receive_stream
 from etcdmeta.dataplane.wire.encoding import REASON_HEADER
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.node.data.pages import PageBudget
@@ -114,28 +114,33 @@ class NodeClient(PeerClient):
         request = self.request("GET" if body is None else "POST", owner, path, query=query, body=body)
         return receive_stream(owner, request, questions.receive_answer)
 
-    async def _check_answer(self, to: Destination, path: str, body_type: str, response: ClientResponse) -> None:
-        peer, status, reason = self.known[to.node_id], response.status, response.headers.get(REASON_HEADER)
-        peer.note_answer(response.headers)
-        _require_abilities(to, peer, path, body_type, status)
-        if reason == TombstonesFirst.reason:
-            raise TombstonesFirst((await read_error(to, response)).message)
-        if path in _COMPARING_PATHS and status != HTTPStatus.OK:
-            is_refusal_of_gate = status == HTTPStatus.SERVICE_UNAVAILABLE and bool(reason)
-            # Older nodes refuse an unknown path in many ways, or hang up. From a newer one that is a fault, and a copy
-            # without digests would lose the checksums of its rows.
-            if status in _UNKNOWN_PATH or not (is_refusal_of_gate or peer.knows_digests()):
-                raise CannotCompare
+    def _may_lack_path(self, to: Destination, path: str) -> bool:
+        # Older nodes refuse an unknown path in many ways, or hang up. From a newer one that is a fault, and a copy
+        # without digests would lose the checksums of its rows.
+        return path in _COMPARING_PATHS and not self.known[to.node_id].knows_digests()
 
-    def _explain_hang_up(self, to: Destination, path: str, body_type: str) -> None:
-        peer = self.known[to.node_id]
-        if path in _COMPARING_PATHS and not peer.knows_digests():
+    async def _check_answer(self, sent: SentRequest, response: ClientResponse) -> None:
+        peer, status, reason = self.known[sent.to.node_id], response.status, response.headers.get(REASON_HEADER)
+        peer.note_answer(response.headers)
+        _require_abilities(sent.to, peer, sent.path, sent.body_type, status)
+        if status in (HTTPStatus.OK, HTTPStatus.NO_CONTENT):
+            return
+        if reason == TombstonesFirst.reason:
+            raise TombstonesFirst((await read_error(sent.to, response)).message)
+        is_refusal_of_gate = status == HTTPStatus.SERVICE_UNAVAILABLE and bool(reason)
+        is_unknown_path = sent.path in _COMPARING_PATHS and status in _UNKNOWN_PATH
+        if is_unknown_path or (sent.may_lack_path and not is_refusal_of_gate):
             raise CannotCompare
-        if path in encoding.FILES_PATHS and peer.knows_files:
+
+    def _explain_hang_up(self, sent: SentRequest) -> None:
+        peer = self.known[sent.to.node_id]
+        if sent.may_lack_path:
+            raise CannotCompare
+        if sent.path in encoding.FILES_PATHS and peer.knows_files:
             peer.knows_files = False  # Rows take far longer, so only a second hang-up counts as an older release.
-        elif path in _REPLACEABLE_PATHS:
+        elif sent.path in _REPLACEABLE_PATHS:
             raise PathUnknown
-        if body_type == encoding.COLUMNS_TYPE:
+        if sent.body_type == encoding.COLUMNS_TYPE:
             raise ColumnsUnknown
 
 
