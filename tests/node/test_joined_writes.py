@@ -452,17 +452,18 @@ def test_small_writes_pass_large_ones_that_are_being_converted(site, node, now):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "limit", ["backlogs.MAX_WRITES", "asking.intake.MAX_BYTES", "owner.write_queue.MAX_WAITING_BYTES"]
+    "limit",
+    ["dataplane.backlogs.MAX_WRITES", "node.asking.intake.MAX_BYTES", "dataplane.write_queue.MAX_WAITING_BYTES"],
 )
 def test_a_flood_of_one_database_leaves_room_for_another(site, node, now, monkeypatch, limit):
     flooded, quiet = (create_database(site, now) for _ in range(2))
     body = "\n".join(f"cpu,host=a v=1 {now + time}" for time in range(1000))
-    monkeypatch.setattr(f"etcdmeta.node.{limit}", 5 if limit.endswith("WRITES") else 5 * len(body))
+    monkeypatch.setattr(f"etcdmeta.{limit}", 5 if limit.endswith("WRITES") else 5 * len(body))
 
     async def scenario():
         with hold(site, flooded, now):
             flood = [site.background.submit(post, node, flooded, body) for _ in range(8)]
-            if "owner" not in limit:
+            if "write_queue" not in limit:
                 status, text = await next(asyncio.as_completed(map(asyncio.wrap_future, flood)))
                 assert (status, f"of them for the database '{flooded}'" in text) == (503, True)
             assert [post(node, quiet, lines)[0] for lines in (f"cpu v=1 {now}", body)] == [204, 204]

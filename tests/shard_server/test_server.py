@@ -112,6 +112,7 @@ def hanging(server, method):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("unforked")
 def test_a_program_with_tls_and_a_password_imports_nothing_of_rows(rig, etcd_cluster_factory, tmp_path):
     tls = rig.tls
     etcd = etcd_cluster_factory(1, tls=TlsFiles(tls.client_ca, tls.cert, tls.key), extra_args=["--bcrypt-cost=4"])
