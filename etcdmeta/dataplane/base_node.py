@@ -113,7 +113,7 @@ class BaseNode(Agent):
 
     @abstractmethod
     def _open_storage(self) -> Any:
-        """Returns what calls the engine, once there is a gate. It has ``close`` and ``join``, like `StorageCalls`."""
+        """Makes the object that calls the engine. It has ``close`` and ``join``, like `StorageCalls`."""
 
     @abstractmethod
     def _make_port(self, certificates: ServerCertificates | None, access: PortAccess | None) -> NodePort[Any]:
@@ -121,7 +121,7 @@ class BaseNode(Agent):
 
     @abstractmethod
     async def _make_parts(self, gate: Gate, storage: Any, certificates: ServerCertificates | None) -> EngineParts:
-        """Makes what needs the gate. The node has joined, or has the metadata from its cache file."""
+        """Makes the parts that need the gate. The node has joined, or has the metadata from its cache file."""
 
     # --- For requests
 

@@ -27,7 +27,7 @@ class Engine(Protocol):
         """Returns when the entries are durable. Creates the shard if necessary. `PointsRefused` fails all of them."""
 
     def answer(self, shard_id: int, request: bytes, start: int, end: int) -> bytes:
-        """Answers for the entries with ``start <= time < end``. A shard that does not exist has none.
+        """Answers a request about the entries with ``start <= time < end``. A shard that does not exist has none.
 
         It may refuse the request with `InvalidQuery`. After any other error, or if it hangs, another owner is asked.
         Writes of the shard wait meanwhile, so an answer that takes seconds can get this owner marked.

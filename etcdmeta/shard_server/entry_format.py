@@ -18,7 +18,7 @@ _HEADER = struct.Struct(">qII")
 
 
 def check_entries(entries: Sequence[Entry]) -> None:
-    """Raises an error for what cannot be sent. The router would take a failed send for the owner's fault."""
+    """Refuses entries that cannot be sent. Otherwise the router would mark an owner for the failed send."""
     size = 0
     for index, entry in enumerate(entries):
         if rule := _find_broken_rule(entry):

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Generator, Sequence
+from contextlib import closing, suppress
 from functools import partial
 from typing import NamedTuple
 
-from etcdmeta.dataplane.storage.calls import StorageCalls
 from etcdmeta.dataplane.storage.hangs import Call
 from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.dataplane.streams import WORKING, Working
@@ -17,6 +16,7 @@ from etcdmeta.dataplane.write_queue import WriteQueue
 from etcdmeta.errors import InvalidQuery, ShardUnavailable
 from etcdmeta.replication import Gate, Ticket
 from etcdmeta.shard_server.engine import Engine, Entry
+from etcdmeta.shard_server.engine_calls import EngineCalls
 
 Answering = AsyncGenerator[bytes | Working, None]
 """Yields `WORKING` now and then, and finally the whole answer."""
@@ -31,9 +31,9 @@ class Question(NamedTuple):
 
 
 class GuardedEngine:
-    """The methods raise the errors of `Admission` and of `StorageCalls`."""
+    """Writes, queries and exports this node's shards. It raises the errors of `Admission` and of `StorageCalls`."""
 
-    def __init__(self, gate: Gate, engine: Engine, calls: StorageCalls, times: DataPlaneTimes) -> None:
+    def __init__(self, gate: Gate, engine: Engine, calls: EngineCalls, times: DataPlaneTimes) -> None:
         self.node_id = gate.node_id
         self.writes = WriteQueue(gate.node_id, self._write, times.send_timeout)
         self._gate = gate
@@ -43,7 +43,8 @@ class GuardedEngine:
 
     async def _write(self, ticket: Ticket, entries: Sequence[Entry]) -> None:
         async with self._gate.admit(ticket) as shard_id:
-            store = partial(self._engine.store, shard_id, entries)
+            # The router may send the same list to other owners, so the engine must not be able to change it.
+            store = partial(self._engine.store, shard_id, tuple(entries))
             await self._calls.run(Call("store", shard_id, Purpose.WRITE), store)
 
     async def query(self, ticket: Ticket, question: Question) -> Answering:
@@ -68,7 +69,7 @@ class GuardedEngine:
         return answer
 
     def _ask_engine(self, shard_id: int, question: Question) -> bytes | InvalidQuery:
-        """Returns a refusal of the request, because `StorageCalls` would take a raised one for a fault of the node."""
+        """Returns the engine's answer or its refusal. A raised refusal would count as a fault of the node."""
         try:
             answer = self._engine.answer(shard_id, question.request, question.start, question.end)
         except InvalidQuery as refusal:
@@ -76,15 +77,14 @@ class GuardedEngine:
         return _require_bytes(answer)
 
     async def export(self, ticket: Ticket) -> AsyncGenerator[bytes, None]:
-        """Is inside the gate only while it reads a part or the end, so no receiver can hold up a deletion."""
+        """Yields the parts of a shard. It leaves the gate between them, so that no receiver can delay a deletion."""
         async with self._gate.export(ticket) as shard_id:
             resume = self._gate.prepare_resume(ticket)
-            call = Call("export", shard_id, Purpose.BACKGROUND)
-            parts = await self._calls.run(call, partial(self._engine.export, shard_id))
+        call, parts = Call("export", shard_id, Purpose.BACKGROUND), self._read_parts(shard_id)
         try:
             while True:
                 async with resume():
-                    part = await self._calls.run(call, partial(_read_part, parts))
+                    part = await self._calls.run(call, partial(next, parts, None))
                 if part is None:
                     return
                 yield part
@@ -92,10 +92,10 @@ class GuardedEngine:
             with suppress(ShardUnavailable):  # The engine may have a file open.
                 await self._calls.run(call, parts.close)
 
-
-def _read_part(parts: Iterator[bytes]) -> bytes | None:
-    """Returns None only at the end. A None from the engine would otherwise make half a copy look complete."""
-    return next(map(_require_bytes, parts), None)
+    def _read_parts(self, shard_id: int) -> Generator[bytes, None, None]:
+        with closing(self._engine.export(shard_id)) as parts:
+            # A None from the engine would look like the end, and so make half a copy count as complete.
+            yield from map(_require_bytes, parts)
 
 
 def _require_bytes(result: object) -> bytes:

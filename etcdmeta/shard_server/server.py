@@ -22,7 +22,6 @@ from etcdmeta.dataplane.query_limits import (
     check_request,
     run_with_deadline,
 )
-from etcdmeta.dataplane.storage.calls import StorageCalls
 from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.dataplane.wire.access import PortAccess
 from etcdmeta.model.times import AnyTime, to_time
@@ -31,6 +30,7 @@ from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.replication.reads import find_current_owners
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 from etcdmeta.shard_server.engine import Engine, Entry
+from etcdmeta.shard_server.engine_calls import EngineCalls
 from etcdmeta.shard_server.entry_format import check_entries
 from etcdmeta.shard_server.owner import GuardedEngine, Question
 from etcdmeta.shard_server.transfer import EntryTransfer
@@ -123,8 +123,8 @@ class ShardServer(BaseNode):
 
     # --- The parts for entries, in the order in which `BaseNode` asks for them
 
-    def _open_storage(self) -> StorageCalls:
-        return StorageCalls(self, self._note_storage_failure, self._times)
+    def _open_storage(self) -> EngineCalls:
+        return EngineCalls(self, self._note_storage_failure, self._times)
 
     def _make_port(self, certificates: ServerCertificates | None, access: PortAccess | None) -> EntryPort:
         async def wait_for_owner() -> GuardedEngine:
@@ -133,7 +133,7 @@ class ShardServer(BaseNode):
         return EntryPort(wait_for_owner, (), certificates, access)
 
     async def _make_parts(
-        self, gate: Gate, storage: StorageCalls, certificates: ServerCertificates | None
+        self, gate: Gate, storage: EngineCalls, certificates: ServerCertificates | None
     ) -> EngineParts:
         owner = GuardedEngine(gate, self._engine, storage, self._times)
         peers = EntryPeers(owner, certificates)

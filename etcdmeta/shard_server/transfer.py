@@ -6,18 +6,18 @@ from contextlib import aclosing
 from functools import partial
 
 from etcdmeta.copies.shard_transfer import CopyJob, ShardTransfer
-from etcdmeta.dataplane.storage.calls import StorageCalls
 from etcdmeta.dataplane.storage.hangs import LONG_CALL_SECONDS, Call
 from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.replication import Destination
 from etcdmeta.shard_server.engine import Engine
+from etcdmeta.shard_server.engine_calls import EngineCalls
 from etcdmeta.shard_server.wire import EntryPeers
 
 
 class EntryTransfer(ShardTransfer):
     """A copy fetches the whole shard, and merges it into what the node has."""
 
-    def __init__(self, engine: Engine, calls: StorageCalls, peers: EntryPeers) -> None:
+    def __init__(self, engine: Engine, calls: EngineCalls, peers: EntryPeers) -> None:
         self._engine = engine
         self._calls = calls
         self._peers = peers

@@ -194,6 +194,32 @@ def test_an_export_that_yields_none_is_no_copy(rig, shard):
 
 
 @pytest.mark.long
+def test_a_method_that_has_not_run_has_stored_nothing(rig, shard):
+    async def never_runs(*_):
+        pass
+
+    (source, other), (target,) = shard.owners, shard.others
+    target.storage.merge = never_runs
+    rig.store.begin_copy(shard.id, source.node_id, target.node_id)
+    rig.wait_for(lambda now: now.shard(shard.id).owner(target.node_id).status != "copying")
+    assert shard.statuses()[target.node_id] == "failed"
+    other.storage.store = other.storage.merge = never_runs
+    write(source, shard, b"second", first=1)
+    assert shard.statuses()[other.node_id] != "active"
+
+
+@pytest.mark.long
+def test_damage_that_an_engine_finds_is_logged(shard, caplog):
+    def find_damage():
+        raise errors.ShardDamaged("a line is cut off")
+
+    owner = shard.owners[0]
+    owner.storage.before["answer"] = find_damage
+    assert query(owner, shard) == b"first"
+    wait_until(lambda: "a line is cut off" in caplog.text)
+
+
+@pytest.mark.long
 def test_a_hanging_engine_is_reported_and_another_owner_answers(rig, shard):
     owner = shard.owners[0]
     with hanging(owner, "answer") as is_hanging:

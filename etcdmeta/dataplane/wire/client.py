@@ -141,7 +141,7 @@ class PeerClient(ABC):
             raise note_silence(failure, Silence.NO_CONNECTION) from error
 
     def _may_lack_path(self, _to: Destination, _path: str) -> bool:
-        """Returns whether the metadata, before a request, leaves open that the node does not know its path."""
+        """Returns whether the node may be too old for this path. It is called before the request is sent."""
         return False
 
     @abstractmethod
