@@ -86,7 +86,7 @@ MODULES: dict[str, str] = {
     "node.sharing": "node.repair.sharing",
     "node.slices": "node.storage.slices",
     "node.slow_owners": "dataplane.asking.slow_owners",
-    "node.source_errors": "node.repair.source_errors",
+    "node.source_errors": "dataplane.wire.source_errors",
     "node.storage": "node.storage.base",
     "node.storage_calls": "dataplane.storage.calls",
     "node.table_column": "node.tables.table_column",

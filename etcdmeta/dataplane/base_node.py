@@ -24,12 +24,14 @@ from etcdmeta.dataplane.loop_calls import LoopCalls, make_stopping_error
 from etcdmeta.dataplane.storage.full_disk import FullDiskCheck
 from etcdmeta.dataplane.storage.unwritable_disk import UnwritableDiskCheck
 from etcdmeta.dataplane.times import DataPlaneTimes
+from etcdmeta.dataplane.traffic.failing_requests import FailingRequests
+from etcdmeta.dataplane.traffic.load_meter import LoadMeter
 from etcdmeta.dataplane.wire.access import PortAccess, check_own_certificate
 from etcdmeta.dataplane.wire.client import PeerClient
 from etcdmeta.dataplane.wire.port import NodePort
 from etcdmeta.dataplane.wire.reachability import Reachability
 from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
-from etcdmeta.model.entities import ProbeReport
+from etcdmeta.model.entities import NodeLoad, ProbeReport
 from etcdmeta.model.names import is_loopback
 from etcdmeta.page import page_routes
 from etcdmeta.replication import Gate
@@ -94,6 +96,7 @@ class BaseNode(Agent):
         self._full_disk = FullDiskCheck(folder, self)
         self._unwritable_disk = UnwritableDiskCheck(folder, self)
         self._reachability: Reachability | None = None
+        self._load_meter = LoadMeter(times.load_window)
         self._serving: Any = None
         self._is_stopping = False
         self._has_started = asyncio.Event()
@@ -231,6 +234,20 @@ class BaseNode(Agent):
             start()
 
     # --- What the node reports
+
+    def _watch_requests(self, kind: type[FailingRequests]) -> FailingRequests:
+        """Makes the object that must learn how each request has ended. The node reports what it finds."""
+        failing = kind(
+            lambda: self.store,
+            self._times.lasting_problem,
+            is_live=lambda: self.fence() is not None,
+            is_hindered=self._problems.can_requests_hang,
+        )
+        self._problems.add_source(failing.find_problems)
+        return failing
+
+    def _measure_load(self) -> NodeLoad:
+        return self._load_meter.measure()
 
     def _report_probes(self) -> ProbeReport:
         """The results of probes. The port is open before the node is live, so even the first record has a report."""

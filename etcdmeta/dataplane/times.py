@@ -41,6 +41,11 @@ class DataPlaneTimes(CopyTimes, AgentTimes):
     slow_owner_memory: float = 10.0
     """After this time, an owner that was slow gets a new chance."""
 
+    # --- Reports
+
+    load_window: float = 30.0
+    """The reported load is the mean of this time. It spans several batches of a client that sends every 10 s."""
+
     # --- The start and the shutdown
 
     start_wait: float = 1.0

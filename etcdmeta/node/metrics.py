@@ -1,166 +1,44 @@
-"""`NodeMetrics`: counts and times what a node does for its clients, for Prometheus and for its `LoadMeter`.
-
-A request counts at the node that its client has called, and not at the owners. So a sum over all nodes has it once.
-"""
+"""`NodeMetrics`: adds reads of rows, the intake and the author's routes to what each kind of node measures."""
 
 from __future__ import annotations
 
-import asyncio
-import threading
 from collections.abc import Callable, Iterator
-from contextlib import aclosing, contextmanager, suppress
-from enum import StrEnum
+from contextlib import aclosing, contextmanager
 from weakref import WeakSet
 
-from prometheus_client import CollectorRegistry, Counter, Histogram
-from prometheus_client.core import Metric
-from prometheus_client.registry import Collector
+from prometheus_client import CollectorRegistry, Counter
 
 from etcdmeta import clock, errors
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH
-from etcdmeta.agent.metric_families import counter
-from etcdmeta.agent.metrics import DURATION_BUCKETS, MAX_LABELLED_DATABASES
+from etcdmeta.dataplane.traffic.failing_requests import FailingRequests
+from etcdmeta.dataplane.traffic.load_meter import LoadMeter
+from etcdmeta.dataplane.traffic.metrics import RequestKind, RequestMetrics
 from etcdmeta.dataplane.wire.encoding import is_busy
-from etcdmeta.model.entities import NodeProblemKind
 from etcdmeta.node.asking.intake import take_admission_time
 from etcdmeta.node.data.batches import count_points, last_key
 from etcdmeta.node.data.streams import Pages
-from etcdmeta.node.failing_requests import FailingRequests
-from etcdmeta.node.load_meter import LoadMeter
 from etcdmeta.node.wire.busy_answers import BusyAnswers
 from etcdmeta.store import MetaStore
 
-_BUCKETS = (*DURATION_BUCKETS, 30.0, 60.0)
-_BUSY = "busy"
-_OTHER_REASON = "other"
-_REASONS: dict[type[errors.EtcdMetaError], str] = {
-    errors.InvalidInput: "invalid",
-    errors.NotFound: "not_found",
-    errors.AccessRefused: "denied",
-    errors.WaitTimedOut: "timeout",
-    errors.Unavailable: "unavailable",
-    errors.StoreClosed: "unavailable",
-}
 
-
-class RequestKind(StrEnum):
-    """The values of the label ``operation``."""
-
-    WRITE = "write"
-    READ = "read"
-    QUERY = "query"
-    OTHER = "other"  # any other request that the node's port refuses
-
-
-class _PointsByDatabase(Collector):
-    """Has a series for each of the first databases that get points. One that is dropped makes room for another.
-
-    The label is an id, because the metrics need no password, and the names of databases do.
-    """
-
-    def __init__(self, get_store: Callable[[], MetaStore]) -> None:
-        self._get_store = get_store
-        self._lock = threading.Lock()
-        self._points: dict[int, int] = {}
-        self._other_points = 0
-
-    def count(self, database_id: int | None, points: int) -> None:
-        with self._lock:
-            has_room = len(self._points) < MAX_LABELLED_DATABASES
-            if database_id is not None and (has_room or database_id in self._points):
-                self._points[database_id] = self._points.get(database_id, 0) + points
-            else:
-                self._other_points += points
-
-    def collect(self) -> Iterator[Metric]:
-        with self._lock:
-            self._forget_dropped()
-            values = {str(database_id): points for database_id, points in self._points.items()}
-            values["other"] = self._other_points
-        text = "Points acknowledged to clients, by database."
-        yield counter("database_points_written", text, values, "database_id")
-
-    def _forget_dropped(self) -> None:
-        with suppress(errors.EtcdMetaError):  # A node that is starting or stopping has no snapshot.
-            existing = self._get_store().latest().tables.databases
-            self._points = {key: points for key, points in self._points.items() if key in existing}
-
-
-class NodeMetrics:
-    """Any thread may use it. ``get_store`` may raise `Unavailable` while the node is starting.
-
-    The name of a database comes from a client, and can be anything. So only the ids of existing ones are kept.
-    """
+class NodeMetrics(RequestMetrics):
+    """The metrics of a `DatabaseNode`."""
 
     def __init__(
         self, registry: CollectorRegistry, load: LoadMeter, failing: FailingRequests, get_store: Callable[[], MetaStore]
     ) -> None:
-        self._load = load
-        self._failing = failing
-        self._get_store = get_store
-        self._written_by_database = _PointsByDatabase(get_store)
-        registry.register(self._written_by_database)
+        super().__init__(registry, load, failing, get_store)
         self._busy_answers = BusyAnswers(registry)
-        self._written = Counter("etcdmeta_points_written", "Points acknowledged to clients.", registry=registry)
         self._read = Counter("etcdmeta_points_read", "Points that reads have returned to clients.", registry=registry)
-        self._refusals = Counter(
-            "etcdmeta_refused_requests",
-            "Requests of clients that were refused, or have failed in whole or in part.",
-            ("operation", "reason"),
-            registry=registry,
-        )
-        self._storage_calls = Histogram(
-            "etcdmeta_storage_call_seconds",
-            "Duration of calls of the storage, without the wait for their turn.",
-            ("method",),
-            buckets=_BUCKETS,
-            registry=registry,
-        )
-        durations = Histogram(
-            "etcdmeta_request_seconds",
-            "Duration of successful requests of clients.",
-            ("operation",),
-            buckets=_BUCKETS,
-            registry=registry,
-        )
-        # Prometheus sees no increase in a series that begins at 1.
-        self._durations = {kind: durations.labels(kind) for kind in RequestKind if kind is not RequestKind.OTHER}
-        for kind in RequestKind:
-            for reason in (_BUSY, *_REASONS.values(), _OTHER_REASON):
-                self._refusals.labels(kind, reason)
         self._counted: WeakSet[BaseException] = WeakSet()
         """An error on its way from a call of the node through `admitting` to the port must count only once."""
 
     # --- Calls of the node
 
-    @contextmanager
-    def writing(self, database: str) -> Iterator[None]:
-        """Measures a write. The duration includes the time in the intake, because the client waits for that too."""
+    def _find_start_of_write(self) -> float:
+        """The duration includes the time in the intake, because the client waits for that too."""
         admitted_at = take_admission_time()
-        began = clock.monotonic() if admitted_at is None else admitted_at
-        with self._noting_outcome(RequestKind.WRITE, database):
-            yield
-        self._durations[RequestKind.WRITE].observe(clock.monotonic() - began)
-        self._load.count_write()
-
-    def count_written(self, database: str, points: int) -> None:
-        self._written.inc(points)
-        self._written_by_database.count(self._find_database_id(database), points)
-        self._load.count_points(written=points)
-
-    def _find_database_id(self, name: str) -> int | None:
-        try:
-            database = self._get_store().latest().find_database(name)
-        except errors.EtcdMetaError:  # The node is starting or stopping, or the record is quarantined.
-            return None
-        return None if database is None else database.id
-
-    @contextmanager
-    def querying(self, database: str) -> Iterator[None]:
-        began = clock.monotonic()
-        with self._noting_outcome(RequestKind.QUERY, database):
-            yield
-        self._durations[RequestKind.QUERY].observe(clock.monotonic() - began)
+        return clock.monotonic() if admitted_at is None else admitted_at
 
     async def reading(self, database: str, pages: Pages) -> Pages:
         """Passes the pages on. The duration leaves out the time that the client takes between them."""
@@ -185,9 +63,6 @@ class NodeMetrics:
         self._read.inc(points)
         self._load.count_points(read=points)
 
-    def time_storage_call(self, method: str, seconds: float) -> None:
-        self._storage_calls.labels(method).observe(seconds)
-
     # --- Refusals
 
     @contextmanager
@@ -209,37 +84,11 @@ class NodeMetrics:
         if not self._is_counted(error):
             self._count_refusal(kind, error)
 
-    @contextmanager
-    def _noting_outcome(self, kind: RequestKind, database: str) -> Iterator[None]:
-        problem = NodeProblemKind.WRITES_FAIL if kind is RequestKind.WRITE else NodeProblemKind.READS_FAIL
-        try:
-            yield
-        except (Exception, asyncio.CancelledError) as error:
-            if isinstance(error, errors.EtcdMetaError):
-                self._count_refusal(kind, error, database)
-            self._failing.note_error(problem, database, error)
-            raise
-        self._failing.note_success(problem, database)
-
     def _count_refusal(self, kind: RequestKind, error: errors.EtcdMetaError, database: str = "") -> None:
         self._counted.add(error)
-        self._refusals.labels(kind, _name_reason(error)).inc()
-        if kind is not RequestKind.WRITE:
-            return
-        if is_busy(error):
-            self._load.count_refused_write(self._find_database_id(database))
-        else:
-            self._load.count_write()
+        super()._count_refusal(kind, error, database)
 
     def _is_counted(self, error: BaseException) -> bool:
         """A route may have replaced the error that was counted by one with better advice."""
         earlier = error.__context__
         return error in self._counted or (earlier is not None and self._is_counted(earlier))
-
-
-def _name_reason(error: errors.EtcdMetaError) -> str:
-    if is_busy(error):
-        return _BUSY
-    if isinstance(error, errors.NotAcknowledged) and error.failures:
-        _, error = error.failures[0]
-    return next((reason for kind, reason in _REASONS.items() if isinstance(error, kind)), _OTHER_REASON)

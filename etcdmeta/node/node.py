@@ -25,7 +25,6 @@ from etcdmeta.dataplane.loop_calls import LoopCalls
 from etcdmeta.dataplane.query_limits import DEFAULT_QUERY_TIMEOUT_SECONDS
 from etcdmeta.dataplane.wire.access import PortAccess
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed
-from etcdmeta.model.entities import NodeLoad
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
 from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
 from etcdmeta.node.asking.check_threads import CheckThreads
@@ -46,9 +45,8 @@ from etcdmeta.node.data.queries import Edge
 from etcdmeta.node.data.rows import AnyPoint, Row
 from etcdmeta.node.data.selection import Selection, check_selection
 from etcdmeta.node.data.streams import Pages
-from etcdmeta.node.failing_requests import FailingRequests
+from etcdmeta.node.failing_requests import FailingRowRequests
 from etcdmeta.node.issued_versions import IssuedVersions
-from etcdmeta.node.load_meter import LoadMeter
 from etcdmeta.node.metrics import NodeMetrics
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.repair.digest_saving import DigestSaver
@@ -154,14 +152,7 @@ class DatabaseNode(BaseNode):
         self._check_write = None if check_write is None else partial(check_write, self)
         self._missing_disk = MissingDiskCheck(self._find_disk_problem, self)
         self._intake = Intake()
-        self._load_meter = LoadMeter(times.load_window)
-        failing = FailingRequests(
-            lambda: self.store,
-            times.lasting_problem,
-            is_live=lambda: self.fence() is not None,
-            is_hindered=self._problems.can_requests_hang,
-        )
-        self._problems.add_source(failing.find_problems)
+        failing = self._watch_requests(FailingRowRequests)
         self._node_metrics = NodeMetrics(self._metrics.registry, self._load_meter, failing, lambda: self.store)
 
     # --- Writes and reads
@@ -636,9 +627,6 @@ class DatabaseNode(BaseNode):
     def _make_run(self, job: Job, fence: Fence, stopping: threading.Event) -> JobRun:
         version = self._job_versions[job.name].reserve(1)
         return JobRun(node=self, fence=fence, version=version, now=self.now(), stopping=stopping)
-
-    def _measure_load(self) -> NodeLoad:
-        return self._load_meter.measure()
 
     def _look_at_disk(self) -> None:
         self._missing_disk.look()

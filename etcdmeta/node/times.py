@@ -39,9 +39,6 @@ class NodeTimes(DataPlaneTimes):
     longest_busy_pause: float = 5.0
     """See `choose_busy_pause`."""
 
-    load_window: float = 30.0
-    """The reported load is the mean of this time. It spans several batches of a client that sends every 10 s."""
-
     def choose_busy_pause(self, refusals: int) -> float:
         """How long a copy or a verification waits after so many answers in a row that the other node is busy."""
         return backoff_delay(refusals, random.random(), first=0.2, maximum=self.longest_busy_pause)

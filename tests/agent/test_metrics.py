@@ -20,9 +20,9 @@ from etcdmeta.agent.metrics import AgentMetrics, outcome_label
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.commands.damage import CountStart
 from etcdmeta.consensus.local import LocalStrategy
+from etcdmeta.dataplane.traffic.load_meter import LoadMeter
 from etcdmeta.errors import DatabaseNotFound, EtcdMetaError
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.node.load_meter import LoadMeter
 from etcdmeta.node.metrics import NodeMetrics
 from etcdmeta.services.base import ServiceNote
 from etcdmeta.services.runner import ServiceStatus

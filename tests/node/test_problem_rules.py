@@ -17,7 +17,7 @@ from etcdmeta.model.liveness_reports import Urgency, urgency_of_change
 from etcdmeta.model.node_problems import select_reported
 from etcdmeta.node.asking import check_threads
 from etcdmeta.node.asking.check_threads import CheckThreads
-from etcdmeta.node.failing_requests import FailingRequests
+from etcdmeta.node.failing_requests import FailingRowRequests
 from etcdmeta.node.issued_versions import IssuedVersions
 from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.records import keys
@@ -41,7 +41,7 @@ def clock():
 
 
 def make_requests(store, *, is_live=True, is_hindered=False):
-    return FailingRequests(
+    return FailingRowRequests(
         lambda: store, DEFAULT_TIMES.lasting_problem, is_live=lambda: is_live, is_hindered=lambda: is_hindered
     )
 

@@ -14,13 +14,13 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 
 from etcdmeta import errors
+from etcdmeta.dataplane.traffic.load_meter import LoadMeter
 from etcdmeta.model.entities import NodeLoad
 from etcdmeta.model.load import find_busy_nodes
 from etcdmeta.node import DataPoint, TableLayout
 from etcdmeta.node.asking.intake import Intake
 from etcdmeta.node.data.batches import from_rows
 from etcdmeta.node.data.rows import Row
-from etcdmeta.node.load_meter import LoadMeter
 from etcdmeta.node.metrics import NodeMetrics
 from etcdmeta.reference.front import make_routes
 from etcdmeta.report.busy_nodes import BusyNodeItem, warn_of_busy_nodes
@@ -187,7 +187,7 @@ def test_one_warning_covers_all_busy_nodes(of_first, of_second, named, advice):
 
 
 def test_only_existing_databases_have_a_series_and_their_number_is_limited(meta_store, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.metrics.MAX_LABELLED_DATABASES", 2)
+    monkeypatch.setattr("etcdmeta.dataplane.traffic.metrics.MAX_LABELLED_DATABASES", 2)
     registry = CollectorRegistry()
     metrics = NodeMetrics(registry, LoadMeter(30), Mock(), lambda: meta_store)
     a, b, c = (str(meta_store.create_database(name).id) for name in "abc")
@@ -217,7 +217,7 @@ def test_the_databases_with_the_most_refusals_are_named(meta_store, monkeypatch,
             raise errors.NodeBusy("too many writes are waiting")
         with pytest.raises(errors.InvalidInput), metrics.admitting("e"):
             raise errors.InvalidInput("this is not because of the load")
-    monkeypatch.setattr("etcdmeta.node.load_meter._MAX_PERIODS", math.inf)
+    monkeypatch.setattr("etcdmeta.dataplane.traffic.load_meter._MAX_PERIODS", math.inf)
     assert meter.measure() == NodeLoad(refused_fraction=0.5, refused_database_ids=tuple(ids[name] for name in named))
 
 

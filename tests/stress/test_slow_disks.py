@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
 from queue import SimpleQueue
-from unittest.mock import Mock
 from urllib.request import urlopen
 
 import pytest
@@ -121,7 +120,7 @@ def test_owner_that_does_not_join_is_not_marked_because_its_peer_does(site, acce
     older, joining = shard.owners
     slow_down(joining, 0.25, merges)
     slow_down(older, 0.25, merges)
-    older._serving.shards._shards._merges._find_budget = lambda _: Mock(measure=lambda _: 1)
+    older._serving.shards._shards._merges._measure = lambda *_: 1
     others = [send_rows(owner, shard, number, {}) for number in range(1, 17) for owner in shard.owners]
     accepted("entered", 16)
     shard.others[0].write(shard.database, make_points(1, first=100), timeout=TIMEOUT)

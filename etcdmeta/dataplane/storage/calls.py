@@ -118,12 +118,29 @@ class StorageCalls:
         return timer
 
     async def finish(self, call: Call, timer: HangTimer[T]) -> T:
-        await _wait_for(call, timer)
+        await self._wait_for(call, timer)
         if timer.work.cancelled():
             raise make_stopping_refusal()
         if not timer.work.done():
             raise _hanging(call)
         return timer.work.result()
+
+    async def _wait_for(self, call: Call, timer: HangTimer[Any]) -> None:
+        try:
+            if call.ends_at_hang:
+                await timer.wait()
+            else:
+                # The call may only be slow, and would be so at each try. Its caller decides how long to wait.
+                await asyncio.wait([timer.work])
+        except asyncio.CancelledError:
+            await self.outlast(timer)
+            raise
+
+    async def outlast(self, timer: HangTimer[Any]) -> None:
+        """Holds up a cancelled caller until its call has returned or hangs, even if it is cancelled again."""
+        while not timer.is_over:
+            with suppress(asyncio.CancelledError):
+                await timer.wait()
 
     # --- Refusals and errors
 
@@ -212,26 +229,6 @@ def submit_call(threads: Threads, work: Callable[[], T]) -> asyncio.Future[T]:
     except RuntimeError as error:
         remedy = "check its limits for processes and memory"
         raise ShardUnavailable("the node cannot start a thread for its storage", remedy=remedy) from error
-
-
-async def _wait_for(call: Call, timer: HangTimer[Any]) -> None:
-    """Waits for a call. A cancellation takes effect only when the call has returned or hangs."""
-    try:
-        if call.ends_at_hang:
-            await timer.wait()
-        else:
-            # The call may only be slow, and would be so at each try. Routers, readers and jobs decide how long to wait.
-            await asyncio.wait([timer.work])
-    except asyncio.CancelledError:
-        await outlast(timer)
-        raise
-
-
-async def outlast(timer: HangTimer[Any]) -> None:
-    """Waits until a call has returned or hangs, even if the task is cancelled meanwhile."""
-    while not timer.is_over:
-        with suppress(asyncio.CancelledError):
-            await timer.wait()
 
 
 def make_stopping_refusal() -> ShardUnavailable:

@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 
 from etcdmeta import clock
 from etcdmeta.dataplane.asking.parallel import run_all
+from etcdmeta.dataplane.bisection import Bisection
 from etcdmeta.errors import EtcdMetaError, InvalidTime, NotAcknowledged, PointsRefused, ShardUnavailable
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
@@ -22,7 +23,6 @@ from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
 from etcdmeta.node.asking.small_writes import JoinedRows
 from etcdmeta.node.asking.write_check import JoinedCheck, WriteChecker
-from etcdmeta.node.bisection import Bisection
 from etcdmeta.node.data.batches import int64, replace_column
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.wire.deletion_peers import RowsDeleted

@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from etcdmeta.dataplane.bisection import Bisection
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.node.asking.batch_router import WriteOptions
 from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.pieces import Piece
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
-from etcdmeta.node.bisection import Bisection
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, open_points
 from etcdmeta.node.data.rows import AnyPoint

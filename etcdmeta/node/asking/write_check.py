@@ -11,10 +11,10 @@ from weakref import WeakSet
 import pyarrow as pa
 
 from etcdmeta.callbacks import run_callback, run_without_exit
+from etcdmeta.dataplane.bisection import Bisection
 from etcdmeta.errors import EtcdMetaError, NotFound, WaitTimedOut
 from etcdmeta.node.asking.batch_router import WriteOptions
 from etcdmeta.node.asking.check_threads import CheckThreads
-from etcdmeta.node.bisection import Bisection
 from etcdmeta.store import MetaStore
 
 PATIENCE_SECONDS = 0.1

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from etcdmeta.copies.copying import CopyJob
 from etcdmeta.dataplane.streams import WORKING, Working
+from etcdmeta.dataplane.wire.source_errors import blaming_source
 from etcdmeta.errors import NodeBusy
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, time_range
@@ -21,7 +22,7 @@ from etcdmeta.node.data.digests import RANGE_ROWS, Comparison
 from etcdmeta.node.data.rows import RowKey, key_before
 from etcdmeta.node.data.streams import OwnerPages
 from etcdmeta.node.data.windows import ALL_TIMES, TimeRange, WindowDigests
-from etcdmeta.node.repair.source_errors import blaming_source
+from etcdmeta.node.owner.deletions import TombstonesFirst
 from etcdmeta.node.repair.time_progress import TimeProgress
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
@@ -107,7 +108,7 @@ class RowFetch:
         """Asks again while the source is busy with writes from before the copy."""
         with suppress(PathUnknown):
             for refusals in itertools.count(1):
-                with blaming_source(), suppress(NodeBusy):
+                with blaming_source(unless=TombstonesFirst), suppress(NodeBusy):
                     return await self._peers.export_digests(self._source, has_tombstones=self._has_tombstones)
                 await asyncio.sleep(self._times.choose_busy_pause(refusals))
         return None
@@ -115,7 +116,7 @@ class RowFetch:
     async def _fetch_all(self) -> OwnerPages:
         self.progress = TimeProgress([ALL_TIMES], self.progress.possible)
         self.progress.begin(ALL_TIMES)
-        with blaming_source():
+        with blaming_source(unless=TombstonesFirst):
             async with aclosing(self._peers.export(self._source)) as pages:
                 async for rows in pages:
                     await self._note_rows(rows)
@@ -140,7 +141,7 @@ class RowFetch:
         comparison = part.comparison
         ask = partial(self._peers.export_differences, self._source, has_tombstones=self._has_tombstones)
         for refusals in itertools.count(1):
-            with blaming_source(), suppress(NodeBusy):
+            with blaming_source(unless=TombstonesFirst), suppress(NodeBusy):
                 if not comparison.wants_rows:
                     async with ask(comparison) as differences:
                         async for rows in differences.pages:  # In a merge, a damaged source sends all that it has.

@@ -10,14 +10,15 @@ from contextlib import AsyncExitStack, aclosing, suppress
 
 from etcdmeta.copies.copy_failure import SourceFailed
 from etcdmeta.copies.copying import CopyJob
+from etcdmeta.dataplane.wire.source_errors import blaming_source
 from etcdmeta.errors import EtcdMetaError, NodeBusy, PointsRefused
 from etcdmeta.model.names import format_size
 from etcdmeta.node.data.file_choice import FileRequest
 from etcdmeta.node.data.whole_files import OfferedDigest, WholeFiles, remove_name
 from etcdmeta.node.data.windows import TimeRange, Windows
+from etcdmeta.node.owner.deletions import TombstonesFirst
 from etcdmeta.node.owner.whole_files import ExportedFiles
 from etcdmeta.node.repair.copy_reports import CopyReports
-from etcdmeta.node.repair.source_errors import blaming_source
 from etcdmeta.node.storage.file_export import ExportEnd, SentFile
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
@@ -87,7 +88,7 @@ class FileFetch:
     async def _ask(self, request: FileRequest, *, has_tombstones: bool) -> ExportedFiles:
         """Asks again while the source is busy with writes from before the copy."""
         for refusals in itertools.count(1):
-            with blaming_source(), suppress(NodeBusy):
+            with blaming_source(unless=TombstonesFirst), suppress(NodeBusy):
                 parts = self._peers.files.export(self._source, request, has_tombstones=has_tombstones)
                 async with aclosing(parts):
                     async for part in parts:

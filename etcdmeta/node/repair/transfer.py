@@ -8,6 +8,7 @@ from contextlib import aclosing, suppress
 from etcdmeta.copies.copying import CopyJob, ShardTransfer
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.dataplane.streams import WORKING
+from etcdmeta.dataplane.wire.source_errors import blaming_source
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.files_after_restore_rules import find_owner
 from etcdmeta.model.snapshot import Snapshot
@@ -19,7 +20,6 @@ from etcdmeta.node.repair.fetching import RowFetch
 from etcdmeta.node.repair.file_fetching import FileFetch
 from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.repair.sharing import RowSharing
-from etcdmeta.node.repair.source_errors import blaming_source
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import Peers
@@ -56,7 +56,7 @@ class RowTransfer(ShardTransfer):
 
     @property
     def can_measure_shards(self) -> bool:
-        return self._shards.sizes.can_measure
+        return self._shards.can_measure
 
     async def measure_shards(self) -> Mapping[int, int | None]:
         return await self._shards.sizes.measure_all()
@@ -127,7 +127,7 @@ class RowTransfer(ShardTransfer):
 
     async def _copy_tombstones(self, job: CopyJob, reports: CopyReports) -> None:
         source = Destination(job.source.node_id, job.source.host, job.ticket)
-        with blaming_source():
+        with blaming_source(unless=TombstonesFirst):
             tombstones = await self._peers.deletions.list_tombstones(source, TicketUse.EXPORT)
         if tombstones:
             await self._shards.deletions.add(job.shard.id, tombstones)

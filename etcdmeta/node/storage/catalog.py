@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from etcdmeta import clock
-from etcdmeta.node.storage.base import AnyStorage
+from etcdmeta.node.storage.base import AnyStorage, BaseStorage
 from etcdmeta.node.storage.saved_digests import SavedDigests
 from etcdmeta.node.storage.shard_state import ShardState
 from etcdmeta.replication.markers import MarkerFolder
@@ -40,6 +40,12 @@ class ShardCatalog:
         self._listings = Throttle()
 
     # --- What is in memory. These methods do not block.
+
+    @property
+    def can_measure(self) -> bool:
+        """Whether the storage has `BaseStorage.shard_bytes`. An older one may use that name for a number."""
+        method = getattr(type(self.storage), "shard_bytes", None)
+        return callable(method) and method is not BaseStorage.shard_bytes
 
     def peek(self, shard_id: int) -> ShardState:
         """Returns the state of a shard, only for reading. It keeps none for a shard that was never used."""
@@ -89,6 +95,9 @@ class ShardCatalog:
 
     def list_ids(self) -> set[int]:
         return {int(shard_id) for shard_id in self.storage.shards()} | self.rescued.list_ids()
+
+    def measure(self, shard_id: int) -> object:
+        return self.storage.shard_bytes(shard_id)
 
     def find_unopened(self) -> set[int]:
         """Returns the shards that have files, and that this process has not opened yet."""

@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
+from operator import attrgetter
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -15,6 +16,8 @@ import pyarrow as pa
 from etcdmeta import clock
 from etcdmeta.dataplane.storage.calls import StorageCalls
 from etcdmeta.dataplane.storage.hangs import LONG_CALL_SECONDS, Call
+from etcdmeta.dataplane.storage.merges import JoinedMerges, make_merge_call
+from etcdmeta.dataplane.storage.sizes import LocalSizes
 from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.durable_files import sync_folder
@@ -46,12 +49,10 @@ from etcdmeta.node.storage.compactions import LocalCompactions
 from etcdmeta.node.storage.deletions import LocalDeletions
 from etcdmeta.node.storage.digests import LocalDigests
 from etcdmeta.node.storage.intact_rows import BlockingPages, IntactRows
-from etcdmeta.node.storage.merges import JoinedMerges, make_merge_call
 from etcdmeta.node.storage.query_calls import QueryCalls
 from etcdmeta.node.storage.room import require_room
 from etcdmeta.node.storage.salvage import has_valid_rows, salvage
 from etcdmeta.node.storage.scan_end import ScanEnd
-from etcdmeta.node.storage.sizes import LocalSizes
 from etcdmeta.node.storage.slices import RangeSlices
 from etcdmeta.node.storage.whole_files import LocalFiles
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
@@ -95,13 +96,15 @@ class LocalShards:
         self._catalog = ShardCatalog(storage, on_damage)
         self.stored = self._catalog.recorded
         self._calls = StorageCalls(reports, on_failure, times, require_disk, on_duration)
-        self._merges = JoinedMerges(self._calls, self._store_written, self._find_budget)
+        self._merges = JoinedMerges[Batch](
+            self._calls, "merge", self._store_written, self._measure_page, attrgetter("nbytes")
+        )
         self.queries = QueryCalls(storage, self._calls, times)
         self.deletions = LocalDeletions(self._catalog, self._calls, times, supervisor or Supervisor())
         self.digests = LocalDigests(self._catalog, self._calls)
         self.files = LocalFiles(self._catalog, self._calls)
         self.compactions = LocalCompactions(self._catalog, self._calls, times)
-        self.sizes = LocalSizes(self._catalog, require_disk, times)
+        self.sizes = LocalSizes(self._catalog, "shard_bytes", require_disk, times)
         self._last_stored_at = -math.inf
 
     def close(self) -> None:
@@ -140,6 +143,9 @@ class LocalShards:
     def _find_budget(self, shard_id: int) -> PageBudget:
         return PageBudget.AS_COLUMNS if self.has_columns(shard_id) else PageBudget.AS_ROWS
 
+    def _measure_page(self, shard_id: int, rows: Batch) -> float:
+        return self._find_budget(shard_id).measure(rows)
+
     async def merge_copied(self, shard_id: int, rows: Batch) -> None:
         """Stores the rows of a copy. One that had no checksum at its source stays unchecked: it may have changed."""
         shard = self._shard(shard_id)
@@ -151,7 +157,7 @@ class LocalShards:
         budget = self._find_budget(shard_id)
         # The source may have sent a larger page than this storage takes at once.
         for page in budget.split(rows, budget.rows):
-            call = make_merge_call(shard_id, [page], Purpose.BACKGROUND)
+            call = make_merge_call("merge", shard_id, page.nbytes, Purpose.BACKGROUND)
             await self._calls.run(call, partial(merge, page))
 
     async def merge_healing(self, shard_id: int, rows: Batch) -> None:
@@ -435,9 +441,13 @@ class LocalShards:
     async def list_ids(self) -> list[int]:
         return await self._list(self._catalog.list_ids)
 
+    @property
+    def can_measure(self) -> bool:
+        return self._catalog.can_measure
+
     async def measure(self, shard_id: int) -> int | None:
         """See `LocalSizes.measure`."""
-        return await self.sizes.measure(shard_id)
+        return await self.sizes.measure(shard_id) if self.can_measure else None
 
     async def watch_files(self) -> None:
         """Looks at each shard once, and then for single files that vanish. `LostShardSearch` finds whole shards.

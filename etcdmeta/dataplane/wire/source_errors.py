@@ -9,20 +9,20 @@ from aiohttp import SocketTimeoutError
 
 from etcdmeta.copies.copy_failure import SourceFailed
 from etcdmeta.errors import EtcdMetaError
-from etcdmeta.node.owner.deletions import TombstonesFirst
 
 _STOPPED_SENDING = (SocketTimeoutError, EOFError)
 
 
 @contextmanager
-def blaming_source() -> Iterator[None]:
-    """For a request of `Peers`. Raises `SourceFailed` if the source has refused it, or has stopped sending.
+def blaming_source(*, unless: type[EtcdMetaError] | tuple[()] = ()) -> Iterator[None]:
+    """Raises `SourceFailed` if the source has refused a request, or has stopped sending.
 
     An error of the connection stays as it is: it may be the target that cannot connect, and then another one helps.
+    ``unless``: a refusal that the caller handles.
     """
     try:
         yield
-    except TombstonesFirst:
+    except unless:
         raise
     except EtcdMetaError as error:
         if error.__cause__ is None or isinstance(error.__cause__, _STOPPED_SENDING):

@@ -6,40 +6,42 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Generic, TypeVar
 
-from etcdmeta.dataplane.storage.calls import StorageCalls, outlast
+from etcdmeta.dataplane.bisection import Bisection
+from etcdmeta.dataplane.storage.calls import StorageCalls
 from etcdmeta.dataplane.storage.hangs import Call
 from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.hang_timer import HangTimer
-from etcdmeta.node.bisection import Bisection
-from etcdmeta.node.data.batches import NO_ROWS, Batch
-from etcdmeta.node.data.pages import PageBudget
+
+Items = TypeVar("Items")
+"""The data of one write."""
 
 _SLOWEST_BYTES_PER_SECOND = 1_000_000
 """A merge of large values gets the extra time that they would need at this speed."""
 
 
 @dataclass(slots=True, eq=False)
-class _Write:
-    """``call``: the latest one that has got its rows."""
+class _Write(Generic[Items]):
+    """``items``: None once its sender has left. ``call``: the latest one that has got them."""
 
-    rows: Batch
+    items: Items | None
     result: asyncio.Future[None] = field(default_factory=asyncio.Future)
     call: HangTimer[None] | None = None
 
 
 @dataclass(slots=True, eq=False)
-class _Page:
+class _Page(Generic[Items]):
     """The writes of one call. ``share``: how much of a page they fill; it is measured only once another one comes."""
 
-    writes: list[_Write]
+    writes: list[_Write[Items]]
     share: float | None = None
 
-    def try_to_add(self, write: _Write, budget: PageBudget) -> bool:
+    def try_to_add(self, write: _Write[Items], measure: Callable[[Items], float]) -> bool:
         if self.share is None:
-            self.share = sum(budget.measure(own.rows) for own in self.writes)
-        share = self.share + budget.measure(write.rows)
+            self.share = sum(map(measure, _list_items(self.writes)))
+        share = self.share + sum(map(measure, _list_items([write])))
         if share > 1:
             return False
         self.writes.append(write)
@@ -47,58 +49,62 @@ class _Page:
         return True
 
 
-class JoinedMerges:
+class JoinedMerges(Generic[Items]):
     """Belongs to one event loop. No write waits for others to come: a call takes those that are there at its turn.
 
-    ``store`` gets the id of a shard and the rows of some writes, in a thread. ``find_budget`` returns the size of a
-    shard's pages.
+    - ``store`` gets the id of a shard and the items of some writes, in a thread. ``method`` is its name in the log.
+    - ``measure`` returns which part of one call for a shard the items fill. A whole call is 1.
     """
 
     def __init__(
         self,
         calls: StorageCalls,
-        store: Callable[[int, Sequence[Batch]], None],
-        find_budget: Callable[[int], PageBudget],
+        method: str,
+        store: Callable[[int, Sequence[Items]], None],
+        measure: Callable[[int, Items], float],
+        count_bytes: Callable[[Items], int],
     ) -> None:
         self._calls = calls
+        self._method = method
         self._store = store
-        self._find_budget = find_budget
-        self._open: dict[int, _Page] = {}
+        self._measure = measure
+        self._count_bytes = count_bytes
+        self._open: dict[int, _Page[Items]] = {}
         """By shard id, the newest page that still waits for its turn."""
         self._tasks: set[asyncio.Task[None]] = set()
         """Keeps references to them, as asyncio requires."""
 
-    async def merge(self, shard_id: int, rows: Batch) -> None:
-        """Returns or raises what `StorageCalls.run` would for these rows alone, and is cancelled in the same way."""
-        write = _Write(rows)
+    async def merge(self, shard_id: int, items: Items) -> None:
+        """Returns or raises what `StorageCalls.run` would for these items alone, and is cancelled in the same way."""
+        write = _Write(items)
         page = self._open.get(shard_id)
-        if page is None or not page.try_to_add(write, self._find_budget(shard_id)):
+        if page is None or not page.try_to_add(write, partial(self._measure, shard_id)):
             self._open[shard_id] = self._begin(shard_id, write)
         try:
             await write.result
         except asyncio.CancelledError:
-            write.rows = NO_ROWS  # Its page may wait for long, and nothing counts these bytes any more.
+            write.items = None  # Its page may wait for long, and nothing counts these bytes any more.
             if write.call is not None:
-                await outlast(write.call)
+                await self._calls.outlast(write.call)
             raise
 
-    def _begin(self, shard_id: int, write: _Write) -> _Page:
+    def _begin(self, shard_id: int, write: _Write[Items]) -> _Page[Items]:
         page = _Page([write])
         task = asyncio.create_task(self._run(shard_id, page))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return page
 
-    async def _run(self, shard_id: int, page: _Page) -> None:
+    async def _run(self, shard_id: int, page: _Page[Items]) -> None:
         search = Bisection(await self._try_to_store(shard_id, page), has_failed=True)
         for halves in search:
             tries = [self._try_to_store(shard_id, _Page(list(half))) for half in halves]
             for failed in await asyncio.gather(*tries):
                 search.split(failed)
 
-    async def _try_to_store(self, shard_id: int, page: _Page) -> list[_Write]:
+    async def _try_to_store(self, shard_id: int, page: _Page[Items]) -> list[_Write[Items]]:
         """Returns the writes that have failed together. All others get their results."""
-        turn = Call("merge", shard_id, Purpose.WRITE)
+        turn = Call(self._method, shard_id, Purpose.WRITE)
         try:
             await self._calls.take_turn(turn)
         except EtcdMetaError as refusal:
@@ -112,33 +118,37 @@ class JoinedMerges:
         self._calls.end_turn(turn)
         return []
 
-    async def _store_in_turn(self, shard_id: int, writes: list[_Write]) -> list[_Write]:
+    async def _store_in_turn(self, shard_id: int, writes: list[_Write[Items]]) -> list[_Write[Items]]:
         try:
             await self._call(shard_id, writes)
         except Exception as error:  # noqa: BLE001 - the callers raise it
             if len(writes) > 1:
-                # The rows of any one write may be the cause. An error for the others would get this owner marked.
+                # The items of any one write may be the cause. An error for the others would get this owner marked.
                 return writes
             _end(writes, error)
         else:
             _end(writes, None)
         return []
 
-    async def _call(self, shard_id: int, writes: Sequence[_Write]) -> None:
-        batches = [write.rows for write in writes]
-        call = make_merge_call(shard_id, batches, Purpose.WRITE)
+    async def _call(self, shard_id: int, writes: Sequence[_Write[Items]]) -> None:
+        batches = _list_items(writes)
+        call = make_merge_call(self._method, shard_id, sum(map(self._count_bytes, batches)), Purpose.WRITE)
         timer = self._calls.start(call, partial(self._store, shard_id, batches))
         for write in writes:
             write.call = timer
         await self._calls.finish(call, timer)
 
 
-def make_merge_call(shard_id: int, batches: Sequence[Batch], purpose: Purpose) -> Call:
-    size = sum(rows.nbytes for rows in batches)
-    return Call("merge", shard_id, purpose, extra_seconds=size // _SLOWEST_BYTES_PER_SECOND)
+def make_merge_call(method: str, shard_id: int, size: int, purpose: Purpose) -> Call:
+    """Makes a call that stores ``size`` bytes."""
+    return Call(method, shard_id, purpose, extra_seconds=size // _SLOWEST_BYTES_PER_SECOND)
 
 
-def _end(writes: Sequence[_Write], error: Exception | None) -> None:
+def _list_items(writes: Sequence[_Write[Items]]) -> list[Items]:
+    return [write.items for write in writes if write.items is not None]
+
+
+def _end(writes: Sequence[_Write[Items]], error: Exception | None) -> None:
     for write in writes:
         if write.result.done():  # Its sender has left.
             continue

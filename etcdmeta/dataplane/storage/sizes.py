@@ -6,14 +6,12 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from etcdmeta.dataplane.storage.calls import make_stopping_refusal, make_storage_threads, submit_call
+from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.size_record import to_size
-from etcdmeta.node.storage.base import BaseStorage
-from etcdmeta.node.storage.catalog import ShardCatalog
-from etcdmeta.node.times import NodeTimes
 from etcdmeta.threads import Threads
 
 log = logging.getLogger("etcdmeta.node")
@@ -24,15 +22,30 @@ _UNCHANGED_SHARDS_PER_LOOK = 50
 """A storage may compact by itself, so all shards are measured in turn. An idle node with many must stay idle."""
 
 
+class SizedShards(Protocol):
+    """What `LocalSizes` needs of a storage. The methods run in its threads."""
+
+    def list_ids(self) -> set[int]: ...
+
+    def take_changed(self) -> dict[int, bool]:
+        """Returns the shards whose files may have changed since the last call, with False for dropped ones."""
+
+    def measure(self, shard_id: int) -> object:
+        """Returns what the author's code says."""
+
+
 class LocalSizes:
-    """Measures the shards of this node. For ``require_disk``, see `StorageCalls`.
+    """Measures the shards of this node. ``method`` is for the log. For ``require_disk``, see `StorageCalls`.
 
     The calls have threads of their own, and take no turns. So they delay no write, and if one fails or hangs, that is
     neither damage nor a problem of the storage.
     """
 
-    def __init__(self, catalog: ShardCatalog, require_disk: Callable[[], None], times: NodeTimes) -> None:
-        self._catalog = catalog
+    def __init__(
+        self, shards: SizedShards, method: str, require_disk: Callable[[], None], times: DataPlaneTimes
+    ) -> None:
+        self._shards = shards
+        self._method = method
         self._require_disk = require_disk
         self._times = times
         self._thread_for_all = make_storage_threads(1)
@@ -45,12 +58,6 @@ class LocalSizes:
         """It is replaced and never changed, because callers keep it."""
         self._next_in_turn: list[int] = []
         self._logged_faults: set[type] = set()
-
-    @property
-    def can_measure(self) -> bool:
-        """Whether the storage has `BaseStorage.shard_bytes`. An older one may use that name for a number."""
-        method = getattr(type(self._catalog.storage), "shard_bytes", None)
-        return callable(method) and method is not BaseStorage.shard_bytes
 
     def close(self) -> None:
         self._is_closed = True
@@ -66,7 +73,7 @@ class LocalSizes:
 
     async def measure(self, shard_id: int) -> int | None:
         """The bytes of one shard at this moment. None if that is unknown, for whatever reason."""
-        if not self.can_measure or self._is_slow:
+        if self._is_slow:
             return None
         try:
             result = self._submit(self._thread_for_one, partial(self._ask_storage, shard_id))
@@ -105,11 +112,11 @@ class LocalSizes:
         return self._sizes
 
     def _update(self) -> None:
-        changed = self._catalog.take_changed()
+        changed = self._shards.take_changed()
         gone = {shard_id for shard_id, may_have_files in changed.items() if not may_have_files}
         due = set(changed)
         if not self._next_in_turn:
-            listed = self._catalog.list_ids()
+            listed = self._shards.list_ids()
             gone = (due | self._sizes.keys()) - listed
             due |= listed.difference(self._sizes)
             self._next_in_turn = sorted(listed)
@@ -126,18 +133,18 @@ class LocalSizes:
 
     def _ask_storage(self, shard_id: int) -> int | None:
         try:
-            answer: object = self._catalog.storage.shard_bytes(shard_id)
+            answer = self._shards.measure(shard_id)
             size = to_size(answer)
         except FileNotFoundError:
             return None  # The call may overlap a drop or a compaction. The shard is measured again after those.
         except BaseException as error:
             if self._is_new_fault(error):
-                log.warning("the size of shard %d is unknown: shard_bytes() has failed", shard_id, exc_info=error)
+                log.warning("the size of shard %d is unknown: %s() has failed", shard_id, self._method, exc_info=error)
             return None
         if size is None and answer is not None and self._is_new_fault(answer):
             shown = answer if isinstance(answer, int | float) else type(answer).__name__  # It might hold points.
-            message = "the size of shard %d is unknown: shard_bytes() has returned %s, and not an int of at least 0"
-            log.warning(message, shard_id, shown)
+            message = "the size of shard %d is unknown: %s() has returned %s, and not an int of at least 0"
+            log.warning(message, shard_id, self._method, shown)
         return size
 
     def _is_new_fault(self, error_or_answer: object) -> bool:
