@@ -15,7 +15,7 @@ from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_ori
 PACKAGE = "etcdmeta"
 _PROTOCOLS = re.compile(r"__(a?enter|a?exit|a?iter|a?next|await|len|getitem|contains|call)__")
 _OPAQUE = re.compile(
-    r"etcdmeta\.(\w+\.pb|model\.(tables|persistentmap|timeindex)|store\.internals|(agent|copies|node)\.times)\b"
+    r"etcdmeta\.(\w+\.pb|model\.(tables|persistentmap|timeindex)|store\.internals|(agent|copies|dataplane|node)\.times)\b"
 )
 """Modules with protobuf messages, which their schemas describe, with the inside of snapshots and stores, and with the
 times that only etcdmeta's own tests set."""

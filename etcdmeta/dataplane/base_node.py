@@ -133,7 +133,7 @@ class BaseNode(Agent):
         if serving is not None:
             return serving
         if self._is_stopping:
-            raise make_stopping_error()
+            raise make_stopping_error(self._failure)
         raise Unavailable("the node has not started yet", remedy="wait until it is ready, or use another node")
 
     async def _wait_until_serving(self) -> Any:

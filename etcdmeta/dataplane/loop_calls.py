@@ -9,7 +9,7 @@ from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
-from etcdmeta.errors import InvalidInput, StoreClosed
+from etcdmeta.errors import EtcdMetaError, InvalidInput, StoreClosed
 
 T = TypeVar("T")
 
@@ -123,5 +123,7 @@ async def _close_generator(generator: AsyncGenerator[Any, None]) -> None:
         await generator.aclose()
 
 
-def make_stopping_error() -> StoreClosed:
-    return StoreClosed("the node is stopping", remedy="repeat the request at another node")
+def make_stopping_error(cause: EtcdMetaError | None = None) -> StoreClosed:
+    """``cause``: why the node has ended by itself."""
+    message = "the node is stopping" if cause is None else f"the node has ended: {cause.message}"
+    return StoreClosed(message, remedy="repeat the request at another node")

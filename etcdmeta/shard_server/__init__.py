@@ -1,5 +1,10 @@
-"""The beginning of a server for engines with data of their own. Nothing here is public, and its wire may change.
+"""A safe cluster around your own engine: ``ShardServer(agent_config, MyEngine(folder))``.
 
-It adds only entries of opaque bytes to `etcdmeta.dataplane`: `engine` is what an author implements, `owner` calls that
-inside the gate, `wire` reaches other owners, `transfer` copies shards, and `server` joins them.
+You write an `Engine`, which keeps shards of entries on one machine, in any format. `ShardServer` does everything
+between machines, and never looks into your bytes. ``etcdmeta help shard-server`` shows how.
 """
+
+from etcdmeta.shard_server.engine import Engine, Entry
+from etcdmeta.shard_server.server import ShardServer
+
+__all__ = ["Engine", "Entry", "ShardServer"]

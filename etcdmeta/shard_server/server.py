@@ -1,41 +1,40 @@
-"""`ShardServer`: what opaque entries add to a `BaseNode`."""
+"""`ShardServer`: what opaque entries add to a `BaseNode`, which starts and stops the parts."""
 
 from __future__ import annotations
 
+import inspect
+import logging
 from collections.abc import Callable, Coroutine, Iterable
-from contextlib import aclosing
-from functools import partial
-from operator import attrgetter
 from typing import Any, NamedTuple
 
 from etcdmeta.agent.config import AgentConfig
+from etcdmeta.agent.jobs import Job
 from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.callbacks import run_callback
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
-from etcdmeta.dataplane.asking.failover import Failover
-from etcdmeta.dataplane.asking.parallel import map_in_parallel
-from etcdmeta.dataplane.asking.slow_owners import SlowOwners
 from etcdmeta.dataplane.base_node import BaseNode, EngineParts
 from etcdmeta.dataplane.loop_calls import LoopCalls
-from etcdmeta.dataplane.query_limits import (
-    DEFAULT_QUERY_TIMEOUT_SECONDS,
-    check_answer_size,
-    check_request,
-    run_with_deadline,
-)
+from etcdmeta.dataplane.query_limits import DEFAULT_QUERY_TIMEOUT_SECONDS, check_request
 from etcdmeta.dataplane.times import DataPlaneTimes
+from etcdmeta.dataplane.traffic.failing_requests import FailingRequests
+from etcdmeta.dataplane.traffic.metrics import RequestMetrics
 from etcdmeta.dataplane.wire.access import PortAccess
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
 from etcdmeta.model.times import AnyTime, to_time
-from etcdmeta.replication import AsyncRouter, Destination, Gate, ShardRead
+from etcdmeta.replication import Gate
 from etcdmeta.replication.gate_start import ShardFiles
-from etcdmeta.replication.reads import find_current_owners
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
+from etcdmeta.shard_server.checked_engine import CheckedEngine
+from etcdmeta.shard_server.coordinator import Coordinator
 from etcdmeta.shard_server.engine import Engine, Entry
 from etcdmeta.shard_server.engine_calls import EngineCalls
-from etcdmeta.shard_server.entry_format import check_entries
+from etcdmeta.shard_server.entries import check_entries, cut_into_batches
 from etcdmeta.shard_server.owner import GuardedEngine, Question
 from etcdmeta.shard_server.transfer import EntryTransfer
 from etcdmeta.shard_server.wire import EntryPeers, EntryPort
-from etcdmeta.store.async_store import AsyncMetaStore
+from etcdmeta.threads import Threads
+
+log = logging.getLogger("etcdmeta.node")
 
 _DEFAULT_TIMES = DataPlaneTimes()
 
@@ -44,13 +43,30 @@ class _Serving(NamedTuple):
     """The parts that exist once the node has joined."""
 
     owner: GuardedEngine
-    peers: EntryPeers
-    router: AsyncRouter[Entry]
+    coordinator: Coordinator
     calls: LoopCalls
 
 
 class ShardServer(BaseNode):
-    """A node that keeps entries in ``engine``. It starts like an `Agent`. Then any event loop may write and query."""
+    """A node of a cluster that keeps its entries in ``engine``.
+
+    It is an `Agent` that also replicates writes, queries any owner, moves shards, catches up after missed writes, heals
+    lost and damaged shards, and deletes expired ones. Start it in ``async with`` or ``with``, in one process. Then any
+    event loop may write and query; a thread without one calls ``asyncio.run(server.write(…))``. Its `store` changes the
+    metadata, as in ``server.store.create_database("logs", replicas=2)``.
+
+    - ``config``: it needs ``data_dir`` and ``host``. The node listens at ``host`` for other nodes, or at that port of
+      all addresses if the agent listens on all. With a client authority in ``tls``, the port requires mutual TLS. If
+      it names no ``services``, the node runs those of ``etcdmeta agent run``.
+    - ``on_failure``: gets the error if the running node has ended by itself, such as `NodeRemoved`. It runs in a thread
+      of its own, and should end the program. Leaving the ``with`` block raises the same error.
+    - ``grace``: seconds until a shard is dropped that the node no longer owns.
+    - ``shard_files``: only after `GateFileLost`. See `Gate`.
+    - ``jobs``: each `Job` runs on one of the nodes that have it.
+    - ``times``: for etcdmeta's own tests.
+
+    The start raises the errors of `Agent` and of `Gate`.
+    """
 
     _require_serving: Callable[[], _Serving]
     _wait_until_serving: Callable[[], Coroutine[Any, Any, _Serving]]
@@ -60,28 +76,46 @@ class ShardServer(BaseNode):
         config: AgentConfig,
         engine: Engine,
         *,
+        on_failure: Callable[[EtcdMetaError], object] | None = None,
         grace: float = DEFAULT_GRACE_SECONDS,
         shard_files: ShardFiles | None = None,
+        jobs: Iterable[Job] = (),
         times: DataPlaneTimes = _DEFAULT_TIMES,
     ) -> None:
-        """`Copying` describes ``grace``, and `Gate` describes ``shard_files``. ``times`` is for etcdmeta's tests."""
-        super().__init__(config, engine.folder, grace, times, shard_files)
-        self._shard_exists = engine.exists
-        self._engine = engine
-        self._slow_owners = SlowOwners(times)
+        _check_engine(engine)
+        _check_on_failure(on_failure)
+        super().__init__(config, engine.folder, grace, times, shard_files, jobs=jobs)
+        self._on_failure = on_failure
+        self._engine = CheckedEngine(engine, self._get_gate)
+        self._shard_exists = self._engine.exists
+        failing = self._watch_requests(FailingRequests)
+        self._requests = RequestMetrics(self._metrics.registry, self._load_meter, failing, lambda: self.store)
 
     async def write(
-        self, database: str, policy: str, entries: Iterable[Entry], *, timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS
+        self,
+        database: str,
+        policy: str,
+        entries: Iterable[Entry],
+        *,
+        min_copies: int = 1,
+        timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
     ) -> None:
-        """Stores entries on all owners that serve their shards. An empty ``policy`` means the default one.
+        """Stores entries. When this returns, every owner that serves their shards has them, now and later.
 
-        Raises the errors of `Router.write`. After `PointsRefused` for an invalid entry, and after `MessageTooLarge` for
-        more than 25 MB, nothing is stored.
+        - ``policy``: empty for the default policy.
+        - ``min_copies``: how many serving owners must have them. Others that fail are marked, and catch up later.
+        - ``timeout``: seconds for each batch. A large write is cut into batches of 10,000 entries or 2 MB.
+
+        Raises `PointsRefused` for something that is not a valid `Entry`, and stores nothing then. Raises
+        `NotAcknowledged` with the entries that are not safe, and their causes: for example the engine's
+        `PointsRefused`, `DatabaseNotFound`, or `NodeBusy` if too many writes are waiting. Raises `Unavailable` before
+        the start, and `StoreClosed` once the node is stopping. If the task is cancelled, no entry is acknowledged.
         """
         serving, listed = self._require_serving(), list(entries)
-        check_entries(listed)
-        writing = serving.router.write(database, policy, listed, timeout=timeout, series=attrgetter("series"))
-        await serving.calls.call_async(writing)
+        with self._requests.writing(database):
+            check_entries(listed)
+            writing = serving.coordinator.write(database, policy, cut_into_batches(listed), min_copies, timeout)
+            await serving.calls.call_async(writing)
 
     async def query(
         self,
@@ -93,44 +127,33 @@ class ShardServer(BaseNode):
         *,
         timeout: float = DEFAULT_QUERY_TIMEOUT_SECONDS,
     ) -> list[bytes]:
-        """Returns one owner's `Engine.answer` for each shard, those of the oldest shard groups first.
+        """Returns one `Engine.answer` for each shard between ``start`` and ``end``, the oldest shard groups first.
 
-        Raises `ShardUnavailable` if no owner of a shard answers, and `QueryTimedOut`. Raises `InvalidQuery` if an
-        engine refuses the request, if that has more than 1 MB, or if the answers have more than 100 MB.
+        Together they cover each entry that was acknowledged before the call. A shard that has never had an entry may
+        give no answer. After a shard group was truncated, an entry that was written twice can be in two answers.
+
+        If an owner fails, or has not answered within 5 s, another one is asked. Raises `ShardUnavailable` if no owner
+        of a shard answers, and `QueryTimedOut` after ``timeout`` seconds. Raises `InvalidQuery` if an engine refuses
+        the request, if that has more than 1 MB, or if the answers have more than 100 MB. Raises `DatabaseNotFound`,
+        `PolicyNotFound`, `InvalidTime`, and `Unavailable` without etcd.
         """
-        check_request(request, "split the query")
-        serving, question = self._require_serving(), Question(request, to_time(start), to_time(end))
-        ask_all = partial(self._ask_all, serving, database, policy, question)
-        return await serving.calls.call_async(run_with_deadline(ask_all, timeout))
-
-    async def _ask_all(self, serving: _Serving, database: str, policy: str, question: Question) -> list[bytes]:
-        find_shards = partial(serving.router.shards_between, database, policy)
-        ask_owner = partial(serving.peers.query, question=question)
-        answer_bytes = 0
-
-        async def ask(shard: ShardRead) -> bytes:
-            nonlocal answer_bytes
-            find_owners = partial(find_current_owners, shard, question.start, question.end, find_shards)
-            failover = Failover[bytes](shard, ask_owner, find_owners, self._slow_owners, self._times.page_timeout)
-            async with aclosing(failover):
-                answer = await failover.next_page()
-            assert answer is not None  # An owner's stream brings an answer or an error.
-            answer_bytes += len(answer)
-            check_answer_size(answer_bytes)
-            return answer
-
-        return await map_in_parallel(ask, await find_shards(question.start, question.end))
+        serving = self._require_serving()
+        with self._requests.querying(database):
+            check_request(request, "split the query")
+            question = Question(to_time(start), to_time(end), request)
+            return await serving.calls.call_async(serving.coordinator.query(database, policy, question, timeout))
 
     # --- The parts for entries, in the order in which `BaseNode` asks for them
 
     def _open_storage(self) -> EngineCalls:
-        return EngineCalls(self, self._note_storage_failure, self._times)
+        time_call = self._requests.time_storage_call
+        return EngineCalls(self._engine, self, self._note_storage_failure, self._times, time_call)
 
     def _make_port(self, certificates: ServerCertificates | None, access: PortAccess | None) -> EntryPort:
         async def wait_for_owner() -> GuardedEngine:
             return (await self._wait_until_serving()).owner
 
-        return EntryPort(wait_for_owner, (), certificates, access)
+        return EntryPort(wait_for_owner, certificates, access)
 
     async def _make_parts(
         self, gate: Gate, storage: EngineCalls, certificates: ServerCertificates | None
@@ -140,15 +163,64 @@ class ShardServer(BaseNode):
         self._parts.push_async_callback(peers.close)
 
         async def start_serving(calls: LoopCalls) -> _Serving:
-            return _Serving(owner, peers, self._make_router(peers), calls)
+            coordinator = Coordinator(self.store, self.node_id, peers, self._requests, self._load_meter, self._times)
+            return _Serving(owner, coordinator, calls)
 
-        transfer = EntryTransfer(self._engine, storage, peers)
+        transfer = EntryTransfer(self.store, self.node_id, self._engine, storage, peers)
         return EngineParts(peers, transfer, searched_shards=None, start_serving=start_serving)
 
-    def _make_router(self, peers: EntryPeers) -> AsyncRouter[Entry]:
-        async def send(to: Destination, entries: list[Entry]) -> None:
-            await peers.write(to, entries, partial(router.note_progress, to))
+    def _get_gate(self) -> Gate:
+        assert self._gate is not None  # Nothing calls the engine before there is one.
+        return self._gate
 
-        store = AsyncMetaStore(self.store)
-        router = AsyncRouter(store, send, local_node=self.node_id, send_timeout=self._times.send_timeout)
-        return router
+    # --- The end
+
+    async def _shut_down(self) -> None:
+        was_ready = self.health.is_ready  # Otherwise the start raises the error.
+        try:
+            await super()._shut_down()
+        finally:
+            if was_ready and self._failure is not None and self._on_failure is not None:
+                # It may call `stop`, which waits for this thread.
+                Threads("on-failure").submit(_tell_program, self._on_failure, self._failure)
+
+
+def _tell_program(on_failure: Callable[[EtcdMetaError], object], failure: EtcdMetaError) -> None:
+    try:
+        run_callback("on_failure", on_failure, failure)
+    except BaseException as error:  # In this thread, even SystemExit would end nothing.
+        if error is not failure:  # `stop` raises it again, and the log has it already.
+            log.exception("on_failure has raised an error; to end the program, send it a signal")
+
+
+def _check_engine(engine: object) -> None:
+    kind = type(engine).__name__
+    if not isinstance(engine, Engine) or not hasattr(engine, "folder"):
+        raise ConfigurationInvalid(
+            f"invalid engine of the type {kind}",
+            value=kind,
+            rule="it is an object of a subclass of Engine, whose constructor calls super().__init__(folder)",
+            remedy="pass MyEngine(folder)",
+        )
+    for name in sorted(Engine.__abstractmethods__):
+        if _is_async(getattr(engine, name)):
+            raise ConfigurationInvalid(
+                f"{kind}.{name} is async",
+                value=name,
+                rule="the methods of an engine block, and run in threads",
+                remedy="define it without async",
+            )
+
+
+def _check_on_failure(on_failure: object) -> None:
+    if on_failure is not None and (not callable(on_failure) or _is_async(on_failure)):
+        raise ConfigurationInvalid(
+            "invalid value for on_failure",
+            value=type(on_failure).__name__,
+            rule="it is a plain function, which runs in a thread",
+            remedy="define it as `def on_failure(error): …`, without async",
+        )
+
+
+def _is_async(function: object) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)

@@ -6,8 +6,7 @@ import pickle
 import sys
 from contextlib import AsyncExitStack
 
-from etcdmeta.shard_server.engine import Entry
-from etcdmeta.shard_server.server import ShardServer
+from etcdmeta.shard_server import Entry, ShardServer
 from tests.shard_server.engine import FileEngine
 
 

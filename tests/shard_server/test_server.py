@@ -1,114 +1,32 @@
-"""The data plane serves an engine that knows no rows. All servers here have mutual TLS."""
+"""A server starts, stops, ends by itself, and guards its port."""
 
 import asyncio
 import json
 import pickle
+import queue
 import ssl
 import subprocess
 import sys
 import threading
-from contextlib import closing, contextmanager
-from dataclasses import fields, replace
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
 from http.client import HTTPSConnection
 from pathlib import Path
 
 import pytest
 from aiohttp import web
 
-from etcdmeta import errors
+from etcdmeta import Job, errors
 from etcdmeta.agent import AgentConfig
 from etcdmeta.agent.tls import ServerCertificates
-from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.embedded import TlsFiles
-from etcdmeta.shard_server import wire
-from etcdmeta.shard_server.engine import Entry
-from etcdmeta.shard_server.server import ShardServer
+from etcdmeta.shard_server import Engine, Entry, ShardServer, wire
 from tests.agent import certs
-from tests.rigs.nodes import NOW, NodeRig, Shard
-from tests.rigs.times import patient_times, without_patience
+from tests.rigs.nodes import NOW, make_points
 from tests.rigs.waiting import TIMEOUT, wait_until
-from tests.shard_server.engine import REFUSED, FileEngine
-
-SERIES = "web"
-
-
-def make_times():
-    patient = patient_times(first_retry=0.02)
-    return DataPlaneTimes(**{field.name: getattr(patient, field.name) for field in fields(DataPlaneTimes)})
-
-
-class ServerRig(NodeRig):
-    """Its nodes are `ShardServer`s, unless they are made with ``routes``. A server's ``storage`` is its engine."""
-
-    def __init__(self, endpoints, name, folder):
-        super().__init__(endpoints, name, folder)
-        self.authority = certs.Authority()
-        self.tls = certs.write(folder / "tls", self.authority.server(), self.authority.pem)
-
-    def start_servers(self, count):
-        servers = [self.make_node(config={"tls": self.tls}, storage=FileEngine) for _ in range(count)]
-        list(self.background.map(ShardServer.start, servers))
-        return servers
-
-    def _add(self, config, storage, options):
-        if "routes" in options:
-            return super()._add(config, storage, options)
-        server = ShardServer(config, storage, grace=0, times=make_times())
-        server.storage = storage
-        self._resources.callback(server.stop, TIMEOUT)
-        self.nodes.append(server)
-        return server
-
-    def create_shard(self, replicas):
-        database = self.create_database(replicas)
-        group = self.store.create_shard_group(database, "", NOW)
-        for node in self.running_nodes():
-            node.store.read_consistent()
-        return Shard(self, database, group.id, self.store.snapshot().route(database, "", NOW, series=SERIES).shard.id)
-
-
-@pytest.fixture
-def rig(etcd_cluster, etcd_prefix, tmp_path):
-    with ServerRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as rig:
-        yield rig
-
-
-@pytest.fixture
-def shard(rig):
-    """It has two owners and the entry b"first". A third server owns nothing of it."""
-    rig.start_servers(3)
-    shard = rig.create_shard(replicas=2)
-    write(shard.others[0], shard, b"first")
-    return shard
-
-
-def write(server, shard, *data, first=0):
-    entries = [Entry(NOW + first + number, SERIES, each) for number, each in enumerate(data)]
-    asyncio.run(server.write(shard.database, "", entries, timeout=TIMEOUT))
-
-
-def query(server, shard, request=b"", start=NOW, end=NOW + 1000, **options):
-    return b"".join(asyncio.run(server.query(shard.database, "", start, end, request, **options)))
-
-
-def stored(server, shard):
-    return [data for _, data in server.storage.load(shard.id)]
-
-
-def fail():
-    raise OSError("the disk has failed")
-
-
-@contextmanager
-def hanging(server, method):
-    """Yields an event that is set when a call hangs."""
-    reached, released = threading.Event(), threading.Event()
-    server.storage.before[method] = lambda: (reached.set(), released.wait(4 * TIMEOUT))
-    try:
-        yield reached
-    finally:
-        del server.storage.before[method]
-        released.set()
+from tests.shard_server.engine import FileEngine
+from tests.shard_server.rig import SERIES, expect_refusal, fail, hanging, make_times, query, stored, write
 
 
 @pytest.mark.long
@@ -132,161 +50,89 @@ def test_a_program_with_tls_and_a_password_imports_nothing_of_rows(rig, etcd_clu
     assert json.loads(done.stdout) == {"answers": ["ff00ff01ff02"] * 3, "stored": [0, 3, 3], "imported": []}
 
 
-def test_any_bytes_reach_both_owners_and_come_back_through_each_server(rig, shard):
-    # Some look like an error, a sign of life or the end on the wire. The last needs several pages.
-    data = [b"E{}", b"[]", b"", bytes(8), bytes(range(256)) * 9000]
-    for server in rig.nodes:
-        write(server, shard, *data, first=1)
-    assert [stored(server, shard) for server in (*shard.owners, *shard.others)] == [[b"first", *data]] * 2 + [[]]
-    for server in rig.nodes:
-        assert query(server, shard) == b"".join([b"first", *data])
-        assert query(server, shard, b"E{") == b"E{}"
-        assert query(server, shard, start=NOW + 2, end=NOW + 3) == b"[]"
-        assert query(server, shard, b"nothing") == b""
+def test_a_plain_with_serves_and_frees_the_folders(rig):
+    server = rig.make_server()
+    with pytest.raises(errors.Unavailable, match="not started"):
+        asyncio.run(server.write("logs", "", []))
+    with server:
+        shard = rig.create_shard(replicas=1)
+        write(server, shard, b"first")
+    with pytest.raises(errors.StoreClosed):
+        query(server, shard)
+    with rig.make_successor(server) as successor:
+        assert query(successor, shard) == b"first"
 
 
-@pytest.mark.long
-def test_calls_for_one_shard_never_overlap(rig, shard):
-    def work(number):
-        server, data = rig.nodes[number % 3], b"<%d>" % number
-        write(server, shard, data, first=number)
-        assert query(server, shard, data) == data
+def test_an_engine_must_have_all_methods_and_none_that_is_async(rig, tmp_path):
+    class Async(FileEngine):
+        async def export(self, shard_id):
+            yield b""
 
-    list(rig.background.map(work, range(60)))
-    assert [server.storage.overlaps for server in rig.nodes] == [[]] * 3
+    class WithoutFolder(FileEngine):
+        def __init__(self):
+            pass
 
-
-@pytest.mark.long
-def test_a_query_turns_to_the_next_owner_and_fails_only_without_one(rig, shard):
-    first, second = shard.owners
-    first.storage.before["answer"] = fail
-    assert [query(server, shard) for server in rig.nodes] == [b"first"] * 3
-    second.storage.before["answer"] = fail
-    for server in rig.nodes:
-        with pytest.raises(errors.ShardUnavailable, match=r"(node \d: the storage failed.*){2}"):
-            query(server, shard)
-
-
-@pytest.mark.long
-def test_an_engine_may_refuse_a_request_and_must_answer_with_bytes(rig, shard):
-    def answer(_shard_id, request, *_):
-        if request == b"invalid":
-            raise errors.InvalidQuery("the request makes no sense")
-        return {b"None": None, b"text": "text"}[request]
-
-    for owner in shard.owners:
-        owner.storage.answer = answer
-    for server in rig.nodes:
-        with pytest.raises(errors.InvalidQuery, match="makes no sense"):
-            query(server, shard, b"invalid")
-        for request in (b"None", b"text"):
-            with pytest.raises(errors.ShardUnavailable, match="not bytes"):
-                query(server, shard, request)
-
-
-@pytest.mark.long
-def test_an_export_that_yields_none_is_no_copy(rig, shard):
-    source, (target,) = shard.owners[0], shard.others
-    source.storage.export = lambda _shard_id: (part for part in [None])
-    rig.store.begin_copy(shard.id, source.node_id, target.node_id)
-    rig.wait_for(lambda now: now.shard(shard.id).owner(target.node_id).status != "copying")
-    assert shard.statuses()[target.node_id] == "failed"
-
-
-@pytest.mark.long
-def test_a_method_that_has_not_run_has_stored_nothing(rig, shard):
-    async def never_runs(*_):
+    async def on_failure(_error):
         pass
 
-    (source, other), (target,) = shard.owners, shard.others
-    target.storage.merge = never_runs
-    rig.store.begin_copy(shard.id, source.node_id, target.node_id)
-    rig.wait_for(lambda now: now.shard(shard.id).owner(target.node_id).status != "copying")
-    assert shard.statuses()[target.node_id] == "failed"
-    other.storage.store = other.storage.merge = never_runs
-    write(source, shard, b"second", first=1)
-    assert shard.statuses()[other.node_id] != "active"
+    methods = {"create", "store", "answer", "export", "merge", "salvage", "drop", "shards", "size"}
+    for name in methods:
+        others = dict.fromkeys(methods - {name}, lambda *_: None)
+        with pytest.raises(TypeError, match=name):
+            type("Incomplete", (Engine,), others)(tmp_path)
+    config = rig.make_server().config
+    for engine in (object(), FileEngine, WithoutFolder()):
+        with pytest.raises(errors.ConfigurationInvalid, match=r"MyEngine\(folder\)"):
+            ShardServer(config, engine)
+    with pytest.raises(errors.ConfigurationInvalid, match=r"Async\.export is async"):
+        ShardServer(config, Async(tmp_path))
+    with pytest.raises(errors.ConfigurationInvalid, match="on_failure"):
+        ShardServer(config, FileEngine(tmp_path), on_failure=on_failure)
 
 
 @pytest.mark.long
-def test_damage_that_an_engine_finds_is_logged(shard, caplog):
-    def find_damage():
-        raise errors.ShardDamaged("a line is cut off")
-
-    owner = shard.owners[0]
-    owner.storage.before["answer"] = find_damage
-    assert query(owner, shard) == b"first"
-    wait_until(lambda: "a line is cut off" in caplog.text)
-
-
-@pytest.mark.long
-def test_a_hanging_engine_is_reported_and_another_owner_answers(rig, shard):
-    owner = shard.owners[0]
-    with hanging(owner, "answer") as is_hanging:
-        asking = rig.background.submit(query, owner, shard)
-        assert is_hanging.wait(TIMEOUT)
-        with without_patience(owner._times):
-            assert asking.result(TIMEOUT) == b"first"
-            wait_until(lambda: [problem.kind for problem in owner.storage_problems] == ["hangs"])
-    wait_until(lambda: not owner.storage_problems)
-
-
-@pytest.mark.long
-def test_a_query_ends_at_its_timeout(shard):
-    first, second = shard.owners
-    with hanging(first, "answer"), hanging(second, "answer"), pytest.raises(errors.QueryTimedOut):
-        query(shard.others[0], shard, timeout=0.3)
-
-
-@pytest.mark.long
-def test_an_owner_that_missed_a_write_catches_up(rig, shard):
-    kept, stopped = shard.owners
+def test_the_program_learns_that_its_node_was_removed(rig):
+    failures = queue.Queue()
+    stopped, removed = rig.start_servers(2, on_failure=failures.put)
+    twin = rig.make_successor(removed, on_failure=failures.put)
+    with pytest.raises(errors.ConfigurationInvalid, match="another worker"):
+        twin.start()
+    rig.do(f"node remove {removed.node_id} --yes")
+    assert isinstance(failures.get(timeout=TIMEOUT), errors.NodeRemoved)
+    with pytest.raises(errors.StoreClosed, match=r"has ended.*removed"):
+        asyncio.run(removed.write("logs", "", []))
+    with pytest.raises(errors.NodeRemoved):
+        removed.stop()
     stopped.stop()
-    write(kept, shard, b"second", first=1)
-    assert shard.statuses()[stopped.node_id] == "failed"
-    returned = rig.make_successor(stopped)
-    returned.start()
-    shard.wait_until_all_serve()
-    kept.stop()
-    assert query(returned, shard) == b"firstsecond"
+    assert failures.empty(), "neither a refused start nor a stop is a failure of a running node"
 
 
 @pytest.mark.long
-def test_lost_files_give_no_empty_answer_and_heal(shard):
-    owner = shard.owners[0]
-    owner.storage.file(shard.id).unlink()
-    assert query(owner, shard) == b"first"
-    wait_until(lambda: stored(owner, shard) == [b"first"])
+def test_a_job_writes_through_its_server(rig):
+    def note(run):
+        run.node.store.create_database("logs")
+        asyncio.run(run.node.write("logs", "", [Entry(NOW, SERIES, b"from the job")]))
+        has_run.set()
+
+    has_run = threading.Event()
+    (server,) = rig.start_servers(1, jobs=[Job("note", "1h", note)], times=make_times(job_takeover=0))
+    assert has_run.wait(TIMEOUT)
+    assert asyncio.run(server.query("logs", "", NOW, NOW + 1, b"")) == [b"from the job"]
 
 
 @pytest.mark.long
-def test_the_files_of_a_dropped_database_are_deleted(rig, shard):
-    rig.store.drop_database(shard.database)
-    wait_until(lambda: not any(server.storage.shards() for server in rig.nodes))
-
-
-@pytest.mark.long
-def test_bad_input_stores_nothing_and_marks_nobody(rig, shard):
-    good = Entry(NOW + 1, SERIES, b"good")
-    cases = [
-        (good._replace(data="text"), errors.PointsRefused, "index 1; its data"),
-        (good._replace(series="\ud800"), errors.PointsRefused, "index 1; its series"),
-        (good._replace(series=""), errors.PointsRefused, "index 1; its series"),
-        (good._replace(time=True), errors.PointsRefused, "index 1; its time"),
-        (good._replace(time=2**63), errors.PointsRefused, "index 1; its time"),
-        (tuple(good), errors.PointsRefused, "index 1; it must be an Entry"),
-        (good._replace(data=bytes(25_000_000)), errors.MessageTooLarge, "split it"),
-        (good._replace(data=REFUSED), errors.NotAcknowledged, "the engine refuses"),
-    ]
-    for server in rig.nodes:
-        for entry, kind, words in cases:
-            with pytest.raises(kind, match=words):
-                asyncio.run(server.write(shard.database, "", [good, entry]))
-        for request in ("text", bytes(1_000_001)):
-            with pytest.raises(errors.InvalidQuery):
-                query(server, shard, request)
-    assert [stored(owner, shard) for owner in shard.owners] == [[b"first"]] * 2
-    assert set(shard.statuses().values()) == {"active"}
+@pytest.mark.parametrize("method", ["store", "answer"])
+def test_a_server_stops_although_its_engine_hangs(rig, method):
+    (server,) = rig.start_servers(1)
+    shard = rig.create_shard(replicas=1)
+    write(server, shard, b"first")
+    with hanging(server, method) as is_hanging:
+        request = rig.background.submit(write if method == "store" else query, server, shard, b"second")
+        assert is_hanging.wait(TIMEOUT)
+        server.stop(TIMEOUT)
+        assert isinstance(request.exception(TIMEOUT), errors.StoreClosed)
+        with pytest.raises(errors.EtcdMetaError, match="gate"):  # A late call must not meet the next server.
+            rig.make_successor(server).start()
 
 
 @pytest.mark.long
@@ -324,3 +170,39 @@ def test_a_route_of_a_node_with_rows_cannot_acknowledge_entries(rig):
     write(server, shard, b"first")
     assert shard.statuses()[with_rows.node_id] != "active"
     assert stored(server, shard) == [b"first"]
+
+
+@pytest.mark.long
+def test_nodes_of_two_kinds_refuse_each_other_clearly(rig):
+    (with_rows,) = rig.start_nodes(1, config={"tls": rig.tls}, routes=None)
+    shard_with_rows = rig.create_shard(replicas=1)
+    (server,) = rig.start_servers(1, times=make_times(problem_look=0.05, lasting_problem=0.1))
+    with pytest.raises(errors.ShardUnavailable, match="is another kind of node"):
+        query(server, shard_with_rows)
+    rig.wait_for(lambda now: "it is not a ShardServer" in str(now.liveness(server.node_id)))
+
+    rig.store.begin_copy(shard_with_rows.id, with_rows.node_id, server.node_id)
+    rig.wait_for(lambda now: "is another kind of node" in now.shard(shard_with_rows.id).owner(server.node_id).reason)
+
+    server = rig.restart(server)  # Now it is patient, and does not count itself as cut off.
+    shards = (rig.create_shard(replicas=1) for _ in range(20))
+    shard_with_entries = next(shard for shard in shards if server in shard.owners)
+    expect_refusal(partial(with_rows.write, shard_with_entries.database, make_points(1)), "this is a ShardServer")
+    with pytest.raises(errors.ShardUnavailable, match="this is a ShardServer"):
+        list(with_rows.read(shard_with_entries.database))
+
+
+@pytest.mark.long
+def test_requests_are_counted_and_lasting_failures_reach_the_screens(rig):
+    def fails_and_is_reported():
+        with pytest.raises(errors.ShardUnavailable):
+            query(server, shard)
+        return "reads" in rig.run("health").text
+
+    (server,) = rig.start_servers(1, times=make_times(problem_look=0.05, lasting_problem=0.5))
+    shard = rig.create_shard(replicas=1)
+    write(server, shard, b"first", b"second")
+    assert server._metrics.registry.get_sample_value("etcdmeta_points_written_total") == 2
+    assert "reads" not in rig.run("health").text
+    server.storage.before["answer"] = fail
+    wait_until(fails_and_is_reported)

@@ -104,7 +104,8 @@ class NodePort(ABC, Generic[Shards]):
                 f"cannot listen at {host}:{port}: {why}",
                 value=f"{host}:{port}",
                 rule="the node's host is an address of this machine, with a free port",
-                remedy="stop the process that uses the port, or choose another address with --host",
+                remedy="stop the process that uses the port, such as another worker of this node, "
+                "or choose another address with --host",
             ) from error
 
     async def stop(self) -> None:
@@ -228,7 +229,10 @@ def _refuse_size(request: web.Request, max_bytes: int) -> MessageTooLarge:
 
 
 async def receive_write(
-    request: web.Request, writes: WriteQueue[Items], decode: Callable[[bytes], Items]
+    request: web.Request,
+    writes: WriteQueue[Items],
+    decode: Callable[[bytes], Items],
+    max_bytes: int = encoding.MAX_BODY_BYTES,
 ) -> web.StreamResponse:
     """Stores the body of a write. It reads the body only when the queue has room for it."""
     ticket = get_ticket(request)
@@ -236,7 +240,7 @@ async def receive_write(
         await _wait_for_room(request, writes, ticket)
     elif (refusal := writes.find_refusal(ticket)) is not None:
         return _encode_refusal(refusal, writes.progress)
-    body = await read_body(request)
+    body = await read_body(request, max_bytes)
     async with aclosing(writes.store(ticket, decode(body), len(body))) as reports:
         return await answer_write(request, reports)
 
