@@ -27,6 +27,7 @@ from tests.benchmarks import (
     planning,
     reads,
     routing,
+    shard_server,
     shards,
     snapshot,
     startup,
@@ -75,6 +76,8 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "old_shards_deletions": dead_hosts.run,
     "old_shards_week": week.run,
     "large_rows": large_rows.run,
+    "shard_server_copy": shard_server.run_copy,
+    "shard_server_writes": shard_server.run_writes,
     "overload": overload.run,
     "memory_gc": memory_gc.run,
     "startup": startup.run,
@@ -121,6 +124,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         help="number of groups; for shards, scattered and sized, of shards; for catching_up, a tenth of the rows; "
         "for ingest, deletions, last_value, *queries and *write_rate, a twentieth of the points; "
         "for series_memory and shards_memory, a twentieth of the series; for query_memory, a tenth of the groups; "
+        "for shard_server_copy, 100,000 stands for 1 GB; "
         "for small_writes, the most connections; for old_shards*, 100,000 stands for 12 hours",
     )
     options = parser.parse_args(arguments)

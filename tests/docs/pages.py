@@ -33,6 +33,7 @@ PAGES = (
 )
 DUCKDB_PAGE = ROOT / "etcdmeta" / "docs" / "duckdb.md"
 SERVER_PAGE = ROOT / "etcdmeta" / "docs" / "server.md"
+LOG_STORE_PAGE = ROOT / "etcdmeta" / "docs" / "shard-server.md"
 COLUMNS = 80
 """Every screen fits a terminal of this width."""
 
@@ -77,6 +78,23 @@ def is_own_server(block: Block) -> bool:
 
 def read_server() -> Block:
     return next(filter(is_own_server, read_blocks(SERVER_PAGE)))
+
+
+def read_log_store(page: Path = LOG_STORE_PAGE) -> dict[str, Block]:
+    """The files of the log store, by their names."""
+    names = re.findall(r"Save this as `(.+?)`", page.read_text(encoding="utf-8"))
+    return dict(zip(names, (block for block in read_blocks(page) if block.language == "python"), strict=True))
+
+
+def load_log_engine() -> type:
+    block, names = read_log_store()["engine.py"], {"__name__": "engine"}
+    exec(compile("\n" * (block.line - 1) + block.text, str(block.page), "exec"), names)
+    return names["LogEngine"]
+
+
+def is_standalone(block: Block) -> bool:
+    """Whether this Python program ends by itself, and needs neither arguments nor another file."""
+    return not is_own_server(block) and block.page.name != LOG_STORE_PAGE.name
 
 
 def load_program(page: Path) -> dict[str, object]:

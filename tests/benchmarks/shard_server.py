@@ -1,0 +1,194 @@
+"""What a `ShardServer` adds to the manual's log store: memory during a copy, and CPU time for writes.
+
+Each node is a process that runs this module. It takes requests on stdin, and has no front for HTTP.
+"""
+
+import asyncio
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, contextmanager
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from etcdmeta import AgentConfig, MetaStore
+from etcdmeta.embedded import Cluster
+from etcdmeta.embedded.ports import PortLease
+from etcdmeta.shard_server import Entry, ShardServer
+from tests.benchmarks.measure import Pair, Result, Spread, format_amount, format_rounds, ratio
+from tests.benchmarks.processes import read_cpu_seconds
+from tests.docs.pages import ROOT, load_log_engine
+
+MEMORY_ROW, CPU_ROW = 98, 99
+START = 1_795_392_000 * 10**9
+LINE_BYTES = 200
+BYTES_PER_GROUP = 10_000
+"""The full scale has 1 GB."""
+REPLICAS = 2
+TIMEOUT = 1800
+
+
+class Load(NamedTuple):
+    """``writers`` run at the same time. Together they make ``writes`` of so many ``entries``."""
+
+    entries: int
+    writers: int
+    writes: int
+
+
+def run_copy(scale):
+    """One node has the shard. Both start anew before the copy, so that no memory is left from the writes."""
+    with start_cluster() as (store, make_node):
+        source, target = make_node(), make_node()
+        source.start()
+        store.create_database("logs", replicas=1)
+        (shard,) = store.create_shard_group("logs", "", START).shards
+        file = source.folder / "shards" / f"{shard.id}.db"
+        while not file.exists() or file.stat().st_size < scale.groups * BYTES_PER_GROUP:
+            source.ask("write", Load(entries=min(scale.groups, 10_000), writers=1, writes=5))
+        source.stop()
+        nodes = {"source": source.start(), "target": target.start()}
+        before = {role: node.reset_peak() for role, node in nodes.items()}
+        began = time.monotonic()
+        store.begin_copy(shard.id, source.id, target.id)
+        store.wait_for(lambda now: now.shard(shard.id).owner(target.id).status != "copying")
+        seconds = time.monotonic() - began
+        assert store.snapshot().shard(shard.id).owner(target.id).serves
+        peaks = {role: node.read_megabytes("VmHWM") for role, node in nodes.items()}
+        assert source.ask("count", shard.id) == target.ask("count", shard.id)
+        setting = f"{file.stat().st_size / 1e6:,.0f} MB in {seconds:.0f} s, 1 round"
+    for role in nodes:
+        added = Spread.of([peaks[role] - before[role]])
+        ours, baseline = format_amount(peaks[role], "MB"), format_amount(before[role], "MB")
+        yield Result(
+            MEMORY_ROW, f"memory that a copy adds at its {role}", setting, added, "MB", 100, False, ours, baseline
+        )
+
+
+def run_writes(scale):
+    """The baseline is one call of a bare engine for each write and each replica. Neither side counts making entries."""
+    loads = [Load(1, 1, scale.operations), Load(1, 64, 8 * scale.operations), Load(1000, 1, scale.operations // 4)]
+    with start_cluster() as (store, make_node):
+        nodes = [make_node().start() for _ in range(3)]
+        store.create_database("logs", replicas=REPLICAS)
+        (shard,) = store.create_shard_group("logs", "", START).shards
+        (coordinator,) = (node for node in nodes if shard.owner(node.id) is None)
+        pids = [node.pid for node in nodes]
+
+        def measure(method, load):
+            coordinator.ask("prepare", load)
+            before = read_cpu_seconds(*pids)
+            coordinator.ask(method, load)
+            return (read_cpu_seconds(*pids) - before) / load.writes * 1000
+
+        for load in loads:
+            measure("write", load)
+            pairs = [Pair(measure("write", load), measure("write_bare", load)) for _ in range(scale.rounds)]
+            setting = f"{load.entries:,} in a write, {load.writers} at a time, {format_rounds(scale.rounds)}"
+            what = "CPU time of three servers for a write of entries ÷ of two bare engines"
+            yield ratio(CPU_ROW, what, setting, pairs, unit="ms", goal=None)
+        assert all(owner.serves and not owner.attempt for owner in store.read_consistent().shard(shard.id).owners)
+
+
+@contextmanager
+def start_cluster():
+    """Yields a store, and a function that makes a `NodeProcess`."""
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(TemporaryDirectory(prefix="etcdmeta-bench-")))
+        etcd = stack.enter_context(Cluster(1, unsafe_no_fsync=True))
+        store = stack.enter_context(MetaStore.open(etcd.endpoints, timeout=TIMEOUT))
+
+        def make_node():
+            lease = PortLease("127.0.0.1", 1)
+            stack.callback(lease.release)
+            node = NodeProcess(folder / str(lease.ports[0]), f"127.0.0.1:{lease.ports[0]}", etcd.endpoints[0])
+            stack.callback(node.stop)
+            return node
+
+        yield store, make_node
+
+
+class NodeProcess:
+    def __init__(self, folder, host, endpoint):
+        self.folder = folder
+        self._command = [sys.executable, "-m", "tests.benchmarks.shard_server", folder, host, endpoint]
+        self._process = None
+
+    def start(self):
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        self._process = subprocess.Popen(self._command, cwd=ROOT, text=True, **pipes)
+        self.pid, self.id = self._process.pid, int(self._process.stdout.readline())
+        return self
+
+    def stop(self):
+        if self._process is not None and self._process.poll() is None:
+            self._process.communicate(timeout=TIMEOUT)
+
+    def ask(self, method, argument):
+        print(json.dumps([method, argument]), file=self._process.stdin, flush=True)
+        return json.loads(self._process.stdout.readline())
+
+    def reset_peak(self):
+        """Returns the resident memory."""
+        Path(f"/proc/{self.pid}/clear_refs").write_text("5")
+        return self.read_megabytes("VmRSS")
+
+    def read_megabytes(self, name):
+        return int(re.search(rf"{name}:\s*(\d+) kB", Path(f"/proc/{self.pid}/status").read_text())[1]) * 1024 / 1e6
+
+
+class Program:
+    """Runs in the node's process. Its methods are the requests."""
+
+    def __init__(self, server, engine):
+        self._server, self._engine = server, engine
+        self._bare_engines = [type(engine)(engine.folder.with_name(f"bare-{number}")) for number in range(REPLICAS)]
+        self._times = count(START)
+        self._prepared = []
+
+    async def prepare(self, load):
+        def make_entry():
+            return Entry(next(self._times), "web", os.urandom(LINE_BYTES // 2).hex().encode())
+
+        load = Load(*load)
+        self._prepared = [[make_entry() for _ in range(load.entries)] for _ in range(load.writes)]
+
+    async def write(self, load):
+        async def write_some():
+            for entries in writes:
+                await self._server.write("logs", "", entries, timeout=TIMEOUT)
+
+        if not self._prepared:
+            await self.prepare(load)
+        writes, self._prepared = iter(self._prepared), []
+        await asyncio.gather(*(write_some() for _ in range(Load(*load).writers)))
+
+    async def write_bare(self, _load):
+        writes, self._prepared = self._prepared, []
+        for engine in self._bare_engines:
+            if engine.size(1) is None:
+                engine.create(1)
+            for entries in writes:
+                engine.store(1, entries)
+
+    async def count(self, shard_id):
+        return sum(len(json.loads(part)) for part in self._engine.export(shard_id))
+
+
+async def serve(folder, host, endpoint):
+    config = AgentConfig(host=host, data_dir=Path(folder, "agent"), listen="127.0.0.1:0", endpoints=(endpoint,), ttl=60)
+    engine = load_log_engine()(Path(folder, "shards"))
+    async with ShardServer(config, engine) as server:
+        program = Program(server, engine)
+        print(server.node_id, flush=True)
+        for method, argument in map(json.loads, sys.stdin):  # Nothing else runs on this event loop.
+            print(json.dumps(await getattr(program, method)(argument)), flush=True)
+
+
+if __name__ == "__main__":
+    asyncio.run(serve(*sys.argv[1:]))
