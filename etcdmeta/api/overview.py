@@ -22,19 +22,20 @@ TASKS: dict[str, dict[str, str]] = {
         "etcdmeta.Agent": "Joins the cluster, and keeps the node live",
         "etcdmeta.AgentConfig": "The node's folder, addresses and cluster",
         "MetaStore.follow_shards": "The node's shards, and then each change",
-        "etcdmeta.OwnershipChange": "One such change",
         "MetaStore.finish_copy": "Reports a complete copy of a shard",
         "MetaStore.fail_owner": "Reports a failed copy, or lost files",
         "Snapshot.route": "Finds the shard and the owners of a point",
     },
-    "Or let the library replicate the points (`etcdmeta help storage`)": {
+    "Or let the library replicate any bytes (`etcdmeta help shard-server`)": {
+        "etcdmeta.shard_server.Engine": "Base class of your engine",
+        "etcdmeta.shard_server.ShardServer": "Runs it: write and query",
+    },
+    "Or rows, with verification and deletions (`etcdmeta help storage`)": {
         "etcdmeta.node.ShardStorage": "Base class of a storage that takes rows",
         "etcdmeta.node.ColumnStorage": "Base class of one that takes Arrow columns",
         "etcdmeta.node.DatabaseNode": "Runs it: write, read, query and delete",
         "etcdmeta.reference.main": "Runs your storage as a server with HTTP",
         "etcdmeta.node.DataPoint": "A point: time, measurement, tags and fields",
-        "etcdmeta.node.TableLayout": "Which columns of a table are tags and fields",
-        "etcdmeta.node.Selection": "Which series to read, query or delete",
     },
     "Administer the cluster": {
         "etcdmeta.admin.health": "Checks etcd, the nodes and the shards",
@@ -44,8 +45,8 @@ TASKS: dict[str, dict[str, str]] = {
     },
     "Handle errors, and test your code": {
         "etcdmeta.errors.EtcdMetaError": "Base class of all errors",
-        "etcdmeta.errors.Unavailable": "etcd or a shard cannot be used at the moment",
-        "etcdmeta.errors.NotAcknowledged": "Some points of a write are not safely stored",
+        "etcdmeta.errors.Unavailable": "etcd or a shard cannot be used for now",
+        "etcdmeta.errors.NotAcknowledged": "Some points of a write are not safe",
         "etcdmeta.testing.local_store": "A MetaStore that needs no etcd",
         "etcdmeta.nodetest.run_node_test": "Checks whether your node loses points",
     },
@@ -62,5 +63,5 @@ def format_overview() -> Iterator[str]:
     yield f"{TITLE}: what most programs need"
     for task, names in TASKS.items():
         yield from ("", task)
-        yield from (f"  {name:31}  {text}" for name, text in names.items())
+        yield from (f"  {name:33}  {text}" for name, text in names.items())
     yield from ("", *_MORE.splitlines())

@@ -43,7 +43,7 @@ from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
 from tests.compat.surface import read_surface
 from tests.compat.versions import FIRST, NEWEST, RELEASES, ROOT, SECONDS, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6
-from tests.docs.pages import is_own_server, read_blocks, read_program, read_steps
+from tests.docs.pages import is_standalone, read_blocks, read_program, read_steps
 from tests.docs.reference import NOT_RUN, parse
 from tests.influxdb.fixture_files import FIXTURES
 from tests.sizes import soak
@@ -95,7 +95,7 @@ def read_pages(source):
 def read_programs(source):
     """Each block of Python is a program, except that those of the page on DuckDB are one together."""
     blocks = [block for page in read_pages(source) for block in page if block.language == "python"]
-    blocks = [block for block in blocks if not is_own_server(block)]
+    blocks = [block for block in blocks if is_standalone(block)]
     joined = [read_program(page) for page in source.glob("etcdmeta/docs/duckdb.md")]
     return [*joined, *(block for block in blocks if block.page.name != "duckdb.md")]
 

@@ -64,7 +64,7 @@ def test_a_terminal_gets_a_short_overview_whose_names_and_commands_work(terminal
     assert max(map(len, text.splitlines())) <= 80
     names = re.findall(r"^  ([\w.]+)  ", text, re.MULTILINE)
     commands = re.findall(r"^  (etcdmeta help .*)", text, re.MULTILINE)
-    assert (len(names), len(commands)) == (32, 3)
+    assert (len(names), len(commands)) == (31, 3)
     offered = find_offered_once()
     for name in names:
         typed = name.rpartition(".")[2] if name.startswith("etcdmeta.") else name

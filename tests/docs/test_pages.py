@@ -43,10 +43,11 @@ from tests.docs.pages import (
     Block,
     CommandLine,
     find_blocks,
-    is_own_server,
+    is_standalone,
     matches,
     normalize,
     read_blocks,
+    read_log_store,
     read_program,
     read_steps,
 )
@@ -71,9 +72,7 @@ def find_table(text: str, heading: str) -> list[list[str]]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "block", [block for block in PROGRAMS if not is_own_server(block)], ids=lambda block: block.name
-)
+@pytest.mark.parametrize("block", [block for block in PROGRAMS if is_standalone(block)], ids=lambda block: block.name)
 def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: str, tmp_path, monkeypatch) -> None:
     if block.page in (page("storage"), page("queries"), page("deleting")):  # its node creates a folder
         monkeypatch.chdir(tmp_path)
@@ -94,9 +93,9 @@ def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: s
 @pytest.mark.long
 @pytest.mark.timeout(600)  # without mypy's cache, it checks the whole package
 def test_python_examples_pass_the_type_checker(tmp_path: Path) -> None:
-    files = []
+    files, names = [], {block: name for name, block in read_log_store().items()}
     for block in PROGRAMS:
-        files.append(tmp_path / f"{block.page.stem}_{block.line}.py")
+        files.append(tmp_path / names.get(block, f"{block.page.stem}_{block.line}.py"))
         files[-1].write_text("\n" * (block.line - 1) + block.text)
     command = [sys.executable, "-m", "mypy", "--strict", *files]
     checked = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

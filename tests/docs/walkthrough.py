@@ -40,11 +40,12 @@ VARIABLE_PARTS = (
 
 
 class Step(NamedTuple):
-    """A block of commands, with the block of output that follows it. Or a piece of the program."""
+    """A block of commands, with the block of output that follows it. Or a piece of the program, or of ``file``."""
 
     language: str
     text: str
     output: str
+    file: str = ""
 
 
 def read_section(page, first_heading, next_heading):
@@ -121,7 +122,7 @@ def follow_steps(tmp_path, steps, program="my_node.py"):
         with closing(Shell(ROOT, environ)) as shell:
             for step in steps:
                 if step.language == "python":
-                    with (shell.directory / program).open("a") as file:
+                    with (shell.directory / (step.file or program)).open("a") as file:
                         file.write(adapt(step.text))
                 else:
                     play(shell, adapt(step.text), adapt(step.output))
