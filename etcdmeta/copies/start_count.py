@@ -13,6 +13,7 @@ from etcdmeta.errors import EtcdMetaError, InvalidInput
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.gate import OLD_DISK
+from etcdmeta.replication.gate_start import read_current
 from etcdmeta.store.listeners import Publication
 
 log = logging.getLogger(__name__)
@@ -63,7 +64,7 @@ class StartCount(NodeJob):
 
     async def close(self) -> None:
         """Raises the count once more if the gate has ``shard_exists``, so that a recent image is noticed, too."""
-        if self._context.gate_checks is not None and self._is_start_counted and self._is_raise_due():
+        if self._context.gate_checks is not None and self._is_raise_due():
             try:
                 await self._context.threads.run(self._count_at_stop)
             except EtcdMetaError as error:
@@ -71,7 +72,9 @@ class StartCount(NodeJob):
 
     def _count_at_stop(self) -> None:
         """Raises the count with a short timeout, because the program is waiting to stop."""
-        snapshot = self._context.store.latest()
+        store = self._context.store
+        # Until the start is counted, the cache may be as old as an image of the disk, and a raise would hide that.
+        snapshot = store.latest() if self._is_start_counted else read_current(store, _STOP_TIMEOUT_SECONDS)
         if not self._gate.has_missed_a_start(snapshot):
             self._commit_raise(self._gate.count_start(snapshot), timeout=_STOP_TIMEOUT_SECONDS)
 

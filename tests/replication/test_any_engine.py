@@ -11,6 +11,7 @@ from etcdmeta.commands.damage import AcceptDamage, CountWithoutPush, ReportDamag
 from etcdmeta.commands.file_check import RequestFileCheck
 from etcdmeta.commands.replication import MarkMissedWrites
 from etcdmeta.copies.lost_shards import LostShardSearch
+from etcdmeta.copies.start_count import StartCount
 from etcdmeta.model.start_counts import can_push, find_start_count
 from etcdmeta.placement import plan_decommission
 from etcdmeta.replication import Gate
@@ -442,6 +443,21 @@ def test_an_image_of_a_running_node_is_outdated_by_later_writes(db, counts):
     node.gate.path.write_bytes(gate_file)
     node.open_gate()
     assert node.gate.has_missed_a_start(db.store.latest())
+
+
+@pytest.mark.long
+def test_a_stop_before_the_start_was_counted_outdates_an_image(db, monkeypatch):
+    node, _ = db.create(nodes=2, replicas=2)
+    restart(db, node)
+    gate_file = node.gate.path.read_bytes()
+    monkeypatch.setattr(StartCount, "step", lambda _: asyncio.Event().wait())
+    node.open_gate()
+    node.start()
+    db.write()
+    node.stop()
+    node.gate.path.write_bytes(gate_file)
+    node.open_gate()
+    assert node.gate.has_missed_a_start(db.store.read_consistent())
 
 
 @pytest.mark.long
