@@ -6,7 +6,6 @@ import logging
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain
-from weakref import WeakSet
 
 from etcdmeta.callbacks import refuse_awaitable, run_callback
 from etcdmeta.errors import InvalidInput, InvalidQuery, ShardDamaged, ShardUnavailable
@@ -24,10 +23,14 @@ _SEE_API = "correct the engine; `etcdmeta help api Engine` has the rules"
 
 
 class Export:
-    """The parts of a shard, for one receiver. Its methods need the shard's turn."""
+    """The parts of a shard, for one receiver. Its methods need the shard's turn.
+
+    Its reader sets ``is_abandoned`` at the end, because it may get no turn to close it, as while the engine hangs.
+    """
 
     def __init__(self, shard_id: int, parts: Generator[bytes, None, None]) -> None:
         self.shard_id = shard_id
+        self.is_abandoned = False
         self._parts = parts
         self._is_closed = False
 
@@ -54,7 +57,8 @@ class CheckedEngine:
         self._unreadable = MarkerFolder(engine.folder / "gate.unreadable")
         """The shards for which the engine has raised `ShardDamaged`, until their salvage has succeeded."""
         self._unsaved_unreadable: set[int] = set()
-        self._exports: dict[int, WeakSet[Export]] = {}
+        self._exports: set[Export] = set()
+        """Those that are open. Otherwise the garbage collector would run the engine's code, in any thread."""
         self._changed: dict[int, bool] = {}
 
     @property
@@ -75,7 +79,7 @@ class CheckedEngine:
         except ShardDamaged:
             return True  # Otherwise `create` would replace the damaged files.
         if size is not None and to_size(size) is None:
-            shown = size if isinstance(size, int) else f"a {type(size).__name__}"
+            shown = size if isinstance(size, int) else f"an object of the type {type(size).__name__}"
             raise ShardUnavailable(f"size() has returned {shown}, and not a number of bytes or None", remedy=_SEE_API)
         return size is not None
 
@@ -102,6 +106,7 @@ class CheckedEngine:
         self._checks.record(shard_id)
 
     def store(self, shard_id: int, writes: Sequence[Sequence[Entry]]) -> None:
+        self.close_abandoned_exports(shard_id)
         self.create_if_missing(shard_id)
         with self._changing(shard_id):
             run_callback("store", self._engine.store, shard_id, tuple(chain.from_iterable(writes)))
@@ -125,9 +130,25 @@ class CheckedEngine:
         return [_require_bytes("answer", answer)]
 
     def open_export(self, shard_id: int) -> Export:
+        """Does not call the engine yet, and so needs no turn."""
         export = Export(shard_id, self._read_parts(shard_id))
-        self._exports.setdefault(shard_id, WeakSet()).add(export)
+        self._exports.add(export)
         return export
+
+    def close_abandoned_exports(self, shard_id: int) -> None:
+        self._close_exports(lambda export: export.shard_id == shard_id and export.is_abandoned)
+
+    def close_all_exports(self) -> None:
+        """For the shutdown, when no other call is running."""
+        self._close_exports(lambda _: True)
+
+    def _close_exports(self, is_chosen: Callable[[Export], bool]) -> None:
+        for export in filter(is_chosen, self._exports.copy()):
+            self._exports.remove(export)
+            try:
+                export.close()
+            except Exception:  # The export is over, and the call that has its turn now is not at fault.
+                log.exception("the engine has failed to end an export of shard %d", export.shard_id)
 
     def _read_parts(self, shard_id: int) -> Generator[bytes, None, None]:
         if not self.exists(shard_id):
@@ -148,7 +169,7 @@ class CheckedEngine:
 
         Lost files and an older image need no salvage. One that moves the files aside would empty an intact last copy.
         """
-        self._close_exports(shard_id)
+        self._close_exports(lambda export: export.shard_id == shard_id)
         self.create_if_missing(shard_id)
         if shard_id in self._unsaved_unreadable or self._unreadable.has(shard_id):
             with self._changing(shard_id):
@@ -157,15 +178,11 @@ class CheckedEngine:
             self._forget_damage(shard_id)
 
     def drop(self, shard_id: int) -> None:
-        self._close_exports(shard_id)
+        self._close_exports(lambda export: export.shard_id == shard_id)
         with self._changing(shard_id):
             run_callback("drop", self._engine.drop, shard_id)
         self._changed[shard_id] = False
         self._forget_damage(shard_id)
-
-    def _close_exports(self, shard_id: int) -> None:
-        for export in list(self._exports.pop(shard_id, ())):
-            export.close()
 
     # --- Changes and damage
 
@@ -216,5 +233,6 @@ def _check_part(part: object) -> bytes:
 
 def _require_bytes(method: str, result: object) -> bytes:
     if not isinstance(result, bytes):
-        raise ShardUnavailable(f"{method}() has given a {type(result).__name__}, and not bytes", remedy=_SEE_API)
+        kind = type(result).__name__
+        raise ShardUnavailable(f"{method}() has given an object of the type {kind}, and not bytes", remedy=_SEE_API)
     return result

@@ -99,5 +99,5 @@ class Engine(ABC):
         """Returns the shard's bytes on the disk, or None if it does not exist. Creates nothing.
 
         Keep it cheap, because it runs before and after each request. Look at the disk, and not at your own memory: a
-        None is how the node notices lost files.
+        None is how the node notices lost files. `ShardServer` checks that with the id 0, which no shard has.
         """

@@ -34,6 +34,7 @@ class EngineCalls(StorageCalls):
         on_duration: Callable[[str, float], None],
     ) -> None:
         super().__init__(reports, on_failure, times, engine.require_disk, on_duration)
+        self._engine = engine
         self.sizes = LocalSizes(engine, "size", engine.require_disk, times)
         self._answer_threads = make_storage_threads(MAX_RUNNING_ANSWERS)
         self._free_answer_threads = asyncio.Semaphore(MAX_RUNNING_ANSWERS)
@@ -47,6 +48,7 @@ class EngineCalls(StorageCalls):
         super().join()
         self.sizes.join()
         self._answer_threads.join()
+        self._engine.close_all_exports()
 
     async def run_answer(self, call: Call, work: Callable[[], T]) -> T:
         """Like `run`, but without a turn, and without a time after which it hangs."""

@@ -99,8 +99,7 @@ class GuardedEngine:
         """Yields the parts of a shard. It leaves the gate between them, so that no receiver can delay a deletion."""
         async with self._gate.export(ticket) as shard_id:
             resume = self._gate.prepare_resume(ticket)
-            call = Call("export", shard_id, Purpose.BACKGROUND)
-            export = await self._calls.run(call, partial(self._engine.open_export, shard_id))
+        call, export = Call("export", shard_id, Purpose.BACKGROUND), self._engine.open_export(shard_id)
         try:
             while True:
                 async with resume():
@@ -109,5 +108,6 @@ class GuardedEngine:
                     return
                 yield part
         finally:
-            with suppress(ShardUnavailable):  # The engine may have a file open.
-                await self._calls.run(call, export.close)
+            export.is_abandoned = True
+            with suppress(ShardUnavailable):  # Then the shard's next write closes it.
+                await self._calls.run(call, partial(self._engine.close_abandoned_exports, shard_id))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, NamedTuple
@@ -19,11 +18,12 @@ from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.dataplane.traffic.failing_requests import FailingRequests
 from etcdmeta.dataplane.traffic.metrics import RequestMetrics
 from etcdmeta.dataplane.wire.access import PortAccess
-from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
+from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.times import AnyTime, to_time
 from etcdmeta.replication import Gate
 from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
+from etcdmeta.shard_server.arguments import check_engine, check_on_failure
 from etcdmeta.shard_server.checked_engine import CheckedEngine
 from etcdmeta.shard_server.coordinator import Coordinator
 from etcdmeta.shard_server.engine import Engine, Entry
@@ -82,8 +82,8 @@ class ShardServer(BaseNode):
         jobs: Iterable[Job] = (),
         times: DataPlaneTimes = _DEFAULT_TIMES,
     ) -> None:
-        _check_engine(engine)
-        _check_on_failure(on_failure)
+        check_engine(engine)
+        check_on_failure(on_failure)
         super().__init__(config, engine.folder, grace, times, shard_files, jobs=jobs)
         self._on_failure = on_failure
         self._engine = CheckedEngine(engine, self._get_gate)
@@ -153,7 +153,7 @@ class ShardServer(BaseNode):
         async def wait_for_owner() -> GuardedEngine:
             return (await self._wait_until_serving()).owner
 
-        return EntryPort(wait_for_owner, certificates, access)
+        return EntryPort(wait_for_owner, certificates, access, self._times)
 
     async def _make_parts(
         self, gate: Gate, storage: EngineCalls, certificates: ServerCertificates | None
@@ -191,36 +191,3 @@ def _tell_program(on_failure: Callable[[EtcdMetaError], object], failure: EtcdMe
     except BaseException as error:  # In this thread, even SystemExit would end nothing.
         if error is not failure:  # `stop` raises it again, and the log has it already.
             log.exception("on_failure has raised an error; to end the program, send it a signal")
-
-
-def _check_engine(engine: object) -> None:
-    kind = type(engine).__name__
-    if not isinstance(engine, Engine) or not hasattr(engine, "folder"):
-        raise ConfigurationInvalid(
-            f"invalid engine of the type {kind}",
-            value=kind,
-            rule="it is an object of a subclass of Engine, whose constructor calls super().__init__(folder)",
-            remedy="pass MyEngine(folder)",
-        )
-    for name in sorted(Engine.__abstractmethods__):
-        if _is_async(getattr(engine, name)):
-            raise ConfigurationInvalid(
-                f"{kind}.{name} is async",
-                value=name,
-                rule="the methods of an engine block, and run in threads",
-                remedy="define it without async",
-            )
-
-
-def _check_on_failure(on_failure: object) -> None:
-    if on_failure is not None and (not callable(on_failure) or _is_async(on_failure)):
-        raise ConfigurationInvalid(
-            "invalid value for on_failure",
-            value=type(on_failure).__name__,
-            rule="it is a plain function, which runs in a thread",
-            remedy="define it as `def on_failure(error): …`, without async",
-        )
-
-
-def _is_async(function: object) -> bool:
-    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)

@@ -10,6 +10,7 @@ from aiohttp import ClientResponse, StreamReader, web
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.dataplane.query_limits import MAX_REQUEST_BYTES, check_answer_size
 from etcdmeta.dataplane.streams import WORKING
+from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.dataplane.wire import port
 from etcdmeta.dataplane.wire.access import PortAccess
 from etcdmeta.dataplane.wire.client import (
@@ -56,7 +57,9 @@ class EntryPort(port.NodePort[GuardedEngine]):
         wait_for_owner: Callable[[], Awaitable[GuardedEngine]],
         certificates: ServerCertificates | None,
         access: PortAccess | None,
+        times: DataPlaneTimes,
     ) -> None:
+        self._times = times
         super().__init__(wait_for_owner, [web.route("*", "/{path:.*}", _refuse_other_kind)], certificates, access)
 
     def _list_node_routes(self) -> list[web.RouteDef]:
@@ -83,7 +86,8 @@ class EntryPort(port.NodePort[GuardedEngine]):
 
     async def _export(self, request: web.Request) -> web.StreamResponse:
         parts = (await self._wait_for_shards()).export(port.get_ticket(request))
-        return await port.stream_parts(request, parts, lambda part: _FROM_ENGINE + part)
+        # An open export can keep the engine from freeing space, so a frozen receiver must not hold it for ever.
+        return await port.stream_parts(request, parts, lambda part: _FROM_ENGINE + part, self._times.stall)
 
 
 async def _refuse_other_kind(_request: web.Request) -> web.StreamResponse:

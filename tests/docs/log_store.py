@@ -65,8 +65,8 @@ class LogNode:
     def write(self, rows):
         self._send("/logs", json.dumps(rows).encode())
 
-    def search(self, parameters=""):
-        return [tuple(row) for row in json.loads(self._send(f"/logs?{parameters}"))]
+    def search(self, start, end):
+        return {tuple(row) for row in json.loads(self._send(f"/logs?start={start}&end={end}"))}
 
     def _send(self, path, body=None):
         request = Request(f"http://127.0.0.1:{self._http_port}{path}", body, {"Content-Type": "application/json"})

@@ -12,7 +12,7 @@ from urllib.error import HTTPError
 import pytest
 
 from etcdmeta import admin
-from etcdmeta.errors import ShardDamaged
+from etcdmeta.errors import InvalidQuery, PointsRefused, ShardDamaged
 from etcdmeta.shard_server import Entry
 from tests.docs.log_store import LogStore
 from tests.docs.pages import LOG_STORE_PAGE, README, load_log_engine, read_log_store
@@ -58,9 +58,16 @@ class Clients:
                 node.write(rows)
                 self.acknowledged.update(rows)
                 if number % 20 == 0:
-                    expected = self.acknowledged.copy()
-                    assert expected - set(node.search()) == set()
+                    assert self.find_missing(node) == set()
                     self.searches += 1
+
+    def find_missing(self, node):
+        """Searches in steps, because the engine limits its answers."""
+        missing = self.acknowledged.copy()
+        for week, first in itertools.product(range(2), range(0, next(self._numbers), 5000)):
+            start = NOW + week * WEEK + first
+            missing -= node.search(start, start + 5000)
+        return missing
 
     def wait_for_more(self):
         goal = len(self.acknowledged) + 200
@@ -106,11 +113,11 @@ def test_three_nodes_lose_nothing_through_a_kill_and_a_drain_under_writes(etcd_c
 
         wait_until(lambda: all(owner.serves for owner in find_owners()))
         for node in set(nodes) - {drained}:
-            assert clients.acknowledged - set(node.search()) == set()
+            assert clients.find_missing(node) == set()
             engine = load_log_engine()(tmp_path / node.host / "shards")
             assert clients.acknowledged - {row for shard in engine.shards() for row in export(engine, shard)} == set()
 
-        for bad_request in (lambda: killed.write([(NOW, "web", "x" * 10_001)]), lambda: killed.search("start=9&end=1")):
+        for bad_request in (lambda: killed.write([(NOW, "web", "x" * 10_001)]), lambda: killed.search(9, 1)):
             with pytest.raises(HTTPError, match="400") as refusal:
                 bad_request()
             refusal.value.close()
@@ -143,6 +150,16 @@ def test_the_engine_merges_an_export_twice_with_the_same_result(engine):
         with pytest.raises(FileNotFoundError):
             use()
     assert (engine.shards(), engine.size(1)) == ([12], None)
+
+
+def test_the_engine_refuses_what_it_could_not_export_salvage_or_hold_in_memory(engine):
+    for entry in (Entry(0, "é" * 5000, b"!"), Entry(0, "web", b"a\0")):
+        with pytest.raises(PointsRefused):
+            engine.store(1, [Entry(-1, "web", b"good"), entry])
+    engine.store(1, [Entry(number, "web", b"") for number in range(2000, 10_001)])
+    assert len(json.loads(engine.answer(1, -1, 10_000, b""))) == 10_000
+    with pytest.raises(InvalidQuery):
+        engine.answer(1, 0, 10_001, b"")
 
 
 @pytest.mark.parametrize(

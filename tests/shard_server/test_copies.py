@@ -1,14 +1,19 @@
 """Shards move and catch up, only by a whole export. Their sizes are reported, and their files go."""
 
 import asyncio
+import threading
+from contextlib import contextmanager
 from functools import partial
 
 import pytest
 from aiohttp import ClientTimeout
 
 from etcdmeta.commands.group_maintenance import PruneShardGroups
+from etcdmeta.dataplane.storage.hangs import Call
+from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.model.times import MAX_TIME
 from tests.rigs.waiting import TIMEOUT, wait_until
+from tests.shard_server.engine import FileEngine
 from tests.shard_server.rig import fail, hanging, make_times, query, stored, write
 
 
@@ -53,26 +58,80 @@ def test_a_copy_keeps_the_writes_that_arrive_meanwhile_and_the_old_files_go(rig,
     wait_until(lambda: not source.storage.shards())
 
 
-@pytest.mark.long
-def test_an_export_waits_for_its_receiver_and_is_closed_before_a_drop(rig, shard):
-    def export_without_end(_shard_id):
-        source.storage.open_exports += 1
+class EndlessExport(FileEngine):
+    """``closed_in``: the names of the threads that have ended an export."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.parts, self.closed_in = 0, []
+
+    def export(self, _shard_id):
+        self.open_exports += 1
         try:
             while True:
-                parts.append(None)
+                self.parts += 1
                 yield b"1 " + b"00" * 500_000 + b"\n"
         finally:
-            source.storage.open_exports -= 1
+            self.open_exports -= 1
+            self.closed_in.append(threading.current_thread().name)
 
-    source, (target,), parts = shard.owners[0], shard.others, []
-    source.storage.export = export_without_end
+
+@contextmanager
+def export_to_frozen_receiver(rig, **times):
+    """Yields the shard and its source."""
+    (source,) = rig.start_servers(1, engine=EndlessExport, times=make_times(**times))
+    shard = rig.create_shard(replicas=1)
+    write(source, shard, b"first")
+    (target,) = rig.start_servers(1)
+    target.storage._append = lambda *_: None
     with hanging(target, "merge") as is_hanging:
-        begin_copy(rig, shard)
+        rig.store.begin_copy(shard.id, source.node_id, target.node_id)
         assert is_hanging.wait(TIMEOUT)
+        yield shard, source
+        target.stop(TIMEOUT)
+
+
+@pytest.mark.long
+def test_an_export_waits_for_its_receiver_but_not_for_ever(rig):
+    with export_to_frozen_receiver(rig, stall=3) as (_, source):
+        wait_until(lambda: source.storage.closed_in == ["etcdmeta-storage"])
+        assert source.storage.parts < 100  # The buffers of the connection hold a few.
+
+
+@pytest.mark.long
+def test_an_export_is_closed_before_a_drop(rig):
+    def has_paused():
+        counts.append(source.storage.parts)
+        return counts[-20:] == counts[-1:] * 20
+
+    counts = []
+    with export_to_frozen_receiver(rig) as (shard, source):
+        wait_until(has_paused)
         rig.store.drop_database(shard.database)
         wait_until(lambda: not source.storage.shards())
-    assert len(parts) < 50
-    assert source.storage.open_exports == 0
+        assert source.storage.closed_in == ["etcdmeta-storage"]
+
+
+@pytest.mark.long
+def test_an_export_that_ends_while_its_shard_hangs_is_closed_with_the_next_write(rig):
+    with export_to_frozen_receiver(rig) as (shard, source):
+        stuck = source._serving.owner._calls._hangs.stuck
+        stuck[shard.id] = Call("store", shard.id, Purpose.WRITE)
+    wait_until(lambda: all(export.is_abandoned for export in source._engine._exports.copy()))
+    stuck.clear()
+    write(source, shard, b"second")
+    assert source.storage.closed_in == ["etcdmeta-storage"]
+
+
+@pytest.mark.long
+def test_an_export_is_closed_when_its_server_stops(rig):
+    with export_to_frozen_receiver(rig) as (shard, source):
+        with hanging(source, "store") as is_hanging:
+            rig.background.submit(write, source, shard, b"second")
+            assert is_hanging.wait(TIMEOUT)
+            source.stop(TIMEOUT)
+            assert not source.storage.closed_in
+        wait_until(lambda: source.storage.closed_in == ["etcdmeta-background"])
 
 
 @pytest.mark.long
@@ -104,8 +163,8 @@ def test_an_export_that_never_ends_is_no_copy(rig, fault, monkeypatch):
         monkeypatch.setattr("etcdmeta.dataplane.wire.client._SILENCE", ClientTimeout(sock_read=2))
     with hanging(source, "export", after=1):
         rig.store.begin_copy(shard.id, source.node_id, target.node_id)
-        wait_until(lambda: stored(target, shard) == [b"first"])
         if fault == "is cut":
+            wait_until(lambda: stored(target, shard) == [b"first"])
             source.stop(TIMEOUT)
         assert "no complete answer" in wait_for_failure(rig, shard, target).reason
 

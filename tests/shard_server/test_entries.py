@@ -1,5 +1,6 @@
 """Entries arrive as they were sent, or not at all."""
 
+import gc
 import sys
 from unittest.mock import patch
 
@@ -44,6 +45,7 @@ def test_no_python_code_runs_for_each_entry():
         return trace
 
     previous = sys.gettrace()
+    gc.disable()  # A collection would run the code of other tests' finalizers.
     sys.settrace(trace)
     try:
         check_entries(entries)
@@ -51,5 +53,6 @@ def test_no_python_code_runs_for_each_entry():
         decoded = decode_entries(encode_entries(batch))
     finally:
         sys.settrace(previous)
+        gc.enable()
     assert decoded == entries
     assert len(lines) < 500

@@ -1,11 +1,14 @@
 """Lost, old and corrupt copies heal. Only a corrupt one is salvaged, and none is dropped."""
 
+import errno
 import shutil
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
 from etcdmeta import errors
+from etcdmeta.model.start_counts import find_start_count
 from tests.rigs.waiting import wait_until
 from tests.shard_server.engine import GARBAGE, FileEngine
 from tests.shard_server.rig import expect_refusal, fail, query, stored, write
@@ -31,7 +34,10 @@ def put_back_older_image(rig, server, shard):
     server.stop()
     folder = server.storage.folder
     image = shutil.copytree(folder, folder.with_name("image"))
+    count = find_start_count(rig.store.read_consistent(), server.node_id)
     server = rig.restart(server)
+    # On a busy machine, the stop may not wait for its own count.
+    rig.wait_for(lambda now: find_start_count(now, server.node_id) > count)
     shard.wait_until_all_serve()
     write(server, shard, b"late", first=1000)
     server.stop()
@@ -116,6 +122,15 @@ def test_a_corrupt_copy_is_salvaged_and_heals(rig, shard, found_by):
 
 
 @pytest.mark.long
+def test_a_copy_is_salvaged_although_the_disk_had_no_room_to_record_that(shard):
+    owner = shard.owners[0]
+    owner._engine._unreadable.add = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+    corrupt(owner, shard)
+    assert query(owner, shard) == b"first"
+    wait_until(lambda: "salvage" in owner.storage.calls)
+
+
+@pytest.mark.long
 def test_a_last_copy_from_an_older_image_keeps_its_entries(rig, last_copy):
     server = put_back_older_image(rig, last_copy.owners[0], last_copy)
     wait_for_damage(rig, last_copy, server)
@@ -165,3 +180,42 @@ def test_nothing_is_created_on_a_missing_disk(rig, last_copy):
     folder.rmdir()  # This fails if anything was written to the mount point.
     away.rename(folder)
     assert query(server, last_copy) == b"".join(ENTRIES)
+
+
+@pytest.mark.long
+def test_the_manuals_commands_bring_back_what_only_an_owner_that_was_behind_has(rig):
+    behind, last = rig.start_servers(2)
+    shard = rig.create_shard(replicas=2)
+    write(behind, shard, *ENTRIES)
+    behind.stop()
+    write(last, shard, b"lost", first=1000)
+    last.storage.file(shard.id).unlink()
+    with pytest.raises(errors.ShardUnavailable):
+        query(last, shard)
+    wait_for_damage(rig, shard, last)
+    behind = rig.restart(behind)
+    assert rig.run(f"shard repair {shard.id} --yes").code == 8
+    wait_until_healed(rig, shard)
+    assert stored(last, shard) == []
+    rig.do(f"shard set-status {shard.id} {last.node_id} failed --reason merge --yes")
+    rig.do(f"shard repair {shard.id}")
+    wait_until_healed(rig, shard)
+    assert [stored(server, shard) for server in (behind, last)] == [ENTRIES] * 2
+
+
+@pytest.mark.long
+def test_a_merge_after_a_restore_of_etcd_brings_all_entries_together(rig, shard, tmp_path):
+    (first, second), (other,) = shard.owners, shard.others
+    rig.do(f"backup {tmp_path}/cluster.backup")
+    second.stop()
+    write(first, shard, b"second", first=1)
+    rig.store.begin_copy(shard.id, first.node_id, other.node_id)
+    rig.wait_for(lambda now: now.shard(shard.id).owner(other.node_id).serves)
+    first.stop()
+    write(other, shard, b"third", first=2)
+    other.stop()
+    rig.restore(tmp_path / "cluster.backup")
+    servers = [rig.restart(server) for server in (first, second, other)]
+    rig.wait_for(lambda now: all(now.file_report(server.node_id) for server in servers))
+    rig.do("cluster merge")
+    assert [query(server, shard) for server in servers] == [b"firstsecondthird"] * 3

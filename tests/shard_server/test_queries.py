@@ -95,9 +95,9 @@ def test_a_shard_is_not_dropped_under_an_answer_that_was_given_up(rig):
     shard = rig.create_shard(replicas=1)
     write(server, shard, b"first")
     with hanging(server, "answer") as is_hanging:
-        with pytest.raises(errors.QueryTimedOut):
-            query(server, shard, timeout=2)
-        assert is_hanging.is_set()
+        while not is_hanging.is_set():
+            with pytest.raises(errors.QueryTimedOut):
+                query(server, shard, timeout=0.3)
         rig.store.drop_database(shard.database)
         server.store.read_consistent()
         server._gate._timeout = 0.2

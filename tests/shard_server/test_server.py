@@ -63,7 +63,7 @@ def test_a_plain_with_serves_and_frees_the_folders(rig):
         assert query(successor, shard) == b"first"
 
 
-def test_an_engine_must_have_all_methods_and_none_that_is_async(rig, tmp_path):
+def test_an_incomplete_or_mistaken_engine_is_refused_at_once(rig, tmp_path):
     class Async(FileEngine):
         async def export(self, shard_id):
             yield b""
@@ -86,6 +86,9 @@ def test_an_engine_must_have_all_methods_and_none_that_is_async(rig, tmp_path):
             ShardServer(config, engine)
     with pytest.raises(errors.ConfigurationInvalid, match=r"Async\.export is async"):
         ShardServer(config, Async(tmp_path))
+    for size in (lambda *_: 0, lambda engine, shard_id: engine.file(shard_id).stat().st_size):
+        with pytest.raises(errors.ConfigurationInvalid, match="return None for a shard that does not exist"):
+            ShardServer(config, type("WrongSize", (FileEngine,), {"size": size})(tmp_path))
     with pytest.raises(errors.ConfigurationInvalid, match="on_failure"):
         ShardServer(config, FileEngine(tmp_path), on_failure=on_failure)
 
@@ -103,6 +106,8 @@ def test_the_program_learns_that_its_node_was_removed(rig):
         asyncio.run(removed.write("logs", "", []))
     with pytest.raises(errors.NodeRemoved):
         removed.stop()
+    with pytest.raises(errors.NodeRemoved):
+        rig.make_successor(removed, on_failure=failures.put).start()
     stopped.stop()
     assert failures.empty(), "neither a refused start nor a stop is a failure of a running node"
 

@@ -297,17 +297,24 @@ def _require_sender(request: web.Request) -> None:
 
 
 async def stream_parts(
-    request: web.Request, parts: AsyncGenerator[Any, None], encode: Callable[[Any], bytes]
+    request: web.Request,
+    parts: AsyncGenerator[Any, None],
+    encode: Callable[[Any], bytes],
+    patience: float | None = None,
 ) -> web.StreamResponse:
-    """Sends a page for each part. A later error gets a page, too, so that the receiver can name the cause."""
+    """Sends a page for each part. A later error gets a page, too, so that the receiver can name the cause.
+
+    The stream lacks its end if the receiver takes no page for ``patience`` seconds.
+    """
     response = web.StreamResponse()
     async with aclosing(parts):
         part = await anext(parts, None)  # This comes before the status, so that a refusal can still be reported.
-        with suppress(ConnectionError):
+        with suppress(ConnectionError, TimeoutError):
             await response.prepare(request)
             try:
                 while part is not None:
-                    await response.write(encoding.frame(encoding.KEEP_ALIVE if part is WORKING else encode(part)))
+                    async with asyncio.timeout(patience):
+                        await response.write(encoding.frame(encoding.KEEP_ALIVE if part is WORKING else encode(part)))
                     part = await anext(parts, None)
             except EtcdMetaError as error:
                 await response.write(encoding.frame(encoding.encode_failure(error)))
