@@ -124,6 +124,6 @@ async def _close_generator(generator: AsyncGenerator[Any, None]) -> None:
 
 
 def make_stopping_error(cause: EtcdMetaError | None = None) -> StoreClosed:
-    """``cause``: why the node has ended by itself."""
+    """Makes the error for a request to a node that stops. ``cause``: why the node has ended by itself."""
     message = "the node is stopping" if cause is None else f"the node has ended: {cause.message}"
     return StoreClosed(message, remedy="repeat the request at another node")

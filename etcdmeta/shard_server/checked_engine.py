@@ -95,7 +95,7 @@ class CheckedEngine:
     # --- Storing
 
     def create_if_missing(self, shard_id: int) -> None:
-        """Only this creates a shard, so no request can replace lost files before the gate has noticed their loss."""
+        """Creates a missing shard, after the gate has checked whether its files were lost. Nothing else creates one."""
         if self.exists(shard_id):
             return
         self._checks.check(shard_id)
@@ -119,7 +119,10 @@ class CheckedEngine:
     # --- Reading. The gate fails the request if a shard that does not exist has had data.
 
     def answer(self, shard_id: int, start: int, end: int, request: bytes) -> list[bytes] | InvalidQuery:
-        """Returns no answer for a shard that does not exist. A raised refusal would count as a fault of the node."""
+        """Returns a list with the engine's answer, or an empty one if the shard does not exist.
+
+        It returns a refusal instead of raising it, because a raised one would count as a fault of the node.
+        """
         if not self.exists(shard_id):
             return []
         try:
@@ -130,7 +133,7 @@ class CheckedEngine:
         return [_require_bytes("answer", answer)]
 
     def open_export(self, shard_id: int) -> Export:
-        """Does not call the engine yet, and so needs no turn."""
+        """Prepares an export. It does not call the engine yet, and so needs no turn."""
         export = Export(shard_id, self._read_parts(shard_id))
         self._exports.add(export)
         return export
@@ -139,7 +142,7 @@ class CheckedEngine:
         self._close_exports(lambda export: export.shard_id == shard_id and export.is_abandoned)
 
     def close_all_exports(self) -> None:
-        """For the shutdown, when no other call is running."""
+        """Closes the exports at the shutdown. No other call may be running."""
         self._close_exports(lambda _: True)
 
     def _close_exports(self, is_chosen: Callable[[Export], bool]) -> None:
@@ -234,5 +237,5 @@ def _check_part(part: object) -> bytes:
 def _require_bytes(method: str, result: object) -> bytes:
     if not isinstance(result, bytes):
         kind = type(result).__name__
-        raise ShardUnavailable(f"{method}() has given an object of the type {kind}, and not bytes", remedy=_SEE_API)
+        raise ShardUnavailable(f"a result of {method}() has the type {kind}, and not bytes", remedy=_SEE_API)
     return result

@@ -56,10 +56,10 @@ class GuardedEngine:
             await self._merges.merge(shard_id, entries)
 
     async def query(self, ticket: Ticket, question: Question) -> Answering:
-        """Shows often that it is working, but only while the engine has begun and is not slow.
+        """Yields signs of life, and then the answer.
 
-        A slow answer looks like one that hangs. Rare signs of life make the asker try another owner as well, without
-        giving this one up.
+        The signs are rare while the request waits for a thread, and once it is so slow that it may hang. The
+        coordinator then tries another owner as well, without giving this one up.
         """
         has_begun = threading.Event()
         answer = asyncio.create_task(self._answer(ticket, question, has_begun))

@@ -120,6 +120,7 @@ def test_three_nodes_lose_nothing_through_a_kill_and_a_drain_under_writes(etcd_c
         for bad_request in (lambda: killed.write([(NOW, "web", "x" * 10_001)]), lambda: killed.search(9, 1)):
             with pytest.raises(HTTPError, match="400") as refusal:
                 bad_request()
+            assert refusal.value.headers["Content-Type"].startswith("text/plain")
             refusal.value.close()
 
 

@@ -178,7 +178,7 @@ def test_a_route_of_a_node_with_rows_cannot_acknowledge_entries(rig):
 
 
 @pytest.mark.long
-def test_nodes_of_two_kinds_refuse_each_other_clearly(rig):
+def test_a_server_names_a_node_of_another_kind(rig):
     (with_rows,) = rig.start_nodes(1, config={"tls": rig.tls}, routes=None)
     shard_with_rows = rig.create_shard(replicas=1)
     (server,) = rig.start_servers(1, times=make_times(problem_look=0.05, lasting_problem=0.1))
@@ -189,9 +189,12 @@ def test_nodes_of_two_kinds_refuse_each_other_clearly(rig):
     rig.store.begin_copy(shard_with_rows.id, with_rows.node_id, server.node_id)
     rig.wait_for(lambda now: "is another kind of node" in now.shard(shard_with_rows.id).owner(server.node_id).reason)
 
-    server = rig.restart(server)  # Now it is patient, and does not count itself as cut off.
-    shards = (rig.create_shard(replicas=1) for _ in range(20))
-    shard_with_entries = next(shard for shard in shards if server in shard.owners)
+
+@pytest.mark.long
+def test_a_node_of_another_kind_gets_a_clear_refusal(rig):
+    rig.start_servers(1)
+    shard_with_entries = rig.create_shard(replicas=1)
+    (with_rows,) = rig.start_nodes(1, config={"tls": rig.tls}, routes=None)
     expect_refusal(partial(with_rows.write, shard_with_entries.database, make_points(1)), "this is a ShardServer")
     with pytest.raises(errors.ShardUnavailable, match="this is a ShardServer"):
         list(with_rows.read(shard_with_entries.database))

@@ -31,7 +31,7 @@ class SizedShards(Protocol):
         """Returns the shards whose files may have changed since the last call, with False for dropped ones."""
 
     def measure(self, shard_id: int) -> object:
-        """Returns what the author's code says."""
+        """Returns the size that the storage reports. `LocalSizes` checks it."""
 
 
 class LocalSizes:
