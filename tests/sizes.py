@@ -32,7 +32,7 @@ PROCESS_FIXTURES = {"etcd_binaries", "docker"}
 NOT_QUICK = (
     # Most tests in these folders run agents, nodes or other programs.
     *("admin", "agent", "alerts", "benchmarks", "campaign", "consensus", "copies", "damage", "demo", "docker"),
-    *("editors", "embedded", "faults", "foreign", "forking", "hold", "host", "influxdb_server", "leftovers"),
+    *("editors", "embedded", "engines", "faults", "foreign", "forking", "hold", "host", "influxdb_server", "leftovers"),
     *("nodetest", "page", "points_campaign", "reference", "simulation", "story", "stress", "year"),
     # These work through large clusters, files or schemas.
     "backup",

@@ -45,7 +45,7 @@ PUBLIC_NAMES = {
     "point_hash",
     "series_key",
 }
-TESTING_NAMES = {"LocalCluster", "LocalStrategy", "Proxy", "Seen", "local_store"}
+TESTING_NAMES = {"EngineTests", "LocalCluster", "LocalStrategy", "Proxy", "Seen", "local_store"}
 FIXTURES = {
     "_etcdmeta_no_disk_reports",
     "etcd_binaries",

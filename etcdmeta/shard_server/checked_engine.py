@@ -160,7 +160,7 @@ class CheckedEngine:
             parts = iter(refuse_awaitable("export", self._engine.export(shard_id)))
             try:
                 for part in parts:
-                    yield _check_part(part)
+                    yield check_part(part)
             finally:
                 if isinstance(parts, Generator):
                     parts.close()
@@ -222,7 +222,7 @@ class CheckedEngine:
         self._unsaved_unreadable.discard(shard_id)
 
 
-def _check_part(part: object) -> bytes:
+def check_part(part: object) -> bytes:
     checked = _require_bytes("export", part)  # A None would look like the end, and make half a copy count.
     if len(checked) > MAX_PART_BYTES:
         raise ShardUnavailable(

@@ -34,6 +34,8 @@ class Engine(ABC):
     file is not damage: let such errors pass. The node logs them, and other owners take over.
 
     The node keeps files of its own in ``folder``, whose names begin with ``gate`` or ``.gate``.
+
+    `etcdmeta.testing.EngineTests` checks these rules.
     """
 
     def __init__(self, folder: str | Path) -> None:
@@ -46,8 +48,8 @@ class Engine(ABC):
         """Creates an empty shard durably. A crash must leave no shard, or one that works.
 
         It is called only if `size` returns None. The shard may have lost its files, so close what is left of them.
-        `store`, `answer`, `export`, `merge` and `salvage` are called only for a shard that exists. They must never
-        create one, or a deleted file could come back as an empty one.
+        `store`, `answer`, `export`, `merge` and `salvage` are called only for a shard that exists. The first four must
+        never create one, or a file that has just been deleted could come back as an empty one.
         """
 
     @abstractmethod

@@ -37,15 +37,16 @@ _make_entry = partial(tuple.__new__, Entry)
 
 def check_entries(entries: Sequence[Entry]) -> None:
     """Raises `PointsRefused` for an entry that cannot be sent. The router would mark an owner for the failed send."""
-    if not entries or not _find_broken_rule(entries):
+    if not entries or not find_broken_rule(entries):
         return
     for index, entry in enumerate(entries):
-        if rule := _find_broken_rule([entry]):
+        if rule := find_broken_rule([entry]):
             remedy = "correct it, and write all entries again"
             raise PointsRefused(f"invalid entry at index {index}", value=index, rule=rule, remedy=remedy)
 
 
-def _find_broken_rule(entries: Sequence[Entry]) -> str:
+def find_broken_rule(entries: Sequence[Entry]) -> str:
+    """Returns a rule that one of the entries breaks, or an empty string. There must be at least one entry."""
     if not all(issubclass(kind, Entry) for kind in set(map(type, entries))):
         return "it must be an Entry(time, series, data)"
     times, series = list(map(_get_time, entries)), list(map(get_series, entries))

@@ -18,12 +18,14 @@
   ``disconnect``.
 - `LocalCluster` can be compacted and restored, and can let leases expire.
 - `Proxy` disturbs the connections to a real etcd.
+- `EngineTests` has the tests that the engine of a `ShardServer` must pass.
 - `etcdmeta.testing.plugin` provides all of these as pytest fixtures, and an etcd cluster of three members.
 - `etcdmeta.testing.stores` also runs agents in the test's process, and creates certificates.
 """
 
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
+from etcdmeta.testing.engines.suite import EngineTests
 from etcdmeta.testing.proxy import Proxy, Seen
 from etcdmeta.testing.stores import local_store
 
-__all__ = ["LocalCluster", "LocalStrategy", "Proxy", "Seen", "local_store"]
+__all__ = ["EngineTests", "LocalCluster", "LocalStrategy", "Proxy", "Seen", "local_store"]

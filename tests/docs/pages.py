@@ -34,6 +34,7 @@ PAGES = (
 DUCKDB_PAGE = ROOT / "etcdmeta" / "docs" / "duckdb.md"
 SERVER_PAGE = ROOT / "etcdmeta" / "docs" / "server.md"
 LOG_STORE_PAGE = ROOT / "etcdmeta" / "docs" / "shard-server.md"
+ENGINE_TESTS_PAGE = ROOT / "etcdmeta" / "docs" / "engine-tests.md"
 COLUMNS = 80
 """Every screen fits a terminal of this width."""
 
@@ -94,7 +95,7 @@ def load_log_engine() -> type:
 
 def is_standalone(block: Block) -> bool:
     """Whether this Python program ends by itself, and needs neither arguments nor another file."""
-    return not is_own_server(block) and block.page.name != LOG_STORE_PAGE.name
+    return not is_own_server(block) and block.page.name not in (LOG_STORE_PAGE.name, ENGINE_TESTS_PAGE.name)
 
 
 def load_program(page: Path) -> dict[str, object]:

@@ -1,0 +1,84 @@
+"""`EngineTests` passes correct engines, and finds each planted mistake at its rule."""
+
+import os
+import re
+import signal
+
+import pytest
+
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.testing import EngineTests
+from tests.engines.append_engine import AppendEngine, AppendTests
+from tests.engines.mistakes import MISTAKES
+
+
+@pytest.mark.long
+class TestAppendEngine(AppendTests):
+    pass
+
+
+class Planted(AppendTests):
+    """All tests of this file use classes of this file, so that they share one launcher."""
+
+    def __init__(self, engine_class=AppendEngine):
+        self.engine_class = engine_class
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.engine_class.__name__)
+def test_a_planted_mistake_is_found(mistake, tmp_path):
+    with pytest.raises(pytest.fail.Exception) as failure:
+        getattr(Planted(mistake.engine_class), mistake.test)(tmp_path)
+    report = " ".join(str(failure.value).split())
+    assert re.search(r"Rule: .+ Found: .+ In a cluster: .+", report)
+    assert re.search(mistake.words, report), str(failure.value)
+
+
+def test_each_rule_has_a_planted_mistake():
+    assert {mistake.test for mistake in MISTAKES} == {name for name in vars(EngineTests) if name.startswith("test_")}
+
+
+# --- What is unusual, but correct
+
+
+class KeepsTheGreaterRival(AppendEngine):
+    def load(self, shard_id):
+        return list({(entry.time, entry.series): entry for entry in super().load(shard_id)}.values())
+
+
+class SalvagesByMovingAside(AppendEngine):
+    def salvage(self, shard_id):
+        self.log(shard_id).rename(self.folder / f"{shard_id}.aside{os.urandom(4).hex()}")
+
+
+class DiesOfACutInItsMemoryMap(AppendEngine):
+    is_mapped = False
+
+    def read_end(self, shard_id):
+        try:
+            end = super().read_end(shard_id)
+        except ShardDamaged:
+            if self.is_mapped:
+                os.kill(os.getpid(), signal.SIGBUS)
+            raise
+        self.is_mapped = True
+        return end
+
+
+class ChecksItsFilesInSize(AppendEngine):
+    def size(self, shard_id):
+        return self.read_end(shard_id) if self.log(shard_id).exists() else None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("engine_class", "test"),
+    [
+        (KeepsTheGreaterRival, "test_entries_may_come_twice_and_in_any_order"),
+        (SalvagesByMovingAside, "test_a_salvage_leaves_a_shard_that_works"),
+        (DiesOfACutInItsMemoryMap, "test_a_cut_file_is_noticed"),
+        (ChecksItsFilesInSize, "test_a_salvage_leaves_a_shard_that_works"),
+    ],
+)
+def test_another_correct_design_passes(engine_class, test, tmp_path):
+    getattr(Planted(engine_class), test)(tmp_path)
