@@ -1,0 +1,143 @@
+"""Clients that write and search all the time, and the checks that nothing acknowledged is missing."""
+
+import itertools
+import threading
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from http.client import HTTPException
+
+from etcdmeta.errors import ShardDamaged
+from tests.rigs.nodes import NOW
+from tests.rigs.waiting import wait_until
+
+WEEK = 7 * 24 * 3600 * 10**9
+WEEKS = 2
+SEARCHED_NUMBERS = 5000
+"""The engine limits its answers, so a search covers only so many writes."""
+FIRST_NUMBERS = 3000
+"""With these, each shard has several parts and pages."""
+NO_ANSWER = (OSError, HTTPException)
+"""The node is down, or has answered with an error."""
+
+
+def make_rows(number):
+    return [(NOW + week * WEEK + number, f"host-{number % 7}", f"line {week}/{number};") for week in range(WEEKS)]
+
+
+class Clients:
+    """Each writes through all nodes in turn. Now and then it requires that a search fails or is complete."""
+
+    def __init__(self, cluster):
+        self.acknowledged, self.searches = set(), 0
+        self.may_miss = False
+        """Whether searches may be incomplete, as the manual says for the time after a restore of etcd."""
+        self._cluster = cluster
+        self._numbers = itertools.count()
+        self._turns = [threading.Lock() for _ in range(2)]
+        self._is_ending = threading.Event()
+        self._running = []
+
+    def write_first_rows(self):
+        rows = [row for number in itertools.islice(self._numbers, FIRST_NUMBERS) for row in make_rows(number)]
+        self._cluster.nodes[0].write(rows)
+        self.acknowledged.update(rows)
+
+    @contextmanager
+    def running(self):
+        with ThreadPoolExecutor() as threads:
+            self._running = [threads.submit(self._run, turn) for turn in self._turns]
+            try:
+                yield
+            finally:
+                self._is_ending.set()
+        self._raise_findings()
+
+    def _run(self, turn):
+        for node in itertools.cycle(self._cluster.nodes):
+            if self._is_ending.wait(0.02):
+                return
+            number = next(self._numbers)
+            with turn, suppress(*NO_ANSWER):
+                node.write(make_rows(number))
+                self.acknowledged.update(make_rows(number))
+                if number % 20 == 0 and not self.may_miss:
+                    self._require_complete_search(node, max(0, number - 500), number + 1)
+                    self.searches += 1
+
+    def _raise_findings(self):
+        for client in self._running:
+            if client.done():
+                client.result()
+
+    @contextmanager
+    def paused(self):
+        with self._turns[0], self._turns[1]:
+            yield
+
+    def wait_for_more(self):
+        """Waits for so many writes that each shard has had some."""
+        goal = len(self.acknowledged) + 30 * WEEKS
+        wait_until(lambda: self._raise_findings() or len(self.acknowledged) >= goal)
+
+    # --- The checks
+
+    def _require_complete_search(self, node, first, end):
+        rows = {row for number in range(first, end) for row in make_rows(number)}
+        required = {row for row in rows if row in self.acknowledged}
+        found = set()
+        for week in range(WEEKS):
+            found |= node.search(NOW + week * WEEK + first, NOW + week * WEEK + end)
+        require_rows(f"a search through {node}", found, required, allowed=rows)
+
+    def search_everything(self, node):
+        for first in range(0, next(self._numbers), SEARCHED_NUMBERS):
+            self._require_complete_search(node, first, first + SEARCHED_NUMBERS)
+
+    def sort_by_shard(self):
+        snapshot, rows_of = self._cluster.store.read_consistent(), defaultdict(set)
+        for time, source, line in self.acknowledged.copy():
+            rows_of[snapshot.route("logs", "", time, series=source).shard.id].add((time, source, line))
+        return rows_of
+
+    def require_healed(self):
+        """Waits until each owner serves. Then it must have every acknowledged row, and each node must find them all."""
+
+        def is_healed():
+            self._raise_findings()
+            with self.paused(), suppress(ShardDamaged, *NO_ANSWER):
+                for node in self._cluster.nodes:
+                    self.search_everything(node)  # Only so does a node notice damage inside a file.
+                return self._check_files()
+            return False
+
+        wait_until(self._have_intact_copies, self._describe)
+        wait_until(is_healed, self._describe)
+
+    def _have_intact_copies(self):
+        return all(owner.has_intact_copy for shard in self._cluster.shards() for owner in shard.owners)
+
+    def _check_files(self):
+        """Returns False if the owners have not served throughout."""
+        shards = self._cluster.shards()
+        if not self._have_intact_copies():
+            return False
+        files = [
+            (shard, node, node.read_files(shard.id)) for shard in shards for node in self._cluster.owners(shard.id)
+        ]
+        if shards != self._cluster.shards():
+            return False
+        sent = {row for number in range(next(self._numbers)) for row in make_rows(number)}
+        rows_of = self.sort_by_shard()
+        for shard, node, found in files:
+            require_rows(f"shard {shard.id} on {node}", found, rows_of[shard.id], allowed=sent)
+        return True
+
+    def _describe(self):
+        return self._cluster.run("shard status").text
+
+
+def require_rows(subject, found, required, allowed):
+    missing, unknown = required - found, found - allowed
+    assert not missing, f"{subject} lacks {len(missing)} acknowledged rows, such as {min(missing)}"
+    assert not unknown, f"{subject} has {len(unknown)} rows that nobody has sent, such as {next(iter(unknown))}"
