@@ -91,6 +91,7 @@ class AgentConfig:
     user: str | None = None
     """Name of the etcd user."""
     password: str | None = field(default=None, repr=False)
+    """Password of that etcd user."""
     cacert: str | None = None
     """PEM files for connections to etcd and to other agents: ``cacert``, ``cert`` and ``key``. See
     `etcdmeta.agent.sources.connect_agents`."""

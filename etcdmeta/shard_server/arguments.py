@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 
-from etcdmeta.errors import ConfigurationInvalid
+from etcdmeta.errors import ConfigurationInvalid, ShardDamaged
 from etcdmeta.shard_server.engine import Engine
 
 _UNUSED_SHARD_ID = 0
@@ -34,6 +34,8 @@ def _check_size_of_missing_shard(engine: Engine) -> None:
     """With a size of 0 for a missing shard, everything may seem to work, but lost files would never be noticed."""
     try:
         size = engine.size(_UNUSED_SHARD_ID)
+    except ShardDamaged:  # All shards may share a damaged file, and only a running node can heal them.
+        return
     except FileNotFoundError:
         result = "raises FileNotFoundError"
     else:

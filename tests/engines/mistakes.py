@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -97,6 +98,12 @@ class SkipsLateEntries(AppendEngine):
         super().store(shard_id, [entry for entry in entries if entry.time >= newest])
 
 
+@found_by(REPEATS, "same data, but another time or series.*lacks 1 of 3")
+class LeavesTheSeriesOutOfItsKey(AppendEngine):
+    def load(self, shard_id):
+        return list({(entry.time, entry.data): entry for entry in super().load(shard_id)}.values())
+
+
 @found_by(REPEATS, "same time and series.*The owners differ")
 class LetsTheLastArrivalWin(AppendEngine):
     def load(self, shard_id):
@@ -121,7 +128,7 @@ class ResumesExportAfterTheLastTime(AppendEngine):
             yield b"".join(map(encode, part))
 
 
-@found_by(EXPORT, "after a part of its export.*has raised RuntimeError")
+@found_by(EXPORT, r"A write and a query came between.*export\(\) has raised RuntimeError")
 class FailsExportAfterAWrite(AppendEngine):
     def export(self, shard_id):
         end = self.read_end(shard_id)
@@ -182,6 +189,17 @@ class RewritesTheShardInPlace(AppendEngine):
         self.append(shard_id, own + part)
 
 
+@found_by(INTERRUPTION, r"when merge\(\) had made change \d+.*lacks 10 of 10")
+class RewritesInAThreadOfItsOwn(RewritesTheShardInPlace):
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.writer = ThreadPoolExecutor(1)
+        self.writer.submit(int).result()
+
+    def merge(self, shard_id, part):
+        self.writer.submit(super().merge, shard_id, part).result()
+
+
 @found_by(INTERRUPTION, "the call was repeated.*lacks 10 of 20")
 class NotesAPartBeforeItIsMerged(AppendEngine):
     def merge(self, shard_id, part):
@@ -198,7 +216,7 @@ class StumblesOverItsTemporaryFile(AppendEngine):
         (self.folder / "incoming").rmdir()
 
 
-@found_by(INTERRUPTION, r"after merge\(\) had returned.*lacks 10 of 20")
+@found_by(INTERRUPTION, r"merge\(\) was called. The process was killed after it had returned.*lacks 10 of 20")
 class MergesIntoMemory(AppendEngine):
     merged = ()
 
@@ -240,6 +258,15 @@ class IgnoresAShortWrite(AppendEngine):
     def append(self, shard_id, lines):
         end = self.read_end(shard_id)
         os.pwrite(os.open(self.log(shard_id), os.O_WRONLY), lines, end)
+        self.write_end(shard_id, end + len(lines))
+
+
+@found_by(KILL, r"As on a full disk.*store\(\) has raised ShardDamaged")
+class TakesAFullDiskForDamage(AppendEngine):
+    def append(self, shard_id, lines):
+        end = self.read_end(shard_id)
+        if os.pwrite(os.open(self.log(shard_id), os.O_WRONLY), lines, end) < len(lines):
+            raise ShardDamaged("cannot write")
         self.write_end(shard_id, end + len(lines))
 
 
@@ -377,10 +404,16 @@ class DropsByPrefix(AppendEngine):
             file.unlink()
 
 
-@found_by(DROP, r"for the second time.*drop\(\) has raised FileNotFoundError")
+@found_by(DROP, r"dropped twice.*drop\(\) has raised FileNotFoundError")
 class CannotDropAMissingShard(AppendEngine):
     def drop(self, shard_id):
         self.log(shard_id).unlink()
+
+
+@found_by(DROP, r"drop\(\) has left .* such as 1.end, 1.trash")
+class DropsIntoATrashFile(AppendEngine):
+    def drop(self, shard_id):
+        self.log(shard_id).rename(self.folder / f"{shard_id}.trash")
 
 
 @found_by(DROP, "files of the node: gate.stored/1")
@@ -433,6 +466,20 @@ class HidesACutByAWrite(AppendEngine):
     def append(self, shard_id, lines):
         self.write_end(shard_id, self.log(shard_id).read_bytes().rfind(b"\n") + 1)
         super().append(shard_id, lines)
+
+
+@found_by(CUT, r"merge\(\) has raised no error.*lacks")
+class HidesACutByAMerge(AppendEngine):
+    def merge(self, shard_id, part):
+        HidesACutByAWrite(self.folder).append(shard_id, part)
+
+
+@found_by(CUT, "could neither start nor heal")
+class RefusesToStartWithDamage(AppendEngine):
+    def __init__(self, folder):
+        super().__init__(folder)
+        for shard_id in self.shards():
+            self.read_end(shard_id)
 
 
 @found_by(CUT, r"list_entries\(\) has raised EOFError")
@@ -491,10 +538,38 @@ class SalvagesNothing(AppendEngine):
         pass
 
 
-@found_by(SALVAGE, "has 0 of 1,000 entries, and the folder has shrunk")
+@found_by(SALVAGE, "has 0 of 1,000 entries, and its files have shrunk")
 class SalvagesByDeleting(AppendEngine):
     def salvage(self, shard_id):
         self.drop(shard_id)
+
+
+@found_by(SALVAGE, "has 500 of 1,000 entries, and its files have shrunk")
+class DeletesTheDamagedHalf(AppendEngine):
+    def salvage(self, shard_id):
+        lines = self.log(shard_id).read_bytes().splitlines(keepends=True)[:500]
+        replace_file(self.log(shard_id), b"".join(lines))
+        self.write_end(shard_id, sum(map(len, lines)))
+
+
+@found_by(SALVAGE, "once more, as after a crash.*its files have shrunk")
+class OverwritesWhatItHasMovedAside(AppendEngine):
+    def salvage(self, shard_id):
+        self.log(shard_id).rename(self.folder / f"{shard_id}.aside")
+
+
+@found_by(SALVAGE, r"when salvage\(\) had made change 1.*its files have shrunk")
+class SalvagesInPlace(AppendEngine):
+    def salvage(self, shard_id):
+        readable = b"".join(filter(is_intact, self.log(shard_id).read_bytes().splitlines(keepends=True)))
+        self.log(shard_id).write_bytes(readable)
+        self.write_end(shard_id, len(readable))
+
+
+@found_by(SALVAGE, r"later dropped.*drop\(\) has left")
+class NeverDropsWhatItHasMovedAside(AppendEngine):
+    def drop(self, shard_id):
+        self.log(shard_id).unlink(missing_ok=True)
 
 
 @found_by(SALVAGE, "has entries that it was not given")

@@ -70,11 +70,30 @@ class ChecksItsFilesInSize(AppendEngine):
         return self.read_end(shard_id) if self.log(shard_id).exists() else None
 
 
+class FailsAtAShortWrite(AppendEngine):
+    """LMDB does that."""
+
+    def append(self, shard_id, lines):
+        end = self.read_end(shard_id)
+        if os.pwrite(os.open(self.log(shard_id), os.O_WRONLY), lines, end) < len(lines):
+            raise OSError("short write")
+        self.write_end(shard_id, end + len(lines))
+
+
+class HasAForkedHelper(AppendEngine):
+    def __init__(self, folder):
+        super().__init__(folder)
+        if os.fork() == 0:
+            signal.pause()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("engine_class", "test"),
     [
         (KeepsTheGreaterRival, "test_entries_may_come_twice_and_in_any_order"),
+        (FailsAtAShortWrite, "test_an_interrupted_merge_can_be_repeated"),
+        (HasAForkedHelper, "test_an_interrupted_merge_can_be_repeated"),
         (SalvagesByMovingAside, "test_a_salvage_leaves_a_shard_that_works"),
         (DiesOfACutInItsMemoryMap, "test_a_cut_file_is_noticed"),
         (ChecksItsFilesInSize, "test_a_salvage_leaves_a_shard_that_works"),

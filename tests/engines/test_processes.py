@@ -74,8 +74,8 @@ def make_local_class():
 @pytest.mark.parametrize(
     ("tests_class", "words"),
     [
-        (WithOneFolder, "pass it the argument of make_engine()"),
-        (WithEqualEntries, "Put its number into the data"),
+        (WithOneFolder, "Pass it the argument of make_engine()"),
+        (WithEqualEntries, "It must use all three arguments"),
         (WithText, "make_entry() has returned an invalid entry: its data must be bytes"),
         (WithRows, "list_entries() has returned an invalid entry: it must be an Entry"),
         (WithExit, "ended in list_entries(), with the exit code 3"),
@@ -127,7 +127,7 @@ def test_a_hang_fails_one_test_and_leaves_no_process(tmp_path, monkeypatch):
 
 
 def start_pytest(folder, *arguments):
-    command = [sys.executable, "-m", "pytest", "-q", "-k", "are_listed", f"--basetemp={folder}/tmp", *arguments]
+    command = [sys.executable, "-P", "-m", "pytest", "-q", "-k", "are_listed", f"--basetemp={folder}/tmp", *arguments]
     environ = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     return subprocess.Popen(command, cwd=folder, env=environ, stdout=subprocess.PIPE, text=True)
 
@@ -146,15 +146,17 @@ def test_a_killed_pytest_leaves_no_process(tmp_path):
 def test_files_that_cannot_be_imported_by_name_work_and_a_failed_import_is_shown(tmp_path):
     for folder, first_line in {
         "a-b": "",
+        "relative": "from . import helper",
         "c d": "import socket; socket.setdefaulttimeout(0.001)",
         "e": "import sys; assert 'pytest' in sys.modules, 'only in pytest'",
     }.items():
         (tmp_path / folder).mkdir()
+        (tmp_path / folder / "helper.py").touch()
         text = f"{first_line}\nfrom {__name__} import Correct\nclass TestIt(Correct): pass"
         (tmp_path / folder / "test_it.py").write_text(text)
     (tmp_path / "test_print.py").write_text(f"from {__name__} import WithSettings\nclass TestIt(WithSettings): pass")
     with start_pytest(tmp_path, "--import-mode=importlib") as run:
         output, _ = run.communicate(timeout=4 * TIMEOUT)
-    assert "2 failed, 2 passed" in output
+    assert "2 failed, 3 passed" in output
     assert "AssertionError: only in pytest" in output
     assert "\nprinted\n" in output

@@ -94,6 +94,21 @@ def test_an_incomplete_or_mistaken_engine_is_refused_at_once(rig, tmp_path):
 
 
 @pytest.mark.long
+def test_a_node_starts_and_heals_although_a_file_of_all_shards_is_damaged(rig, shard):
+    class WithCatalog(FileEngine):
+        def size(self, shard_id):
+            if "salvage" not in self.calls:
+                raise errors.ShardDamaged("the catalog is cut off")
+            return super().size(shard_id)
+
+    shard.owners[0].stop()
+    owner = rig.make_successor(shard.owners[0], storage=WithCatalog)
+    owner.start()
+    assert query(owner, shard) == b"first"
+    wait_until(lambda: "salvage" in owner.storage.calls and stored(owner, shard) == [b"first"])
+
+
+@pytest.mark.long
 def test_the_program_learns_that_its_node_was_removed(rig):
     failures = queue.Queue()
     stopped, removed = rig.start_servers(2, on_failure=failures.put)

@@ -32,7 +32,8 @@ def check_repeats(trial: Trial) -> None:
         "Older entries came after newer ones.": [entries[3 * FEW :], entries[: 3 * FEW]],
         "The entries came in a random order.": [shuffled[: 3 * FEW], shuffled[3 * FEW :]],
     }
-    for trial.situation, batches in arrivals.items():
+    for situation, batches in arrivals.items():
+        trial.situation = situation
         trial.start_with([])
         for batch in batches:
             trial.engine.store(SHARD, batch)
@@ -43,6 +44,11 @@ def check_repeats(trial: Trial) -> None:
     trial.engine.start()
     trial.engine.store(SHARD, entries)
     trial.expect(entries)
+
+    trial.situation = "Entries had the same data, but another time or series. They are not repetitions."
+    twins = trial.make_twins()
+    trial.start_with(twins)
+    trial.expect(twins)
     _check_rivals(trial)
 
 
@@ -79,14 +85,14 @@ def check_export(trial: Trial) -> None:
     late = trial.make_entries(FEW)
     trial.situation = "A shard was filled and exported."
     entries = _fill_until_export_has_parts(trial)
-    trial.situation = f"A shard with {len(entries):,} entries was written and queried after a part of its export."
+    trial.situation = f"A shard with {len(entries):,} entries was exported. A write and a query came between."
     export = trial.engine.export(SHARD)
     parts = [next(export, None)]
     trial.engine.store(SHARD, late)
     trial.expect([*entries, *late])
     sent = [part for part in [*parts, *export] if part is not None]
 
-    trial.situation += " The export was merged into a new shard."
+    trial.situation += f" All parts, {len(sent)} in number, were merged into a new shard."
     copied = trial.list_copy(sent)
     compare("The new shard", copied, entries, optional=late)
     trial.situation = "An export was merged twice."

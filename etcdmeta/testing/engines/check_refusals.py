@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.shard_server.engine import Entry
 from etcdmeta.shard_server.entries import MAX_ENTRY_BYTES, find_broken_rule
-from etcdmeta.testing.engines.findings import Finding, RaisedRefusal
+from etcdmeta.testing.engines.findings import Finding, RaisedRefusal, SetupProblem
 from etcdmeta.testing.engines.trial import FEW, SHARD, Trial, compare, show
 
 
@@ -16,7 +16,7 @@ def check_refusals(trial: Trial, bad_entries: Iterable[Entry]) -> None:
     (sample,) = trial.make_entries(1)
     for entry in bad_entries:
         if rule := find_broken_rule([entry]):
-            raise Finding(f"make_bad_entries() has returned an entry that no node would pass on: {rule}.")
+            raise SetupProblem(f"make_bad_entries() has returned an entry that no node would pass on: {rule}.")
         if not _check_odd_entry(trial, "from make_bad_entries()", entry, stored, others):
             raise Finding("store() has not refused it.")
     for oddity, entry in _make_odd_entries(sample).items():

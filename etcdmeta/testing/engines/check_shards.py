@@ -28,8 +28,7 @@ def check_missing_shard(trial: Trial) -> None:
     }
     for method, use in uses.items():
         trial.situation = f"Only shard {NEIGHBOUR} was created."
-        trial.start_without_shards()
-        engine.create(NEIGHBOUR)
+        trial.start_with_neighbour([])
         trial.situation += f" Then {method}() was called for shard {SHARD}, as if its files had just been lost."
         with suppress(Raised):
             use()
@@ -88,18 +87,23 @@ def _require_near(trial: Trial, without_shards: files.Usage) -> None:
 
 
 def check_drop(trial: Trial) -> None:
-    engine, dropped, kept, new = trial.engine, *(trial.make_entries(FEW) for _ in range(3))
+    engine = trial.engine
+    dropped, kept, new = trial.make_entries(MANY), trial.make_entries(FEW), trial.make_entries(FEW)
     trial.situation = f"Shards {SHARD} and {NEIGHBOUR} got different entries."
-    trial.start_with(dropped)
-    engine.create(NEIGHBOUR)
-    engine.store(NEIGHBOUR, kept)
+    earlier_files = trial.start_with_neighbour(kept)
+    engine.create(SHARD)
+    engine.store(SHARD, dropped)
     trial.expect_shards(SHARD, NEIGHBOUR)
     trial.expect(dropped)
-    for trial.situation in (f"Shard {SHARD} was dropped.", f"Shard {SHARD} was dropped for the second time."):
-        engine.drop(SHARD)
-        trial.expect_shards(NEIGHBOUR)
-        trial.expect(kept, shard_id=NEIGHBOUR)
-        trial.expect_node_files()
+
+    trial.situation = f"Shard {SHARD} was dropped."
+    trial.drop_and_expect_room(earlier_files)
+    trial.expect_shards(NEIGHBOUR)
+    trial.situation = f"Shard {SHARD} was dropped twice."
+    engine.drop(SHARD)
+    trial.expect_shards(NEIGHBOUR)
+    trial.expect(kept, shard_id=NEIGHBOUR)
+    trial.expect_node_files()
 
     trial.situation = f"Shard {SHARD} was dropped and created again."
     engine.create(SHARD)

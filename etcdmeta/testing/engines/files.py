@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from stat import S_ISREG
@@ -47,8 +48,8 @@ def find_lengths(folder: Path) -> dict[str, int]:
     return {name: stat.st_size for name, stat in _stat_plain_files(folder).items()}
 
 
-def measure_usage(folder: Path) -> Usage:
-    stats = _stat_plain_files(folder).values()
+def measure_usage(folder: Path, leave_out: Collection[str] = ()) -> Usage:
+    stats = [stat for name, stat in _stat_plain_files(folder).items() if name not in leave_out]
     measures = [(stat.st_size, stat.st_blocks * _BLOCK_BYTES) for stat in stats]
     return Usage(least=sum(map(min, measures)), most=sum(map(max, measures)))
 

@@ -26,3 +26,9 @@ class RaisedRefusal(Raised):
 
 class Died(Finding):
     """The engine's process has ended during a call."""
+
+    signal_number: int | None = None
+
+
+class SetupProblem(Finding):
+    """The author's test cannot run, so it says nothing about the engine."""

@@ -15,10 +15,11 @@ import sys
 import traceback
 from importlib.util import module_from_spec, spec_from_file_location
 from multiprocessing.connection import Connection
+from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple, NoReturn
 
-from etcdmeta.testing.engines.findings import Finding
+from etcdmeta.testing.engines.findings import SetupProblem
 from etcdmeta.testing.engines.worker import serve
 
 _PROGRAM = f"from {__name__} import run; run()"
@@ -69,7 +70,7 @@ class Launcher:
         try:
             if message := self._control.recv(_MAX_MESSAGE_BYTES):
                 return message
-            raise Finding(f"The process that imports {self.module.file} for the engine has ended; see its stderr.")
+            raise SetupProblem(f"Another process has failed to import {self.module.file}; see its stderr.")
         except BaseException:
             self.close()  # After an interruption, a late message would be taken for the next one.
             raise
@@ -142,6 +143,7 @@ def _run_child(connection: Connection, module: ModuleType) -> NoReturn:
 
 def _import_file(name: str, file: str) -> ModuleType:
     """Takes the file, because pytest can give a module a name under which it cannot be imported."""
+    sys.path.append(str(Path(file).parents[name.count(".")]))  # Relative imports need the packages above it.
     spec = spec_from_file_location(name, file)
     assert spec is not None
     assert spec.loader is not None

@@ -11,7 +11,6 @@ import os
 import pickle
 import signal
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -19,16 +18,16 @@ from typing import Any
 from etcdmeta.model.size_record import to_size
 from etcdmeta.shard_server.engine import Entry
 from etcdmeta.shard_server.entries import BATCH_ENTRIES, find_broken_rule
-from etcdmeta.testing.engines.findings import Died, Finding
+from etcdmeta.testing.engines.findings import Died, Finding, SetupProblem
 from etcdmeta.testing.engines.kills import Kill
 from etcdmeta.testing.engines.launcher import AuthorModule, Launcher, find_launcher
 from etcdmeta.testing.engines.worker import Request, Start
 
 CALL_SECONDS = 60
-
-
-class Killed(Exception):
-    """The process has ended at the point that the test has chosen."""
+_CAUSES_OF_HANGS = """\
+Look for a lock that the engine holds between the parts of an export. Also look
+for threads that start when your files are imported, as by a query of Polars:
+the engine runs in a fork, which lacks them."""
 
 
 class EngineProcess:
@@ -40,20 +39,19 @@ class EngineProcess:
         self._tests = tests
         self._folder = folder
         self._connection: Connection | None = None
-        self._kill: Kill | None = None
 
     # --- The process
 
-    def start(self) -> None:
-        """Kills the process if it runs, and creates the engine in a new one."""
+    def start(self, kill: Kill | None = None) -> None:
+        """Kills the process if it runs, and creates the engine in a new one. That one dies at ``kill``."""
         self.kill()
         tests_class = type(self._tests)
         if "<locals>" in tests_class.__qualname__:
-            raise Finding(f"The engine's process cannot import {tests_class.__name__}. Define it outside of functions.")
+            raise SetupProblem(f"Another process cannot import {tests_class.__name__}. Define it outside of functions.")
         attributes = _pickle_attributes(self._tests)
         self._launcher = find_launcher(AuthorModule(tests_class.__module__, inspect.getfile(tests_class)))
         self._connection = self._launcher.fork()
-        start = Start(tests_class.__qualname__, attributes, dict(os.environ), Path.cwd(), self._folder)
+        start = Start(tests_class.__qualname__, attributes, dict(os.environ), Path.cwd(), self._folder, kill)
         self._call("make_engine", start)
 
     def kill(self) -> int | None:
@@ -63,15 +61,6 @@ class EngineProcess:
             return None
         with connection:
             return self._launcher.kill()
-
-    @contextmanager
-    def killing(self, kill: Kill) -> Iterator[None]:
-        """The call in the block raises `Killed` if it reaches that point. Start the process again in any case."""
-        self._kill = kill
-        try:
-            yield
-        finally:
-            self._kill = None
 
     # --- The engine
 
@@ -85,12 +74,12 @@ class EngineProcess:
     def list_entries(self, shard_id: int) -> list[Entry]:
         entries: list[Entry] = self._call("list_entries", shard_id)
         if entries and (rule := find_broken_rule(entries)):
-            raise Finding(f"list_entries() has returned an invalid entry: {rule}.")
+            raise SetupProblem(f"list_entries() has returned an invalid entry: {rule}.")
         return entries
 
     def export(self, shard_id: int) -> Iterator[bytes]:
         self._call("export", shard_id)
-        while (part := self._call("export")) is not None:
+        while (part := self._call("next_part")) is not None:
             yield part
 
     def merge(self, shard_id: int, parts: Sequence[bytes]) -> None:
@@ -115,24 +104,26 @@ class EngineProcess:
 
     def _call(self, method: str, *arguments: object) -> Any:
         assert self._connection is not None
+        request = Request(method, arguments)
         try:
-            self._connection.send(Request(method, arguments, self._kill))
+            self._connection.send(request)
             if not self._connection.poll(CALL_SECONDS):
-                raise Finding(f"{method}() has not returned within {CALL_SECONDS} s.")
+                raise Finding(f"{request.describe()} has not returned within {CALL_SECONDS} s.", _CAUSES_OF_HANGS)
             reply = self._connection.recv()
         except (EOFError, OSError):
-            raise self._explain_end(method) from None
+            raise self._explain_end(request) from None
         if isinstance(reply, Finding):
             raise reply
         return reply
 
-    def _explain_end(self, method: str) -> Exception:
+    def _explain_end(self, request: Request) -> Died:
         code = self.kill()
         assert code is not None
-        if self._kill is not None and code == -self._kill.signal_number:
-            return Killed()
-        cause = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"the exit code {code}"
-        return Died(f"The process has ended in {method}(), with {cause}.")
+        if code >= 0:
+            return Died(f"The process has ended in {request.describe()}, with the exit code {code}.")
+        death = Died(f"The process has ended in {request.describe()}, with signal {-code} ({signal.strsignal(-code)}).")
+        death.signal_number = -code
+        return death
 
 
 def _pickle_attributes(tests: object) -> bytes:
@@ -140,4 +131,4 @@ def _pickle_attributes(tests: object) -> bytes:
         return pickle.dumps(vars(tests))
     except (pickle.PicklingError, TypeError, AttributeError) as error:
         sentence = "The attributes of the test's object cannot be sent to the engine's process, which takes pickle."
-        raise Finding(sentence, str(error)) from None
+        raise SetupProblem(sentence, str(error)) from None

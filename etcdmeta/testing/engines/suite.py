@@ -8,8 +8,15 @@ from functools import partial
 from pathlib import Path
 
 from etcdmeta.shard_server.engine import Engine, Entry
-from etcdmeta.testing.engines import check_copies, check_crashes, check_damage, check_refusals, check_shards
-from etcdmeta.testing.engines.findings import Finding
+from etcdmeta.testing.engines import (
+    check_copies,
+    check_crashes,
+    check_damage,
+    check_refusals,
+    check_salvage,
+    check_shards,
+)
+from etcdmeta.testing.engines.findings import Finding, SetupProblem
 from etcdmeta.testing.engines.trial import Trial
 
 _COLUMNS = 79
@@ -57,7 +64,7 @@ class EngineTests:
         )
 
     def test_entries_may_come_twice_and_in_any_order(self, tmp_path: Path) -> None:
-        """Also checks two entries with the same time and series."""
+        """Also checks entries that differ only in their data, their time or their series."""
         self._prove(
             check_copies.check_repeats,
             tmp_path,
@@ -143,13 +150,13 @@ class EngineTests:
         )
 
     def test_a_cut_file_is_noticed(self, tmp_path: Path) -> None:
-        """Cuts the files of a running and of a stopped engine, and then queries, exports and writes."""
+        """Cuts the files of a running and of a stopped engine, and then queries, exports, writes and merges."""
         self._prove(
             check_damage.check_cut_files,
             tmp_path,
             rule="A cut file gives ShardDamaged or all entries, never fewer without an error.",
-            harm="Only ShardDamaged makes a node heal the shard. It would go on serving what is left, and a move "
-            "would spread the loss to other owners.",
+            harm="Only ShardDamaged makes a node heal the shard. Without an error, it would serve what is left, "
+            "and a move would spread the loss. With another error or a crash, it would fail for ever.",
         )
 
     def test_a_lost_file_is_noticed(self, tmp_path: Path) -> None:
@@ -165,9 +172,9 @@ class EngineTests:
     def test_a_salvage_leaves_a_shard_that_works(self, tmp_path: Path) -> None:
         """Salvages after each damage that the engine has noticed, and kills the process within `Engine.salvage`."""
         self._prove(
-            check_damage.check_salvage,
+            check_salvage.check_salvage,
             tmp_path,
-            rule="A salvage leaves a shard that works, deletes no readable entry, and can be repeated.",
+            rule="A salvage leaves a shard that works, deletes no entry, and can be repeated.",
             harm="A damaged copy would never heal, or spread garbled entries. The repair of a last copy would destroy "
             "what was left of it.",
         )
@@ -178,6 +185,8 @@ class EngineTests:
         trial = Trial(self, parent)
         try:
             check(trial)
+        except SetupProblem as problem:
+            report = _format_report({"The test cannot run": problem.sentence}, problem.details)
         except Finding as finding:
             texts = {"Rule": rule, "Test": trial.situation, "Found": finding.sentence, "In a cluster": harm}
             report = _format_report(texts, finding.details)

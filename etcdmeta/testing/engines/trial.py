@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import count, islice
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -11,9 +11,9 @@ from typing import NamedTuple, Protocol
 from etcdmeta.shard_server.engine import Entry
 from etcdmeta.shard_server.entries import find_broken_rule
 from etcdmeta.testing.engines import files
-from etcdmeta.testing.engines.findings import Finding
+from etcdmeta.testing.engines.findings import Finding, SetupProblem
 from etcdmeta.testing.engines.kills import Kill, KillAfterChange, KillInWrite
-from etcdmeta.testing.engines.process import EngineProcess, Killed
+from etcdmeta.testing.engines.process import EngineProcess
 
 SHARD = 1
 NEIGHBOUR = 12
@@ -28,6 +28,7 @@ _FIRST_TIME = 1_767_225_600 * 10**9
 _TIME_STEP = 1_000_000_007
 _SERIES = 7
 """So many entries have the same time. No round size of a part is a multiple of it, so parts end amid equal times."""
+_LEAST_SHRINKING = 4
 _SHOWN_CHARACTERS = 120
 
 
@@ -71,12 +72,21 @@ class Trial:
         """Returns an entry with the same time and series, and other data."""
         return self._make_entry(entry.time, entry.series, next(self._numbers))
 
+    def make_twins(self) -> list[Entry]:
+        """Returns entries with the same number, which differ from the first only in their time or their series."""
+        number, time = next(self._numbers), _FIRST_TIME - 2 * _TIME_STEP
+        return [
+            self._make_entry(time, "host-0", number),
+            self._make_entry(time + _TIME_STEP, "host-0", number),
+            self._make_entry(time, "host-1", number),
+        ]
+
     def _make_entry(self, time: int, series: str, number: int) -> Entry:
         entry = self._tests.make_entry(time, series, number)
         if rule := find_broken_rule([entry]):
-            raise Finding(f"make_entry() has returned an invalid entry: {rule}.")
+            raise SetupProblem(f"make_entry() has returned an invalid entry: {rule}.")
         if entry in self._made:
-            raise Finding(f"make_entry() has returned {show(entry)} twice. Put its number into the data.")
+            raise SetupProblem(f"make_entry() has returned {show(entry)} twice. It must use all three arguments.")
         self._made.add(entry)
         return entry
 
@@ -92,6 +102,13 @@ class Trial:
         self.start_without_shards()
         self.engine.create(SHARD)
         self.engine.store(SHARD, entries)
+
+    def start_with_neighbour(self, entries: Sequence[Entry]) -> dict[str, int]:
+        """Leaves an engine that has only `NEIGHBOUR`. Returns the lengths of its files."""
+        self.start_without_shards()
+        self.engine.create(NEIGHBOUR)
+        self.engine.store(NEIGHBOUR, entries)
+        return files.find_lengths(self.folder)
 
     def make_export(self, entries: Sequence[Entry]) -> list[bytes]:
         """Returns the parts that another node would send, if its `SHARD` had these entries."""
@@ -117,19 +134,20 @@ class Trial:
     # --- Kills
 
     def kill_everywhere(self, method: str, call: Callable[[], None], kills: Iterator[Kill]) -> Iterator[bool]:
-        """Makes the call once for each point, always on today's files, until it returns before the point.
+        """Makes the call once for each point, always on the present files, until it returns before the point.
 
         After each time, it starts the engine again, and yields whether the call has returned.
         """
         before = self.situation
         self.save_image()
         for kill in kills:
-            self.situation = before
+            self.situation = f"{before} {kill.describe_call(method)}"
             self.put_back_image()
-            self.engine.start()
             has_returned = self._call_until(kill, call)
-            event = kill.describe_survival(method) if has_returned else kill.describe(method)
-            self.situation = f"{before} {event}"
+            if has_returned:
+                self.situation += " The process was killed after it had returned."
+            else:
+                self.situation = f"{before} {kill.describe_kill(method)}"
             self.engine.start()
             yield has_returned
             if has_returned:
@@ -138,9 +156,11 @@ class Trial:
 
     def _call_until(self, kill: Kill, call: Callable[[], None]) -> bool:
         try:
-            with self.engine.killing(kill):
-                call()
-        except Killed:
+            self.engine.start(kill)
+            call()
+        except Finding as finding:
+            if not kill.explains(finding):
+                raise
             return False
         return True
 
@@ -157,6 +177,15 @@ class Trial:
             if (size is not None) != (shard_id in ids):
                 state = "exists" if shard_id in ids else "should not exist"
                 raise Finding(f"size() returns {size} for shard {shard_id}, which {state}.")
+
+    def drop_and_expect_room(self, earlier_files: Collection[str]) -> None:
+        """``earlier_files`` were there without `SHARD`. They need not shrink, because all shards may share them."""
+        before = files.measure_usage(self.folder, leave_out=earlier_files).least
+        self.engine.drop(SHARD)
+        after = files.measure_usage(self.folder, leave_out=earlier_files).least
+        if after > before / _LEAST_SHRINKING:
+            left = ", ".join(sorted(files.find_lengths(self.folder).keys() - set(earlier_files))[:3])
+            raise Finding(f"drop() has left {after:,} of the shard's {before:,} bytes, in files such as {left}.")
 
     def expect_node_files(self) -> None:
         if changed := files.find_changed_node_files(self.folder):

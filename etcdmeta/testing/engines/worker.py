@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 import pickle
 import resource
-import signal
 import sys
 import traceback
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import reduce
 from itertools import cycle
 from multiprocessing.connection import Connection
@@ -22,7 +21,7 @@ from etcdmeta.errors import PointsRefused, ShardDamaged
 from etcdmeta.shard_server.arguments import check_engine
 from etcdmeta.shard_server.checked_engine import check_part
 from etcdmeta.shard_server.engine import Engine
-from etcdmeta.testing.engines.findings import Finding, Raised, RaisedDamage, RaisedRefusal
+from etcdmeta.testing.engines.findings import Finding, Raised, RaisedDamage, RaisedRefusal, SetupProblem
 from etcdmeta.testing.engines.kills import Kill
 from etcdmeta.threads import Threads
 
@@ -39,20 +38,25 @@ class Start(NamedTuple):
     environment: Mapping[str, str]
     working_folder: Path
     folder: Path
+    kill: Kill | None
+    """Applies to the calls after the start."""
 
 
 class Request(NamedTuple):
-    """One call, and the point at which the process is to die in it."""
+    """One call in the engine's process."""
 
     method: str
-    """A method of the engine, ``make_engine`` or ``list_entries``. `_Worker` says which ones differ."""
+    """A method of the engine, ``make_engine``, ``list_entries``, or ``next_part`` of the last export."""
     arguments: tuple[object, ...]
-    kill: Kill | None
+
+    def describe(self) -> str:
+        return "export()" if self.method == "next_part" else f"{self.method}()"
 
 
 def serve(connection: Connection, module: ModuleType) -> None:
     """Answers each `Request` with its result or a `Finding`, until the process is killed."""
-    signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+    # If a fork of the engine kept the connection open, the test would not see this process end.
+    os.register_at_fork(after_in_child=connection.close)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     worker = _Worker(module)
     # A node may make each call in another thread. Threads that stay cannot get each other's ids.
@@ -77,20 +81,12 @@ class _Worker:
 
     def answer(self, request: Request) -> bytes:
         try:
-            return pickle.dumps(self._call_with_kill(request))
+            return pickle.dumps(self._call(request.method, *request.arguments))
         except BaseException as error:  # noqa: BLE001  The test reports it.
-            return pickle.dumps(_describe_error(request.method, error))
+            return pickle.dumps(_describe_error(request, error))
         finally:
             with suppress(OSError, ValueError):  # A kill would lose what the author has printed.
                 sys.stdout.flush()
-
-    def _call_with_kill(self, request: Request) -> object:
-        if request.kill is not None:
-            request.kill.arm(self._engine.folder)
-        try:
-            return self._call(request.method, *request.arguments)
-        finally:
-            sys.setprofile(None)
 
     def _call(self, method: str, *arguments: Any) -> object:
         match method:
@@ -98,9 +94,9 @@ class _Worker:
                 self._make_engine(*arguments)
             case "list_entries":
                 return list(self._tests.list_entries(self._engine, *arguments))
-            case "export" if arguments:  # begins an export
+            case "export":
                 self._parts = iter(refuse_awaitable("export", self._engine.export(*arguments)))
-            case "export":  # returns its next part, or None at the end
+            case "next_part":
                 return next(map(check_part, self._parts), None)
             case "shards":
                 return set(map(int, self._engine.shards()))
@@ -117,16 +113,21 @@ class _Worker:
         tests_class: Any = reduce(getattr, start.class_name.split("."), self._module)
         self._tests = tests_class()
         vars(self._tests).update(pickle.loads(start.attributes))
-        self._engine = self._tests.make_engine(start.folder)
-        check_engine(self._engine)
+        with start.kill.arm_after(start.folder) if start.kill else nullcontext():
+            self._engine = self._tests.make_engine(start.folder)
+            check_engine(self._engine)
         if not self._engine.folder.samefile(start.folder):
-            raise ValueError(f"the engine's folder is {self._engine.folder}; pass it the argument of make_engine()")
+            raise SetupProblem(f"The engine's folder is {self._engine.folder}. Pass it the argument of make_engine().")
 
 
-def _describe_error(method: str, error: BaseException) -> Finding:
+def _describe_error(request: Request, error: BaseException) -> Finding:
+    if isinstance(error, Finding):
+        return error
     report = traceback.TracebackException.from_exception(error)
     report.stack[:] = [frame for frame in report.stack if frame.filename != __file__]
-    sentence, details = f"{method}() has raised {type(error).__name__}.", "".join(report.format())
+    sentence, details = f"{request.describe()} has raised {type(error).__name__}.", "".join(report.format())
+    if isinstance(error, ShardDamaged) and request.method == "make_engine":
+        return Raised(f"{sentence} The node could neither start nor heal. Raise it in the calls for a shard.", details)
     if isinstance(error, ShardDamaged):
         return RaisedDamage(sentence, details)
     if isinstance(error, PointsRefused):

@@ -72,7 +72,6 @@ class Faults:
         """The image is from a moment when the node served, so only the node itself can know that it is behind."""
         victim = self._choose_victim()
         node, image = victim.node, self._cluster.folder / "image"
-        is_crash = self._choose(False, True)
         with self._clients.paused():
             node.stop()
             shutil.copytree(node.shards, image)
@@ -81,7 +80,7 @@ class Faults:
         wait_until(lambda: find_start_count(self._cluster.store.read_consistent(), node.id) > count)
         self._clients.wait_for_more()
         with self._clients.paused():
-            (node.kill if is_crash else node.stop)()
+            self._choose(node.stop, node.kill)()
             assert self._find_owner(victim).serves
             shutil.rmtree(node.shards)
             image.rename(node.shards)
@@ -92,7 +91,7 @@ class Faults:
         """The node cannot notice this one, so the operator says it."""
         node, image = self._choose_victim().node, self._cluster.folder / "image"
         with self._clients.paused():
-            shutil.copytree(node.shards, image)
+            shutil.copytree(node.shards, image, ignore=shutil.ignore_patterns(".gate*"))  # They come and go.
         self._clients.wait_for_more()
         with self._clients.paused():
             node.kill()
@@ -136,12 +135,13 @@ class Faults:
         wait_until(held.exists)
         held.unlink()
         source.kill()
-        wait_until(lambda: self._find_owner(victim, target).status != "copying")
-        assert self._find_owner(victim, target).status == "failed", self._cluster.run(f"history --limit 12").text + repr(self._find_owner(victim, target))
         self._let_it_miss_writes(victim)
         source.start()
         wait_until(lambda: self._find_owner(victim).serves)
-        self._cluster.do(f"shard copy {shard_id} --from {source.id} --to {target.id} --wait")
+        # If the source is marked before the copy fails, the target turns to the other owner by itself.
+        wait_until(lambda: self._find_owner(victim, target).status != "copying")
+        if not self._find_owner(victim, target).serves:
+            self._cluster.do(f"shard copy {shard_id} --from {source.id} --to {target.id} --wait")
         self._cluster.do(f"shard remove-owner {shard_id} {source.id} --yes")
 
     def restore_of_etcd(self):

@@ -96,8 +96,8 @@ def test_a_last_copy_whose_damage_is_accepted_keeps_its_readable_entries(cluster
     shard = cluster.shards()[0]
     rows, file = clients.sort_by_shard()[shard.id], node.shards / f"{shard.id}.db"
     content = bytearray(file.read_bytes())
-    # The first two pages lead to all others.
-    start = rng.randrange(2 * PAGE_BYTES, len(content), PAGE_BYTES) if is_random else 5 * PAGE_BYTES
+    # The first two pages lead to all others, and a cut must leave one with rows.
+    start = rng.randrange(3 * PAGE_BYTES, len(content), PAGE_BYTES) if is_random else 5 * PAGE_BYTES
     is_cut = is_random and rng.random() < 0.5
     content[start : None if is_cut else start + PAGE_BYTES] = b"" if is_cut else bytes(PAGE_BYTES)
     file.write_bytes(content)
