@@ -253,6 +253,27 @@ class AppendsAfterATornLine(AppendEngine):
         self.write_end(shard_id, self.log(shard_id).stat().st_size)
 
 
+@found_by(KILL, r"while store\(\) wrote a file.*the call was repeated.*raised ShardDamaged")
+class PrintsMuchAndAppendsAfterATornLine(AppendsAfterATornLine):
+    def append(self, shard_id, lines):
+        print("x" * 100_000, flush=True)
+        super().append(shard_id, lines)
+
+
+@found_by(KILL, r"After a restart, store\(\) was called.*has raised KeyError")
+class FailsAtALargeFirstCall(AppendEngine):
+    is_used = False
+
+    def size(self, shard_id):
+        self.is_used = shard_id != 0
+        return super().size(shard_id)
+
+    def store(self, shard_id, entries):
+        if len(entries) > 100 and not self.is_used:
+            raise KeyError(shard_id)
+        super().store(shard_id, entries)
+
+
 @found_by(KILL, r"os.write\(\) may have written only a part")
 class IgnoresAShortWrite(AppendEngine):
     def append(self, shard_id, lines):
@@ -438,6 +459,17 @@ class NoticesOnlyACutLine(TakesATornLineForDamage):
     pass
 
 
+@found_by(CUT, "was cut from 4,000,000 to .*lacks 1 of 1,000")
+class TakesACutForTheEndOfItsRoom(AppendEngine):
+    def create(self, shard_id):
+        super().create(shard_id)
+        os.truncate(self.log(shard_id), 4_000_000)
+
+    def read_end(self, shard_id):
+        with self.log(shard_id).open("rb") as log:
+            return log.read(100_000).rfind(b"\n") + 1
+
+
 @found_by(CUT, "while the engine was running")
 class ChecksOnlyAtTheFirstUse(TakesEachCutForACrash):
     is_checked = False
@@ -513,6 +545,17 @@ class KeepsSizesInMemory(AppendEngine):
         return self.sizes.get(shard_id) or super().size(shard_id)
 
 
+@found_by(LOSS, r"size\(\) has still returned")
+class RemembersEachSizeThatItHasMeasured(AppendEngine):
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.sizes = {}
+
+    def size(self, shard_id):
+        self.sizes[shard_id] = self.sizes.get(shard_id) or super().size(shard_id)
+        return self.sizes[shard_id]
+
+
 @found_by(LOSS, "the shard was created again.*lacks 10 of 10")
 class WritesIntoADeletedFile(AppendEngine):
     def __init__(self, folder):
@@ -550,6 +593,23 @@ class DeletesTheDamagedHalf(AppendEngine):
         lines = self.log(shard_id).read_bytes().splitlines(keepends=True)[:500]
         replace_file(self.log(shard_id), b"".join(lines))
         self.write_end(shard_id, sum(map(len, lines)))
+
+
+@found_by(SALVAGE, "1.end was .*has 0 of 1,000 entries, and its files have shrunk")
+class EmptiesTheLogWithoutItsIndex(AppendEngine):
+    def salvage(self, shard_id):
+        index = self.folder / f"{shard_id}.end"
+        if not index.exists() or not index.read_bytes():
+            self.create(shard_id)
+        super().salvage(shard_id)
+
+
+@found_by(SALVAGE, "1.log was cut.*has 0 of 1,000 entries, and its files have shrunk from 30")
+class GivesUpAfterALargeCut(AppendEngine):
+    def salvage(self, shard_id):
+        if self.size(shard_id) < 40_000:
+            self.create(shard_id)
+        super().salvage(shard_id)
 
 
 @found_by(SALVAGE, "once more, as after a crash.*its files have shrunk")

@@ -3,13 +3,14 @@
 import os
 import re
 import signal
+from unittest import SkipTest
 
 import pytest
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.testing import EngineTests
 from tests.engines.append_engine import AppendEngine, AppendTests
-from tests.engines.mistakes import MISTAKES
+from tests.engines.mistakes import MISTAKES, TakesEachCutForACrash
 
 
 @pytest.mark.long
@@ -34,6 +35,12 @@ def test_a_planted_mistake_is_found(mistake, tmp_path):
     assert re.search(mistake.words, report), str(failure.value)
 
 
+@pytest.mark.long
+def test_a_salvage_that_is_never_called_does_not_count_as_tested(tmp_path):
+    with pytest.raises(SkipTest, match="nothing to salvage"):
+        Planted(TakesEachCutForACrash).test_a_salvage_leaves_a_shard_that_works(tmp_path)
+
+
 def test_each_rule_has_a_planted_mistake():
     assert {mistake.test for mistake in MISTAKES} == {name for name in vars(EngineTests) if name.startswith("test_")}
 
@@ -41,7 +48,7 @@ def test_each_rule_has_a_planted_mistake():
 # --- What is unusual, but correct
 
 
-class KeepsTheGreaterRival(AppendEngine):
+class KeepsTheGreaterData(AppendEngine):
     def load(self, shard_id):
         return list({(entry.time, entry.series): entry for entry in super().load(shard_id)}.values())
 
@@ -91,7 +98,7 @@ class HasAForkedHelper(AppendEngine):
 @pytest.mark.parametrize(
     ("engine_class", "test"),
     [
-        (KeepsTheGreaterRival, "test_entries_may_come_twice_and_in_any_order"),
+        (KeepsTheGreaterData, "test_entries_may_come_twice_and_in_any_order"),
         (FailsAtAShortWrite, "test_an_interrupted_merge_can_be_repeated"),
         (HasAForkedHelper, "test_an_interrupted_merge_can_be_repeated"),
         (SalvagesByMovingAside, "test_a_salvage_leaves_a_shard_that_works"),

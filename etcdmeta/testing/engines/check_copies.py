@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from etcdmeta.shard_server.engine import Entry
 from etcdmeta.testing.engines.findings import Finding
-from etcdmeta.testing.engines.trial import FEW, MANY, MOST, SHARD, Trial, compare, show
+from etcdmeta.testing.engines.trial import FEW, MANY, MAX_ENTRIES, SHARD, Trial, compare, show
 
 _WANTED_PARTS = 3
 
@@ -46,16 +46,16 @@ def check_repeats(trial: Trial) -> None:
     trial.expect(entries)
 
     trial.situation = "Entries had the same data, but another time or series. They are not repetitions."
-    twins = trial.make_twins()
-    trial.start_with(twins)
-    trial.expect(twins)
-    _check_rivals(trial)
+    similar = trial.make_with_equal_data()
+    trial.start_with(similar)
+    trial.expect(similar)
+    _check_equal_keys(trial)
 
 
-def _check_rivals(trial: Trial) -> None:
+def _check_equal_keys(trial: Trial) -> None:
     """An engine may keep both, or choose one by its data, but the order must not decide."""
     (first,) = trial.make_entries(1)
-    second = trial.make_rival(first)
+    second = trial.make_with_other_data(first)
     trial.situation = "Two entries had the same time and series, and different data. Owners got them in other orders."
     results = []
     for early, late in ((first, second), (second, first)):
@@ -105,7 +105,7 @@ def check_export(trial: Trial) -> None:
 def _fill_until_export_has_parts(trial: Trial) -> list[Entry]:
     entries = trial.make_entries(MANY)
     trial.start_with(entries)
-    while len(entries) < MOST and len(list(trial.engine.export(SHARD))) < _WANTED_PARTS:
+    while len(entries) < MAX_ENTRIES and len(list(trial.engine.export(SHARD))) < _WANTED_PARTS:
         further = trial.make_entries(len(entries))
         trial.engine.store(SHARD, further)
         entries += further

@@ -41,7 +41,7 @@ def _check_noticing(trial: Trial, get_damages: Callable[[FilledShard], list[Dama
         trial.situation = "The engine was started on an intact shard."
         trial.put_back_image()
         trial.engine.start()
-        trial.expect(shard.entries)
+        _use_intact_shard(trial, shard.entries)
         trial.situation = f"{damage.describe()} while the engine was running."
         damage.apply(trial)
         try:
@@ -50,6 +50,12 @@ def _check_noticing(trial: Trial, get_damages: Callable[[FilledShard], list[Dama
             trial.situation += " The process has died, and was started again."
             trial.engine.start()
             _use_unless_noticed(trial, use)
+
+
+def _use_intact_shard(trial: Trial, entries: Sequence[Entry]) -> None:
+    """Lets the engine fill its caches, which must not hide the damage."""
+    trial.expect_shards(SHARD, NEIGHBOUR)
+    trial.expect(entries)
 
 
 def _use_unless_noticed(trial: Trial, use: Callable[[], None]) -> None:
@@ -84,7 +90,7 @@ def _check_lost_shard(trial: Trial) -> None:
     without_shard = files.stat_files(trial.folder)
     trial.engine.create(SHARD)
     trial.engine.store(SHARD, entries)
-    trial.expect(entries)
+    _use_intact_shard(trial, entries)
     own_files = files.stat_files(trial.folder).keys() - without_shard.keys()
     for name in own_files:
         files.delete(trial.folder / name)

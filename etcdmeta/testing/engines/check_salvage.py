@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 from unittest import SkipTest
 
 from etcdmeta.shard_server.engine import Entry
@@ -15,6 +16,13 @@ from etcdmeta.testing.engines.trial import FEW, MANY, NEIGHBOUR, SHARD, Trial, c
 
 _NOTABLE_LOSS = 0.25
 """A smaller share of the entries cannot be told from what a rewrite of the files saves."""
+
+
+class _Remains(NamedTuple):
+    """What a damage has surely left: so many bytes, with about this share of the entries."""
+
+    size: int
+    share: float
 
 
 def check_salvage(trial: Trial) -> None:
@@ -48,16 +56,14 @@ def _start_with_each_noticed(trial: Trial, damages: Sequence[Damage]) -> Iterato
 
 
 def _check_one_salvage(trial: Trial, shard: FilledShard, damage: Damage) -> None:
-    bytes_before = _measure(trial, shard)
+    remains = _find_remains(trial, shard, damage)
     trial.situation += " salvage() was called."
     kept = _salvage_and_list(trial, shard)
-    if damage.is_slight:
-        _require_entries_or_bytes(trial, shard, bytes_before)
+    _require_entries_or_bytes(trial, shard, remains)
     trial.situation += " It was called once more, as after a crash."
     salvage(trial)
     trial.expect(kept)
-    if damage.is_slight:
-        _require_entries_or_bytes(trial, shard, bytes_before)
+    _require_entries_or_bytes(trial, shard, remains)
     trial.expect_node_files()
 
     with suppress(RaisedDamage):  # The shards may share the damaged file.
@@ -83,14 +89,14 @@ def _check_interrupted_salvage(trial: Trial) -> None:
         damage = next(_start_with_each_noticed(trial, shard.cuts), None)
         if damage is None:
             continue
-        bytes_before = _measure(trial, shard)
+        remains = _find_remains(trial, shard, damage)
         usually_kept = _salvage_and_list(trial, shard)
         next(_start_with_each_noticed(trial, [damage]))
         for _ in trial.kill_everywhere("salvage", partial(trial.engine.salvage, SHARD), series.kills):
             trial.situation += " After a restart, salvage() was called again."
             kept = _salvage_and_list(trial, shard)
-            if damage.is_slight and len(kept) < len(usually_kept):
-                _require_entries_or_bytes(trial, shard, bytes_before)
+            if len(kept) < len(usually_kept):
+                _require_entries_or_bytes(trial, shard, remains)
             trial.situation += " Then the shard was written."
             trial.engine.store(SHARD, shard.entries)
             trial.expect(shard.entries)
@@ -104,17 +110,30 @@ def _salvage_and_list(trial: Trial, shard: FilledShard) -> list[Entry]:
 
 
 def _measure(trial: Trial, shard: FilledShard) -> int:
-    """Returns the bytes of the files that only this shard has. If it has none, those of all files."""
-    has_own_files = any(damage.file not in shard.earlier_files for damage in shard.deletions)
+    """Returns the bytes of the files that only this shard has. If its entries are in a shared one, of all files."""
+    has_own_files = shard.largest_file not in shard.earlier_files
     return files.measure_usage(trial.folder, leave_out=shard.earlier_files if has_own_files else ()).least
 
 
-def _require_entries_or_bytes(trial: Trial, shard: FilledShard, bytes_before: int) -> None:
-    """Nearly all entries were still in the files. So the folder must not have shrunk along with the shard."""
-    kept, bytes_after = len(trial.engine.list_entries(SHARD)), _measure(trial, shard)
-    lost_share = 1 - kept / len(shard.entries)
-    if lost_share > _NOTABLE_LOSS and bytes_after < bytes_before * (1 - lost_share / 2):
+def _find_remains(trial: Trial, shard: FilledShard, damage: Damage) -> _Remains:
+    """After greater damage only the largest file counts, because the others may be indexes of what is gone."""
+    if damage.is_slight:
+        return _Remains(_measure(trial, shard), share=1)
+    largest = shard.largest_file
+    size = files.measure_usage(trial.folder, leave_out=files.find_lengths(trial.folder).keys() - {largest}).least
+    if damage.file != largest:
+        return _Remains(size, share=1)
+    return _Remains(size, share=(damage.kept or 0) / max(damage.end_of_data, 1))
+
+
+def _require_entries_or_bytes(trial: Trial, shard: FilledShard, remains: _Remains) -> None:
+    """If the shard lacks entries that the files still had, the folder must not have shrunk along with it."""
+    if not remains.share:
+        return
+    kept, size = len(trial.engine.list_entries(SHARD)), _measure(trial, shard)
+    lost_share = 1 - kept / (len(shard.entries) * remains.share)
+    if lost_share > _NOTABLE_LOSS and size < remains.size * (1 - lost_share / 2):
         raise Finding(
             f"The shard has {kept:,} of {len(shard.entries):,} entries, and its files have shrunk from "
-            f"{bytes_before:,} to {bytes_after:,} bytes. Keep what is readable, or move it aside under a new name."
+            f"{remains.size:,} to {size:,} bytes. Keep what is readable, or move it aside under a new name."
         )

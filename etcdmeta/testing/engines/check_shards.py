@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from etcdmeta.testing.engines import files
 from etcdmeta.testing.engines.findings import Finding, Raised
-from etcdmeta.testing.engines.trial import FEW, MANY, MOST, NEIGHBOUR, SHARD, Trial
+from etcdmeta.testing.engines.trial import FEW, MANY, MAX_ENTRIES, NEIGHBOUR, SHARD, Trial
 
 _SIZED_SHARDS = (SHARD, NEIGHBOUR, 2)
 """With three of them, the size of the whole folder is too much for each."""
@@ -47,7 +47,7 @@ def check_sizes(trial: Trial) -> None:
     empty_sizes, empty = _measure_shards(trial), files.measure_usage(trial.folder)
 
     stored, usage = 0, empty
-    while stored < MOST and usage.least - empty.least < _CLEAR_GROWTH_BYTES:
+    while stored < MAX_ENTRIES and usage.least - empty.least < _CLEAR_GROWTH_BYTES:
         entries = trial.make_entries(max(stored, MANY))
         stored += len(entries)
         trial.situation = f"Three shards got {stored:,} entries each."

@@ -20,12 +20,13 @@ class Damage(NamedTuple):
 
     file: str
     length: int
+    end_of_data: int
     kept: int | None
     """The bytes that are left, or None if the file is deleted."""
 
     @property
     def is_slight(self) -> bool:
-        return self.kept == self.length - 1
+        return self.kept is not None and self.kept >= self.end_of_data - 1
 
     def describe(self) -> str:
         if self.kept is None:
@@ -48,6 +49,7 @@ class FilledShard(NamedTuple):
     others: list[Entry]
     earlier_files: dict[str, int]
     """The lengths of the files before the shard was created."""
+    largest_file: str
     cuts: list[Damage]
     deletions: list[Damage]
 
@@ -65,12 +67,13 @@ def fill_shard(trial: Trial, amount: int) -> FilledShard:
 
     lengths = files.find_lengths(trial.folder)
     cuts, deletions = [], []
-    for name in _choose_files(lengths, without_shard):
-        length = lengths[name]
-        places = {length - 1, length // 2, length // 2 // PAGE_BYTES * PAGE_BYTES, halfway.get(name, 0), 0}
-        cuts += [Damage(name, length, kept) for kept in sorted(places, reverse=True) if 0 <= kept < length]
-        deletions.append(Damage(name, length, None))
-    return FilledShard(entries, others, without_shard, cuts, deletions)
+    names = _choose_files(lengths, without_shard)
+    for name in names:
+        length, end = lengths[name], files.find_end_of_data(trial.folder / name)
+        places = {length - 1, end - 1, end // 2, end // 2 // PAGE_BYTES * PAGE_BYTES, halfway.get(name, 0), 0}
+        cuts += [Damage(name, length, end, kept) for kept in sorted(places, reverse=True) if 0 <= kept < length]
+        deletions.append(Damage(name, length, end, None))
+    return FilledShard(entries, others, without_shard, names[0], cuts, deletions)
 
 
 def _choose_files(lengths: dict[str, int], without_shard: dict[str, int]) -> list[str]:

@@ -16,6 +16,8 @@ _NODE_FILES = ("gate", "gate.lock", ".gate.new", "gate.stored/1", "gate.unreadab
 _NODE_PREFIXES = ("gate", ".gate")
 _NODE_CONTENT = b"a file of the node\n"
 _BLOCK_BYTES = 512
+_MAX_READ_BYTES = 64 * 2**20
+"""A sparse file can have terabytes."""
 
 
 class Usage(NamedTuple):
@@ -84,3 +86,9 @@ def delete(path: Path) -> None:
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)
+
+
+def find_end_of_data(file: Path) -> int:
+    """Returns the length without the zeros at the end, which may be room for later entries."""
+    with file.open("rb") as opened:
+        return len(opened.read(_MAX_READ_BYTES).rstrip(b"\0"))

@@ -1,15 +1,15 @@
-"""Kills the engine's process at a chosen point of a call. No point depends on the speed of the machine."""
+"""Kills the engine's process at a point of a call, which is chosen by what the call does, and not by a timer."""
 
 from __future__ import annotations
 
 import os
 import resource
 import signal
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import count
 from pathlib import Path
 from types import FrameType
 
@@ -18,6 +18,7 @@ from etcdmeta.testing.engines.findings import Died, Finding, Raised
 
 PAGE_BYTES = 4096
 _CHANGES_TRIED_EACH = 50
+_DOUBLINGS = 20
 _FileStates = dict[str, tuple[int, int, int]]
 
 
@@ -33,7 +34,7 @@ class KillAfterChange:
     @classmethod
     def series(cls) -> Iterator[KillAfterChange]:
         yield from map(cls, range(1, _CHANGES_TRIED_EACH))
-        yield from (cls(_CHANGES_TRIED_EACH * 2**step) for step in count())
+        yield from (cls(_CHANGES_TRIED_EACH * 2**step) for step in range(_DOUBLINGS))
 
     def describe_call(self, method: str) -> str:
         return f"{method}() was called."
@@ -86,7 +87,7 @@ class KillInWrite:
 
     @classmethod
     def series(cls) -> Iterator[KillInWrite]:
-        return (cls(PAGE_BYTES * 2**step) for step in count())
+        return (cls(PAGE_BYTES * 2**step) for step in range(_DOUBLINGS))
 
     def describe_call(self, method: str) -> str:
         return (
@@ -104,6 +105,9 @@ class KillInWrite:
     @contextmanager
     def arm_after(self, _folder: Path) -> Iterator[None]:
         yield
+        with open(os.devnull, "wb") as nowhere:  # pytest collects output in files, which would get the kill instead.
+            os.dup2(nowhere.fileno(), sys.stdout.fileno())
+            os.dup2(nowhere.fileno(), sys.stderr.fileno())
         signal.signal(signal.SIGXFSZ, signal.SIG_DFL)  # Python ignores it.
         resource.setrlimit(resource.RLIMIT_FSIZE, (self.offset, self.offset))
 

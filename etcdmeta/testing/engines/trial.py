@@ -21,7 +21,7 @@ NEIGHBOUR = 12
 
 FEW = 10
 MANY = 1000
-MOST = 64_000
+MAX_ENTRIES = 64_000
 """A check that needs a large shard stops here, so that it ends in seconds."""
 
 _FIRST_TIME = 1_767_225_600 * 10**9
@@ -68,11 +68,11 @@ class Trial:
             for number in islice(self._numbers, amount)
         ]
 
-    def make_rival(self, entry: Entry) -> Entry:
+    def make_with_other_data(self, entry: Entry) -> Entry:
         """Returns an entry with the same time and series, and other data."""
         return self._make_entry(entry.time, entry.series, next(self._numbers))
 
-    def make_twins(self) -> list[Entry]:
+    def make_with_equal_data(self) -> list[Entry]:
         """Returns entries with the same number, which differ from the first only in their time or their series."""
         number, time = next(self._numbers), _FIRST_TIME - 2 * _TIME_STEP
         return [
@@ -151,8 +151,12 @@ class Trial:
             self.engine.start()
             yield has_returned
             if has_returned:
-                break
-        self.situation = before
+                return
+        # The call may have failed for a reason of its own, which looked like the kill.
+        self.situation = f"{before} After a restart, {method}() was called."
+        self.put_back_image()
+        self.engine.start()
+        call()
 
     def _call_until(self, kill: Kill, call: Callable[[], None]) -> bool:
         try:

@@ -6,23 +6,35 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from http.client import HTTPException
+from urllib.error import HTTPError
 
 from etcdmeta.errors import ShardDamaged
-from tests.rigs.nodes import NOW
 from tests.rigs.waiting import wait_until
 
 WEEK = 7 * 24 * 3600 * 10**9
-WEEKS = 2
+START = 1_578_268_800 * 10**9
+"""It is so long ago that no service creates further shard groups."""
 SEARCHED_NUMBERS = 5000
 """The engine limits its answers, so a search covers only so many writes."""
 FIRST_NUMBERS = 3000
 """With these, each shard has several parts and pages."""
-NO_ANSWER = (OSError, HTTPException)
-"""The node is down, or has answered with an error."""
 
 
-def make_rows(number):
-    return [(NOW + week * WEEK + number, f"host-{number % 7}", f"line {week}/{number};") for week in range(WEEKS)]
+@contextmanager
+def tolerating_outages():
+    """A node may be down or unavailable. Any other answer would make a client give its entries up."""
+    try:
+        yield
+    except HTTPError as error:
+        with error:
+            if error.code != 503:
+                raise AssertionError(f"a node has answered {error.code}: {error.read()}") from None
+    except (OSError, HTTPException):
+        pass
+
+
+def make_row(week, number):
+    return (START + week * WEEK + number, f"host-{number % 7}", f"line {week}/{number};")
 
 
 class Clients:
@@ -33,34 +45,40 @@ class Clients:
         self.may_miss = False
         """Whether searches may be incomplete, as the manual says for the time after a restore of etcd."""
         self._cluster = cluster
-        self._numbers = itertools.count()
-        self._turns = [threading.Lock() for _ in range(2)]
+        self._numbers, self._weeks = itertools.count(FIRST_NUMBERS), 0
+        self._locks = [threading.Lock() for _ in range(2)]
         self._is_ending = threading.Event()
         self._running = []
 
-    def write_first_rows(self):
-        rows = [row for number in itertools.islice(self._numbers, FIRST_NUMBERS) for row in make_rows(number)]
-        self._cluster.nodes[0].write(rows)
-        self.acknowledged.update(rows)
+    def _make_rows(self, number):
+        return [make_row(week, number) for week in range(self._weeks)]
+
+    def add_week(self):
+        """Fills a new shard group. From now on, each write also has a row for it."""
+        rows = [make_row(self._weeks, number) for number in range(FIRST_NUMBERS)]
+        with self.paused():
+            self._cluster.nodes[0].write(rows)
+            self.acknowledged.update(rows)
+            self._weeks += 1
 
     @contextmanager
     def running(self):
         with ThreadPoolExecutor() as threads:
-            self._running = [threads.submit(self._run, turn) for turn in self._turns]
+            self._running = [threads.submit(self._run, lock) for lock in self._locks]
             try:
                 yield
             finally:
                 self._is_ending.set()
         self._raise_findings()
 
-    def _run(self, turn):
+    def _run(self, lock):
         for node in itertools.cycle(self._cluster.nodes):
             if self._is_ending.wait(0.02):
                 return
             number = next(self._numbers)
-            with turn, suppress(*NO_ANSWER):
-                node.write(make_rows(number))
-                self.acknowledged.update(make_rows(number))
+            with lock, tolerating_outages():
+                node.write(self._make_rows(number))
+                self.acknowledged.update(self._make_rows(number))
                 if number % 20 == 0 and not self.may_miss:
                     self._require_complete_search(node, max(0, number - 500), number + 1)
                     self.searches += 1
@@ -72,22 +90,23 @@ class Clients:
 
     @contextmanager
     def paused(self):
-        with self._turns[0], self._turns[1]:
+        with self._locks[0], self._locks[1]:
             yield
 
     def wait_for_more(self):
-        """Waits for so many writes that each shard has had some."""
-        goal = len(self.acknowledged) + 30 * WEEKS
+        """Waits for so many writes that each shard has had some, and for a search."""
+        goal, searches = len(self.acknowledged) + 30 * self._weeks, self.searches
         wait_until(lambda: self._raise_findings() or len(self.acknowledged) >= goal)
+        wait_until(lambda: self._raise_findings() or self.may_miss or self.searches > searches)
 
     # --- The checks
 
     def _require_complete_search(self, node, first, end):
-        rows = {row for number in range(first, end) for row in make_rows(number)}
+        rows = {row for number in range(first, end) for row in self._make_rows(number)}
         required = {row for row in rows if row in self.acknowledged}
         found = set()
-        for week in range(WEEKS):
-            found |= node.search(NOW + week * WEEK + first, NOW + week * WEEK + end)
+        for week in range(self._weeks):
+            found |= node.search(START + week * WEEK + first, START + week * WEEK + end)
         require_rows(f"a search through {node}", found, required, allowed=rows)
 
     def search_everything(self, node):
@@ -105,7 +124,7 @@ class Clients:
 
         def is_healed():
             self._raise_findings()
-            with self.paused(), suppress(ShardDamaged, *NO_ANSWER):
+            with self.paused(), suppress(ShardDamaged), tolerating_outages():
                 for node in self._cluster.nodes:
                     self.search_everything(node)  # Only so does a node notice damage inside a file.
                 return self._check_files()
@@ -127,7 +146,7 @@ class Clients:
         ]
         if shards != self._cluster.shards():
             return False
-        sent = {row for number in range(next(self._numbers)) for row in make_rows(number)}
+        sent = {row for number in range(next(self._numbers)) for row in self._make_rows(number)}
         rows_of = self.sort_by_shard()
         for shard, node, found in files:
             require_rows(f"shard {shard.id} on {node}", found, rows_of[shard.id], allowed=sent)

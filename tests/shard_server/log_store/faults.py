@@ -144,7 +144,15 @@ class Faults:
             self._cluster.do(f"shard copy {shard_id} --from {source.id} --to {target.id} --wait")
         self._cluster.do(f"shard remove-owner {shard_id} {source.id} --yes")
 
-    def restore_of_etcd(self):
+    def restore_of_etcd_and_recovery(self):
+        """The nodes bring back what the snapshot lacks, which includes a whole shard group."""
+        self._restore(self._clients.add_week, f"cluster recover --yes --save-to {self._cluster.folder}")
+
+    def restore_of_etcd_that_is_accepted(self):
+        """A new shard group would be given up, so there is none."""
+        self._restore(lambda: None, "cluster accept-restore --yes")
+
+    def _restore(self, change_more, remedy):
         """The snapshot names an owner that has since given the shard away, and lacks its newer entries."""
         cluster, victim = self._cluster, self._choose_victim()
         snapshot = cluster.folder / "etcd.snapshot"
@@ -153,6 +161,7 @@ class Faults:
             f"shard copy {victim.shard_id} --from {victim.node.id} --to {self._find_other_node(victim).id} --wait"
         )
         cluster.do(f"shard remove-owner {victim.shard_id} {victim.node.id} --yes")
+        change_more()
         self._clients.wait_for_more()
         with self._clients.paused():
             self._clients.may_miss = True
@@ -160,7 +169,7 @@ class Faults:
         cluster.etcd.restore(snapshot)
         snapshot.unlink()
         wait_until(lambda: "was restored" in " ".join(cluster.run("health").text.split()))
-        cluster.do(self._choose("cluster accept-restore --yes", f"cluster recover --yes --save-to {cluster.folder}"))
+        cluster.do(remedy)
         cluster.open_store()
         self._clients.wait_for_more()
         cluster.do("cluster merge")
@@ -176,5 +185,6 @@ FAULTS = (
     Faults.recent_image_after_a_crash,
     Faults.corrupt_file,
     Faults.source_dies_during_a_copy,
-    Faults.restore_of_etcd,
+    Faults.restore_of_etcd_and_recovery,
+    Faults.restore_of_etcd_that_is_accepted,
 )

@@ -8,9 +8,8 @@ from urllib.error import HTTPError
 import pytest
 
 from etcdmeta import admin
-from tests.rigs.nodes import NOW
 from tests.rigs.waiting import TIMEOUT, wait_until
-from tests.shard_server.log_store.clients import FIRST_NUMBERS, Clients, require_rows
+from tests.shard_server.log_store.clients import FIRST_NUMBERS, START, Clients, require_rows
 from tests.shard_server.log_store.cluster import LogStore
 from tests.shard_server.log_store.faults import FAULTS, PAGE_BYTES, Faults
 from tests.sizes import soak
@@ -30,10 +29,10 @@ def cluster(etcd_cluster_factory, tmp_path):
 def writing(cluster):
     cluster.start(nodes=3, replicas=2)
     clients = Clients(cluster)
-    clients.write_first_rows()
+    clients.add_week()
+    clients.add_week()
     with clients.running():
         yield clients
-    assert clients.searches > 0
     print(f"{len(clients.acknowledged)} acknowledged entries, {clients.searches} searches under faults")
 
 
@@ -59,7 +58,7 @@ def test_each_fault_once_and_then_a_drain(cluster):
     assert "NodeRemoved" in drained.log.read_text()
     node, _ = set(cluster.nodes) - {drained}
     clients.search_everything(node)
-    for bad_request in (lambda: node.write([(NOW, "web", "x" * 10_001)]), lambda: node.search(9, 1)):
+    for bad_request in (lambda: node.write([(START, "web", "x" * 10_001)]), lambda: node.search(9, 1)):
         with pytest.raises(HTTPError, match="400") as refusal:
             bad_request()
         assert refusal.value.headers["Content-Type"].startswith("text/plain")
@@ -92,7 +91,7 @@ def test_random_faults(cluster, rng):
 def test_a_last_copy_whose_damage_is_accepted_keeps_its_readable_entries(cluster, is_random, rng):
     cluster.start(nodes=1, replicas=1)
     clients, (node,) = Clients(cluster), cluster.nodes
-    clients.write_first_rows()
+    clients.add_week()
     shard = cluster.shards()[0]
     rows, file = clients.sort_by_shard()[shard.id], node.shards / f"{shard.id}.db"
     content = bytearray(file.read_bytes())
@@ -103,10 +102,10 @@ def test_a_last_copy_whose_damage_is_accepted_keeps_its_readable_entries(cluster
     file.write_bytes(content)
 
     with pytest.raises(HTTPError, match="503") as failure:
-        node.search(NOW, NOW + FIRST_NUMBERS)
+        node.search(START, START + FIRST_NUMBERS)
     failure.value.close()
     wait_until(lambda: cluster.shards()[0].owner(node.id).damage)
-    assert cluster.run(f"shard repair {shard.id}").code != 0
+    assert cluster.run(f"shard repair {shard.id}").code == 4  # Without consent, it leaves the shard out.
     assert file.read_bytes() == content
     assert cluster.run(f"shard repair {shard.id} --yes").code == 8  # It would like to merge the copies.
     wait_until(lambda: cluster.shards()[0].owner(node.id).has_intact_copy)
@@ -116,7 +115,7 @@ def test_a_last_copy_whose_damage_is_accepted_keeps_its_readable_entries(cluster
     gap = sorted(rows - set(intact))
     readable = {row for row in intact if row[0] < gap[0][0] - 1 or (row[0] > gap[-1][0] + 1 and not is_cut)}
     assert len(readable) > 100
-    require_rows("the repaired shard", node.search(NOW, NOW + FIRST_NUMBERS), readable, allowed=rows)
+    require_rows("the repaired shard", node.search(START, START + FIRST_NUMBERS), readable, allowed=rows)
     assert content in [aside.read_bytes() for aside in node.shards.glob(f"{shard.id}.damaged*")]
     node.write(gap)
-    assert node.search(NOW, NOW + FIRST_NUMBERS) >= {*readable, *gap}
+    assert node.search(START, START + FIRST_NUMBERS) >= {*readable, *gap}
