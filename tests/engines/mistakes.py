@@ -7,6 +7,7 @@ import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import repeat
 from typing import NamedTuple
 
 from etcdmeta.durable_files import replace_file
@@ -126,6 +127,19 @@ class ResumesExportAfterTheLastTime(AppendEngine):
         while part := [entry for entry in self.load(shard_id) if entry.time > last][:PART_LINES]:
             last = part[-1].time
             yield b"".join(map(encode, part))
+
+
+@found_by(EXPORT, r"An empty shard was exported.*export\(\) does not end")
+class ExportsEmptyPartsForEver(AppendEngine):
+    def export(self, shard_id):
+        yield from super().export(shard_id)
+        yield from repeat(b"")
+
+
+@found_by(EXPORT, r"export\(\) does not end.* 501 parts")
+class RepeatsALargePartForEver(AppendEngine):
+    def export(self, shard_id):
+        return repeat(bytes(1_000_000))
 
 
 @found_by(EXPORT, r"A write and a query came between.*export\(\) has raised RuntimeError")

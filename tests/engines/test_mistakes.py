@@ -9,7 +9,7 @@ import pytest
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.testing import EngineTests
-from tests.engines.append_engine import AppendEngine, AppendTests
+from tests.engines.append_engine import AppendEngine, AppendTests, encode
 from tests.engines.mistakes import MISTAKES, TakesEachCutForACrash
 
 
@@ -51,6 +51,11 @@ def test_each_rule_has_a_planted_mistake():
 class KeepsTheGreaterData(AppendEngine):
     def load(self, shard_id):
         return list({(entry.time, entry.series): entry for entry in super().load(shard_id)}.values())
+
+
+class ExportsEachEntryAlone(AppendEngine):
+    def export(self, shard_id):
+        return map(encode, self.load(shard_id))
 
 
 class SalvagesByMovingAside(AppendEngine):
@@ -99,6 +104,7 @@ class HasAForkedHelper(AppendEngine):
     ("engine_class", "test"),
     [
         (KeepsTheGreaterData, "test_entries_may_come_twice_and_in_any_order"),
+        (ExportsEachEntryAlone, "test_an_export_is_complete_and_may_be_merged_twice"),
         (FailsAtAShortWrite, "test_an_interrupted_merge_can_be_repeated"),
         (HasAForkedHelper, "test_an_interrupted_merge_can_be_repeated"),
         (SalvagesByMovingAside, "test_a_salvage_leaves_a_shard_that_works"),

@@ -5,12 +5,14 @@ import signal
 import subprocess
 import sys
 import threading
+from importlib import import_module
 from multiprocessing.connection import Connection
 from pathlib import Path
 
 import pytest
 
 from etcdmeta.shard_server import Entry
+from etcdmeta.testing.engines import launcher
 from tests.engines.append_engine import AppendEngine, AppendTests
 from tests.rigs.waiting import TIMEOUT, wait_until
 
@@ -124,6 +126,20 @@ def test_a_hang_fails_one_test_and_leaves_no_process(tmp_path, monkeypatch):
     _launcher, *children = pids.read_text().split()
     wait_until(lambda: not any(map(is_running, children)))
     Correct().test_stored_entries_are_listed(tmp_path)
+
+
+def test_an_import_that_hangs_in_the_other_process_fails(tmp_path, monkeypatch):
+    text = f"""if True:
+        import signal, sys
+        from {__name__} import Correct
+        if "hanging_import" in sys.argv: signal.pause()
+        class Tests(Correct): pass"""
+    (tmp_path / "hanging_import.py").write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(launcher, "CALL_SECONDS", 0.1)
+    report = report_of(import_module("hanging_import").Tests(), tmp_path)
+    assert "has not answered within 0.1 s" in report
+    assert str(tmp_path / "hanging_import.py") in report
 
 
 def start_pytest(folder, *arguments):

@@ -92,7 +92,7 @@ def check_export(trial: Trial) -> None:
     trial.expect([*entries, *late])
     sent = [part for part in [*parts, *export] if part is not None]
 
-    trial.situation += f" All parts, {len(sent)} in number, were merged into a new shard."
+    trial.situation += " All parts were merged into a new shard."
     copied = trial.list_copy(sent)
     compare("The new shard", copied, entries, optional=late)
     trial.situation = "An export was merged twice."

@@ -14,7 +14,7 @@ import subprocess
 import sys
 import traceback
 from importlib.util import module_from_spec, spec_from_file_location
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple, NoReturn
@@ -22,6 +22,8 @@ from typing import NamedTuple, NoReturn
 from etcdmeta.testing.engines.findings import SetupProblem
 from etcdmeta.testing.engines.worker import serve
 
+CALL_SECONDS = 60
+"""The longest wait for another process."""
 _PROGRAM = f"from {__name__} import run; run()"
 _MAX_MESSAGE_BYTES = 64
 
@@ -68,9 +70,15 @@ class Launcher:
 
     def _receive(self) -> bytes:
         try:
+            if not wait([self._control], CALL_SECONDS):
+                raise SetupProblem(
+                    f"The process that imports this file has not answered within {CALL_SECONDS} s. The import may be "
+                    "waiting for a lock that pytest's process holds.",
+                    self.module.file,
+                )
             if message := self._control.recv(_MAX_MESSAGE_BYTES):
                 return message
-            raise SetupProblem(f"Another process has failed to import {self.module.file}; see its stderr.")
+            raise SetupProblem("Another process has failed to import this file; see its stderr.", self.module.file)
         except BaseException:
             self.close()  # After an interruption, a late message would be taken for the next one.
             raise

@@ -16,14 +16,17 @@ from pathlib import Path
 from typing import Any
 
 from etcdmeta.model.size_record import to_size
+from etcdmeta.shard_server.checked_engine import MAX_PART_BYTES
 from etcdmeta.shard_server.engine import Entry
 from etcdmeta.shard_server.entries import BATCH_ENTRIES, find_broken_rule
 from etcdmeta.testing.engines.findings import Died, Finding, SetupProblem
 from etcdmeta.testing.engines.kills import Kill
-from etcdmeta.testing.engines.launcher import AuthorModule, Launcher, find_launcher
+from etcdmeta.testing.engines.launcher import CALL_SECONDS, AuthorModule, Launcher, find_launcher
 from etcdmeta.testing.engines.worker import Request, Start
 
-CALL_SECONDS = 60
+_MAX_EMPTY_PARTS = 1000
+_MAX_EXPORT_BYTES = 5 * MAX_PART_BYTES
+"""No shard of a test comes near this, so only an export that never ends reaches it."""
 _CAUSES_OF_HANGS = """\
 Look for a lock that the engine holds between the parts of an export. Also look
 for threads that start when your files are imported, as by a query of Polars:
@@ -39,6 +42,8 @@ class EngineProcess:
         self._tests = tests
         self._folder = folder
         self._connection: Connection | None = None
+        self._stored_entries = 0
+        """Counts those of all shards and processes, so no shard can have more."""
 
     # --- The process
 
@@ -68,6 +73,7 @@ class EngineProcess:
         self._call("create", shard_id)
 
     def store(self, shard_id: int, entries: Sequence[Entry]) -> None:
+        self._stored_entries += len(entries)
         for first in range(0, len(entries), BATCH_ENTRIES):
             self._call("store", shard_id, tuple(entries[first : first + BATCH_ENTRIES]))
 
@@ -79,7 +85,15 @@ class EngineProcess:
 
     def export(self, shard_id: int) -> Iterator[bytes]:
         self._call("export", shard_id)
+        parts = size = 0
         while (part := self._call("next_part")) is not None:
+            parts += 1
+            size += len(part)
+            if parts > self._stored_entries + _MAX_EMPTY_PARTS or size > _MAX_EXPORT_BYTES:
+                raise Finding(
+                    f"export() does not end. It has yielded {parts:,} parts with {size:,} bytes, for at most "
+                    f"{self._stored_entries:,} entries. Check that each part begins after the previous one."
+                )
             yield part
 
     def merge(self, shard_id: int, parts: Sequence[bytes]) -> None:
@@ -130,5 +144,5 @@ def _pickle_attributes(tests: object) -> bytes:
     try:
         return pickle.dumps(vars(tests))
     except (pickle.PicklingError, TypeError, AttributeError) as error:
-        sentence = "The attributes of the test's object cannot be sent to the engine's process, which takes pickle."
+        sentence = "The attributes of the test's object cannot be pickled, so the engine's process cannot get them."
         raise SetupProblem(sentence, str(error)) from None

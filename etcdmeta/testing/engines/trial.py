@@ -27,7 +27,7 @@ MAX_ENTRIES = 64_000
 _FIRST_TIME = 1_767_225_600 * 10**9
 _TIME_STEP = 1_000_000_007
 _SERIES = 7
-"""So many entries have the same time. No round size of a part is a multiple of it, so parts end amid equal times."""
+"""Each time has one entry for each series. No round size of a part is a multiple of 7, so parts end within a time."""
 _LEAST_SHRINKING = 4
 _SHOWN_CHARACTERS = 120
 

@@ -117,7 +117,8 @@ class _Worker:
             self._engine = self._tests.make_engine(start.folder)
             check_engine(self._engine)
         if not self._engine.folder.samefile(start.folder):
-            raise SetupProblem(f"The engine's folder is {self._engine.folder}. Pass it the argument of make_engine().")
+            sentence = "The engine uses another folder. Pass it the argument of make_engine()."
+            raise SetupProblem(sentence, str(self._engine.folder))
 
 
 def _describe_error(request: Request, error: BaseException) -> Finding:
