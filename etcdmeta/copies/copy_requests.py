@@ -30,7 +30,6 @@ class RequestedCopy:
 
     ``source`` is the node to copy from, 0 if unknown. ``since`` is when the copy was requested (nanoseconds since
     1970). ``progress_revision`` is the create revision of its progress record, 0 if there is none.
-    ``has_served``: the node catches up, and has served the shard before.
     """
 
     shard: Shard
@@ -41,7 +40,6 @@ class RequestedCopy:
     progress_revision: int
     epoch: int = 0
     is_catch_up: bool = False
-    has_served: bool = False
 
     @property
     def key(self) -> CopyKey:
@@ -142,7 +140,6 @@ def find_requested_copy(
         progress_revision,
         snapshot.position.epoch,
         owner.is_catching_up,
-        owner.is_catching_up and owner.has_served,
     )
 
 

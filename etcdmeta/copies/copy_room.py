@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.copy_kinds import find_copy_rules
 from etcdmeta.copies.copy_requests import RequestedCopy
 from etcdmeta.errors import CopyCancelled
 from etcdmeta.model.disks import COPY_LIMIT, LOW_WATERMARK, room_for_copies, room_for_missed_writes
@@ -51,7 +52,7 @@ class Claim:
     @classmethod
     def of(cls, snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> Claim:
         """A copy that was stopped continues with the numbers in its progress record."""
-        if copy.has_served or copy.owner(node_id).damage:
+        if not find_copy_rules(copy.owner(node_id), copy.attempt).adds_shard:
             return cls(copy.shard.id, is_new=False)
         claim = cls(copy.shard.id, is_new=True, expected=snapshot.copy_size(copy.shard.id, copy.source))
         progress = snapshot.progress(copy.shard.id, node_id)

@@ -9,6 +9,7 @@ from typing import Any
 from etcdmeta.callbacks import await_callback
 from etcdmeta.copies.checked_transfer import CheckedTransfer
 from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.copy_kinds import MERGE_ATTEMPT, find_copy_rules
 from etcdmeta.copies.copy_requests import RequestedCopy
 from etcdmeta.copies.copy_room import Claim, CopyRoom, Report
 from etcdmeta.copies.pace import Pace
@@ -77,10 +78,11 @@ async def merge_shard(context: JobContext, step: MergeStep) -> None:
     ticket = make_destination(snapshot, group, shard, step.source).ticket._replace(token=MERGE_TOKEN)
 
     async def merge(report: Report) -> None:
-        job = CopyJob(shard, group, source, 0, _extend_report(context, shard.id, report), ticket)
+        job = CopyJob(shard, group, source, MERGE_ATTEMPT, _extend_report(context, shard.id, report), ticket)
         await await_callback("copy", context.transfer.copy(job))
 
-    await CopyRoom(context).run(Claim(shard.id, is_new=False), merge, _no_report)
+    rules = find_copy_rules(shard.owner(context.node_id), MERGE_ATTEMPT)
+    await CopyRoom(context).run(Claim(shard.id, is_new=rules.adds_shard), merge, _no_report)
     context.finished_copies += 1
 
 

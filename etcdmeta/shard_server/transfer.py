@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from contextlib import aclosing
 from functools import partial
 
+from etcdmeta.copies.copy_kinds import find_copy_rules
 from etcdmeta.copies.shard_transfer import CopyJob, ShardTransfer
 from etcdmeta.dataplane.storage.hangs import LONG_CALL_SECONDS, Call
 from etcdmeta.dataplane.storage.merges import make_merge_call
@@ -69,8 +70,7 @@ class _Reports:
     """
 
     def __init__(self, store: MetaStore, sizes: LocalSizes, job: CopyJob, node_id: int) -> None:
-        owner = job.shard.owner(node_id)
-        self._has_most = owner is None or owner.serves or (owner.has_served and not owner.damage)
+        self._has_most = find_copy_rules(job.shard.owner(node_id), job.attempt).has_most
         self._store = store
         self._sizes = sizes
         self._job = job

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from etcdmeta.copies.copy_kinds import CopyRules
 from etcdmeta.copies.copying import CopyJob
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.store import MetaStore
@@ -14,15 +15,15 @@ class CopyReports:
     """Each report may pause the copy, or cancel it.
 
     Only the bytes on this disk can be compared with the source's size, which is that of compressed files. An owner that
-    ``has_most`` of those already reports what it has received instead.
+    `CopyRules.has_most` of those already reports what it has received instead.
     """
 
-    def __init__(self, store: MetaStore, shards: LocalShards, job: CopyJob, *, has_most: bool) -> None:
+    def __init__(self, store: MetaStore, shards: LocalShards, job: CopyJob, rules: CopyRules) -> None:
         self.file_bytes = 0
         self._store = store
         self._shards = shards
         self._job = job
-        self._has_most = has_most
+        self._has_most = rules.has_most
         self._text_bytes = 0
         self._knows_files = False
         self._bytes_to_come = self._row_bytes = 0

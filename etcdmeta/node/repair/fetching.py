@@ -11,6 +11,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple
 
+from etcdmeta.copies.copy_kinds import CopyRules
 from etcdmeta.copies.copying import CopyJob
 from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.dataplane.wire.source_errors import blaming_source
@@ -49,9 +50,7 @@ class _Part(NamedTuple):
 class RowFetch:
     """One try of one `CopyJob`. ``now`` is the cluster's time.
 
-    - ``is_returning``: this node has served the shard, and has only missed writes. A new owner may replace the source,
-      so it must not rely on old files that nobody has checked. One that returns is verified like any other.
-    - ``has_tombstones``: without it, the methods may raise `TombstonesFirst`.
+    Without ``has_tombstones``, the methods may raise `TombstonesFirst`.
     """
 
     def __init__(
@@ -59,10 +58,10 @@ class RowFetch:
         shards: LocalShards,
         peers: Peers,
         job: CopyJob,
+        rules: CopyRules,
         times: NodeTimes,
         *,
         now: int,
-        is_returning: bool,
         has_tombstones: bool,
     ) -> None:
         self._shards = shards
@@ -70,7 +69,7 @@ class RowFetch:
         self._times = times
         self._shard_id = job.shard.id
         self._source = Destination(job.source.node_id, job.source.host, job.ticket)
-        self._is_returning = is_returning
+        self._rules = rules
         self._has_tombstones = has_tombstones
         self._steps = 0
         group = job.group
@@ -165,7 +164,7 @@ class RowFetch:
     async def _note_time(self, time: int) -> None:
         self.progress.reach(time)
         self._steps += 1
-        has_most = self._is_returning or self._shards.files.may_be_offered
+        has_most = self._rules.has_most or self._shards.files.may_be_offered
         if has_most and self._steps >= _STEPS_BEFORE_ESTIMATE and self.progress.lacks_last_time:
             self.progress.expect_last_time(await self._find_last_time(time))
 
@@ -233,7 +232,8 @@ class RowFetch:
         if self._shards.has_columns(self._shard_id) and self._peers.known[self._source.node_id].knows_columns:
             return await self._describe_columns(after, end)
         counts = [RANGE_ROWS] * _RANGES_PER_REQUEST
-        digests = await self._shards.digest(self._shard_id, after, counts, checks_rows=not self._is_returning, end=end)
+        checks_rows = self._rules.checks_own_copy
+        digests = await self._shards.digest(self._shard_id, after, counts, checks_rows=checks_rows, end=end)
         return _Part(Comparison(after, digests, to_end=len(digests) < _RANGES_PER_REQUEST, end=end))
 
     async def _describe_columns(self, after: RowKey, end: int) -> _Part:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 
 from etcdmeta.copies.copy_failure import SourceFailed
+from etcdmeta.copies.copy_kinds import CopyRules
 from etcdmeta.copies.copying import CopyJob
 from etcdmeta.dataplane.wire.source_errors import blaming_source
 from etcdmeta.errors import EtcdMetaError, NodeBusy, PointsRefused
@@ -29,18 +30,10 @@ log = logging.getLogger("etcdmeta.node")
 
 
 class FileFetch:
-    """Serves one `CopyJob`. For ``is_returning``, see `RowFetch`."""
+    """Serves one `CopyJob`."""
 
     def __init__(
-        self,
-        shards: LocalShards,
-        peers: Peers,
-        job: CopyJob,
-        times: NodeTimes,
-        reports: CopyReports,
-        *,
-        is_returning: bool,
-        is_healing: bool,
+        self, shards: LocalShards, peers: Peers, job: CopyJob, rules: CopyRules, times: NodeTimes, reports: CopyReports
     ) -> None:
         self._shards = shards
         self._peers = peers
@@ -49,8 +42,7 @@ class FileFetch:
         self._shard_id = job.shard.id
         self._source = Destination(job.source.node_id, job.source.host, job.ticket)
         self._windows = Windows.of_group(job.group.start, job.group.end)
-        self._is_returning = is_returning
-        self._is_healing = is_healing
+        self._rules = rules
         self._offered_digests: Sequence[OfferedDigest] = ()
 
     async def fetch(self, ranges: list[TimeRange], *, has_tombstones: bool) -> list[TimeRange]:
@@ -60,7 +52,7 @@ class FileFetch:
             return ranges
         needed = frozenset(index for times in ranges for index in self._windows.find_overlapping(times))
         request = FileRequest(present._replace(files=list(map(remove_name, present.files))), self._windows, needed)
-        if not self._is_returning:
+        if self._rules.checks_own_copy:
             await self._check_own_files(present)
         with self._shards.files.receiving(self._shard_id):
             end = await self._receive(self._ask(request, has_tombstones=has_tombstones))
@@ -70,7 +62,7 @@ class FileFetch:
         self._reports.note_files(size=0, bytes_to_come=0, row_bytes=end.row_bytes)
         if self._reports.file_bytes:
             log.info("shard %d has got %s in whole files", self._shard_id, format_size(self._reports.file_bytes))
-        if end.left and not self._is_returning:
+        if end.left and not self._rules.has_most:
             size = format_size(end.row_bytes)
             log.info("comparing the rows of %s of shard %d, which this node has in other files", size, self._shard_id)
         return self._windows.join_neighbours(sorted(end.left))
@@ -122,7 +114,7 @@ class FileFetch:
 
     async def _adopt(self, sent: SentFile) -> None:
         try:
-            await self._shards.files.adopt(self._shard_id, sent, is_healing=self._is_healing)
+            await self._shards.files.adopt(self._shard_id, sent, makes_room=self._rules.makes_room)
         except PointsRefused as error:
             raise SourceFailed(f"{self._source.host} sent a file that cannot be adopted: {error.message}") from error
         self._reports.note_files(sent.file.size, sent.bytes_to_come, sent.row_bytes)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from contextlib import aclosing, suppress
 
+from etcdmeta.copies.copy_kinds import CopyRules, find_copy_rules
 from etcdmeta.copies.copying import CopyJob, ShardTransfer
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.dataplane.streams import WORKING
@@ -86,44 +87,24 @@ class RowTransfer(ShardTransfer):
 
     async def copy(self, job: CopyJob) -> None:
         """Fetches what this node lacks. It asks for tombstones only if the source has shown that it knows them."""
-        owner = job.shard.owner(self._node_id)
-        has_most = owner is None or owner.serves or (self._is_returning(job) and not owner.damage)
-        reports = CopyReports(self._store, self._shards, job, has_most=has_most)
-        files = FileFetch(
-            self._shards,
-            self._peers,
-            job,
-            self._times,
-            reports,
-            is_returning=self._is_returning(job),
-            is_healing=self._is_healing(job),
-        )
-        if not self._may_trust_digests(job):
+        rules = find_copy_rules(job.shard.owner(self._node_id), job.attempt)
+        reports = CopyReports(self._store, self._shards, job, rules)
+        files = FileFetch(self._shards, self._peers, job, rules, self._times, reports)
+        if not self._may_trust_digests(rules):
             await self._shards.digests.forget(job.shard.id)
         try:
-            await self._copy_rows(job, files, reports, has_tombstones=False)
+            await self._copy_rows(job, rules, files, reports, has_tombstones=False)
         except TombstonesFirst:
             await self._copy_tombstones(job, reports)
-            await self._copy_rows(job, files, reports, has_tombstones=True)
+            await self._copy_rows(job, rules, files, reports, has_tombstones=True)
         # A deletion that has failed meanwhile may have hidden rows at the source without reaching this node.
         if self._peers.known[job.source.node_id].knows_deletions:
             await self._copy_tombstones(job, reports)
         await files.take_over_digests()
 
-    def _is_healing(self, job: CopyJob) -> bool:
-        owner = job.shard.owner(self._node_id)
-        return owner is not None and bool(owner.damage)
-
-    def _is_returning(self, job: CopyJob) -> bool:
-        owner = job.shard.owner(self._node_id)
-        return owner is not None and owner.is_catching_up and owner.has_served
-
-    def _may_trust_digests(self, job: CopyJob) -> bool:
-        """They prove nothing about a copy that has never served, is damaged, or may be an older image."""
-        owner = job.shard.owner(self._node_id)
-        if _is_merge(job) or owner is None or owner.damage:
-            return False
-        return self._is_returning(job) and not self._has_missed_a_start(self._store.latest())
+    def _may_trust_digests(self, rules: CopyRules) -> bool:
+        """They prove nothing about a disk that may be an older image."""
+        return rules.trusts_digests and not self._has_missed_a_start(self._store.latest())
 
     async def _copy_tombstones(self, job: CopyJob, reports: CopyReports) -> None:
         source = Destination(job.source.node_id, job.source.host, job.ticket)
@@ -135,21 +116,15 @@ class RowTransfer(ShardTransfer):
             async for _ in self._shards.deletions.await_erasure(job.shard.id):
                 await reports.report_waiting()
 
-    async def _copy_rows(self, job: CopyJob, files: FileFetch, reports: CopyReports, *, has_tombstones: bool) -> None:
+    async def _copy_rows(
+        self, job: CopyJob, rules: CopyRules, files: FileFetch, reports: CopyReports, *, has_tombstones: bool
+    ) -> None:
         """Stores the rows that differ. As far as possible, they come in whole files."""
-        merge = self._shards.merge_healing if self._is_healing(job) else self._shards.merge_copied
-        fetch = RowFetch(
-            self._shards,
-            self._peers,
-            job,
-            self._times,
-            now=self._store.internal.clock.now(),
-            is_returning=self._is_returning(job),
-            has_tombstones=has_tombstones,
-        )
-        ranges = await fetch.compare_saved_digests() if self._may_trust_digests(job) else [ALL_TIMES]
-        # During a merge this node serves the shard, and a running query could meet the deleted rows of a new file.
-        if not _is_merge(job):
+        merge = self._shards.merge_healing if rules.makes_room else self._shards.merge_copied
+        now = self._store.internal.clock.now()
+        fetch = RowFetch(self._shards, self._peers, job, rules, self._times, now=now, has_tombstones=has_tombstones)
+        ranges = await fetch.compare_saved_digests() if self._may_trust_digests(rules) else [ALL_TIMES]
+        if rules.takes_whole_files:
             ranges = await files.fetch(ranges, has_tombstones=has_tombstones)
         async with aclosing(fetch.pages(ranges)) as pages:
             async for rows in pages:
@@ -158,7 +133,3 @@ class RowTransfer(ShardTransfer):
                     await merge(job.shard.id, rows)
                     reports.note_rows(count_text_bytes(rows))
                 await reports.report_rows(fetch.progress.fraction)
-
-
-def _is_merge(job: CopyJob) -> bool:
-    return job.attempt == 0

@@ -81,12 +81,12 @@ class LocalFiles:
         finally:
             self._catalog.receiving.discard(shard_id)
 
-    async def adopt(self, shard_id: int, sent: SentFile, *, is_healing: bool) -> None:
-        """For a copy that ``is_healing``, it raises `NoRoom` before it fills the disk."""
+    async def adopt(self, shard_id: int, sent: SentFile, *, makes_room: bool) -> None:
+        """With ``makes_room``, it raises `NoRoom` before it fills the disk."""
         shard = self._shard(shard_id)
 
         def adopt() -> None:
-            if is_healing:
+            if makes_room:
                 with shard.freeing_space():
                     require_room(shard.storage.folder)
             shard.adopt_whole_file(sent.file, sent.content)

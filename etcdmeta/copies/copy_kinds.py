@@ -1,0 +1,104 @@
+"""The kinds of copy, and everything that distinguishes them.
+
+To add a kind, add it to `CopyKind` and `find_copy_kind`. The type checker then names the table that must describe it.
+All other code asks that table.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final, assert_never
+
+from etcdmeta.model.entities import ShardOwner
+
+MERGE_ATTEMPT: Final = 0
+"""The ``attempt`` of a `CopyJob` that is a merge. Real attempts count from 1."""
+
+
+class CopyKind(Enum):
+    """Why a node fetches a shard."""
+
+    NEW = auto()  # It has not served the shard, as in a move.
+    RETURN = auto()  # It has served the shard, and has only missed writes.
+    HEAL = auto()  # Its copy was damaged, and the damaged parts are removed.
+    MERGE = auto()  # After a restore, it adds the points of another node to a shard that it may be serving.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CopyRules:
+    """Everything that distinguishes a kind of copy from the others.
+
+    - ``adds_shard``: the disk must have room for the whole shard. Other copies go on until it is nearly full.
+    - ``has_most``: the node has most of the shard, so the bytes on its disk do not show how far the copy is.
+    - ``checks_own_copy``: it relies on its own files and rows only after it has checked their checksums.
+    - ``trusts_digests``: it skips the windows whose saved digests equal those of the source. Otherwise it forgets them.
+    - ``takes_whole_files``: it asks for files before it compares rows.
+    - ``makes_room``: it deletes files that were set aside if it needs their space, and fails before the disk is full.
+    """
+
+    adds_shard: bool
+    has_most: bool
+    checks_own_copy: bool
+    trusts_digests: bool
+    takes_whole_files: bool
+    makes_room: bool
+
+
+def find_copy_kind(owner: ShardOwner | None, attempt: int) -> CopyKind:
+    """``owner`` is the target of the copy."""
+    if owner is None or attempt == MERGE_ATTEMPT:
+        return CopyKind.MERGE
+    if owner.damage:
+        return CopyKind.HEAL
+    if owner.is_catching_up and owner.has_served:
+        return CopyKind.RETURN
+    return CopyKind.NEW
+
+
+def find_copy_rules(owner: ShardOwner | None, attempt: int) -> CopyRules:
+    """The row of the table for this copy."""
+    return _describe(find_copy_kind(owner, attempt))
+
+
+def _describe(kind: CopyKind) -> CopyRules:
+    """The table of all kinds. It is a function, because then the type checker reports a missing kind."""
+    match kind:
+        case CopyKind.NEW:
+            return CopyRules(
+                adds_shard=True,
+                has_most=False,
+                checks_own_copy=True,  # It may replace the source, and may have old files that nobody has checked.
+                trusts_digests=False,
+                takes_whole_files=True,
+                makes_room=False,
+            )
+        case CopyKind.RETURN:
+            return CopyRules(
+                adds_shard=False,
+                has_most=True,
+                checks_own_copy=False,  # It is verified like any other owner.
+                trusts_digests=True,
+                takes_whole_files=True,
+                makes_room=False,
+            )
+        case CopyKind.HEAL:
+            return CopyRules(
+                adds_shard=False,
+                has_most=False,
+                checks_own_copy=True,
+                trusts_digests=False,
+                takes_whole_files=True,
+                makes_room=True,
+            )
+        case CopyKind.MERGE:
+            return CopyRules(
+                adds_shard=False,
+                has_most=True,
+                checks_own_copy=True,
+                trusts_digests=False,
+                takes_whole_files=False,  # A running query could meet the deleted rows of a new file.
+                makes_room=False,
+            )
+        case _:
+            assert_never(kind)
