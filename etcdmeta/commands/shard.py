@@ -108,6 +108,34 @@ class FinishCopy(Command):
         return finish_copy(edit, owner)
 
 
+class ForgetFailedCopies(Command):
+    """Reports that a copy has come further than in all earlier tries. So their failures no longer count.
+
+    Nothing changes unless the owner is copying with this attempt, and has had failures before it.
+
+    Compares: ``mod(group)``.
+    Writes: ``group``.
+    Result: ``shard_id``, ``node_id``, ``attempt``.
+    Errors: `ShardNotFound`, `OwnerNotFound`, `StaleAttempt`.
+    """
+
+    NAME: ClassVar[str] = "forget failed copies"
+
+    shard_id: int
+    node_id: int
+    attempt: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        edit = ShardEdit(context, self.shard_id)
+        owner = edit.owner(self.node_id)
+        check_attempt(edit, owner, self.attempt)
+        copy = f"the copy of shard {edit.shard.id} to node {owner.node_id}"
+        if owner.status != OwnerStatus.COPYING or not owner.retries:
+            return edit.unchanged(f"{copy} has no failures to forget", owner)
+        edit.put_owner(owner.node_id, retries=0, faulty_source=0)
+        return edit.build(f"{copy} has come further than before, so its failures no longer count", owner)
+
+
 class CancelCopy(Command):
     """Removes an owner whose copy is in progress or has failed.
 

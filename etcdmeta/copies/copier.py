@@ -10,7 +10,7 @@ from functools import partial
 
 from etcdmeta import clock
 from etcdmeta.commands.damage import ReportDamage
-from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy
+from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy, ForgetFailedCopies
 from etcdmeta.copies.cancellation import cancel_all, cancel_once
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_failure import SourceFailed, describe_failure
@@ -26,6 +26,7 @@ from etcdmeta.copies.copy_requests import (
 )
 from etcdmeta.copies.copy_room import Claim, CopyRoom, Report
 from etcdmeta.copies.file_inventory import FileInventory
+from etcdmeta.copies.headway import Headway, Headways
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.retries import Retries, Retry
 from etcdmeta.copies.transfer_calls import copy_shard
@@ -52,18 +53,19 @@ class Copier(NodeJob):
         self._at_once = at_once
         self._running: dict[CopyKey, asyncio.Task[None]] = {}
         self._source_checks: dict[CopyKey, asyncio.Task[None]] = {}
-        self._last_reports: dict[CopyKey, float] = {}
-        """When the progress of each copy was last reported. A restarted task of the same copy continues from there."""
+        self._reporters: dict[CopyKey, ProgressReporter] = {}
+        """A restarted task of the same copy continues with the same one."""
         self._waiting_for_etcd: set[CopyKey] = set()
         """Copies that wait for etcd to confirm their request, or to commit a change. No step cancels them."""
         self._turn_to_ask = asyncio.Lock()
         """The copies get etcd's answers in the order of their starts, because the oldest must get its room first."""
         self._retries: Retries[CopyKey] = Retries(context.times.first_retry, context.times.longest_retry)
-        """Copies that are still requested after their task has ended: it found no room, or its result was refused.
+        """Copies that are still requested after their task: it was interrupted, found no room, or had a refused result.
 
         The circumstances are the node's report of its disk when the task began. More room than then ends the pause.
         """
         self._room = CopyRoom(context)
+        self._headways = Headways(context.node_id)
         context.reservations.on_release(self.wake)
 
     def notice(self, publication: Publication) -> Urgency:
@@ -71,11 +73,12 @@ class Copier(NodeJob):
 
     async def step(self) -> Sleep:
         """Cancels the copies that are no longer requested, and starts others."""
+        await self._forget_ended_copies()
         requested = await self._context.threads.run(self._list_requested)
         snapshot, now = self._context.store.latest(), clock.monotonic()
         if self._context.gate is not None and snapshot.has_unaccepted_restore:
             requested = {}  # the gates of the sources would refuse
-        self._last_reports = {key: at for key, at in self._last_reports.items() if key in requested}
+        self._reporters = {key: reporter for key, reporter in self._reporters.items() if key in requested}
         disk = snapshot.disk_usage(self._context.node_id)
         self._retries.keep_only(lambda key, retry: key in requested and not _has_more_room(disk, retry))
         for key, task in self._running.items():
@@ -91,6 +94,12 @@ class Copier(NodeJob):
 
     async def close(self) -> None:
         await cancel_all([*self._running.values(), *self._source_checks.values()])
+
+    async def _forget_ended_copies(self) -> None:
+        """Only while the node is idle, because a busy one takes many steps, and may have many failed copies."""
+        if not self._running:
+            for shard_id in await self._context.threads.run(self._headways.find_ended, self._context.store.latest()):
+                self._headways.forget(shard_id)
 
     def _list_requested(self) -> dict[CopyKey, RequestedCopy]:
         return {copy.key: copy for copy in self._requested.find_all()}
@@ -227,34 +236,43 @@ class Copier(NodeJob):
         else:
             await self._copy_and_commit(snapshot, copy)
 
+    def _find_reporter(self, copy: RequestedCopy) -> ProgressReporter:
+        context, reporter = self._context, self._reporters.get(copy.key)
+        if reporter is None or reporter.cancelled is not None:
+            reporter = self._reporters[copy.key] = ProgressReporter(
+                context.store,
+                copy,
+                context.node_id,
+                context.clock,
+                context.monotonic,
+                fence=context.commits.require_fence,
+                interval=context.times.progress,
+                threads=context.threads,
+            )
+        return reporter
+
     async def _copy_and_commit(self, snapshot: Snapshot, copy: RequestedCopy) -> None:
         context, shard_id = self._context, copy.shard.id
-        reporter = ProgressReporter(
-            context.store,
-            copy,
-            context.node_id,
-            context.clock,
-            context.monotonic,
-            last_report_at=self._last_reports.get(copy.key),
-            fence=context.commits.require_fence,
-            interval=context.times.progress,
-            threads=context.threads,
-        )
+        reporter = self._find_reporter(copy)
         claim = Claim.of(snapshot, copy, context.node_id)
-        failure = await self._fetch(snapshot, copy, reporter, claim)
+        headway = self._headways.begin_try(copy)
+        failure = await self._fetch(snapshot, copy, reporter, claim, headway)
         if damage := context.find_damage(shard_id):
             await self._commit_damage(copy, damage)
         elif failure is None:
+            self._headways.forget(shard_id)
             await context.commits.commit(FinishCopy(shard_id=shard_id, node_id=context.node_id, attempt=copy.attempt))
         elif reporter.cancelled is not None:
             log.info("%s", reporter.cancelled.message)
         elif claim.missing:
             await self._report_wait(copy, reporter, claim)
+        elif headway.has_advanced or headway.has_shortened_attempt:
+            await self._continue_soon(copy, failure, headway)
         else:
             await self._commit_failure(copy, failure)
 
     async def _fetch(
-        self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter, claim: Claim
+        self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter, claim: Claim, headway: Headway
     ) -> BaseException | None:
         """Fetches the shard. Returns why that has failed, or None. Raises `StoreClosed`."""
         context = self._context
@@ -265,7 +283,7 @@ class Copier(NodeJob):
             if context.gate is None:
                 await self._inventory.require_replaceable(copy.shard.id)
             if not context.find_damage(copy.shard.id):
-                await self._copy_within_room(snapshot, copy, reporter, claim)
+                await self._copy_within_room(snapshot, copy, reporter, claim, headway)
         except StoreClosed:
             raise
         except asyncio.CancelledError as error:
@@ -275,20 +293,43 @@ class Copier(NodeJob):
             return error  # this task was not cancelled, so it comes from within the transfer
         except Exception as error:  # noqa: BLE001 - the transfer may raise anything
             return error
-        finally:
-            if reporter.last_report_at is not None:
-                self._last_reports[copy.key] = reporter.last_report_at
         return None
 
     async def _copy_within_room(
-        self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter, claim: Claim
+        self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter, claim: Claim, headway: Headway
     ) -> None:
+        has_failures = copy.owner(self._context.node_id).retries > 0
+
+        async def report_progress(done: int | None, total: int | None) -> None:
+            nonlocal has_failures
+            await reporter.report(done, total)
+            # This cannot wait for the end of the try, because a router may end the attempt first.
+            if has_failures and headway.has_advanced:
+                has_failures = False
+                await self._forget_failures(copy)
+
         async def transfer(report: Report) -> None:
             log.info("copying shard %d from node %d, token %d", copy.shard.id, copy.source, copy.attempt)
             await reporter.report_wait(claim.done, claim.total, missing_bytes=0)
-            await copy_shard(self._context, snapshot, copy, report, reporter.note_fraction)
+            await copy_shard(self._context, snapshot, copy, report, reporter.note_fraction, headway)
 
-        await self._room.run(claim, transfer, reporter.report)
+        await self._room.run(claim, transfer, report_progress)
+
+    async def _continue_soon(self, copy: RequestedCopy, failure: BaseException, headway: Headway) -> None:
+        """The attempt goes on after the shortest pause. So the node misses no write, and no plan counts a failure."""
+        reason = describe_failure(copy, failure)
+        log.warning("copying shard %d was interrupted, and continues: %s", copy.shard.id, reason)
+        self._retries.forget(copy.key)
+        if headway.has_advanced:
+            await self._forget_failures(copy)
+
+    async def _forget_failures(self, copy: RequestedCopy) -> None:
+        """The copy goes on if this is refused, for example by an older agent."""
+        context = self._context
+        current = self._find_current(context.store.latest(), copy)
+        if current is not None and current.owner(context.node_id).retries:
+            forget = ForgetFailedCopies(shard_id=copy.shard.id, node_id=context.node_id, attempt=copy.attempt)
+            await context.threads.run(context.commits.try_once, forget)
 
     async def _report_wait(self, copy: RequestedCopy, reporter: ProgressReporter, claim: Claim) -> None:
         """The attempt goes on after a pause. Meanwhile its place is free for a smaller copy."""

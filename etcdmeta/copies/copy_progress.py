@@ -33,11 +33,16 @@ class _Measurement(NamedTuple):
     fraction: float
 
 
-class ProgressReporter:
-    """Reports the progress of one copy.
+class _Bytes(NamedTuple):
+    done: int | None
+    total: int | None
 
-    ``last_report_at`` is when the same copy was last reported, by the clock ``monotonic``. ``fence`` returns what each
-    write must compare, None for nothing. After the copy was cancelled, ``cancelled`` has the error.
+
+class ProgressReporter:
+    """Reports the progress of one attempt, through all of its tries.
+
+    ``fence`` returns what each write must compare, None for nothing. After the copy was cancelled, ``cancelled`` has
+    the error.
     """
 
     def __init__(
@@ -48,7 +53,6 @@ class ProgressReporter:
         clock: Clock,
         monotonic: Callable[[], float],
         *,
-        last_report_at: float | None = None,
         fence: Callable[[], Fence | None] = lambda: None,
         interval: float = DEFAULT_TIMES.progress,
         threads: Threads | None = None,
@@ -67,13 +71,14 @@ class ProgressReporter:
         self._fraction: float | None = None
         self._written_fraction: float | None = None
         self._first_fraction = _Measurement(at=0.0, fraction=0.0)
-        self.last_report_at = last_report_at
+        self._known = _Bytes(done=None, total=None)
+        self._last_report_at: float | None = None
         self.cancelled: CopyCancelled | None = None
 
     @property
     def is_due(self) -> bool:
         """Whether `report` would write now."""
-        return self.last_report_at is None or self._monotonic() >= self.last_report_at + self._interval
+        return self._last_report_at is None or self._monotonic() >= self._last_report_at + self._interval
 
     def note_fraction(self, fraction: float | None) -> None:
         """Takes the part of the work that is done, for the next write. A smaller one than before begins anew."""
@@ -84,8 +89,10 @@ class ProgressReporter:
     async def report(self, done: int | None, total: int | None) -> None:
         """Write the progress if the last report is long enough ago. Raises `CopyCancelled`."""
         self._check_requested(self._store.latest())
+        if done is not None:
+            self._known = _Bytes(done, total)
         if self.is_due:
-            self.last_report_at = self._monotonic()  # before the write, so that concurrent calls do not write, too
+            self._last_report_at = self._monotonic()  # before the write, so that concurrent calls do not write, too
             await self._threads.run(self.write, done, total)
 
     async def report_wait(self, done: int | None, total: int | None, missing_bytes: int) -> bool:
@@ -110,9 +117,11 @@ class ProgressReporter:
         if has_other_bytes or self._fraction != self._written_fraction:
             self._progressed_at = self._clock.now()
         self._written_fraction = self._fraction
-        self._last_written, self.last_report_at = (now, done), now
+        self._last_written, self._last_report_at = (now, done), now
         if self._fraction is not None:
             rate = None  # Such a copy mostly compares, so its few bytes would make the network look stuck.
+        if done is None and total is None:
+            done, total = self._known  # A copy that checks or erases still has the bytes that it had before.
         group = self._copy.group
         record = CopyProgress(
             database_id=group.database_id,

@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from etcdmeta.copies.headway import Headway
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import Shard, ShardGroup
@@ -39,6 +40,7 @@ class CopyJob:
     _report: Callable[[int | None, int | None], Awaitable[None]]
     ticket: Ticket = _NO_TICKET
     _note_fraction: Callable[[float | None], None] | None = None
+    _headway: Headway | None = None
 
     def __repr__(self) -> str:
         return f"<CopyJob shard {self.shard.id} from node {self.source.node_id}, attempt {self.attempt}>"
@@ -48,6 +50,9 @@ class CopyJob:
 
         A copy that compares more than it fetches has no total. It can give the ``fraction`` of its work that is done,
         from 0 to 1. The screens then show that, and the time that is left.
+
+        A try that comes further than all earlier ones does not count as a failure. With a total, that means fewer bytes
+        left. Without a total or a fraction, it means more bytes done, so leave those of live writes out then.
 
         This can be called as often as you like: the progress is written at most every 5 s. Call it often, because
         it also pauses while writes are waiting at the gate. Raises `CopyCancelled` if the copy was cancelled.
@@ -61,7 +66,16 @@ class CopyJob:
             )
         if self._note_fraction is not None:
             self._note_fraction(fraction)
+        if self._headway is not None:
+            self._headway.note_report(done, total, fraction)
         await self._report(done, total)
+
+
+def take_over_headway(job: CopyJob) -> Headway:
+    """For a transfer that says by itself how far it has come. As a method, this would be a public name."""
+    headway = job._headway or Headway()  # noqa: SLF001 - the class is in this module
+    headway.follows_reports = False
+    return headway
 
 
 class DropGate(Protocol):
@@ -87,8 +101,9 @@ class ShardTransfer(ABC):
 
         With a gate, add the data to what the node has. Never clear the shard: routers already write to it.
 
-        Any exception marks this owner as failed. Raise `SourceFailed` if the source is at fault. The text is stored as
-        the reason, so it must not contain secrets.
+        After an exception, the same attempt starts again if `CopyJob.report` has shown more progress than in all
+        earlier tries. Otherwise this owner is marked as failed. Raise `SourceFailed` if the source is at fault. The
+        text is stored as the reason, so it must not contain secrets.
 
         If the copy is cancelled, this method is cancelled, too (`asyncio.CancelledError`). That also happens before
         it fills the disk. The same attempt then starts again when there is room, so keep what has arrived.

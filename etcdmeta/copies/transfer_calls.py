@@ -12,6 +12,7 @@ from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_kinds import MERGE_ATTEMPT, find_copy_rules
 from etcdmeta.copies.copy_requests import RequestedCopy
 from etcdmeta.copies.copy_room import Claim, CopyRoom, Report
+from etcdmeta.copies.headway import Headway
 from etcdmeta.copies.pace import Pace
 from etcdmeta.copies.shard_transfer import CopyJob, CopySource
 from etcdmeta.model.files_after_restore_rules import MergeStep
@@ -48,6 +49,7 @@ async def copy_shard(
     copy: RequestedCopy,
     report: Report,
     note_fraction: Callable[[float | None], None],
+    headway: Headway,
 ) -> None:
     """Raises whatever the transfer does.
 
@@ -56,7 +58,7 @@ async def copy_shard(
     source = _find_source(snapshot, copy.source)
     ticket = make_destination(snapshot, copy.group, copy.shard, copy.source).ticket
     report = _extend_report(context, copy.shard.id, report)
-    job = _ObservedJob(copy.shard, copy.group, source, copy.attempt, report, ticket, note_fraction)
+    job = _ObservedJob(copy.shard, copy.group, source, copy.attempt, report, ticket, note_fraction, headway)
     await await_callback("copy", context.transfer.copy(job))
     context.finished_copies += 1
     source_node = context.store.latest().find_node(copy.source)

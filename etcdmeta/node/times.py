@@ -28,6 +28,12 @@ class NodeTimes(DataPlaneTimes):
     quiet_window: float = 30.0
     """How long a window of a shard must have had no write before its digest is saved, and how often a node looks."""
 
+    compaction_after_copy: float = 20.0
+    """How long a node does not compact a shard in the background after a copy has sent one of its files.
+
+    The next try of an interrupted copy recognises only the files that both nodes have left as they are.
+    """
+
     # --- Other nodes
 
     settle: float = DEFAULT_WRITE_TIMEOUT_SECONDS + 1.0

@@ -158,7 +158,7 @@ def _describe(
             owners = (snapshot.shard(shard_id).owner(node_id) for shard_id in shard_ids)
             reason = next((f" ({owner.reason})" for owner in owners if owner and owner.reason), "")
             cause = f"{node} keeps failing to copy {shards}{reason}, and no other node can take over"
-            way_out = f"check the disk of {node} and the log of its database, or add a node"
+            way_out = f"check the network and the disk of {node}, and the log of its database, or add a node"
         case ObstacleKind.TARGET_FULL:
             space = f"{format_size(missing_bytes)} of space" if missing_bytes else "space"
             cause = f"the plan waits for {space} on {node}, for {shards}"
@@ -178,7 +178,7 @@ def _describe(
             way_out = f"{way_back}; if it is gone for good, see `etcdmeta node show {node_id}`"
         case ObstacleKind.SOURCE_FAILS:
             cause = f"{node} keeps failing to send {shards}"
-            way_out = f"check the disk of {node} and the log of its database"
+            way_out = f"check the network and the disk of {node}, and the log of its database"
         case ObstacleKind.NO_SOURCE:
             cause = f"no node has a complete copy of {shards}"
             way_out = f"`etcdmeta shard explain {first}` shows what is left"

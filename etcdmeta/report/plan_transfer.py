@@ -64,13 +64,13 @@ class _Copy(NamedTuple):
     since: int
     has_failed: bool
     progress: CopyProgress | None
-    running_bytes: int
+    running_bytes: int | None
 
     @property
     def done(self) -> int:
         if self.is_complete:
             return self.size or 0
-        return min(self.running_bytes, self.size or 0)
+        return min(self.running_bytes or 0, self.size or 0)
 
 
 def measure_transfer(
@@ -85,9 +85,10 @@ def measure_transfer(
     ]
     transfer = PlanTransfer()
     if all(copy.size is not None for copy in copies):
+        is_done_known = plan.is_active and all(copy.running_bytes is not None for copy in copies)
         transfer = PlanTransfer(
             bytes_total=sum(copy.size or 0 for copy in copies),
-            bytes_done=sum(copy.done for copy in copies) if plan.is_active else None,
+            bytes_done=sum(copy.done for copy in copies) if is_done_known else None,
             is_estimate=any(copy.is_estimate for copy in copies),
         )
     remaining = [copy for copy in copies if not copy.is_complete]
@@ -108,23 +109,29 @@ def _read_copy(snapshot: Snapshot, move: Move, state: MoveState, estimates: Size
     size = size_of_move(snapshot, move)
     owner = None if state is MoveState.WAITING else snapshot.shard(move.shard_id).owner(move.to_node)
     progress = snapshot.progress(move.shard_id, move.to_node) if state is MoveState.COPYING else None
+    is_complete = state not in UNCOPIED_MOVE_STATES
     return _Copy(
         move=move,
         size=estimates.size_of(move.shard_id) if size is None else size,
         is_estimate=size is None,
-        is_complete=state not in UNCOPIED_MOVE_STATES,
+        is_complete=is_complete,
         since=0 if owner is None else owner.since or 0,
         has_failed=owner is not None and owner.failed_copies > 0,
         progress=progress,
-        running_bytes=_count_running_bytes(snapshot, move, progress),
+        running_bytes=0 if is_complete else _count_running_bytes(snapshot, move, state, progress),
     )
 
 
-def _count_running_bytes(snapshot: Snapshot, move: Move, progress: CopyProgress | None) -> int:
-    """A copy reports no bytes while it checks files or erases rows. Its node still reports their size."""
-    if progress is None:
+def _count_running_bytes(snapshot: Snapshot, move: Move, state: MoveState, progress: CopyProgress | None) -> int | None:
+    """None if a copy that has failed has not said again how much it has. No node reports the size of such files."""
+    if state is MoveState.WAITING:
         return 0
-    return bytes_on_target(snapshot, move) if progress.bytes_done is None else progress.bytes_done
+    if progress is not None and progress.bytes_done is not None:
+        return progress.bytes_done
+    target = snapshot.shard(move.shard_id).owner(move.to_node)
+    if state is MoveState.FAILED or (target is not None and target.retries):
+        return None
+    return bytes_on_target(snapshot, move)
 
 
 def _is_hindered(snapshot: Snapshot, copy: _Copy, now: int) -> bool:
@@ -154,7 +161,7 @@ def _add_pace(transfer: PlanTransfer, copies: Sequence[_Copy], started_at: int, 
 
     completed = sum(copy.is_complete for copy in recent)
     if transfer.bytes_total and rate:
-        left = (transfer.bytes_total - (transfer.bytes_done or 0)) / rate
+        left = (transfer.bytes_total - sum(copy.done for copy in copies)) / rate
     elif completed >= _MIN_COPIES_WITHOUT_SIZES and seconds > 0:
         left = (len(copies) - len(ends)) * seconds / completed
     else:

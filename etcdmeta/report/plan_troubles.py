@@ -109,9 +109,9 @@ def _describe_failures(target: int, blamed_source: int, reasons: Collection[str]
     if blamed_source:
         return (
             f"n{blamed_source} could not send {shards} to n{target} ({quote_text(reason)}). "
-            f"Check the disk of n{blamed_source} and the log of its database; the plan tries again"
+            f"Check the network and the disk of n{blamed_source}, and the log of its database; the plan tries again"
         )
     return (
         f"n{target} could not copy {shards} ({quote_text(reason)}). "
-        "Check its disk and the log of its database; the plan tries again, then looks for another node"
+        "Check its network, its disk and the log of its database; the plan tries again, then looks for another node"
     )

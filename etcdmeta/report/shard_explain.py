@@ -13,7 +13,15 @@ from typing import TYPE_CHECKING, Any, Final
 from etcdmeta.commands.leftovers import ReportHandOver
 from etcdmeta.commands.plan import AdvanceMove
 from etcdmeta.commands.replication import MarkMissedWrites
-from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy, RemoveOwner, SetOwnerStatus
+from etcdmeta.commands.shard import (
+    BeginCopy,
+    CancelCopy,
+    FailOwner,
+    FinishCopy,
+    ForgetFailedCopies,
+    RemoveOwner,
+    SetOwnerStatus,
+)
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.catch_up import NoCatchUp, why_no_catch_up
 from etcdmeta.model.durations import SECOND
@@ -580,6 +588,7 @@ _SINGLE_SHARD_COMMANDS: Final = frozenset(
         CancelCopy,
         FailOwner,
         FinishCopy,
+        ForgetFailedCopies,
         MarkMissedWrites,
         RemoveOwner,
         SetOwnerStatus,

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import aclosing
+from collections.abc import Iterator, Mapping
+from contextlib import aclosing, contextmanager
 from functools import partial
 
 from etcdmeta.copies.copy_kinds import find_copy_rules
-from etcdmeta.copies.shard_transfer import CopyJob, ShardTransfer
+from etcdmeta.copies.headway import Headway
+from etcdmeta.copies.shard_transfer import CopyJob, ShardTransfer, take_over_headway
 from etcdmeta.dataplane.storage.hangs import LONG_CALL_SECONDS, Call
 from etcdmeta.dataplane.storage.merges import make_merge_call
 from etcdmeta.dataplane.storage.sizes import LocalSizes
 from etcdmeta.dataplane.storage.turns import Purpose
-from etcdmeta.dataplane.wire.source_errors import blaming_source
+from etcdmeta.dataplane.wire.source_errors import blaming_source, is_link_failure
+from etcdmeta.errors import EtcdMetaError
 from etcdmeta.replication import Destination
 from etcdmeta.shard_server.checked_engine import CheckedEngine
 from etcdmeta.shard_server.engine_calls import EngineCalls
@@ -34,12 +36,13 @@ class EntryTransfer(ShardTransfer):
 
     async def copy(self, job: CopyJob) -> None:
         shard_id, source = job.shard.id, Destination(job.source.node_id, job.source.host, job.ticket)
+        headway = take_over_headway(job)
         create = partial(self._engine.create_if_missing, shard_id)
         await self._calls.run(Call("create", shard_id, Purpose.BACKGROUND), create)
         reports = _Reports(self._store, self._calls.sizes, job, self._node_id)
         async with aclosing(self._peers.export(source)) as parts:
             while True:
-                with blaming_source():
+                with blaming_source(), _noting_cut(headway, reports.received_bytes):
                     part = await anext(parts, None)
                 if part is None:
                     return
@@ -62,6 +65,20 @@ class EntryTransfer(ShardTransfer):
         return await self._calls.sizes.measure_all()
 
 
+@contextmanager
+def _noting_cut(headway: Headway, received_bytes: int) -> Iterator[None]:
+    """Only a try whose connection fails can count as progress.
+
+    Live writes make an export longer. One that fails at a bad entry would otherwise seem to come further each time.
+    """
+    try:
+        yield
+    except EtcdMetaError as error:
+        if received_bytes and is_link_failure(error):
+            headway.reach("bytes", received_bytes)
+        raise
+
+
 class _Reports:
     """Says how far a copy is. Each report may pause the copy, or cancel it.
 
@@ -74,14 +91,14 @@ class _Reports:
         self._store = store
         self._sizes = sizes
         self._job = job
-        self._received_bytes = 0
+        self.received_bytes = 0
         self._stored_bytes: int | None = None
 
     async def report_part(self, size: int) -> None:
         job = self._job
-        self._received_bytes += size
+        self.received_bytes += size
         if self._has_most:
-            await job.report(self._received_bytes, None)
+            await job.report(self.received_bytes, None)
             return
         before, stored = self._stored_bytes, await self._sizes.measure(job.shard.id)
         self._stored_bytes = stored

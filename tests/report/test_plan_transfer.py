@@ -3,7 +3,7 @@
 import pytest
 
 from etcdmeta.commands.plan import AdvanceMove, PausePlan
-from etcdmeta.commands.shard import FinishCopy
+from etcdmeta.commands.shard import FailOwner, FinishCopy
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.plans import Move
 from etcdmeta.records import keys
@@ -47,6 +47,17 @@ def test_pace(monkeypatch, seconds, report, expected):
     progress = progress_of(cluster, monkeypatch)
     assert progress.transfer.describe() == expected
     assert progress.describe_with_bytes().endswith(expected)
+
+
+def test_the_bytes_of_a_failed_copy_are_unknown_until_it_reports_again(monkeypatch):
+    cluster = after_copies([2])
+    cluster.run(FailOwner(shard_id=2, node_id=2, reason="cut"))
+    assert progress_of(cluster, monkeypatch).transfer.describe() == "500 B"
+    cluster.run(AdvanceMove(plan_id=1, number=1))
+    assert progress_of(cluster, monkeypatch).transfer.describe() == "500 B"
+    copy = cluster.snapshot.progress(2, 2).model_copy(update={"bytes_done": 95})
+    cluster.put(keys.progress(copy.database_id, copy.policy_id, copy.shard_id, 2), copy)
+    assert progress_of(cluster, monkeypatch).transfer.describe() == "195 B of 500 B"
 
 
 def test_a_paused_plan_has_no_pace(monkeypatch):

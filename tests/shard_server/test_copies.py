@@ -11,7 +11,9 @@ from aiohttp import ClientTimeout
 from etcdmeta.commands.group_maintenance import PruneShardGroups
 from etcdmeta.dataplane.storage.hangs import Call
 from etcdmeta.dataplane.storage.turns import Purpose
+from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.times import MAX_TIME
+from etcdmeta.shard_server.wire import EntryPeers
 from tests.rigs.waiting import TIMEOUT, wait_until
 from tests.shard_server.engine import FileEngine
 from tests.shard_server.rig import fail, hanging, make_times, query, stored, write
@@ -187,3 +189,27 @@ def test_sizes_are_reported_and_expired_files_go(rig):
     rig.store.delete_shard_group(rig.store.latest().group_of_shard(shard.id).id)
     rig.store.execute(PruneShardGroups(deleted_before=MAX_TIME))  # These are the two steps of retention.
     wait_until(lambda: not server.storage.shards())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["cut", "bad entry"])
+def test_a_longer_export_is_progress_only_if_its_connection_was_cut(rig, monkeypatch, fault):
+    """Each try gets one part more than the last one, as it would from live writes."""
+    (source,) = rig.start_servers(1)
+    shard = rig.create_shard(replicas=1)
+    write(source, shard, b"first")
+    (target,) = rig.start_servers(1)
+    export, tries = EntryPeers.export, []
+
+    async def fail_later_each_time(peers, destination):
+        tries.append(destination)
+        async for part in export(peers, destination):
+            for _ in tries:
+                yield part
+        if len(tries) < 7:
+            raise ShardUnavailable(fault) from (ConnectionResetError() if fault == "cut" else None)
+
+    monkeypatch.setattr(EntryPeers, "export", fail_later_each_time)
+    rig.store.begin_copy(shard.id, source.node_id, target.node_id)
+    rig.wait_for(lambda now: now.shard(shard.id).owner(target.node_id).status != "copying")
+    assert (shard.statuses()[target.node_id], len(tries)) == (("active", 7) if fault == "cut" else ("failed", 1))

@@ -74,6 +74,7 @@ from etcdmeta.commands.shard import (
     CancelCopy,
     FailOwner,
     FinishCopy,
+    ForgetFailedCopies,
     RemoveOwner,
     SetOwnerStatus,
 )
@@ -325,6 +326,7 @@ def _commands(shard: int, other: int, source: int, target: int, another: int, le
         BeginCopy(shard_id=other, source=leaving, target=source),
         BeginCopy(shard_id=other, source=leaving, target=second),
         FinishCopy(shard_id=shard, node_id=target, attempt=1),
+        ForgetFailedCopies(shard_id=shard, node_id=target, attempt=1),
         CancelCopy(shard_id=shard, node_id=target),
         FailOwner(shard_id=shard, node_id=target, reason="disk"),
         FailOwner(shard_id=shard, node_id=source, reason="disk"),

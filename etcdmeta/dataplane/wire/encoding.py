@@ -12,6 +12,7 @@ from aiohttp import StreamReader, web
 
 from etcdmeta import errors
 from etcdmeta.dataplane.streams import WORKING, Working
+from etcdmeta.dataplane.wire.read_ahead import ReadAhead
 from etcdmeta.model.bounded_json import BoundedModel
 from etcdmeta.replication import remote_error
 
@@ -73,7 +74,7 @@ def frame(page: bytes) -> bytes:
     return len(page).to_bytes(_LENGTH_BYTES) + page
 
 
-async def receive_page(stream: StreamReader) -> bytes:
+async def receive_page(stream: StreamReader | ReadAhead) -> bytes:
     """The next page without its length; empty at the end. Raises EOFError if the stream is cut off."""
     length = int.from_bytes(await stream.readexactly(_LENGTH_BYTES))
     return await stream.readexactly(length)

@@ -5,12 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from aiohttp import SocketTimeoutError
+from aiohttp import ClientError, SocketTimeoutError
 
 from etcdmeta.copies.copy_failure import SourceFailed
 from etcdmeta.errors import EtcdMetaError
 
 _STOPPED_SENDING = (SocketTimeoutError, EOFError)
+
+
+def is_link_failure(error: BaseException) -> bool:
+    """Whether a request has failed because its connection was cut or silent, and not because of an answer."""
+    if isinstance(error, SourceFailed) and error.__cause__ is not None:
+        error = error.__cause__
+    return isinstance(error, EtcdMetaError) and isinstance(error.__cause__, ClientError | OSError | EOFError)
 
 
 @contextmanager

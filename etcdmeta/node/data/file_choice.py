@@ -6,6 +6,7 @@ target has less than half in other files. Otherwise the target would store most 
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Collection, Iterable, Sequence
 from itertools import accumulate
 from typing import NamedTuple
@@ -14,12 +15,26 @@ from etcdmeta.node.data.whole_files import WholeFile, WholeFiles, count_bytes, f
 from etcdmeta.node.data.windows import Windows
 
 
+class BegunFile(NamedTuple):
+    """The target has the first ``size`` bytes of the content of a ``file``, with this CRC-32."""
+
+    file: WholeFile
+    size: int
+    checksum: int
+
+    def matches(self, file: WholeFile, content: bytes) -> bool:
+        """A storage may send the same file with another content, for example after it has made an index."""
+        beginning = memoryview(content)[: self.size]
+        return self.file == remove_name(file) and (len(beginning), zlib.crc32(beginning)) == (self.size, self.checksum)
+
+
 class FileRequest(NamedTuple):
     """The target of a copy has the files ``present``, and may lack rows in the windows ``needed``."""
 
     present: WholeFiles
     windows: Windows
     needed: frozenset[int]
+    begun: BegunFile | None = None
 
 
 class FileChoice(NamedTuple):

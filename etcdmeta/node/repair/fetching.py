@@ -14,7 +14,7 @@ from typing import NamedTuple
 from etcdmeta.copies.copy_kinds import CopyRules
 from etcdmeta.copies.copying import CopyJob
 from etcdmeta.dataplane.streams import WORKING, Working
-from etcdmeta.dataplane.wire.source_errors import blaming_source
+from etcdmeta.dataplane.wire.source_errors import blaming_source, is_link_failure
 from etcdmeta.errors import NodeBusy
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, time_range
@@ -24,6 +24,8 @@ from etcdmeta.node.data.rows import RowKey, key_before
 from etcdmeta.node.data.streams import OwnerPages
 from etcdmeta.node.data.windows import ALL_TIMES, TimeRange, WindowDigests
 from etcdmeta.node.owner.deletions import TombstonesFirst
+from etcdmeta.node.repair.resumption import Resumption
+from etcdmeta.node.repair.row_headway import RowHeadway
 from etcdmeta.node.repair.time_progress import TimeProgress
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
@@ -60,6 +62,7 @@ class RowFetch:
         job: CopyJob,
         rules: CopyRules,
         times: NodeTimes,
+        resumption: Resumption,
         *,
         now: int,
         has_tombstones: bool,
@@ -71,12 +74,19 @@ class RowFetch:
         self._source = Destination(job.source.node_id, job.source.host, job.ticket)
         self._rules = rules
         self._has_tombstones = has_tombstones
+        self._headway = RowHeadway(job)
+        self._resumption = resumption
+        self._has_compared = False
         self._steps = 0
         group = job.group
         self.progress = TimeProgress([], TimeRange(group.start, now if group.start < now < group.end else group.end))
 
     async def pages(self, ranges: Sequence[TimeRange]) -> OwnerPages:
-        """Yields the rows in which the source differs within these times, and `WORKING` after each comparison."""
+        """Yields the rows in which the source differs within these times, and `WORKING` after each comparison.
+
+        The caller must store each page before it takes the next one.
+        """
+        ranges = self._resumption.skip_compared(ranges)
         self.progress = TimeProgress(ranges, self.progress.possible)
         try:
             for times in reversed(ranges):  # The newest one grows while it waits.
@@ -84,10 +94,19 @@ class RowFetch:
                 async with aclosing(self._fetch_times(times)) as pages:
                     async for rows in pages:
                         yield rows
+                        self._note_stored(rows)
+                self._headway.note_complete_from(times.start)
+                self._note_compared(times)
         except CannotCompare:
             async with aclosing(self._fetch_all()) as pages:
                 async for rows in pages:
                     yield rows
+                    self._note_stored(rows)
+            self._headway.note_complete_from(ALL_TIMES.start)
+        except Exception as error:
+            if self._has_compared and is_link_failure(error):
+                self._headway.note_cut_comparison()
+            raise
 
     # --- Asking the source
 
@@ -122,6 +141,7 @@ class RowFetch:
                     yield rows
 
     async def _fetch_times(self, times: TimeRange) -> OwnerPages:
+        compared_until = key_before(times.start)
         async with aclosing(self._plan_comparisons(times)) as parts:
             async for part in parts:
                 # One that looks ahead to the end of a growing shard says nothing about the times before it.
@@ -131,6 +151,11 @@ class RowFetch:
                         if is_in_order:
                             await self._note_rows(rows)
                         yield rows
+                if part.comparison.to_end:
+                    self._headway.note_complete_from(part.comparison.after.time)
+                if part.comparison.digests and part.comparison.after == compared_until:
+                    compared_until = part.comparison.digests[-1].last
+                    self._note_compared(TimeRange(times.start, compared_until.time))
                 if part.comparison.digests:
                     await self._note_time(part.comparison.digests[-1].last.time)
                 yield WORKING
@@ -155,6 +180,14 @@ class RowFetch:
             await asyncio.sleep(self._times.choose_busy_pause(refusals))
 
     # --- Progress
+
+    def _note_compared(self, times: TimeRange) -> None:
+        self._resumption.note_compared(times)
+        self._has_compared |= times.start < times.end
+
+    def _note_stored(self, rows: Batch | Working) -> None:
+        if rows is not WORKING:
+            self._headway.note_rows(rows)
 
     async def _note_rows(self, rows: Batch | Working) -> None:
         if rows is not WORKING:

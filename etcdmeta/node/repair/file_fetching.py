@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import zlib
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 
@@ -14,17 +15,20 @@ from etcdmeta.copies.copying import CopyJob
 from etcdmeta.dataplane.wire.source_errors import blaming_source
 from etcdmeta.errors import EtcdMetaError, NodeBusy, PointsRefused
 from etcdmeta.model.names import format_size
-from etcdmeta.node.data.file_choice import FileRequest
+from etcdmeta.node.data.file_choice import BegunFile, FileRequest
 from etcdmeta.node.data.whole_files import OfferedDigest, WholeFiles, remove_name
 from etcdmeta.node.data.windows import TimeRange, Windows
 from etcdmeta.node.owner.deletions import TombstonesFirst
 from etcdmeta.node.owner.whole_files import ExportedFiles
 from etcdmeta.node.repair.copy_reports import CopyReports
+from etcdmeta.node.repair.resumption import Resumption
+from etcdmeta.node.repair.row_headway import RowHeadway
 from etcdmeta.node.storage.file_export import ExportEnd, SentFile
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import Destination
+from etcdmeta.threads import run_in_thread
 
 log = logging.getLogger("etcdmeta.node")
 
@@ -33,12 +37,23 @@ class FileFetch:
     """Serves one `CopyJob`."""
 
     def __init__(
-        self, shards: LocalShards, peers: Peers, job: CopyJob, rules: CopyRules, times: NodeTimes, reports: CopyReports
+        self,
+        shards: LocalShards,
+        peers: Peers,
+        job: CopyJob,
+        rules: CopyRules,
+        times: NodeTimes,
+        reports: CopyReports,
+        resumption: Resumption,
     ) -> None:
         self._shards = shards
         self._peers = peers
         self._times = times
         self._reports = reports
+        self._headway = RowHeadway(job)
+        self._resumption = resumption
+        self._begun = resumption.cut_file
+        """What an earlier try has got of a file."""
         self._shard_id = job.shard.id
         self._source = Destination(job.source.node_id, job.source.host, job.ticket)
         self._windows = Windows.of_group(job.group.start, job.group.end)
@@ -52,10 +67,13 @@ class FileFetch:
             return ranges
         needed = frozenset(index for times in ranges for index in self._windows.find_overlapping(times))
         request = FileRequest(present._replace(files=list(map(remove_name, present.files))), self._windows, needed)
+        if self._begun is not None:
+            request = request._replace(begun=await run_in_thread(_describe_beginning, self._begun))
         if self._rules.checks_own_copy:
             await self._check_own_files(present)
         with self._shards.files.receiving(self._shard_id):
             end = await self._receive(self._ask(request, has_tombstones=has_tombstones))
+        self._resumption.cut_file = None
         if end is None:
             return ranges
         self._offered_digests = end.digests
@@ -73,6 +91,8 @@ class FileFetch:
         await self._shards.digests.write_file()
 
     async def _check_own_files(self, present: WholeFiles) -> None:
+        if present.files:
+            await self._reports.report_rows(fraction=None)  # The screens show these bytes during the check.
         for file in present.files:
             await self._shards.files.check(self._shard_id, file)
             await self._reports.report_waiting()
@@ -96,7 +116,7 @@ class FileFetch:
             await stack.enter_async_context(aclosing(parts))
             async for part in parts:
                 if isinstance(part, SentFile):
-                    await self._adopt(part)
+                    await self._take(part)
                 elif isinstance(part, ExportEnd):
                     end = part
                 else:
@@ -112,10 +132,24 @@ class FileFetch:
                 if self._reports.file_bytes > earlier_bytes:
                     await self._reports.report_files()
 
+    async def _take(self, sent: SentFile) -> None:
+        if sent.skipped and self._begun is not None:
+            sent = sent._replace(content=self._begun.content + sent.content, skipped=0)
+        if sent.is_cut:
+            self._resumption.cut_file = sent
+            self._headway.note_files(sent.bytes_to_come + sent.file.size, begun_bytes=len(sent.content))
+        else:
+            await self._adopt(sent)
+
     async def _adopt(self, sent: SentFile) -> None:
         try:
             await self._shards.files.adopt(self._shard_id, sent, makes_room=self._rules.makes_room)
         except PointsRefused as error:
             raise SourceFailed(f"{self._source.host} sent a file that cannot be adopted: {error.message}") from error
+        self._headway.note_files(sent.bytes_to_come)
         self._reports.note_files(sent.file.size, sent.bytes_to_come, sent.row_bytes)
         await self._reports.report_files()
+
+
+def _describe_beginning(cut: SentFile) -> BegunFile:
+    return BegunFile(cut.file, len(cut.content), zlib.crc32(cut.content))

@@ -20,6 +20,7 @@ from etcdmeta.node.repair.copy_reports import CopyReports
 from etcdmeta.node.repair.fetching import RowFetch
 from etcdmeta.node.repair.file_fetching import FileFetch
 from etcdmeta.node.repair.healing import RowHealing
+from etcdmeta.node.repair.resumption import Resumption, Resumptions
 from etcdmeta.node.repair.sharing import RowSharing
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
@@ -49,6 +50,7 @@ class RowTransfer(ShardTransfer):
         self._node_id = node_id
         self._shards = shards
         self._peers = peers
+        self._resumptions = Resumptions()
         self._healing = RowHealing(store, node_id, shards, peers, times)
 
     @property
@@ -89,18 +91,20 @@ class RowTransfer(ShardTransfer):
         """Fetches what this node lacks. It asks for tombstones only if the source has shown that it knows them."""
         rules = find_copy_rules(job.shard.owner(self._node_id), job.attempt)
         reports = CopyReports(self._store, self._shards, job, rules)
-        files = FileFetch(self._shards, self._peers, job, rules, self._times, reports)
+        resumption = self._resumptions.begin_try(job)
+        files = FileFetch(self._shards, self._peers, job, rules, self._times, reports, resumption)
         if not self._may_trust_digests(rules):
             await self._shards.digests.forget(job.shard.id)
         try:
-            await self._copy_rows(job, rules, files, reports, has_tombstones=False)
+            await self._copy_rows(job, rules, files, reports, resumption, has_tombstones=False)
         except TombstonesFirst:
             await self._copy_tombstones(job, reports)
-            await self._copy_rows(job, rules, files, reports, has_tombstones=True)
+            await self._copy_rows(job, rules, files, reports, resumption, has_tombstones=True)
         # A deletion that has failed meanwhile may have hidden rows at the source without reaching this node.
         if self._peers.known[job.source.node_id].knows_deletions:
             await self._copy_tombstones(job, reports)
         await files.take_over_digests()
+        self._resumptions.forget(job.shard.id)
 
     def _may_trust_digests(self, rules: CopyRules) -> bool:
         """They prove nothing about a disk that may be an older image."""
@@ -117,12 +121,21 @@ class RowTransfer(ShardTransfer):
                 await reports.report_waiting()
 
     async def _copy_rows(
-        self, job: CopyJob, rules: CopyRules, files: FileFetch, reports: CopyReports, *, has_tombstones: bool
+        self,
+        job: CopyJob,
+        rules: CopyRules,
+        files: FileFetch,
+        reports: CopyReports,
+        resumption: Resumption,
+        *,
+        has_tombstones: bool,
     ) -> None:
         """Stores the rows that differ. As far as possible, they come in whole files."""
         merge = self._shards.merge_healing if rules.makes_room else self._shards.merge_copied
         now = self._store.internal.clock.now()
-        fetch = RowFetch(self._shards, self._peers, job, rules, self._times, now=now, has_tombstones=has_tombstones)
+        fetch = RowFetch(
+            self._shards, self._peers, job, rules, self._times, resumption, now=now, has_tombstones=has_tombstones
+        )
         ranges = await fetch.compare_saved_digests() if self._may_trust_digests(rules) else [ALL_TIMES]
         if rules.takes_whole_files:
             ranges = await files.fetch(ranges, has_tombstones=has_tombstones)

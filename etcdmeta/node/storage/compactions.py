@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -83,7 +84,10 @@ class LocalCompactions:
         changes, first_began = shard.known.changes, clock.monotonic()
         began = first_began
         try:
-            while await self._calls.run(call, shard.take_compaction_step):
+            while not self._is_travelling(shard_id):
+                if not await self._calls.run(call, shard.take_compaction_step):
+                    self._finished_at[shard_id] = changes
+                    break
                 await rest_after_step(clock.monotonic() - began, is_busy, self._times)
                 began = clock.monotonic()
                 if began > deadline:
@@ -91,6 +95,12 @@ class LocalCompactions:
         except EtcdMetaError:
             self._failed[shard_id] = Throttle()
             self._failed[shard_id].rest_after(clock.monotonic() - first_began)
-        else:
-            self._finished_at[shard_id] = changes
+        return False
+
+    def _is_travelling(self, shard_id: int) -> bool:
+        """Whether a copy may still need the shard's files as they are. It would fetch a compacted file again."""
+        travelled_at = self._catalog.travelled_at
+        if clock.monotonic() < travelled_at.get(shard_id, -math.inf) + self._times.compaction_after_copy:
+            return True
+        travelled_at.pop(shard_id, None)
         return False

@@ -26,12 +26,17 @@ _MAX_GROWTH = 2
 
 
 class SentFile(NamedTuple):
-    """``bytes_to_come``: those of the files that follow. ``row_bytes``: the size of what is left to rows."""
+    """``bytes_to_come``: those of the files that follow. ``row_bytes``: the size of what is left to rows.
+
+    ``content`` lacks its first ``skipped`` bytes, which the target has. If it ``is_cut``, it also lacks its end.
+    """
 
     file: WholeFile
     content: bytes
     bytes_to_come: int
     row_bytes: int
+    skipped: int = 0
+    is_cut: bool = False
 
 
 class ExportEnd(NamedTuple):
@@ -89,7 +94,9 @@ class FileExport:
             self._waiting_bytes -= file.size
             self._allowed_bytes -= file.size
             size += file.size
-            files.append(SentFile(remove_name(file), content, self._waiting_bytes, self._row_bytes))
+            begun = self._request.begun
+            skipped = begun.size if begun is not None and begun.matches(file, content) else 0
+            files.append(SentFile(remove_name(file), content[skipped:], self._waiting_bytes, self._row_bytes, skipped))
         return files
 
     def _follow_replacements(self) -> None:

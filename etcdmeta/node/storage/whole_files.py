@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
+from etcdmeta import clock
 from etcdmeta.dataplane.storage.calls import StorageCalls
 from etcdmeta.dataplane.storage.hangs import Call
 from etcdmeta.dataplane.storage.turns import Purpose
@@ -43,7 +44,10 @@ class LocalFiles:
         return FileExport(self._shard(shard_id), request)
 
     async def continue_export(self, shard_id: int, export: FileExport) -> Sequence[SentFile | ExportEnd]:
-        return await self._calls.run(Call("read_whole_file", shard_id, Purpose.BACKGROUND), export.take_step)
+        parts = await self._calls.run(Call("read_whole_file", shard_id, Purpose.BACKGROUND), export.take_step)
+        if any(isinstance(part, SentFile) for part in parts):
+            self._catalog.travelled_at[shard_id] = clock.monotonic()
+        return parts
 
     # --- At its target
 
@@ -78,6 +82,7 @@ class LocalFiles:
         self._catalog.receiving.add(shard_id)
         try:
             yield
+            self._catalog.travelled_at.pop(shard_id, None)
         finally:
             self._catalog.receiving.discard(shard_id)
 
@@ -91,6 +96,7 @@ class LocalFiles:
                     require_room(shard.storage.folder)
             shard.adopt_whole_file(sent.file, sent.content)
 
+        self._catalog.travelled_at[shard_id] = clock.monotonic()
         await self._calls.run(Call("adopt_whole_file", shard_id, Purpose.BACKGROUND), adopt)
 
     async def take_over_digests(self, shard_id: int, windows: Windows, offers: Sequence[OfferedDigest]) -> None:

@@ -10,7 +10,7 @@ from pydantic import ConfigDict, Field, NonNegativeInt, model_validator
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.bounded_json import JSON_LIMITS, BoundedModel
-from etcdmeta.node.data.file_choice import FileRequest
+from etcdmeta.node.data.file_choice import BegunFile, FileRequest
 from etcdmeta.node.data.row_json import Int64
 from etcdmeta.node.data.whole_files import CheckedWindow, OfferedDigest, WholeFile, WholeFiles
 from etcdmeta.node.data.windows import DIGEST_BYTES, WINDOWS_PER_GROUP, Windows
@@ -62,10 +62,17 @@ class _WindowsBody(_Body):
         return Windows(self.start, self.width, self.total)
 
 
+class _BegunBody(_Body):
+    file: _FileBody
+    size: NonNegativeInt
+    checksum: NonNegativeInt
+
+
 class _ExportBody(_WindowsBody):
     format: str
     files: list[_FileBody]
     needed: list[NonNegativeInt]
+    begun: _BegunBody | None = None
 
 
 class _CheckBody(_WindowsBody):
@@ -76,6 +83,7 @@ class _CheckBody(_WindowsBody):
 class _FileHeader(_FileBody):
     bytes_to_come: NonNegativeInt
     row_bytes: NonNegativeInt
+    skipped: NonNegativeInt = 0
 
 
 class _LastPage(_Body):
@@ -93,7 +101,10 @@ class _WindowsPage(_Body):
 
 def encode_file_request(request: FileRequest) -> bytes:
     files, needed = list(map(_FileBody.of, request.present.files)), sorted(request.needed)
-    return _ExportBody(**request.windows._asdict(), format=request.present.format, files=files, needed=needed).encode()
+    body = _ExportBody(**request.windows._asdict(), format=request.present.format, files=files, needed=needed)
+    if (begun := request.begun) is not None:
+        body.begun = _BegunBody(file=_FileBody.of(begun.file), size=begun.size, checksum=begun.checksum)
+    return body.encode()
 
 
 def decode_file_request(content: bytes) -> FileRequest:
@@ -101,7 +112,8 @@ def decode_file_request(content: bytes) -> FileRequest:
     if max(body.needed, default=0) >= body.total:
         raise _refuse_request()
     present = WholeFiles(body.format, [file.to_file() for file in body.files])
-    return FileRequest(present, body.to_windows(), frozenset(body.needed))
+    begun = None if body.begun is None else BegunFile(body.begun.file.to_file(), body.begun.size, body.begun.checksum)
+    return FileRequest(present, body.to_windows(), frozenset(body.needed), begun)
 
 
 def encode_check_request(request: CheckRequest) -> bytes:
@@ -135,22 +147,36 @@ def encode_exported(part: SentFile | ExportEnd) -> bytes:
     if isinstance(part, ExportEnd):
         return _seal(_LAST, _LastPage(left=list(part.left), row_bytes=part.row_bytes, digests=list(part.digests)))
     described = _FileBody.of(part.file).model_dump()
-    return _seal(
-        _FILE, _FileHeader(**described, bytes_to_come=part.bytes_to_come, row_bytes=part.row_bytes), part.content
-    )
+    header = _FileHeader(**described, bytes_to_come=part.bytes_to_come, row_bytes=part.row_bytes, skipped=part.skipped)
+    return _seal(_FILE, header, part.content)
 
 
 def decode_exported(page: bytes, request: FileRequest) -> SentFile | ExportEnd:
     if page.startswith(_FILE):
-        line, content = _unseal(_FILE, page)
-        header = _FileHeader.model_validate_json(line, strict=True)
-        return SentFile(header.to_file(), content, header.bytes_to_come, header.row_bytes)
+        return _decode_file(*_unseal(_FILE, page), request)
     line, _ = _unseal(_LAST, page)
     last = _LastPage.model_validate_json(line, strict=True)
     digests = list(map(OfferedDigest._make, last.digests))
     if not request.needed.issuperset([*last.left, *(offer.window for offer in digests)]):
         raise ValueError("the request has no such window")
     return ExportEnd(last.left, last.row_bytes, digests)
+
+
+def decode_cut_file(beginning: bytes, request: FileRequest) -> SentFile:
+    """Returns what has arrived of a file's page. It has no checksum yet, so the source must confirm its content."""
+    if not beginning.startswith(_FILE):
+        raise ValueError("the page has no file")
+    end = beginning.index(b"\n")
+    # The last bytes may belong to the page's checksum.
+    content = beginning[end + 1 : -_CHECKSUM_BYTES]
+    return _decode_file(beginning[len(_FILE) : end], content, request)._replace(is_cut=True)
+
+
+def _decode_file(line: bytes, content: bytes, request: FileRequest) -> SentFile:
+    header, begun = _FileHeader.model_validate_json(line, strict=True), request.begun
+    if header.skipped and (begun is None or (begun.file, begun.size) != (header.to_file(), header.skipped)):
+        raise ValueError("the request has no such beginning of a file")
+    return SentFile(header.to_file(), content, header.bytes_to_come, header.row_bytes, header.skipped)
 
 
 def encode_checked(windows: Sequence[CheckedWindow]) -> bytes:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, suppress
 from typing import NamedTuple
 
-from aiohttp import ClientResponse
+from aiohttp import ClientResponse, StreamReader
 
 from etcdmeta.agent.open_files import PAUSED_READS_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.dataplane.wire.client import JSON_TYPE, OnProgress, await_result, ignore_progress, relay, write_own
 from etcdmeta.dataplane.wire.encoding import KEEP_ALIVE, owner_error, raise_if_failure, receive_page
+from etcdmeta.dataplane.wire.read_ahead import ReadAhead
 from etcdmeta.errors import PointsRefused, QueriesUnsupported, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data import row_arrow, row_json
@@ -151,12 +152,16 @@ class Peers:
         self, owner: Destination, path: str, comparison: Comparison, query: str = ""
     ) -> AsyncIterator[Differences]:
         body = encoding.encode_comparison(comparison)
-        async with self.client.request("POST", owner, path, query=query, body=body) as response:
+        async with AsyncExitStack() as stack:
+            response = await stack.enter_async_context(self.client.request("POST", owner, path, query=query, body=body))
+            stream: StreamReader | ReadAhead = response.content
+            if path == encoding.EXPORT_DIFFERENCES_PATH:
+                stream = await stack.enter_async_context(ReadAhead(response.content))
             try:
-                ranges = encoding.decode_ranges(await receive_page(response.content), comparison)
+                ranges = encoding.decode_ranges(await receive_page(stream), comparison)
             except ValueError:
                 raise ShardUnavailable(f"{owner.host} sent invalid ranges") from None
-            async with aclosing(_receive_rows(owner, response, row_json.decode_checked_rows)) as pages:
+            async with aclosing(_receive_rows(owner, response, stream, row_json.decode_checked_rows)) as pages:
                 yield Differences(ranges, pages)
 
     async def _query_remote(self, owner: Destination, question: Question, timeout: float) -> Answering:
@@ -221,7 +226,7 @@ class Peers:
         method = "GET" if body is None else "POST"
         async with (
             self.client.request(method, owner, path, query=f"&start={start}&end={end}", body=body) as response,
-            aclosing(_receive_rows(owner, response, row_json.decode_rows)) as pages,
+            aclosing(_receive_rows(owner, response, response.content, row_json.decode_rows)) as pages,
         ):
             yield _Download(response, pages)
 
@@ -233,11 +238,14 @@ def _keep_selected(page: Batch | Working, selection: Selection) -> Batch | Worki
 
 
 async def _receive_rows(
-    owner: Destination, response: ClientResponse, decode_json: Callable[[bytes], Batch]
+    owner: Destination,
+    response: ClientResponse,
+    stream: StreamReader | ReadAhead,
+    decode_json: Callable[[bytes], Batch],
 ) -> OwnerPages:
     decode = row_arrow.decode_batch if response.content_type == encoding.COLUMNS_TYPE else decode_json
     may_skip_rows = response.url.path == encoding.SELECT_PATH or encoding.DELETIONS_HEADER in response.headers
-    while page := await receive_page(response.content):
+    while page := await receive_page(stream):
         if page == KEEP_ALIVE and may_skip_rows:
             yield WORKING
             continue

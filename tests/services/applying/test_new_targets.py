@@ -124,7 +124,7 @@ def test_blocked_plan_tries_rarely_and_continues(scene):
     scene.run(14)
     assert scene.obstacles() == [
         "n4 keeps failing to copy 3 shards (no space left), and no other node can take over: "
-        "check the disk of n4 and the log of its database, or add a node"
+        "check the network and the disk of n4, and the log of its database, or add a node"
     ]
     assert store.latest().shard(1).owner(4).source == 1  # node 2 may lack points that node 1 has
     scene.tries = 0
@@ -141,7 +141,9 @@ def test_target_is_not_replaced_or_avoided_because_its_source_fails(scene):
     store, scene.faulty_sources = scene.create(free=2), {1}
     start_plan(store, make_draft(Move(1, 1, 3)))
     scene.run(14)
-    assert scene.obstacles() == ["n1 keeps failing to send shard 1: check the disk of n1 and the log of its database"]
+    assert scene.obstacles() == [
+        "n1 keeps failing to send shard 1: check the network and the disk of n1, and the log of its database"
+    ]
     assert not store.latest().node(3).copies_failed_at
     scene.faulty_sources = set()
     scene.run(3)

@@ -22,6 +22,7 @@ class OwnerChecks:
         self._stored_on, self._complete_copies = defaultdict(set), set()
         self._tombstones_at_last_page = {}
         self._failed_at = {}
+        self._first_tries = {}
         self._last_tries = defaultdict(lambda: -math.inf)
         cluster.shard_observers.append(self._check_change)
         observe(Write, "begin_round", self._check_round)
@@ -104,9 +105,11 @@ class OwnerChecks:
         source = self._cluster.nodes[job.source.node_id].copy(job.shard.id)
         self._tombstones_at_last_page[node.copy(job.shard.id), job.attempt] = source.confirmed_tombstones
 
-    def _check_copy(self, node, _transfer, job):
+    def _check_copy(self, node, transfer, job):
         copy, source = node.copy(job.shard.id), self._cluster.nodes[job.source.node_id].copy(job.shard.id)
-        began, rows = scheduler.now, source.list_live_rows()
+        # A later try of the same attempt skips what this process has compared already.
+        now = scheduler.now, source.list_live_rows()
+        began, rows = self._first_tries.setdefault((transfer, job.shard.id, job.attempt), now)
         copy.is_fetching = True
         yield
         copy.is_fetching = False
