@@ -405,6 +405,7 @@ class Agent:
             self._directory = DataDirectory(config.data_dir, keeps_note=self._gate_file is not None)
             self._membership = NodeMembership(config, self._directory, self._gate_file)
             self._info.node_id = self._membership.identity.node_id
+            self._info.grace_file = self._directory.grace_file
         self._sources = await self._find_sources()
         await self._open_store_on_right_etcd()
         if self._http_server is not None:

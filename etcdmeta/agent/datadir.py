@@ -64,6 +64,7 @@ class DataDirectory:
         self.members_file = self.path / "members.json"
         self.starts_file = self.path / "starts.json"
         self.versions_file = self.path / "versions.json"
+        self.grace_file = self.path / "grace"
         self.targets_file = self.path / "targets.json"
         try:
             create_folder(self.path, mode=0o700)

@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from etcdmeta.agent.database_check import DatabaseState
@@ -52,6 +53,8 @@ class AgentInfo:
     database: DatabaseState = field(default_factory=DatabaseState)
     storage_problems: StorageProblems = field(default_factory=StorageProblems)
     disk_monitor: DiskMonitor | None = None
+    grace_file: Path | None = None
+    """For the jobs of a database in another process. None without a data directory."""
     join_problem: EtcdMetaError | None = None
     """Why the start does not get as far as the heartbeat. None while its steps succeed."""
     other_etcd: str = ""

@@ -83,6 +83,7 @@ class JobContext:
         monotonic: Callable[[], float] = monotonic,
         times: CopyTimes = DEFAULT_TIMES,
         searched_shards: SearchedShards | None = None,
+        grace_file: Path | None = None,
     ) -> None:
         self.store = store
         self.node_id = node_id
@@ -106,6 +107,10 @@ class JobContext:
         self.count_writes: CountWrites = getattr(gate, "count_writes", dict)
         self.count_ended_writes: Callable[[], int] | None = getattr(gate, "count_ended_writes", None)
         self.gate_path: Path | None = getattr(gate, "path", None)
+        self.find_disk_problem: Callable[[], str] = getattr(gate, "find_disk_problem", str)
+        self.grace_file = grace_file
+        if grace_file is None and self.gate_path is not None:
+            self.grace_file = self.gate_path.with_name(f"{self.gate_path.name}.grace")
         self.finished_copies = 0
         """How many copies and merges have brought rows to the node. Those do not pass its gate."""
         self.sharing: Sharing | None = None

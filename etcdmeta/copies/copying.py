@@ -18,6 +18,7 @@ import asyncio
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
 from etcdmeta.clock import monotonic
 from etcdmeta.copies.agent_fence import AgentFence
@@ -65,6 +66,8 @@ class Copying:
     - ``at_once``: how many shards are copied at the same time.
     - ``grace``: seconds until the files of a shard are deleted that the node no longer owns. None keeps them until an
       operator deletes them. After a restore, files that the metadata does not explain are kept until they are released.
+    - ``grace_file``: where the node saves how much of each grace period has passed, so that a restart does not begin it
+      again. By default it is beside the gate's file. Without both, nothing is saved.
     - ``look_every``: seconds between two checks for such files.
     - ``verify_every``: if the transfer can `ShardTransfer.share`, all shards are verified within so many seconds. None
       turns off all verification in the background.
@@ -73,7 +76,7 @@ class Copying:
       ``Agent.fence`` if the agent runs in this process. Without ``fence``, commits compare nothing of this kind.
     - ``clock``, ``monotonic``: for tests. ``times``: only for the tests of etcdmeta.
 
-    Nothing about copies is remembered between runs, because the owners' statuses contain everything:
+    Nothing about running copies is remembered between runs, because the owners' statuses contain everything:
 
     - After a crash, the node starts its unfinished copies again.
     - A copy reports its result with the number of its attempt. If there is a newer attempt, the result is ignored.
@@ -97,12 +100,21 @@ class Copying:
         monotonic: Callable[[], float] = monotonic,
         gate: DropGate | None = None,
         verify_every: float | None = DEFAULT_VERIFY_EVERY_SECONDS,
+        grace_file: str | Path | None = None,
         times: CopyTimes = DEFAULT_TIMES,
     ) -> None:
         _check_gate(store, node_id, gate)
         check_period(verify_every)
         context = JobContext(
-            store, node_id, transfer, gate=gate, fence=fence, clock=clock, monotonic=monotonic, times=times
+            store,
+            node_id,
+            transfer,
+            gate=gate,
+            fence=fence,
+            clock=clock,
+            monotonic=monotonic,
+            times=times,
+            grace_file=None if grace_file is None else Path(grace_file),
         )
         self._jobs = NodeJobs(context, at_once=at_once, grace=grace, look_every=look_every, verify_every=verify_every)
         self._loop: asyncio.AbstractEventLoop | None = None

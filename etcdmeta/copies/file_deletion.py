@@ -8,24 +8,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Collection, Hashable, Mapping
+from collections.abc import Collection, Hashable, Mapping
 from typing import NamedTuple
 
 from etcdmeta import clock
 from etcdmeta.copies.context import JobContext
-from etcdmeta.copies.file_inventory import FileInventory, Findings, find_unowned
+from etcdmeta.copies.file_inventory import FileInventory, Findings
+from etcdmeta.copies.grace_periods import GraceSaving, UnownedShards, to_nanoseconds
 from etcdmeta.copies.hand_over import HandOver
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.leftover_list import LeftoverList
 from etcdmeta.copies.leftover_news import LeftoverNews, News
 from etcdmeta.copies.shard_tasks import ShardTasks
 from etcdmeta.errors import EtcdMetaError, StoreClosed
-from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.leftover_files_rules import Fate, Origin, find_leftovers, find_released
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
 from etcdmeta.throttle import Throttle
 
@@ -34,8 +33,6 @@ log = logging.getLogger(__name__)
 HAND_OVERS_AT_ONCE = 3
 _LOOKS_PER_HAND_OVER = 5
 """A hand-over that keeps failing is tried again after at most so many regular looks."""
-_FOREVER_SECONDS = 100 * 365 * 86_400
-"""The record calls a longer grace period endless, because its end might not fit into 64 bits."""
 
 
 class _Decision(NamedTuple):
@@ -44,6 +41,7 @@ class _Decision(NamedTuple):
     - ``origins``: all leftovers. ``due``: those whose grace period is over.
     - ``to_share``: those that need a hand-over, now or later. ``to_share_now``: see `HandOver.choose`.
     - ``to_discard``: those with dropped points that the node's record does not call discarded yet.
+    - ``next_end``: when the next grace period ends, by the monotonic clock of the context.
     """
 
     epoch: int = 0
@@ -52,25 +50,34 @@ class _Decision(NamedTuple):
     to_share: frozenset[int] = frozenset()
     to_share_now: Mapping[int, Hashable] = {}
     to_discard: frozenset[int] = frozenset()
+    next_end: float = math.inf
 
 
 class FileDeletion(NodeJob):
     """Deletes the files of shards that the node no longer owns.
 
     It looks at the files every ``look_every`` seconds, and soon after a change that concerns them.
-    With a ``grace`` of None, it deletes only what an operator asks for.
+    With an endless grace period, it deletes only what an operator asks for. ``saving``: None if nothing is saved.
     """
 
     NAME = "looking for files to delete"
 
-    def __init__(self, context: JobContext, inventory: FileInventory, grace: float | None, look_every: float) -> None:
+    def __init__(
+        self,
+        context: JobContext,
+        inventory: FileInventory,
+        unowned: UnownedShards,
+        saving: GraceSaving | None,
+        look_every: float,
+    ) -> None:
         super().__init__(context)
-        grace = math.inf if grace is None else grace
         self._inventory = inventory
         self._look_every = look_every
         self._throttle = Throttle(context.times.rest_per_work)
-        self._unowned = UnownedShards(context.store, context.node_id, grace, context.monotonic)
-        self._list = LeftoverList(context, _to_nanoseconds(grace), look_every)
+        self._unowned = unowned
+        self._unloaded = saving
+        """None once the saved periods are resumed."""
+        self._list = LeftoverList(context, to_nanoseconds(unowned.grace), look_every)
         self._news = LeftoverNews(context.node_id)
         self._hand_over = None if context.sharing is None else HandOver(context, context.sharing, self.wake)
         self._deletions = ShardTasks(
@@ -98,14 +105,17 @@ class FileDeletion(NodeJob):
 
     async def step(self) -> Sleep:
         """Starts what is due, and lists the leftovers."""
+        if self._unloaded is not None:
+            await self._resume(self._unloaded)
+            self._unloaded = None
         self._throttle.begin_work()
+        seen = self._context.store.latest()  # before the news, so that they have all that has led to it
         news = self._last_news = self._news.take()
-        seen = self._context.store.latest()
         record = await self._context.threads.run(seen.leftovers, self._context.node_id)
         if news.is_by_operator:
             self._list.allow_reports()
         findings = await self._inventory.take()
-        self._decision = await self._context.threads.run(self._decide, findings, record, news)
+        self._decision = await self._context.threads.run(self._decide, findings, record, news, seen)
         next_retry = await self._start_tasks()
         rest = self._throttle.end_work()
         await self._context.threads.run(self._list.discard, self._decision.epoch, self._decision.to_discard)
@@ -114,7 +124,15 @@ class FileDeletion(NodeJob):
             await self._context.threads.run(self._store_list, record)
             next_turn = self._list.store_again_at - clock.monotonic()
         interval = self._find_interval(is_reported=findings.is_reported)
-        return Sleep(min(next_retry, next_turn, interval), rest=min(rest, interval))
+        next_end = self._decision.next_end - self._context.monotonic()
+        return Sleep(min(next_retry, next_turn, next_end, interval), rest=min(rest, interval))
+
+    async def _resume(self, saving: GraceSaving) -> None:
+        """Needs etcd, because the cache can be older than the saved periods."""
+        context = self._context
+        if (saved := await saving.load()) is not None:
+            await self._inventory.take()  # It also does what must not wait for etcd.
+            await context.threads.run(lambda: self._unowned.resume(saved, context.read_as_member()))
 
     def on_failure(self) -> None:
         self._postpone()
@@ -131,24 +149,25 @@ class FileDeletion(NodeJob):
         is_awaited = self._context.store.latest().is_held and not is_reported
         return min(self._context.times.check, self._look_every) if is_awaited else self._look_every
 
-    def _decide(self, findings: Findings, record: Leftovers | None, news: News) -> _Decision:
+    def _decide(self, findings: Findings, record: Leftovers | None, news: News, seen: Snapshot) -> _Decision:
         """``record`` must have been read before the look, so that each shard in it was a leftover by then."""
         node_id = self._context.node_id
         self._unowned.forget(news.gained)
-        expired = self._unowned.find_expired(findings.unowned)
+        expired = self._unowned.find_expired(findings.unowned, followed=seen)
         snapshot = self._context.store.latest()
         if not (snapshot.position.epoch == self._unowned.epoch == findings.epoch) or snapshot.unreadable:
             return _Decision()
         origins = find_leftovers(snapshot, node_id, [*findings.unowned, *findings.deleted])
         requests = self._list.read_requests(record, origins, news.gained)
         due = requests.due.union(expired).intersection(origins)
+        next_end = self._unowned.find_next_end(set(expired))
         moved = frozenset(shard_id for shard_id, origin in origins.items() if origin is Origin.MOVED)
         to_discard = moved.intersection(findings.dropped).difference(record.discarded if record else ())
         if self._hand_over is None:
-            return _Decision(findings.epoch, origins, due, to_discard=to_discard)
+            return _Decision(findings.epoch, origins, due, to_discard=to_discard, next_end=next_end)
         to_share = moved.difference(requests.discarded, findings.dropped, find_released(snapshot, node_id))
         to_share_now = self._hand_over.choose(snapshot, to_share, due)
-        return _Decision(findings.epoch, origins, due, to_share, to_share_now, to_discard)
+        return _Decision(findings.epoch, origins, due, to_share, to_share_now, to_discard, next_end)
 
     async def _start_tasks(self) -> float:
         """Starts the work that is due. Returns the seconds until something that has failed may be tried again."""
@@ -224,54 +243,3 @@ def _may_delete(snapshot: Snapshot, node_id: int, shard_id: int, decision: _Deci
         # If the owners have changed, the new ones may lack rows, or this node may have got more.
         return snapshot.shard(shard_id) == handed
     return origin is not None
-
-
-def _to_nanoseconds(grace: float) -> int | None:
-    return max(0, round(grace * SECOND)) if grace < _FOREVER_SECONDS else None
-
-
-class _GracePeriod(NamedTuple):
-    """``start`` is in seconds of the monotonic clock. ``end`` is only for screens: nanoseconds since 1970."""
-
-    start: float
-    end: int | None
-
-
-class UnownedShards:
-    """Finds the shards that the node has not owned for ``grace`` seconds.
-
-    The time is measured by this process's monotonic clock, from the moment when it first sees that the node is not an
-    owner. So a wrong system clock has no effect, and a restart of the process only delays the deletion.
-
-    The time begins again after a restore. Not thread-safe.
-    """
-
-    def __init__(self, store: MetaStore, node_id: int, grace: float, monotonic: Callable[[], float]) -> None:
-        self._store = store
-        self._node_id = node_id
-        self._grace = grace
-        self._monotonic = monotonic
-        self._periods: dict[int, _GracePeriod] = {}
-        self.epoch = 0
-
-    def find_expired(self, shard_ids: Collection[int]) -> list[int]:
-        """Returns those of the shards whose grace period is over. It begins for new ones, and ends for all others."""
-        snapshot = self._store.latest()
-        epoch = snapshot.cluster.epoch if snapshot.cluster is not None else 0
-        unowned = find_unowned(snapshot, self._node_id, shard_ids) if epoch else None
-        if unowned is None or epoch != self.epoch:
-            self._periods, self.epoch = {}, epoch  # etcd was restored: the grace period starts again
-        now, length = self._monotonic(), _to_nanoseconds(self._grace)
-        new = _GracePeriod(now, None if length is None else self._store.internal.clock.now() + length)
-        self._periods = {shard_id: self._periods.get(shard_id, new) for shard_id in unowned or ()}
-        return [shard_id for shard_id, period in self._periods.items() if now - period.start >= self._grace]
-
-    def forget(self, shard_ids: Collection[int]) -> None:
-        """The node has owned these shards again, if only for a moment."""
-        for shard_id in shard_ids:
-            self._periods.pop(shard_id, None)
-
-    def delete_at(self, shard_id: int) -> int | None:
-        """When the shard's grace period ends, as a time of day. None if it has not begun, or never ends."""
-        period = self._periods.get(shard_id)
-        return None if period is None else period.end

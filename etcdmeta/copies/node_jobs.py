@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
@@ -17,6 +18,7 @@ from etcdmeta.copies.disk_check import DiskCheck
 from etcdmeta.copies.file_checking import FileChecking
 from etcdmeta.copies.file_deletion import FileDeletion
 from etcdmeta.copies.file_inventory import FileInventory
+from etcdmeta.copies.grace_periods import GraceSaving, UnownedShards
 from etcdmeta.copies.healing import Healing
 from etcdmeta.copies.job import NodeJob, Urgency
 from etcdmeta.copies.lost_shards import LostShardSearch
@@ -96,7 +98,14 @@ def _make_jobs(
     """Makes the jobs that the node's gate and transfer allow."""
     requested = RequestedCopies(context.store, context.node_id)
     inventory = FileInventory(context)
-    jobs = [Copier(context, requested, inventory, at_once), FileDeletion(context, inventory, grace, look_every)]
+    unowned = UnownedShards(context.store, context.node_id, math.inf if grace is None else grace, context.monotonic)
+    saving = None
+    if context.grace_file is not None and 0 < unowned.grace < math.inf:
+        saving = GraceSaving(context, unowned, context.grace_file)
+    jobs: list[NodeJob] = [Copier(context, requested, inventory, at_once)]
+    jobs.append(FileDeletion(context, inventory, unowned, saving, look_every))
+    if saving is not None:
+        jobs.append(saving)
     jobs.append(SizeReporting(context))
     if context.gate is not None:
         jobs.append(CatchingUp(context, requested, at_once))

@@ -12,18 +12,18 @@ is away, it refuses requests until it reaches etcd.
 from __future__ import annotations
 
 import errno
-import hashlib
 import json
 import logging
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import NamedTuple
 
 from etcdmeta.durable_files import is_out_of_space, replace_file, sync_folder
 from etcdmeta.errors import ConfigurationInvalid, NodeAlreadyRunning
 from etcdmeta.file_locks import FileLock
-from etcdmeta.reading import decode_text, parse_json
+from etcdmeta.reading import parse_json
+from etcdmeta.replication.sealed_files import overwrite, seal, unseal
 
 log = logging.getLogger("etcdmeta.replication")
 
@@ -104,14 +104,14 @@ class GateFile:
         """None if the file is missing or damaged. Raises `ConfigurationInvalid`."""
         try:
             with self.path.open("rb") as file:
-                line, _, checksum = decode_text(file.read(_MAX_BYTES), "replace").encode().partition(b"\n")
+                line = unseal(file.read(_MAX_BYTES))
         except FileNotFoundError:
             return None
         except OSError as error:
             if error.errno in READ_ERRORS:
                 return None
             raise self._unusable(error) from None
-        if checksum.strip() != _checksum(line.rstrip()):
+        if line is None:
             return None
         try:
             fields = parse_json(line)
@@ -159,12 +159,12 @@ class GateFile:
 
     def _store(self, fields: Mapping[str, object]) -> None:
         try:
-            replace_file(self.path, _add_checksum(json.dumps(fields)))
+            replace_file(self.path, seal(json.dumps(fields)))
         except OSError as error:
             if not (is_out_of_space(error) and self.path.is_file()):
                 raise
             # Without the spaces, numbers that have grown still fit into the present size of the file.
-            _overwrite(self.path, _add_checksum(json.dumps(fields, separators=(",", ":"))))
+            overwrite(self.path, seal(json.dumps(fields, separators=(",", ":"))), _MAX_BYTES)
 
     def _unusable(self, error: OSError) -> ConfigurationInvalid:
         remedy = "check the path and its permissions"
@@ -176,32 +176,3 @@ class GateFile:
             rule="it is a file in a writable folder, on the disk that has the shards",
             remedy=remedy,
         )
-
-
-def _overwrite(path: Path, content: bytes) -> None:
-    """Raises OSError. Readers of all releases ignore spaces at the end of the file.
-
-    The size of a file reaches the disk separately from its contents. So the write of the content must not change it.
-    """
-    with path.open("r+b") as file:
-        size = file.seek(0, os.SEEK_END)
-        if size < len(content):
-            _write_durably(file, b" " * (len(content) - size))
-        file.seek(0)
-        _write_durably(file, content.ljust(min(size, _MAX_BYTES)))
-    sync_folder(path.parent)  # the replacement may have failed only at this, its last step
-
-
-def _write_durably(file: BinaryIO, content: bytes) -> None:
-    file.write(content)
-    file.flush()
-    os.fsync(file.fileno())
-
-
-def _add_checksum(text: str) -> bytes:
-    line = text.encode()
-    return line + b"\n" + _checksum(line) + b"\n"
-
-
-def _checksum(line: bytes) -> bytes:
-    return hashlib.sha256(line).hexdigest().encode()

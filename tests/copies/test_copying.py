@@ -15,7 +15,7 @@ import pytest
 from etcdmeta.copies.copy_progress import ProgressReporter
 from etcdmeta.copies.copy_requests import RequestedCopies, find_requested_copy
 from etcdmeta.copies.copying import CopyJob
-from etcdmeta.copies.file_deletion import UnownedShards
+from etcdmeta.copies.grace_periods import UnownedShards
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import CopyCancelled, InvalidInput

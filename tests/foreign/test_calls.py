@@ -1,6 +1,7 @@
 """The single calls of node.proto."""
 
 import math
+import threading
 from functools import partial
 
 import grpc
@@ -11,6 +12,7 @@ from etcdmeta.agent import Limits
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.commands.restore import AnnounceRestore
+from etcdmeta.copies.grace_file import read_periods, write_periods
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.testing.stores import serve_agent
@@ -122,6 +124,26 @@ def test_nothing_is_deleted_while_the_node_is_not_live(etcd_store, stack, client
     stream = call("WatchTasks", floor=call("CreateFloor", host="db-1:8088"), grace_seconds=0)
     call("FinishTask", task_id=next_task(stream, "list_shards").id, succeeded=True, shard_ids=[7])
     assert next(stream).WhichOneof("kind") == "list_shards"
+
+
+def test_a_new_stream_continues_the_grace_period(etcd_store, start_agent, client):
+    agent = start_agent()
+    call, path = client(agent), agent.config.data_dir / "grace"
+    floor = call("CreateFloor", host=agent.config.host)
+    others = set(threading.enumerate())
+    stream = call("WatchTasks", floor=floor, grace_seconds=10)
+    call("FinishTask", task_id=next_task(stream, "list_shards").id, succeeded=True, shard_ids=[7])
+    wait_until(lambda: (saved := read_periods(path)) and saved.periods, "the period is saved")
+    (jobs,) = [thread for thread in set(threading.enumerate()) - others if "copying" in thread.name]
+    stream.cancel()
+    wait_until(lambda: not jobs.is_alive(), "the jobs have ended")
+    saved = read_periods(path)
+    write_periods(path, saved._replace(periods=[saved.periods[0]._replace(seconds=3600)]))
+    for task in call("WatchTasks", floor=floor, grace_seconds=3600):
+        if not task.HasField("list_shards"):
+            break
+        call("FinishTask", task_id=task.id, succeeded=True, shard_ids=[7])
+    assert task.drop.shard_id == 7
 
 
 @pytest.mark.long

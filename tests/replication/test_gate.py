@@ -145,7 +145,7 @@ def test_source_of_a_copy_answers_reads_although_it_cannot_write_its_file(db, mo
 
     # A file system that copies on write refuses both ways to write the file.
     monkeypatch.setattr("etcdmeta.replication.gate_file.replace_file", fill_disk)
-    monkeypatch.setattr("etcdmeta.replication.gate_file._overwrite", fill_disk)
+    monkeypatch.setattr("etcdmeta.replication.gate_file.overwrite", fill_disk)
     for _ in range(3):
         assert enter(node.gate.read(db.ticket(1))) == 1
     assert caplog.text.count("No space left") == 1

@@ -102,6 +102,7 @@ class TaskMethods:
             grace=None if grace == math.inf else grace,
             look_every=min(DROP_INTERVAL_SECONDS, max(_CHECK_SECONDS, grace)),
             verify_every=verify_every,
+            grace_file=self._info.grace_file,
         )
         self._transfer, self._damage_gate, self._copying = transfer, damage_gate, copying
         try:
