@@ -1,4 +1,4 @@
-"""What the programs share that convert the shards of a stopped reference node for an older release."""
+"""What the programs share that convert the shards of a stopped node for an older release."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, NodeAlreadyRunning, ShardDamaged
+from etcdmeta.reference.parquet.file_list import LIST_NAME
 from etcdmeta.replication.gate_file import GateFile
 
 HEAL_FIRST = "start the node with this release until `etcdmeta health` shows no damage, then stop it and try again"
+_WHICH_FOLDER = "the --data-dir of a reference node, or the folder of a ParquetStorage"
 
 
 class Conversion(NamedTuple):
-    """``convert`` gets the data directory, and returns the number of converted shards. That then has no ``removed``."""
+    """``convert`` gets the given folder, and returns the number of converted shards. That then has no ``removed``."""
 
     module: str
     description: str | None
@@ -28,7 +30,7 @@ class Conversion(NamedTuple):
     def run(self, arguments: Sequence[str] | None) -> int:
         """Returns the exit code."""
         parser = argparse.ArgumentParser(prog=f"python -m {self.module}", description=self.description)
-        parser.add_argument("data_dir", metavar="DATA_DIR", type=Path, help="the node's --data-dir")
+        parser.add_argument("data_dir", metavar="DATA_DIR", type=Path, help=_WHICH_FOLDER)
         data_dir = parser.parse_args(arguments).data_dir
         try:
             count = self.convert(data_dir)
@@ -48,9 +50,7 @@ class Conversion(NamedTuple):
 @contextmanager
 def lock_shards(data_dir: Path) -> Iterator[Path]:
     """Yields the folder of the shards, on which no node can start meanwhile."""
-    folder = data_dir / "shards"
-    if not folder.is_dir():
-        raise ConfigurationInvalid(f"{data_dir} has no folder named shards", remedy="pass the node's --data-dir")
+    folder = _find_shards(data_dir)
     try:
         gate = GateFile(folder / "gate")
     except NodeAlreadyRunning:
@@ -58,6 +58,19 @@ def lock_shards(data_dir: Path) -> Iterator[Path]:
     with closing(gate):
         give_to_owner_of(folder, folder / "gate.lock")
         yield folder
+
+
+def _find_shards(data_dir: Path) -> Path:
+    """A storage's folder can have any name, so only its files show what it is."""
+    if (data_dir / "gate").is_file() or any(data_dir.glob(f"[0-9]*/{LIST_NAME}")):
+        return data_dir
+    if (data_dir / "shards").is_dir():
+        return data_dir / "shards"
+    raise ConfigurationInvalid(
+        f"{data_dir} has no shards, and no folder named shards",
+        value=str(data_dir),
+        remedy=f"pass {_WHICH_FOLDER}",
+    )
 
 
 @contextmanager

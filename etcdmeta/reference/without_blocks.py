@@ -1,4 +1,4 @@
-"""Converts the shards of a stopped reference node to files without blocks, which releases 0.4.0 and 0.5.0 can read.
+"""Converts the shards of a stopped node to files without blocks, which releases 0.4.0 and 0.5.0 can read.
 
 It converts one block at a time, and needs free space only for that. If it is interrupted, nothing is lost: run it again
 before you start the node.

@@ -639,3 +639,20 @@ def test_the_conversion_leaves_files_in_the_order_of_times_and_can_be_repeated(s
     files = sorted(listed_files(storage), key=lambda file: file.first_time)
     assert all(earlier.last_time < later.first_time for earlier, later in pairwise(files))
     assert read(storage) == ROWS
+
+
+@pytest.mark.parametrize("name", ["metrics", "shards"])
+def test_the_conversion_takes_the_folder_of_a_storage_whatever_its_name(storage, name):
+    folder = storage.folder.rename(storage.folder.with_name(name))
+    with patch.object(ParquetStorage, "file_bytes", FILE_BYTES):
+        assert without_blocks.main([str(folder)]) == 0
+    converted = make_storage(folder, FILE_BYTES)
+    assert list_path(converted).read_text().startswith("etcdmeta parquet 1\n")
+    assert read(converted) == ROWS
+
+
+def test_the_conversion_refuses_a_folder_without_shards_and_leaves_it_alone(tmp_path, capsys):
+    (tmp_path / "2026").mkdir()
+    assert without_blocks.main([str(tmp_path)]) == 1
+    assert "the folder of a ParquetStorage" in capsys.readouterr().err
+    assert [path.name for path in tmp_path.iterdir()] == ["2026"]

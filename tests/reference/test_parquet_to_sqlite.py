@@ -62,7 +62,7 @@ def test_a_refusal_changes_nothing(storage, capsys, monkeypatch):
         assert contents(storage.folder) == before
 
     storage.create(1)
-    assert_refused("--data-dir", storage.folder / "shards")
+    assert_refused("--data-dir", storage.folder / "1" / "shards")
     with closing(GateFile(storage.folder / "gate")):
         assert_refused("is running")
     monkeypatch.setattr(to_sqlite, "read_space", lambda _: SimpleNamespace(free_bytes=1000))
