@@ -140,9 +140,10 @@ def test_a_new_stream_continues_the_grace_period(etcd_store, start_agent, client
     saved = read_periods(path)
     write_periods(path, saved._replace(periods=[saved.periods[0]._replace(seconds=3600)]))
     for task in call("WatchTasks", floor=floor, grace_seconds=3600):
-        if not task.HasField("list_shards"):
+        if task.HasField("drop"):
             break
-        call("FinishTask", task_id=task.id, succeeded=True, shard_ids=[7])
+        if task.HasField("list_shards"):
+            call("FinishTask", task_id=task.id, succeeded=True, shard_ids=[7])
     assert task.drop.shard_id == 7
 
 

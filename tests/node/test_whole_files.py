@@ -306,6 +306,21 @@ class Overriding(Files):
         super().merge(shard_id, rows)
 
 
+class Declaring(Overriding):
+    files_hold_rows = True
+
+    def scan(self, *arguments):
+        return super().scan(*arguments)
+
+
+def test_a_subclass_that_declares_its_files_sends_them_whole(start):
+    scene = start(storage=Declaring, target_storage=Declaring)
+    with noting_decoded_hours() as hours:
+        scene.copy()
+    assert hours == set()
+    assert scene.values(scene.target) == scene.values(scene.source)
+
+
 class OtherFormat(Files):
     def list_whole_files(self, shard_id):
         return super().list_whole_files(shard_id)._replace(format="other")

@@ -85,6 +85,8 @@ class SqliteOnDisk(Storage):
 class ParquetOnDisk(ParquetStorage):
     """Like `SqliteOnDisk`, which it uses for its older shards. So the list of all shards hangs there."""
 
+    files_hold_rows = True
+
     def __init__(self, folder, disk):
         super().__init__(folder)
         self._sqlite = SqliteOnDisk(folder, disk)
@@ -93,10 +95,6 @@ class ParquetOnDisk(ParquetStorage):
     def merge(self, shard_id, rows):
         self._disk.wait_for_write()
         super().merge(shard_id, rows)
-
-    def list_whole_files(self, shard_id):
-        """Its `merge` changes no row, so it can offer its files."""
-        return self._list_whole_files(shard_id) if self._has_folder(shard_id) else None
 
     def adopt_whole_file(self, shard_id, file, content):
         self._disk.wait_for_write()

@@ -369,6 +369,8 @@ def test_a_list_does_not_bypass_the_scan_of_a_subclass(storage):
             raise NotImplementedError
 
     assert list_series(Renaming(storage.folder), make_query(rows=[row(0, "mem")])) == [("mem", "v")]
+    Renaming.files_hold_rows = True
+    assert ("mem", "v") not in list_series(Renaming(storage.folder), make_query(rows=[row(0, "mem")]))
 
 
 ODD_TEXTS = st.text("ab,= \\", max_size=3)

@@ -161,6 +161,13 @@ class ColumnStorage(BaseStorage):
     Its rows have no checksums. So it must check each block that it reads, and raise `ShardDamaged` for a changed one.
     """
 
+    files_hold_rows: bool = True
+    """Whether the files of `list_whole_files` have exactly the rows that `merge` was given, and that `scan` returns.
+
+    Nodes then use the files in place of these two methods. If a class sets it to True, as `ParquetStorage` does, that
+    does not hold for a subclass which overrides one of them, unless the subclass sets it again.
+    """
+
     @abstractmethod
     def merge(self, shard_id: int, rows: pa.RecordBatch) -> None:
         """Add rows to a shard. Return only when they would survive a power failure.
@@ -276,17 +283,3 @@ class ColumnStorage(BaseStorage):
 
 
 AnyStorage: TypeAlias = ColumnStorage | ShardStorage
-
-
-def find_missing_method(storage: AnyStorage) -> str:
-    """The name of a method without which deleted values would stay in the storage's files. Empty if it has them all."""
-
-    def is_implemented(name: str) -> bool:
-        defaults = (None, getattr(ColumnStorage, name), getattr(ShardStorage, name))
-        return getattr(type(storage), name, None) not in defaults
-
-    if not is_implemented("erase_rows"):
-        return "erase_rows"
-    if is_implemented("set_aside") and not is_implemented("drop_set_aside"):
-        return "drop_set_aside"
-    return ""

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from etcdmeta import clock
-from etcdmeta.node.storage.base import AnyStorage, BaseStorage
+from etcdmeta.node.storage.abilities import StorageAbilities, find_abilities
+from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.node.storage.saved_digests import SavedDigests
 from etcdmeta.node.storage.shard_state import ShardState
 from etcdmeta.replication.markers import MarkerFolder
@@ -23,6 +24,7 @@ class ShardCatalog:
 
     def __init__(self, storage: AnyStorage, on_damage: Callable[[int, str], None]) -> None:
         self.storage = storage
+        self.abilities = find_abilities(storage)
         self.on_damage = on_damage
         self.recorded = StoredShards(storage.folder / "gate")
         """The shards that have had rows."""
@@ -36,18 +38,12 @@ class ShardCatalog:
         self.travelled_at: dict[int, float] = {}
         """When a file of each shard was last sent, or was adopted for a copy that still lacks some."""
         self._states: dict[int, ShardState] = {}
-        self._storages: dict[type, AnyStorage] = {type(storage): storage}
+        self._abilities: dict[type, StorageAbilities] = {type(storage): self.abilities}
         self._changed: dict[int, bool] = {}
         self._next_recorded: list[int] = []
         self._listings = Throttle()
 
     # --- What is in memory. These methods do not block.
-
-    @property
-    def can_measure(self) -> bool:
-        """Whether the storage has `BaseStorage.shard_bytes`. An older one may use that name for a number."""
-        method = getattr(type(self.storage), "shard_bytes", None)
-        return callable(method) and method is not BaseStorage.shard_bytes
 
     def peek(self, shard_id: int) -> ShardState:
         """Returns the state of a shard, only for reading. It keeps none for a shard that was never used."""
@@ -80,12 +76,15 @@ class ShardCatalog:
     def find_failed(self) -> set[int]:
         return {shard_id for shard_id, state in self._states.copy().items() if state.files.has_failed}
 
-    def note_storage(self, storage: AnyStorage) -> None:
-        self._storages[type(storage)] = storage
+    def note_storage(self, storage: AnyStorage) -> StorageAbilities:
+        """For the storage, and for those that its `row_storage` returns."""
+        if type(storage) not in self._abilities:
+            self._abilities[type(storage)] = find_abilities(storage)
+        return self._abilities[type(storage)]
 
-    def list_storages(self) -> list[AnyStorage]:
-        """Returns the storage, and one of each class that its `row_storage` has returned."""
-        return list(self._storages.values())
+    def list_abilities(self) -> list[StorageAbilities]:
+        """Returns those of each class that was noted."""
+        return list(self._abilities.values())
 
     def note_change(self, shard_id: int, *, may_have_files: bool = True) -> None:
         self._changed[shard_id] = may_have_files

@@ -22,7 +22,7 @@ from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.rows import Row, RowKey
 from etcdmeta.node.data.selection import EVERYTHING, Selection
 from etcdmeta.node.data.whole_files import WholeFile, WholeFiles
-from etcdmeta.node.storage.base import BaseStorage, ColumnStorage
+from etcdmeta.node.storage.base import ColumnStorage
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.forms import ColumnShard, RowShard, ValidRows
 from etcdmeta.node.storage.room import has_ample_room, has_room
@@ -379,7 +379,7 @@ class CheckedShard:
         run_callback("drop_set_aside", self.storage.drop_set_aside, self.id)
         self.state.has_files_aside = False
         # Without that method, the storage may still have the files, and list the shard for them.
-        if type(self.storage).drop_set_aside is not BaseStorage.drop_set_aside:
+        if self.catalog.abilities.drops_set_aside:
             self.catalog.set_aside.remove(self.id)
 
     @contextmanager

@@ -12,7 +12,6 @@ from etcdmeta.dataplane.storage.calls import StorageCalls
 from etcdmeta.dataplane.storage.hangs import Call
 from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.errors import EtcdMetaError
-from etcdmeta.node.storage.base import ColumnStorage
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.rests import rest_after_step
@@ -37,9 +36,7 @@ class LocalCompactions:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether the storage has the method."""
-        method = getattr(type(self._catalog.storage), "take_compaction_step", None)
-        return isinstance(self._catalog.storage, ColumnStorage) and method is not ColumnStorage.take_compaction_step
+        return self._catalog.abilities.compacts
 
     async def run(self, is_busy: Callable[[], bool]) -> None:
         """Runs until it is cancelled, slowly while the node ``is_busy``. After an error, a later round tries again."""

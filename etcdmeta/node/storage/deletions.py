@@ -13,7 +13,6 @@ from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.errors import EtcdMetaError, ShardUnavailable
 from etcdmeta.node.data.tombstones import Tombstone
-from etcdmeta.node.storage.base import find_missing_method
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.erasure import REPEAT_SECONDS, Erasure, Step
@@ -43,7 +42,7 @@ class LocalDeletions:
 
     def find_missing_method(self) -> str:
         """Names a method for deletions that the storage lacks, or one that has some of its shards as rows."""
-        return next(filter(None, map(find_missing_method, self._catalog.list_storages())), "")
+        return next(filter(None, (each.missing_for_deletions for each in self._catalog.list_abilities())), "")
 
     # --- Tombstones
 

@@ -13,7 +13,6 @@ from etcdmeta.node.data.batches import NO_ROWS, Batch, last_key, replace_column
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.data.selection import CheckedKeys, Selection
 from etcdmeta.node.data.tombstone_set import TombstoneSet
-from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.erasure_searches import Search, merge_scans, plan_searches
 from etcdmeta.node.storage.scan_end import ScanEnd
@@ -80,8 +79,7 @@ class Erasure:
         yield Step.DONE
 
     def _plan_searches(self) -> Generator[Step, None, list[Search]]:
-        storage = self._shard.form().storage
-        if type(storage).scan_selected in (ColumnStorage.scan_selected, ShardStorage.scan_selected):
+        if not self._shard.catalog.note_storage(self._shard.form().storage).selects:
             return plan_searches(self._tombstones, limit=1)  # Each search would read all rows.
         if not self._adoptions:
             return plan_searches(self._tombstones, _MAX_SEARCHES)

@@ -9,18 +9,16 @@ from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.rows import FIRST_KEY, key_before
 from etcdmeta.node.data.whole_files import WholeFile, WholeFiles, count_bytes, is_tiny
-from etcdmeta.node.storage.base import ColumnStorage
+from etcdmeta.node.storage.abilities import StorageAbilities
 from etcdmeta.node.storage.checked import CheckedShard
 
 log = logging.getLogger("etcdmeta.node")
-
-_FURTHER_METHODS = ("check_whole_file", "read_whole_file", "adopt_whole_file")
 
 
 def list_valid_files(shard: CheckedShard) -> WholeFiles | None:
     """Like `CheckedShard.list_whole_files`. Raises `ShardUnavailable` for a mistake of the storage's author."""
     listed = shard.list_whole_files()
-    if listed is not None and (mistake := _find_mistake(type(shard.storage), listed)):
+    if listed is not None and (mistake := _find_mistake(shard.catalog.abilities, listed)):
         raise ShardUnavailable(mistake, value=shard.id, remedy="see `etcdmeta help api ColumnStorage`")
     return listed
 
@@ -41,10 +39,9 @@ def list_all_rows_as_files(shard: CheckedShard) -> WholeFiles | None:
     return listed
 
 
-def _find_mistake(storage: type, listed: object) -> str:
-    for name in _FURTHER_METHODS:
-        if getattr(storage, name) is getattr(ColumnStorage, name):
-            return f"the storage has list_whole_files(), but lacks {name}()"
+def _find_mistake(abilities: StorageAbilities, listed: object) -> str:
+    if abilities.missing_for_files:
+        return f"the storage has list_whole_files(), but lacks {abilities.missing_for_files}()"
     if not isinstance(listed, WholeFiles):
         return f"list_whole_files() has returned a {type(listed).__name__} instead of WholeFiles"
     files: Iterable[object] = listed.files

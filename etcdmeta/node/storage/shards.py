@@ -443,7 +443,7 @@ class LocalShards:
 
     @property
     def can_measure(self) -> bool:
-        return self._catalog.can_measure
+        return self._catalog.abilities.measures
 
     async def measure(self, shard_id: int) -> int | None:
         """See `LocalSizes.measure`."""

@@ -13,7 +13,6 @@ from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.node.data.file_choice import FileRequest
 from etcdmeta.node.data.whole_files import OfferedDigest, WholeFile, WholeFiles, count_bytes, is_tiny, make_fingerprints
 from etcdmeta.node.data.windows import Windows
-from etcdmeta.node.storage.base import ColumnStorage
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.file_export import ExportEnd, FileExport, SentFile
@@ -31,9 +30,7 @@ class LocalFiles:
 
     @property
     def may_be_offered(self) -> bool:
-        """Whether the storage has the first of the methods."""
-        method = getattr(type(self._catalog.storage), "list_whole_files", None)
-        return isinstance(self._catalog.storage, ColumnStorage) and method is not ColumnStorage.list_whole_files
+        return self._catalog.abilities.lists_files
 
     def _shard(self, shard_id: int) -> CheckedShard:
         return CheckedShard(self._catalog, shard_id)

@@ -24,6 +24,7 @@ from etcdmeta.node.data.pages import split_pages
 from etcdmeta.node.data.queries import ShardQuery
 from etcdmeta.node.data.rows import is_intact
 from etcdmeta.node.data.selection import EVERYTHING, Selection
+from etcdmeta.node.storage.abilities import files_hold_rows
 from etcdmeta.reference.aggregates import Aggregation, find_deciding_edges
 from etcdmeta.reference.parquet import whole_files
 from etcdmeta.reference.parquet.block_building import BlockBuilder, delete_staging, find_job
@@ -55,6 +56,9 @@ class ParquetStorage(ColumnStorage):
 
     A shard that `Storage` has created stays in its file ``7.sqlite``.
     """
+
+    files_hold_rows = True
+    """A subclass that overrides `merge` or `scan` must set this again, or it goes without whole files."""
 
     file_bytes = 10_000_000
     """How much memory the rows of a compacted file take. A compaction or a scan needs several times as much."""
@@ -118,7 +122,7 @@ class ParquetStorage(ColumnStorage):
     def scan_selected(
         self, shard_id: int, after: RowKey, end: int, limit: int, selection: Selection
     ) -> pa.RecordBatch | RowKey:
-        if selection == EVERYTHING or _overrides(self, "scan"):
+        if selection == EVERYTHING or not files_hold_rows(self, "scan"):
             return self.scan(shard_id, after, end, limit)
         with self._open(shard_id, is_selecting=True) as folder:
             return self._scanner.scan_selected(self._select(folder, selection), after, end, limit)
@@ -126,7 +130,7 @@ class ParquetStorage(ColumnStorage):
     def take_step_before_scan(self, shard_id: int, after: RowKey, end: int, limit: int, selection: Selection) -> bool:
         if after.time >= end:
             return False
-        if _overrides(self, "scan"):
+        if not files_hold_rows(self, "scan"):
             selection = EVERYTHING
         # Most pages need no step. The last known list shows that, which saves opening the folder twice for each.
         if (known := self._last_lists.get(shard_id)) is not None and (
@@ -171,7 +175,7 @@ class ParquetStorage(ColumnStorage):
         return builder is not None  # After the end of a job, the next call looks for another one.
 
     def list_whole_files(self, shard_id: int) -> WholeFiles | None:
-        if _overrides(self, "merge", "scan") or not self._has_folder(shard_id):
+        if not (files_hold_rows(self, "merge", "scan") and self._has_folder(shard_id)):
             return None
         return self._list_whole_files(shard_id)
 
@@ -201,7 +205,7 @@ class ParquetStorage(ColumnStorage):
         aggregation = Aggregation.decode(query.request)
         columns = ["time", "series", "value"] if aggregation.by else ["time", "value"]
         edges = find_deciding_edges(aggregation)
-        if edges and query.shard_id is not None and not _overrides(self, "scan", "open_rows"):
+        if edges and query.shard_id is not None and files_hold_rows(self, "scan") and not _overrides(self, "open_rows"):
             with self._open_pinned(query.shard_id) as folder:
                 readers = [
                     EdgeReader(self._select(folder, query.selection), query, edge, aggregation.tags, self.file_bytes)
@@ -213,7 +217,7 @@ class ParquetStorage(ColumnStorage):
 
     def list_series(self, query: ShardQuery) -> pa.RecordBatchReader:
         shard_id, only = query.shard_id, query.request.decode()
-        if shard_id is None or _overrides(self, "scan"):
+        if shard_id is None or not files_hold_rows(self, "scan"):
             return query.rows
 
         def read() -> Iterator[pa.RecordBatch]:
@@ -225,7 +229,7 @@ class ParquetStorage(ColumnStorage):
     @contextmanager
     def open_rows(self, query: ShardQuery, columns: Sequence[str]) -> Iterator[Iterator[pa.RecordBatch]]:
         """These columns of ``query.rows``, but faster, and in any order. In some batches ``value`` is a dictionary."""
-        if query.shard_id is None or _overrides(self, "scan"):
+        if query.shard_id is None or not files_hold_rows(self, "scan"):
             yield (rows.select(columns) for rows in query.rows)
             return
         with self._open_pinned(query.shard_id) as folder:
@@ -233,7 +237,9 @@ class ParquetStorage(ColumnStorage):
             yield reader.read_range(columns, query.start, query.end)
 
     def has_checked_queried_files(self, shard_id: int) -> bool:
-        if _overrides(self, "scan", "open_rows", "answer_query", "list_series", "check_files"):
+        if not files_hold_rows(self, "scan"):
+            return False
+        if _overrides(self, "open_rows", "answer_query", "list_series", "check_files"):
             return False
         return bool(self._last_lists.get(shard_id, EMPTY_LIST).files)
 
@@ -399,7 +405,6 @@ class ParquetStorage(ColumnStorage):
 
 
 def _overrides(storage: ParquetStorage, *methods: str) -> bool:
-    """The rows of such a subclass may differ from those in its files, for example if it encrypts values."""
     return any(getattr(type(storage), name) is not getattr(ParquetStorage, name) for name in methods)
 
 
