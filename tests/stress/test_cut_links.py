@@ -15,6 +15,7 @@ from etcdmeta.node.repair.fetching import RowFetch
 from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
+from tests.agent import certs
 from tests.rigs.cut_links import proxied_port
 from tests.rigs.nodes import HOUR, NOW, NodeRig
 from tests.rigs.times import patient_times
@@ -44,12 +45,12 @@ class Columns(Files):
 class Scene:
     """One shard on a node behind a proxy, and two nodes that could take it."""
 
-    def __init__(self, rig, proxy, storage):
+    def __init__(self, rig, proxy, storage, config):
         self.rig, self.proxy = rig, proxy
         start = partial(rig.start_nodes, storage=storage, verify_every=None)
-        (self.source,) = start(1, config={"host": proxy.address})
+        (self.source,) = start(1, config={"host": proxy.address, **config})
         self.shard = rig.create_shard(1)
-        self.targets = start(2)
+        self.targets = start(2, config=config)
         self._random, self.live_times = random.Random(1), itertools.count(NOW + (PARTS + 1) * HOUR)
 
     def fill(self, parts=PARTS, rows=PART_ROWS, value_bytes=100):
@@ -93,11 +94,11 @@ def start(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
     monkeypatch.setattr("os.fsync", lambda _: None)
     with ExitStack() as stack:
 
-        def start(storage, *, page_rows=50, **times):
+        def start(storage, *, page_rows=50, config=(), **times):
             times = patient_times(**{"first_retry": 0.01} | times)
             proxy = stack.enter_context(proxied_port())
             rig = NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, page_rows=page_rows, times=times)
-            return Scene(stack.enter_context(rig), proxy, storage)
+            return Scene(stack.enter_context(rig), proxy, storage, dict(config))
 
         for each in make_patches():
             stack.enter_context(each)
@@ -114,10 +115,13 @@ def write_before_each_try(scene, monkeypatch):
     monkeypatch.setattr(RowTransfer, "copy", write_and_copy)
 
 
-@pytest.mark.parametrize("files_per_cut", [1.9, 0.7])
-def test_a_drain_by_files_has_one_target_and_sends_little_twice(start, monkeypatch, files_per_cut):
-    scene = start(Files)
-    scene.fill()
+@pytest.mark.parametrize(("files_per_cut", "has_tls"), [(1.9, True), (0.7, False)])
+def test_a_drain_by_files_has_one_target_and_sends_little_twice(start, monkeypatch, tmp_path, files_per_cut, has_tls):
+    authority = certs.Authority()
+    scene = start(
+        Files, config={"tls": certs.write(tmp_path / "tls", authority.server(), authority.pem)} if has_tls else {}
+    )
+    scene.fill(rows=5 * PART_ROWS)
     size = scene.source.storage.shard_bytes(scene.shard.id)
     write_before_each_try(scene, monkeypatch)
     assert scene.drain(cut_after=int(files_per_cut * size / PARTS)) <= 1.5 * size
