@@ -53,14 +53,14 @@ class AgentInfo:
     database: DatabaseState = field(default_factory=DatabaseState)
     storage_problems: StorageProblems = field(default_factory=StorageProblems)
     disk_monitor: DiskMonitor | None = None
-    grace_file: Path | None = None
-    """For the jobs of a database in another process. None without a data directory."""
     join_problem: EtcdMetaError | None = None
     """Why the start does not get as far as the heartbeat. None while its steps succeed."""
     other_etcd: str = ""
     """Says which agents run the cluster on another etcd. Empty if none is known to."""
     other_etcd_report: OtherEtcdReport | None = None
     """The same for the liveness record."""
+    grace_file: Path | None = None
+    """For the jobs of a database in another process. None without a data directory."""
 
     @property
     def name(self) -> str:
