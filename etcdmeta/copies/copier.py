@@ -266,8 +266,10 @@ class Copier(NodeJob):
             log.info("%s", reporter.cancelled.message)
         elif claim.missing:
             await self._report_wait(copy, reporter, claim)
-        elif headway.has_advanced or headway.has_shortened_attempt:
+        elif headway.has_advanced or headway.has_left_less_work:
             await self._continue_soon(copy, failure, headway)
+        elif headway.has_lost_link and clock.monotonic() < headway.advanced_at + context.times.link_outage:
+            log.info("copying shard %d waits for its connection: %s", shard_id, describe_failure(copy, failure))
         else:
             await self._commit_failure(copy, failure)
 

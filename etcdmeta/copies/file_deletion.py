@@ -75,8 +75,8 @@ class FileDeletion(NodeJob):
         self._look_every = look_every
         self._throttle = Throttle(context.times.rest_per_work)
         self._unowned = unowned
-        self._unloaded = saving
-        """None once the saved periods are resumed."""
+        self._saving = saving
+        self._has_resumed = False
         self._list = LeftoverList(context, to_nanoseconds(unowned.grace), look_every)
         self._news = LeftoverNews(context.node_id)
         self._hand_over = None if context.sharing is None else HandOver(context, context.sharing, self.wake)
@@ -105,9 +105,9 @@ class FileDeletion(NodeJob):
 
     async def step(self) -> Sleep:
         """Starts what is due, and lists the leftovers."""
-        if self._unloaded is not None:
-            await self._resume(self._unloaded)
-            self._unloaded = None
+        if self._saving is not None and not self._has_resumed:
+            await self._resume(self._saving)
+            self._has_resumed = True
         self._throttle.begin_work()
         seen = self._context.store.latest()  # before the news, so that they have all that has led to it
         news = self._last_news = self._news.take()

@@ -2,46 +2,52 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
+from etcdmeta import clock
 from etcdmeta.copies.copy_requests import CopyKey, RequestedCopy, find_requested_copy
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 
+_LEAST_GAIN = 1.1
+"""For bytes without a total. Live writes make an export longer each time, but cannot keep doing so by this factor."""
+
 
 class Headway:
-    """The furthest positions that the tries of one copy have reached. ``has_advanced``: the present try has raised one.
+    """The furthest positions that the tries of one copy have reached, and what its present try has achieved.
 
     A copy may have several *measures*, such as one for files and one for rows. The positions of a measure must be
     comparable. Neither live writes nor the same bytes again may raise one, or a copy that cannot end would never fail.
+
+    - ``has_advanced``: the try has raised a position. The attempt goes on, and earlier failures no longer count.
+    - ``has_left_less_work``: it has done only what an earlier try had, but the next need not. The attempt goes on.
+    - ``has_lost_link``: its connection has failed. The attempt goes on if the copy has advanced shortly before.
+    - ``follows_reports``: False if the transfer knows better positions than those in its reports.
     """
 
     def __init__(self) -> None:
-        self.has_advanced = False
-        self.has_shortened_attempt = False
-        """Whether this try has left less work to its attempt. That may be work which an earlier attempt had done."""
+        self.has_advanced = self.has_left_less_work = self.has_lost_link = False
         self.follows_reports = True
-        """A transfer that knows better positions than those in its reports sets this to False."""
+        self.advanced_at = -math.inf
+        """By `clock.monotonic`."""
         self._furthest: dict[str, Any] = {}
-        self._next_starts: dict[str, Any] = {}
+        self._reached_now: dict[str, Any] = {}
+        self._reached_before: dict[str, Any] = {}
 
     def begin_try(self) -> None:
-        self.has_advanced = self.has_shortened_attempt = False
-        self._furthest |= self._next_starts
+        self.has_advanced = self.has_left_less_work = self.has_lost_link = False
+        self._reached_before = self._reached_now.copy()
 
     def reach(self, measure: str, position: Any) -> None:
         """Notes that the copy has come so far."""
+        self._reached_now[measure] = position
         if measure not in self._furthest or position > self._furthest[measure]:
             self._furthest[measure] = position
-            self.has_advanced = True
+            self.has_advanced, self.advanced_at = True, clock.monotonic()
 
-    def reach_in_growing_work(self, measure: str, position: Any) -> None:
-        """Like `reach`, for a position that falls back when work is added. The next try must pass only this one.
-
-        So a try has advanced if it has done more than was added since the last one.
-        """
-        self.reach(measure, position)
-        self._next_starts[measure] = position
+    def is_beyond_last_try(self, measure: str, position: Any) -> bool:
+        return measure in self._reached_before and position > self._reached_before[measure]
 
     def find_furthest(self, measure: str, default: Any) -> Any:
         return self._furthest.get(measure, default)
@@ -55,7 +61,7 @@ class Headway:
             self.reach("bytes left", -max(0, total - done))
         elif fraction:
             self.reach("fraction", fraction)
-        elif done:
+        elif done and (self.has_advanced or done > _LEAST_GAIN * self.find_furthest("bytes", default=0)):
             self.reach("bytes", done)
 
 

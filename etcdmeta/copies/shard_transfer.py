@@ -52,7 +52,7 @@ class CopyJob:
         from 0 to 1. The screens then show that, and the time that is left.
 
         A try that comes further than all earlier ones does not count as a failure. With a total, that means fewer bytes
-        left. Without a total or a fraction, it means more bytes done, so leave those of live writes out then.
+        left. Without a total or a fraction, it means a tenth more bytes done.
 
         This can be called as often as you like: the progress is written at most every 5 s. Call it often, because
         it also pauses while writes are waiting at the gate. Raises `CopyCancelled` if the copy was cancelled.

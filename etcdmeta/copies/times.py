@@ -20,6 +20,9 @@ class CopyTimes:
     longest_retry: float = 60.0
     """The longest pause before a shard is copied or salvaged again, which can cost much and fail in the same way."""
 
+    link_outage: float = 10.0
+    """For how long after its last progress a copy tries to connect again before that counts as a failure."""
+
     longest_commit_pause: float = MAX_RETRY_DELAY_SECONDS
     """The longest pause before a commit or a step is repeated, so that a job continues soon after etcd has returned."""
 

@@ -51,7 +51,7 @@ from etcdmeta.node.metrics import NodeMetrics
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.repair.digest_saving import DigestSaver
 from etcdmeta.node.repair.transfer import RowTransfer
-from etcdmeta.node.storage.abilities import log_lacks
+from etcdmeta.node.storage.abilities import log_missing_abilities
 from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.node.storage.digest_file import DigestFile
 from etcdmeta.node.storage.shards import LocalShards
@@ -525,7 +525,7 @@ class DatabaseNode(BaseNode):
     # --- The parts for rows, in the order in which `BaseNode` asks for them
 
     def _open_storage(self) -> LocalShards:
-        log_lacks(self._storage)
+        log_missing_abilities(self._storage)
         return LocalShards(
             self._storage,
             self._report_damage,

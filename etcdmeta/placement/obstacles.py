@@ -155,10 +155,13 @@ def _describe(
     shards = f"shard {first}" if len(shard_ids) == 1 else pluralize(len(shard_ids), "shard")
     match kind:
         case ObstacleKind.TARGET_FAILS:
-            owners = (snapshot.shard(shard_id).owner(node_id) for shard_id in shard_ids)
-            reason = next((f" ({owner.reason})" for owner in owners if owner and owner.reason), "")
+            owners = list(filter(None, (snapshot.shard(shard_id).owner(node_id) for shard_id in shard_ids)))
+            reason = next((f" ({owner.reason})" for owner in owners if owner.reason), "")
+            source = next((f"n{owner.source}" for owner in owners if owner.source), "the source")
             cause = f"{node} keeps failing to copy {shards}{reason}, and no other node can take over"
-            way_out = f"check the network and the disk of {node}, and the log of its database, or add a node"
+            way_out = (
+                f"check the network between {source} and {node}, and the disk and the log of {node}, or add a node"
+            )
         case ObstacleKind.TARGET_FULL:
             space = f"{format_size(missing_bytes)} of space" if missing_bytes else "space"
             cause = f"the plan waits for {space} on {node}, for {shards}"

@@ -33,6 +33,7 @@ class Conversion(NamedTuple):
         parser.add_argument("data_dir", metavar="DATA_DIR", type=Path, help=_WHICH_FOLDER)
         data_dir = parser.parse_args(arguments).data_dir
         try:
+            folder = _find_shards(data_dir)
             count = self.convert(data_dir)
         except EtcdMetaError as error:
             report(f"error: {error}")
@@ -43,7 +44,7 @@ class Conversion(NamedTuple):
         except KeyboardInterrupt:
             report("Interrupted. Nothing is lost. Run this again before you start the node.")
             return 130
-        sys.stdout.write(f"Converted shards: {count}. {data_dir} has no {self.removed} now.\n")
+        sys.stdout.write(f"Converted shards: {count}. {folder} has no {self.removed} now.\n")
         return 0
 
 
@@ -62,6 +63,8 @@ def lock_shards(data_dir: Path) -> Iterator[Path]:
 
 def _find_shards(data_dir: Path) -> Path:
     """A storage's folder can have any name, so only its files show what it is."""
+    if not data_dir.is_dir():
+        raise ConfigurationInvalid(f"{data_dir} is not a folder", value=str(data_dir), remedy=f"pass {_WHICH_FOLDER}")
     if (data_dir / "gate").is_file() or any(data_dir.glob(f"[0-9]*/{LIST_NAME}")):
         return data_dir
     if (data_dir / "shards").is_dir():

@@ -82,11 +82,21 @@ def test_tries_that_come_further_belong_to_one_attempt(rig, reports):
         ([(0, 35)], 1),
         ([(5, 35), (5, 35)], 2),
         ([(5, None), (4, None)], 2),
+        ([(100, None), (109, None)], 2),
         ([(5, 35), (8, 38)], 2),
         ([(35, 35), (36, 35)], 2),
         ([(1, None, 0.5), (9, None, 0.5)], 2),
     ],
-    ids=["no report", "no bytes", "the same", "fewer", "live writes", "beyond the total", "the same fraction"],
+    ids=[
+        "no report",
+        "no bytes",
+        "the same",
+        "fewer",
+        "a longer export",
+        "live writes",
+        "beyond the total",
+        "the same fraction",
+    ],
 )
 def test_a_try_that_comes_no_further_fails(rig, reports, tries):
     node = start(rig, reports)

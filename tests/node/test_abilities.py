@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from etcdmeta.node import ColumnStorage
-from etcdmeta.node.storage.abilities import find_abilities, log_lacks
+from etcdmeta.node.storage.abilities import find_abilities, log_missing_abilities
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.rigs.nodes import NodeRig
@@ -27,13 +27,21 @@ BY_MIXIN = type("Mine", (derive(object, files_hold_rows=True), derive(ParquetSto
     [
         (ParquetStorage, True, "", ""),
         (derive(ParquetStorage, "drop"), True, "", ""),
-        (derive(ParquetStorage, "merge"), False, "overrides merge(), so it inherits no whole files, and", ""),
-        (derive(ParquetStorage, "scan"), False, "overrides scan(), so it inherits no whole files and no quick", ""),
+        (
+            derive(ParquetStorage, "merge"),
+            False,
+            "overrides merge(), so its shards are copied and verified row by row",
+            "",
+        ),
+        (derive(ParquetStorage, "scan"), False, "as are its queries", ""),
         (DECLARED, True, "", ""),
         (BY_MIXIN, True, "", ""),
+        (type("Both", (DECLARED, derive(ParquetStorage, "scan")), {}), False, "overrides scan()", ""),
+        (type("Both", (DECLARED, derive(ParquetStorage, files_hold_rows=False)), {}), False, "", "is False"),
+        (type("Both", (DECLARED, derive(ParquetStorage, "scan", files_hold_rows=True)), {}), True, "", ""),
         (derive(DECLARED, "drop"), True, "", ""),
         (derive(DECLARED, "merge"), False, "set files_hold_rows = True", ""),
-        (derive(ParquetStorage, "merge", "list_whole_files"), True, "inherits no whole files", ""),
+        (derive(ParquetStorage, "merge", "list_whole_files"), True, "may be copied", ""),
         (derive(ParquetStorage, "merge", files_hold_rows=False), False, "", "whole files (files_hold_rows is False)"),
         (
             derive(WITH_FILES, "merge"),
@@ -52,7 +60,7 @@ def test_whole_files_and_the_log(tmp_path, caplog, kind, lists_files, warning, n
     storage = kind(tmp_path)
     assert find_abilities(storage).lists_files is lists_files
     with caplog.at_level(logging.INFO, "etcdmeta.node"):
-        log_lacks(storage)
+        log_missing_abilities(storage)
     for level, expected in ((logging.WARNING, warning), (logging.INFO, notice)):
         lines = [record.getMessage() for record in caplog.records if record.levelno == level]
         assert [expected in line for line in lines] == [True] * bool(expected), lines

@@ -486,7 +486,7 @@ def test_move_under_writes_and_the_deletion_afterwards(site, caplog):
 
 
 @pytest.mark.long
-def test_copy_that_is_cut_off_fails(site):
+def test_copy_that_is_cut_off_fails(site, caplog):
     shard = site.create_shard(replicas=1, points=25)
     (source,), (target, _) = shard.owners, shard.others
     source.storage.fail("scan", OSError(), after_calls=1, only_shard=shard.id)
@@ -494,4 +494,6 @@ def test_copy_that_is_cut_off_fails(site):
     wait_until(lambda: shard.statuses()[target.node_id] != "copying", "the copy ends")
     owner = shard.record().owner(target.node_id)
     assert str(owner.status) == "failed"
-    assert "cut off" in owner.reason
+    # The first try has brought a page, so only the next one counts as a failure.
+    assert any("interrupted" in line and "cut off" in line for line in caplog.messages)
+    assert owner.blamed_source == source.node_id

@@ -211,15 +211,13 @@ def test_a_catch_up_sends_only_the_ranges_that_differ(site, monkeypatch):
 
 
 @pytest.mark.long
-def test_an_interrupted_copy_does_not_send_its_rows_again(site, monkeypatch):
+def test_an_interrupted_copy_does_not_send_its_rows_again(site, monkeypatch, caplog):
     shard = site.create_shard(replicas=1, points=200)
     [source], [target] = shard.owners, shard.others
     stored = record_merges(target, monkeypatch, fail_at=14)
     site.store.begin_copy(shard.id, source.node_id, target.node_id)
-    site.store.wait_for(lambda now: now.shard(shard.id).owner(target.node_id).status == "failed")
-    assert len(stored) == 130
-    site.store.begin_copy(shard.id, source.node_id, target.node_id)
     shard.wait_until_all_serve()
+    assert f"copying shard {shard.id} was interrupted" in caplog.text
     assert times(stored) == times(make_points(200))
 
 

@@ -2,12 +2,13 @@
 
 import asyncio
 import zlib
-from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from etcdmeta.copies.copying import CopyJob, CopySource
+from etcdmeta.copies.headway import Headway
 from etcdmeta.dataplane.wire import read_ahead
 from etcdmeta.dataplane.wire.read_ahead import ReadAhead
 from etcdmeta.node.data.file_choice import BegunFile
@@ -16,6 +17,7 @@ from etcdmeta.node.data.windows import TimeRange
 from etcdmeta.node.repair.resumption import Resumption, Resumptions
 from etcdmeta.node.storage.file_export import SentFile
 from etcdmeta.node.wire import file_encoding
+from etcdmeta.replication.tickets import Ticket
 from tests.node.test_file_choice import EARLY, LATE, make_request
 from tests.sizes import examples
 
@@ -33,25 +35,37 @@ def test_exactly_the_compared_beginning_is_skipped(compared, start, end):
     assert resumption.skip_compared([TimeRange(start, end)]) == expected
 
 
-def make_job(attempt=3, source=1, epoch=1):
-    ticket, source = SimpleNamespace(epoch=epoch), SimpleNamespace(node_id=source)
-    return SimpleNamespace(shard=SimpleNamespace(id=7), attempt=attempt, source=source, ticket=ticket)
+def make_job(headway, attempt=3, source=1, epoch=1):
+    ticket = Ticket(1, epoch, source, 7, attempt, 1)
+    return CopyJob(None, None, CopySource(source, "", ""), attempt, None, ticket, None, headway)
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "skips"),
-    [
-        ({}, {}, True),
-        ({}, {"attempt": 4}, False),
-        ({}, {"epoch": 2}, False),
-        ({}, {"source": 2}, False),
-        ({"attempt": 0}, {"attempt": 0}, False),
-    ],
+    ("change", "skips"), [({}, True), ({"attempt": 4}, False), ({"epoch": 2}, False), ({"source": 2}, False)]
 )
-def test_compared_times_count_only_while_the_node_gets_all_writes(first, second, skips):
+def test_compared_times_count_only_while_the_node_gets_all_writes(change, skips):
+    resumptions, times, copies = Resumptions(), TimeRange(0, 10), [Headway() for _ in range(20)]
+    for headway in copies:
+        resumptions.begin_try(make_job(headway)).note_compared(times)
+    for headway in copies:
+        assert resumptions.begin_try(make_job(headway, **change)).skip_compared([times]) == ([] if skips else [times])
+
+
+def test_a_merge_begins_anew():
     resumptions, times = Resumptions(), TimeRange(0, 10)
-    resumptions.begin_try(make_job(**first)).note_compared(times)
-    assert resumptions.begin_try(make_job(**second)).skip_compared([times]) == ([] if skips else [times])
+    resumptions.begin_try(make_job(None, attempt=0)).note_compared(times)
+    assert resumptions.begin_try(make_job(None, attempt=0)).skip_compared([times]) == [times]
+
+
+def test_the_memory_for_cut_files_is_limited_and_returns_with_the_end_of_a_copy(monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.repair.resumption._MAX_CUT_BYTES", 3)
+    resumptions, first, second = Resumptions(), Headway(), Headway()
+    resumptions.begin_try(make_job(first)).cut_file = SentFile(EARLY, b"the", bytes_to_come=0, row_bytes=0)
+    assert not resumptions.begin_try(make_job(second)).has_room_for_cut_file
+    next_attempt = resumptions.begin_try(make_job(first, attempt=4))
+    assert (next_attempt.cut_file.content, next_attempt.has_room_for_cut_file) == (b"the", True)
+    del first
+    assert resumptions.begin_try(make_job(second)).has_room_for_cut_file
 
 
 def test_a_cut_page_gives_only_bytes_of_the_content():

@@ -11,6 +11,7 @@ import pytest
 from etcdmeta import admin
 from etcdmeta.errors import PointsRefused
 from etcdmeta.node import DataPoint
+from etcdmeta.node.data.file_choice import BegunFile
 from etcdmeta.node.repair.fetching import RowFetch
 from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.reference.parquet import ParquetStorage
@@ -179,6 +180,45 @@ def test_live_writes_do_not_keep_a_hopeless_copy_alive(start, monkeypatch, stora
         owners.append(scene.run_attempt())
         scene.source.write(scene.shard.database, [DataPoint(next(scene.live_times), "cpu", {}, {"missed": "1"})])
     assert owners[-1].keeps_failing, [owner.failed_copies for owner in owners]
+
+
+@pytest.mark.long
+def test_cuts_at_changing_places_do_not_keep_a_copy_alive_that_keeps_nothing(start, monkeypatch):
+    """An older source sends a cut file again from its beginning."""
+    monkeypatch.setattr(BegunFile, "matches", lambda *_: False)
+    scene = start(Files, link_outage=0)
+    scene.fill()
+    file_bytes = scene.source.storage.shard_bytes(scene.shard.id) / PARTS
+    parts, copy = itertools.cycle([0.3, 0.5]), RowTransfer.copy
+
+    async def cut_and_copy(transfer, job):
+        scene.proxy.cut_after(int(next(parts) * file_bytes))
+        await copy(transfer, job)
+
+    monkeypatch.setattr(RowTransfer, "copy", cut_and_copy)
+    assert [scene.run_attempt().failed_copies for _ in range(5)] == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.long
+def test_a_link_that_stays_down_for_some_tries_costs_neither_an_attempt_nor_bytes(start, monkeypatch):
+    scene = start(Files, link_outage=4 * TIMEOUT)
+    scene.fill()
+    size, tries, copy = scene.source.storage.shard_bytes(scene.shard.id), itertools.count(), RowTransfer.copy
+    check, checked = Files.check_whole_file, []
+
+    async def copy_through_outages(transfer, job):
+        if next(tries) % 4:
+            scene.proxy.cut()
+        else:
+            scene.proxy.cut_after(int(1.9 * size / PARTS))
+        await copy(transfer, job)
+
+    monkeypatch.setattr(RowTransfer, "copy", copy_through_outages)
+    monkeypatch.setattr(Files, "check_whole_file", lambda *arguments: checked.append(1) or check(*arguments))
+    monkeypatch.setattr(scene.proxy, "cut_after_each", lambda _: None)
+    assert scene.drain(cut_after=None) <= 1.1 * size
+    assert next(tries) > 16
+    assert checked == []
 
 
 @pytest.mark.long

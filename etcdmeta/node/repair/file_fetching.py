@@ -69,17 +69,18 @@ class FileFetch:
         request = FileRequest(present._replace(files=list(map(remove_name, present.files))), self._windows, needed)
         if self._begun is not None:
             request = request._replace(begun=await run_in_thread(_describe_beginning, self._begun))
-        if self._rules.checks_own_copy:
+        if self._rules.checks_own_copy and not self._resumption.has_checked_own_files:
             await self._check_own_files(present)
+            self._resumption.has_checked_own_files = True
         with self._shards.files.receiving(self._shard_id):
             end = await self._receive(self._ask(request, has_tombstones=has_tombstones))
-        self._resumption.cut_file = None
-        if end is None:
+        if end is None:  # A source that hangs up looks like one without files, so the cut file may still be of use.
             return ranges
+        self._resumption.cut_file = None
         self._offered_digests = end.digests
         self._reports.note_files(size=0, bytes_to_come=0, row_bytes=end.row_bytes)
         if self._reports.file_bytes:
-            log.info("shard %d has got %s in whole files", self._shard_id, format_size(self._reports.file_bytes))
+            log.info("shard %d has got %s in whole files", self._shard_id, format_size(self._resumption.file_bytes))
         if end.left and not self._rules.has_most:
             size = format_size(end.row_bytes)
             log.info("comparing the rows of %s of shard %d, which this node has in other files", size, self._shard_id)
@@ -135,17 +136,18 @@ class FileFetch:
     async def _take(self, sent: SentFile) -> None:
         if sent.skipped and self._begun is not None:
             sent = sent._replace(content=self._begun.content + sent.content, skipped=0)
-        if sent.is_cut:
+        if not sent.is_cut:
+            await self._adopt(sent)
+        elif self._resumption.has_room_for_cut_file:
             self._resumption.cut_file = sent
             self._headway.note_files(sent.bytes_to_come + sent.file.size, begun_bytes=len(sent.content))
-        else:
-            await self._adopt(sent)
 
     async def _adopt(self, sent: SentFile) -> None:
         try:
             await self._shards.files.adopt(self._shard_id, sent, makes_room=self._rules.makes_room)
         except PointsRefused as error:
             raise SourceFailed(f"{self._source.host} sent a file that cannot be adopted: {error.message}") from error
+        self._resumption.file_bytes += sent.file.size
         self._headway.note_files(sent.bytes_to_come)
         self._reports.note_files(sent.file.size, sent.bytes_to_come, sent.row_bytes)
         await self._reports.report_files()

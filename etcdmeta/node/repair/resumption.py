@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import NamedTuple
+from collections.abc import Hashable, Iterable
+from weakref import WeakKeyDictionary
 
-from etcdmeta.copies.copy_kinds import MERGE_ATTEMPT
 from etcdmeta.copies.copying import CopyJob
+from etcdmeta.copies.headway import Headway
+from etcdmeta.copies.shard_transfer import take_over_headway
 from etcdmeta.node.data.windows import TimeRange
 from etcdmeta.node.storage.file_export import SentFile
 
-_MAX_SHARDS = 4
-"""Few copies run at once. Each may have a file in memory, which stays there if the copy is cancelled."""
+_MAX_CUT_BYTES = 64_000_000
+"""The memory for the cut files of all copies to a node. Without room, a file comes again from its beginning."""
 
 
 class Resumption:
     """``cut_file`` has the beginning of the file that was arriving when a connection failed.
 
-    Compared times are valid for one attempt. During it, the node gets all writes, so they need no second comparison.
+    The rest holds for one attempt. During it, the node gets all writes, so compared times need no second comparison.
+    ``file_bytes`` are those of the files that it has adopted.
     """
 
-    def __init__(self, cut_file: SentFile | None = None) -> None:
+    def __init__(self, attempt: Hashable = None, cut_file: SentFile | None = None) -> None:
+        self.attempt = attempt
         self.cut_file = cut_file
+        self.has_room_for_cut_file = True
+        self.has_checked_own_files = False
+        self.file_bytes = 0
         self._compared: list[TimeRange] = []
         """In their order. They neither overlap nor touch."""
 
@@ -44,28 +50,18 @@ class Resumption:
         return left
 
 
-class _Attempt(NamedTuple):
-    epoch: int
-    number: int
-    source: int
-
-
 class Resumptions:
-    """Has those of the copies that were tried last. To lose one costs only time."""
+    """Has one for each unfinished copy, as long as that has its `Headway`. Each try of a merge has a new one."""
 
     def __init__(self) -> None:
-        self._by_shard: dict[int, tuple[_Attempt, Resumption]] = {}
+        self._of_copies: WeakKeyDictionary[Headway, Resumption] = WeakKeyDictionary()
 
     def begin_try(self, job: CopyJob) -> Resumption:
-        attempt = _Attempt(job.ticket.epoch, job.attempt, job.source.node_id)
-        last_attempt, resumption = self._by_shard.pop(job.shard.id, (None, Resumption()))
-        # The tries of a merge have the same number, although the node may miss writes between them.
-        if attempt != last_attempt or job.attempt == MERGE_ATTEMPT:
-            resumption = Resumption(resumption.cut_file)
-        self._by_shard[job.shard.id] = (attempt, resumption)
-        if len(self._by_shard) > _MAX_SHARDS:
-            self.forget(next(iter(self._by_shard)))
+        headway, attempt = take_over_headway(job), (job.ticket.epoch, job.attempt, job.source.node_id)
+        resumption = self._of_copies.pop(headway, None) or Resumption(attempt)
+        if attempt != resumption.attempt:
+            resumption = Resumption(attempt, resumption.cut_file)
+        cut_files = filter(None, (other.cut_file for other in self._of_copies.values()))
+        resumption.has_room_for_cut_file = sum(len(file.content) for file in cut_files) < _MAX_CUT_BYTES
+        self._of_copies[headway] = resumption
         return resumption
-
-    def forget(self, shard_id: int) -> None:
-        self._by_shard.pop(shard_id, None)

@@ -20,9 +20,12 @@ class RowHeadway:
     def note_files(self, bytes_to_come: int, *, begun_bytes: int = 0) -> None:
         """The node still lacks files of this size. It has ``begun_bytes`` of the first one.
 
-        Live writes add files. So does a compaction at the source, whose result may have rows that have come already.
+        Live writes add files, and so does a compaction at the source. A copy that has fallen back in this way goes on
+        while each try gets more than was added.
         """
-        self._headway.reach_in_growing_work("files", (-bytes_to_come, begun_bytes))
+        position = (-bytes_to_come, begun_bytes)
+        self._headway.has_left_less_work |= self._headway.is_beyond_last_try("files", position)
+        self._headway.reach("files", position)
 
     def note_rows(self, rows: Batch) -> None:
         """The node has stored these rows. In times that a try has completed, they can only be live writes."""
@@ -36,4 +39,4 @@ class RowHeadway:
 
     def note_cut_comparison(self) -> None:
         """The connection has failed, and the next try of this attempt has fewer times to compare."""
-        self._headway.has_shortened_attempt = True
+        self._headway.has_left_less_work = True

@@ -7,9 +7,10 @@ from contextlib import aclosing, suppress
 
 from etcdmeta.copies.copy_kinds import CopyRules, find_copy_rules
 from etcdmeta.copies.copying import CopyJob, ShardTransfer
+from etcdmeta.copies.shard_transfer import take_over_headway
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.dataplane.streams import WORKING
-from etcdmeta.dataplane.wire.source_errors import blaming_source
+from etcdmeta.dataplane.wire.source_errors import blaming_source, is_link_failure
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.files_after_restore_rules import find_owner
 from etcdmeta.model.snapshot import Snapshot
@@ -88,6 +89,13 @@ class RowTransfer(ShardTransfer):
         return result
 
     async def copy(self, job: CopyJob) -> None:
+        try:
+            await self._copy_all(job)
+        except Exception as error:
+            take_over_headway(job).has_lost_link = is_link_failure(error)
+            raise
+
+    async def _copy_all(self, job: CopyJob) -> None:
         """Fetches what this node lacks. It asks for tombstones only if the source has shown that it knows them."""
         rules = find_copy_rules(job.shard.owner(self._node_id), job.attempt)
         reports = CopyReports(self._store, self._shards, job, rules)
@@ -104,7 +112,6 @@ class RowTransfer(ShardTransfer):
         if self._peers.known[job.source.node_id].knows_deletions:
             await self._copy_tombstones(job, reports)
         await files.take_over_digests()
-        self._resumptions.forget(job.shard.id)
 
     def _may_trust_digests(self, rules: CopyRules) -> bool:
         """They prove nothing about a disk that may be an older image."""

@@ -10,6 +10,7 @@ from etcdmeta.node.storage.base import AnyStorage, BaseStorage, ColumnStorage, S
 
 log = logging.getLogger("etcdmeta.node")
 
+_DECLARATION = "files_hold_rows"
 _BASES = (BaseStorage, ColumnStorage, ShardStorage)
 _FURTHER_FILE_METHODS = ("check_whole_file", "read_whole_file", "adopt_whole_file")
 
@@ -69,49 +70,58 @@ def find_abilities(storage: AnyStorage) -> StorageAbilities:
 
 def files_hold_rows(storage: AnyStorage, *methods: str) -> bool:
     """Whether the storage's files may be used in place of these methods. See `ColumnStorage.files_hold_rows`."""
-    return bool(getattr(storage, "files_hold_rows", False)) and not find_doubted_override(storage, *methods)
+    is_denied = any(vars(each).get(_DECLARATION) is False for each in _list_unvouched_classes(storage))
+    return (
+        bool(getattr(storage, _DECLARATION, False)) and not is_denied and not find_doubted_override(storage, *methods)
+    )
 
 
 def find_doubted_override(storage: AnyStorage, *methods: str) -> str:
-    """The first of the methods that is overridden below the class which has declared that its files hold its rows.
+    """The first of the methods that a class overrides for which no declaration vouches. It might encrypt values."""
+    classes = _list_unvouched_classes(storage)
+    return next((name for name in methods if any(name in vars(each) for each in classes)), "")
 
-    That class could not know what its subclasses do, such as encrypting values. Empty without such a declaration.
+
+def _list_unvouched_classes(storage: AnyStorage) -> list[type]:
+    """A storage that declares that its files hold its rows knows only its own bases. A mixin means all later ones.
+
+    The list is empty if no class declares that, or if the object itself does.
     """
-    if not getattr(storage, "files_hold_rows", False) or "files_hold_rows" in vars(storage):
-        return ""
-    classes = type(storage).__mro__
-    declaring = next((each for each in classes if "files_hold_rows" in vars(each)), ColumnStorage)
-    if declaring is ColumnStorage:
-        return ""
-    subclasses = classes[: classes.index(declaring)]
-    return next((name for name in methods if any(name in vars(each) for each in subclasses)), "")
+    if not isinstance(storage, ColumnStorage) or not storage.files_hold_rows or _DECLARATION in vars(storage):
+        return []
+    order = type(storage).__mro__
+    classes, vouched = order[: order.index(ColumnStorage)], set[type]()
+    for place, each in enumerate(classes):
+        if vars(each).get(_DECLARATION):
+            vouched.update(each.__mro__ if issubclass(each, ColumnStorage) else classes[place:])
+    return [each for each in classes if each not in vouched] if vouched else []
 
 
-def log_lacks(storage: AnyStorage) -> None:
+def log_missing_abilities(storage: AnyStorage) -> None:
     """Says what the node goes without. Only a loss that the author may not have meant is a warning."""
     abilities, name = find_abilities(storage), type(storage).__name__
     if abilities.doubted_override:
         log.warning(
-            "the storage %s overrides %s(), so it inherits no whole files%s, and copies and verifications are far "
-            "slower; if its files still hold exactly its rows, set files_hold_rows = True in that class, and "
-            "otherwise False",
+            "the storage %s overrides %s(), so its shards %s copied and verified row by row, which is far slower%s; "
+            "if its files still hold exactly its rows, set files_hold_rows = True in that class, and otherwise False",
             name,
             abilities.doubted_override,
-            " and no quick reads" if abilities.doubted_override == "scan" else "",
+            "may be" if abilities.lists_files else "are",
+            ", as are its queries" if abilities.doubted_override == "scan" else "",
         )
-    if lacks := list(_list_lacks(storage, abilities)):
-        log.info("the storage %s goes without %s; see `etcdmeta help storage`", name, ", ".join(lacks))
+    if missing := list(_list_missing(storage, abilities)):
+        log.info("the storage %s goes without %s; see `etcdmeta help storage`", name, ", ".join(missing))
 
 
-def _list_lacks(storage: AnyStorage, abilities: StorageAbilities) -> Iterator[str]:
+def _list_missing(storage: AnyStorage, abilities: StorageAbilities) -> Iterator[str]:
     if not isinstance(storage, ColumnStorage):
-        yield "whole files (it is not a ColumnStorage)"
-    elif not storage.files_hold_rows:
-        yield "whole files (files_hold_rows is False)"
+        yield "copies of whole files (it is not a ColumnStorage)"
+    elif not files_hold_rows(storage):
+        yield "copies of whole files (files_hold_rows is False)"
     elif abilities.lists_files and abilities.missing_for_files:
-        yield f"whole files (it lacks {abilities.missing_for_files})"
+        yield f"copies of whole files (it lacks {abilities.missing_for_files})"
     elif not (abilities.lists_files or abilities.doubted_override):
-        yield "whole files (it lacks list_whole_files)"
+        yield "copies of whole files (it lacks list_whole_files)"
     if not abilities.measures:
         yield "sizes (it lacks shard_bytes)"
     if abilities.missing_for_deletions:

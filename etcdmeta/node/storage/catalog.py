@@ -35,7 +35,7 @@ class ShardCatalog:
         self.digests = SavedDigests()
         self.receiving: set[int] = set()
         """The shards to which a source may be sending files. Compaction and erasure wait for the end of that."""
-        self.travelled_at: dict[int, float] = {}
+        self.last_transfer_at: dict[int, float] = {}
         """When a file of each shard was last sent, or was adopted for a copy that still lacks some."""
         self._states: dict[int, ShardState] = {}
         self._abilities: dict[type, StorageAbilities] = {type(storage): self.abilities}
@@ -57,7 +57,7 @@ class ShardCatalog:
 
     def forget(self, shard_id: int) -> None:
         """Ends the state of a shard that was dropped."""
-        self.travelled_at.pop(shard_id, None)
+        self.last_transfer_at.pop(shard_id, None)
         if misplacements := self.peek(shard_id).misplacements:
             self._states[shard_id] = ShardState(misplacements=misplacements)
         else:

@@ -81,7 +81,7 @@ class LocalCompactions:
         changes, first_began = shard.known.changes, clock.monotonic()
         began = first_began
         try:
-            while not self._is_travelling(shard_id):
+            while not self._is_in_transfer(shard_id):
                 if not await self._calls.run(call, shard.take_compaction_step):
                     self._finished_at[shard_id] = changes
                     break
@@ -94,10 +94,10 @@ class LocalCompactions:
             self._failed[shard_id].rest_after(clock.monotonic() - first_began)
         return False
 
-    def _is_travelling(self, shard_id: int) -> bool:
+    def _is_in_transfer(self, shard_id: int) -> bool:
         """Whether a copy may still need the shard's files as they are. It would fetch a compacted file again."""
-        travelled_at = self._catalog.travelled_at
-        if clock.monotonic() < travelled_at.get(shard_id, -math.inf) + self._times.compaction_after_copy:
+        last_transfer_at = self._catalog.last_transfer_at
+        if clock.monotonic() < last_transfer_at.get(shard_id, -math.inf) + self._times.compaction_after_copy:
             return True
-        travelled_at.pop(shard_id, None)
+        last_transfer_at.pop(shard_id, None)
         return False

@@ -43,7 +43,7 @@ class LocalFiles:
     async def continue_export(self, shard_id: int, export: FileExport) -> Sequence[SentFile | ExportEnd]:
         parts = await self._calls.run(Call("read_whole_file", shard_id, Purpose.BACKGROUND), export.take_step)
         if any(isinstance(part, SentFile) for part in parts):
-            self._catalog.travelled_at[shard_id] = clock.monotonic()
+            self._catalog.last_transfer_at[shard_id] = clock.monotonic()
         return parts
 
     # --- At its target
@@ -79,7 +79,7 @@ class LocalFiles:
         self._catalog.receiving.add(shard_id)
         try:
             yield
-            self._catalog.travelled_at.pop(shard_id, None)
+            self._catalog.last_transfer_at.pop(shard_id, None)
         finally:
             self._catalog.receiving.discard(shard_id)
 
@@ -93,7 +93,7 @@ class LocalFiles:
                     require_room(shard.storage.folder)
             shard.adopt_whole_file(sent.file, sent.content)
 
-        self._catalog.travelled_at[shard_id] = clock.monotonic()
+        self._catalog.last_transfer_at[shard_id] = clock.monotonic()
         await self._calls.run(Call("adopt_whole_file", shard_id, Purpose.BACKGROUND), adopt)
 
     async def take_over_digests(self, shard_id: int, windows: Windows, offers: Sequence[OfferedDigest]) -> None:

@@ -124,7 +124,7 @@ def test_blocked_plan_tries_rarely_and_continues(scene):
     scene.run(14)
     assert scene.obstacles() == [
         "n4 keeps failing to copy 3 shards (no space left), and no other node can take over: "
-        "check the network and the disk of n4, and the log of its database, or add a node"
+        "check the network between n1 and n4, and the disk and the log of n4, or add a node"
     ]
     assert store.latest().shard(1).owner(4).source == 1  # node 2 may lack points that node 1 has
     scene.tries = 0
