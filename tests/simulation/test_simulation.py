@@ -23,7 +23,7 @@ PLANTED_IN_CI = [
     ("outdated-note", "file-races", "counts as complete"),
     ("unchecked-bytes", "file-races", "pass although"),
     ("unreported-failures", "lasting", "health has said OK"),
-    ("catch-up-while-unreachable", "half-working", "do not come to rest"),
+    ("catch-up-while-unreachable", "half-working", "do not come to rest|fails, although one node is at fault"),
 ]
 
 
