@@ -214,7 +214,8 @@ def test_a_link_that_stays_down_for_some_tries_costs_neither_an_attempt_nor_byte
         await copy(transfer, job)
 
     monkeypatch.setattr(RowTransfer, "copy", copy_through_outages)
-    monkeypatch.setattr(Files, "check_whole_file", lambda *arguments: checked.append(1) or check(*arguments))
+    monkeypatch.setattr(Files, "check_whole_file", lambda *arguments: checked.append("a file") or check(*arguments))
+    monkeypatch.setattr(RowFetch, "_fetch_differences", lambda *_: checked.append("rows"))
     monkeypatch.setattr(scene.proxy, "cut_after_each", lambda _: None)
     assert scene.drain(cut_after=None) <= 1.1 * size
     assert next(tries) > 16

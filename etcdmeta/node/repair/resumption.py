@@ -19,7 +19,7 @@ class Resumption:
     """``cut_file`` has the beginning of the file that was arriving when a connection failed.
 
     The rest holds for one attempt. During it, the node gets all writes, so compared times need no second comparison.
-    ``file_bytes`` are those of the files that it has adopted.
+    ``has_got_files`` includes cut ones. ``file_bytes`` are those of the files that it has adopted.
     """
 
     def __init__(self, attempt: Hashable = None, cut_file: SentFile | None = None) -> None:
@@ -27,6 +27,7 @@ class Resumption:
         self.cut_file = cut_file
         self.has_room_for_cut_file = True
         self.has_checked_own_files = False
+        self.has_got_files = False
         self.file_bytes = 0
         self._compared: list[TimeRange] = []
         """In their order. They neither overlap nor touch."""
