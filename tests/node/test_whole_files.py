@@ -301,6 +301,18 @@ def test_a_file_that_arrives_damaged_is_not_adopted_and_no_copy_counts_as_damage
     assert scene.files(scene.target) == []
 
 
+def test_a_source_that_is_emptied_during_its_export_reports_damage(start):
+    scene = start()
+    with holding(LocalFiles, "continue_export", after_calls=2) as wait_for_hold:
+        scene.begin_copy()
+        wait_for_hold()
+        scene.source.storage.drop(scene.shard.id)
+        scene.source.storage.create(scene.shard.id)
+    scene.rig.wait_for(lambda now: now.shard(scene.shard.id).owner(scene.target.node_id).status != "copying")
+    assert scene.shard.statuses()[scene.target.node_id] == "failed"
+    scene.rig.wait_for(lambda now: "empty" in now.shard(scene.shard.id).owner(scene.source.node_id).damage)
+
+
 class Overriding(Files):
     def merge(self, shard_id, rows):
         super().merge(shard_id, rows)

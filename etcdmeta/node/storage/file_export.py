@@ -101,6 +101,7 @@ class FileExport:
 
     def _follow_replacements(self) -> None:
         """The rows of a replaced file, or those that have overwritten them, can be in any file of its times."""
+        self._shard.check_not_emptied()  # Otherwise files that were lost would count as replaced by nothing.
         files, windows = self._list_again().files, self._request.windows
         replaced = set(self._waiting).difference(files)
         if not replaced:
