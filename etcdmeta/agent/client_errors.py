@@ -83,5 +83,7 @@ def _is_hang_up(error: BaseException) -> bool:
 def _explain_hang_up(*, uses_tls: bool) -> ClientFailure:
     """asyncio's servers send no alert when a handshake fails, so a refusal looks like a server that has stopped."""
     if uses_tls:
-        return ClientFailure("it hangs up: it has stopped, or refuses the client certificate", _CLIENT_REMEDY)
-    return ClientFailure("it hangs up: it has stopped, or requires TLS", "read the server's log")
+        return ClientFailure(
+            "it hangs up: it has stopped, refuses the client certificate, or is cut off", _CLIENT_REMEDY
+        )
+    return ClientFailure("it hangs up: it has stopped, requires TLS, or is cut off", "read the server's log")

@@ -61,6 +61,7 @@ class UnownedShards:
         self._store = store
         self._node_id = node_id
         self._monotonic = monotonic
+        self._running_since = monotonic()
         self._periods = _Periods(LastLook(cluster_id=0, node_id=node_id, epoch=0, generation=0), {})
 
     @property
@@ -81,7 +82,10 @@ class UnownedShards:
             return  # etcd was restored, so attempts may repeat.
         attempts = _read_last_attempts(current, self._node_id, [period.shard_id for period in saved.periods])
         unchanged = [period for period in saved.periods if (period.shard_id, period.last_attempt) in attempts.items()]
-        self._periods = _Periods(now, self._continue_from_now(unchanged))
+        # After a crash, the proof has to wait for the end of the old lease. It covers that time, too.
+        waited = self._monotonic() - self._running_since
+        extended = [period._replace(seconds=period.seconds + waited) for period in unchanged]
+        self._periods = _Periods(now, self._continue_from_now(extended))
 
     def find_expired(self, shard_ids: Collection[int], followed: Snapshot | None = None) -> list[int]:
         """Returns those of the shards whose grace period is over. It begins for new ones, and ends for all others.

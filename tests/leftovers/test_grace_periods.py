@@ -1,11 +1,14 @@
 """A grace period goes on after a restart, unless the node may have had data for the shard since."""
 
 from contextlib import contextmanager
+from unittest.mock import Mock
 
 import pytest
 
+from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.grace_file import LastLook, SavedPeriod, SavedPeriods, read_periods, write_periods
 from etcdmeta.copies.times import CopyTimes
+from etcdmeta.errors import Fenced
 from etcdmeta.model.durations import DAY, SECOND
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -86,6 +89,17 @@ def test_a_crash_keeps_the_time_that_was_saved(site, runs):
         at_crash = runs.file.read_bytes()
     runs.file.write_bytes(at_crash)
     runs.run_until_deleted(0.3, 2, 3)
+
+
+def test_the_time_counts_in_which_a_restarted_node_waits_for_its_old_lease(site, runs, monkeypatch):
+    site.move(1)
+    runs.run(0.5)
+    with monkeypatch.context() as not_live:
+        not_live.setattr(JobContext, "read_as_member", Mock(side_effect=Fenced("the old lease has not ended")))
+        with runs.running():
+            assert runs.wait(0.6) == {1, 2, 3}
+            not_live.undo()
+            runs.node.wait_for(2, 3)
 
 
 def test_a_wrong_clock_shortens_nothing_and_the_screens_show_the_rest(site, runs, monkeypatch):
