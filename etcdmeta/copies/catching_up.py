@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import random
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import NamedTuple
 
 from etcdmeta.commands.replication import BeginCatchUp
@@ -118,7 +118,7 @@ class CatchingUp(NodeJob):
         if node_reason is not None and node_reason is self._node_reason:
             return None  # a busy node is asked at each report of progress, and can have 100,000 waiting shards
         waiting = [copy for copy in self.failed.find_all() if copy.is_catch_up]
-        self._update_pauses(waiting, now)
+        self._update_pauses(waiting, running, now)
         failing = {copy.shard.id for copy in waiting if copy.owner(node_id).keeps_failing}
         is_turn_taken = self._turn.shard_id in failing | running and now < self._turn.ends_at
         damaged, being_written = context.damaged_shards(), context.count_writes()
@@ -142,16 +142,17 @@ class CatchingUp(NodeJob):
         self._log.note(reasons, now)
         return None
 
-    def _update_pauses(self, waiting: Iterable[RequestedCopy], now: float) -> None:
+    def _update_pauses(self, waiting: Iterable[RequestedCopy], running: Container[int], now: float) -> None:
         """A pause counts from the failure. A slow owner that rejoined at once would stall every write again.
 
-        The pauses of a shard start over when it has needed no try for as long as the longest one.
+        The pauses of a shard start over when it has needed no try for as long as the longest one. The time that
+        a try itself takes does not count for that.
         """
-        self._tries.keep_only(lambda _, retry: now < retry.due_at + self._tries.longest)
         for copy in waiting:
             last_try = self._tries.get(copy.shard.id)
             if last_try is not None and last_try.circumstances != copy.attempt:
                 self._tries.restart_pause(copy.shard.id, now, circumstances=copy.attempt)
+        self._tries.keep_only(lambda shard_id, retry: shard_id in running or now < retry.due_at + self._tries.longest)
 
 
 def _find_place(copy: RequestedCopy, *, keeps_failing: bool) -> _Place:

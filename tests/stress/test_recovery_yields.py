@@ -285,7 +285,8 @@ def test_no_catch_up_begins_while_a_write_is_stuck_in_the_gate(cluster, caplog):
     wait_until_all_serve(cluster, shard)
 
 
-def test_an_owner_that_is_marked_again_does_not_rejoin_at_once(cluster):
+@pytest.mark.parametrize("seconds_of_try", [2, 10 * CopyTimes().longest_retry])
+def test_an_owner_that_is_marked_again_does_not_rejoin_at_once(cluster, seconds_of_try):
     shard, (one, two), seconds = cluster.create_shard(), cluster.nodes.values(), [0.0]
 
     def find_next_after_mark(attempt):
@@ -293,9 +294,13 @@ def test_an_owner_that_is_marked_again_does_not_rejoin_at_once(cluster):
         return service.find_next()
 
     context = JobContext(cluster.store, one.id, one, monotonic=lambda: seconds[0])
-    service = CatchingUp(context, RequestedCopies(cluster.store, one.id), 2)
+    running = RequestedCopies(cluster.store, one.id)
+    service = CatchingUp(context, running, 2)
+    cluster.store.internal.tap(running.on_publication)
+    cluster.store.internal.tap(service.failed.on_publication)
     cluster.store.execute(find_next_after_mark(attempt=0))
-    seconds[0] += 2
+    seconds[0] += seconds_of_try
+    assert service.find_next() is None
     assert find_next_after_mark(attempt=1) is None
     seconds[0] += 1
     assert service.find_next() is not None
