@@ -23,8 +23,10 @@ PLANTED_IN_CI = [
     ("outdated-note", "file-races", "counts as complete"),
     ("unchecked-bytes", "file-races", "pass although"),
     ("unreported-failures", "lasting", "health has said OK"),
-    ("catch-up-while-unreachable", "half-working", "do not come to rest|fails, although one node is at fault"),
+    ("catch-up-while-unreachable", "half-working", "do not come to rest"),
 ]
+FIRST_SEEDS = {"catch-up-while-unreachable": 7}
+"""In an earlier seed, another check finds this mistake first: its repeated marks make a write fail."""
 
 
 @pytest.fixture
@@ -80,7 +82,8 @@ def test_a_failure_prints_its_story_and_the_command_that_repeats_it(run):
 @pytest.mark.parametrize(("mistake", "events", "finding"), PLANTED_IN_CI, ids=[name for name, *_ in PLANTED_IN_CI])
 def test_a_planted_mistake_is_found(run, mistake, events, finding):
     """It has only the events that matter, to save time."""
-    result = run(f"scripts/simulate --seed 1 --minutes 3 --nodes 3 --plant {mistake} --only {events}")
+    first_seed = FIRST_SEEDS.get(mistake, 1)
+    result = run(f"scripts/simulate --seed {first_seed} --minutes 3 --nodes 3 --plant {mistake} --only {events}")
     assert re.search(finding, read_finding(result))
 
 
