@@ -7,10 +7,11 @@ down or is in maintenance, and a target for which another node is free. The plan
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from enum import StrEnum
 from typing import NamedTuple, assert_never
 
+from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.moves import (
     SETTLED_MOVE_STATES,
     UNCOPIED_MOVE_STATES,
@@ -143,6 +144,18 @@ def _describe_way_back(snapshot: Snapshot, node_id: int) -> str:
     return f"start its {'database' if snapshot.database_problem(node_id) else 'agent'}"
 
 
+def _find_owners(snapshot: Snapshot, node_id: int, shard_ids: Iterable[int]) -> list[ShardOwner]:
+    return [owner for shard_id in shard_ids if (owner := snapshot.shard(shard_id).owner(node_id)) is not None]
+
+
+def _quote_first_reason(owners: Iterable[ShardOwner]) -> str:
+    return next((f" ({owner.reason})" for owner in owners if owner.reason), "")
+
+
+def _name_first_source(owners: Iterable[ShardOwner]) -> str:
+    return next((f"n{owner.source}" for owner in owners if owner.source), "the source")
+
+
 def _describe(
     snapshot: Snapshot,
     plan: MovePlan,
@@ -155,9 +168,8 @@ def _describe(
     shards = f"shard {first}" if len(shard_ids) == 1 else pluralize(len(shard_ids), "shard")
     match kind:
         case ObstacleKind.TARGET_FAILS:
-            owners = list(filter(None, (snapshot.shard(shard_id).owner(node_id) for shard_id in shard_ids)))
-            reason = next((f" ({owner.reason})" for owner in owners if owner.reason), "")
-            source = next((f"n{owner.source}" for owner in owners if owner.source), "the source")
+            owners = _find_owners(snapshot, node_id, shard_ids)
+            reason, source = _quote_first_reason(owners), _name_first_source(owners)
             cause = f"{node} keeps failing to copy {shards}{reason}, and no other node can take over"
             way_out = (
                 f"check the network between {source} and {node}, and the disk and the log of {node}, or add a node"

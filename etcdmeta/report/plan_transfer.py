@@ -83,14 +83,7 @@ def measure_transfer(
         for move, state in moves
         if move.to_node and state is not MoveState.VOID
     ]
-    transfer = PlanTransfer()
-    if all(copy.size is not None for copy in copies):
-        is_done_known = plan.is_active and all(copy.running_bytes is not None for copy in copies)
-        transfer = PlanTransfer(
-            bytes_total=sum(copy.size or 0 for copy in copies),
-            bytes_done=sum(copy.done for copy in copies) if is_done_known else None,
-            is_estimate=any(copy.is_estimate for copy in copies),
-        )
+    transfer = _sum_bytes(plan, copies)
     remaining = [copy for copy in copies if not copy.is_complete]
     if plan.state != PlanState.RUNNING or snapshot.is_held or is_blocked or not remaining:
         return transfer
@@ -103,6 +96,18 @@ def measure_ended_plan(moves: Iterable[Move]) -> PlanTransfer:
     """Only the planned sizes count, because shards and owners may have changed since."""
     sizes = [move.size for move in moves if move.to_node]
     return PlanTransfer(None if None in sizes else sum(filter(None, sizes)))
+
+
+def _sum_bytes(plan: MovePlan, copies: Sequence[_Copy]) -> PlanTransfer:
+    """Adds up the bytes of the copies. A sum is unknown if one of its parts is."""
+    if any(copy.size is None for copy in copies):
+        return PlanTransfer()
+    is_done_known = plan.is_active and all(copy.running_bytes is not None for copy in copies)
+    return PlanTransfer(
+        bytes_total=sum(copy.size or 0 for copy in copies),
+        bytes_done=sum(copy.done for copy in copies) if is_done_known else None,
+        is_estimate=any(copy.is_estimate for copy in copies),
+    )
 
 
 def _read_copy(snapshot: Snapshot, move: Move, state: MoveState, estimates: SizeEstimates) -> _Copy:
@@ -123,7 +128,7 @@ def _read_copy(snapshot: Snapshot, move: Move, state: MoveState, estimates: Size
 
 
 def _count_running_bytes(snapshot: Snapshot, move: Move, state: MoveState, progress: CopyProgress | None) -> int | None:
-    """None if a copy that has failed has not said again how much it has. No node reports the size of such files."""
+    """Returns the bytes that the target has. After a failure they are unknown until the copy reports them again."""
     if state is MoveState.WAITING:
         return 0
     if progress is not None and progress.bytes_done is not None:
