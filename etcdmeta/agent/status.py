@@ -60,7 +60,7 @@ class AgentInfo:
     other_etcd_report: OtherEtcdReport | None = None
     """The same for the liveness record."""
     grace_file: Path | None = None
-    """For the jobs of a database in another process. None without a data directory."""
+    """Where the agent saves the grace periods of a database in another process. None without a data directory."""
 
     @property
     def name(self) -> str:

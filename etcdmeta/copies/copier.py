@@ -54,7 +54,7 @@ class Copier(NodeJob):
         self._running: dict[CopyKey, asyncio.Task[None]] = {}
         self._source_checks: dict[CopyKey, asyncio.Task[None]] = {}
         self._reporters: dict[CopyKey, ProgressReporter] = {}
-        """A restarted task of the same copy continues with the same one."""
+        """The progress reporter of each attempt. All tries of an attempt share it."""
         self._waiting_for_etcd: set[CopyKey] = set()
         """Copies that wait for etcd to confirm their request, or to commit a change. No step cancels them."""
         self._turn_to_ask = asyncio.Lock()
@@ -96,7 +96,7 @@ class Copier(NodeJob):
         await cancel_all([*self._running.values(), *self._source_checks.values()])
 
     async def _forget_ended_copies(self) -> None:
-        """Only while the node is idle, because a busy one takes many steps, and may have many failed copies."""
+        """Drops the progress of ended copies. A busy node skips this, because the search can take long."""
         if not self._running:
             for shard_id in await self._context.threads.run(self._headways.find_ended, self._context.store.latest()):
                 self._headways.forget(shard_id)
@@ -326,7 +326,7 @@ class Copier(NodeJob):
             await self._forget_failures(copy)
 
     async def _forget_failures(self, copy: RequestedCopy) -> None:
-        """The copy goes on if this is refused, for example by an older agent."""
+        """Resets the owner's count of failures. If that is refused, for example by an older agent, the copy goes on."""
         context = self._context
         current = self._find_current(context.store.latest(), copy)
         if current is not None and current.owner(context.node_id).retries:

@@ -128,7 +128,7 @@ class FileDeletion(NodeJob):
         return Sleep(min(next_retry, next_turn, next_end, interval), rest=min(rest, interval))
 
     async def _resume(self, saving: GraceSaving) -> None:
-        """Needs etcd, because the cache can be older than the saved periods."""
+        """Continues the saved grace periods. This reads from etcd, because the cache can be older than the file."""
         context = self._context
         if (saved := await saving.load()) is not None:
             await self._inventory.take()  # It also does what must not wait for etcd.

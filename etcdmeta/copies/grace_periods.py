@@ -66,11 +66,13 @@ class UnownedShards:
 
     @property
     def epoch(self) -> int:
-        """That of the last look. 0 before the first one."""
+        """The cluster's epoch when the node last looked at its files. 0 before the first look."""
         return self._periods.last_look.epoch
 
     def resume(self, saved: SavedPeriods, current: Snapshot) -> None:
-        """Continues the periods of an earlier process, before the first look. ``current`` must be proven to be so.
+        """Continues the periods of an earlier process, before the first look.
+
+        ``current`` must come from a linearizable read.
 
         A node becomes an owner only by a commit that raises the shard's ``last_attempt``, and never of a shard that is
         gone. So that commit ends a saved period before the node takes any data, whichever release runs there.
@@ -196,7 +198,7 @@ class GraceSaving(NodeJob):
             self._save_if_needed()
 
     def _save_if_needed(self) -> None:
-        """Before the first look, the file knows more than this process. A missing disk must get no file."""
+        """Writes the file, except before the first look, which would lose its periods, and on a missing disk."""
         saved = self._unowned.describe()
         if not saved.last_look.epoch or (self._is_file_empty and not saved.periods):
             return

@@ -72,7 +72,10 @@ class CopyJob:
 
 
 def take_over_headway(job: CopyJob) -> Headway:
-    """For a transfer that says by itself how far it has come. As a method, this would be a public name."""
+    """Returns the job's `Headway`, for a transfer that measures its progress itself. Reports then no longer move it.
+
+    This is not a method, because the methods of `CopyJob` are public.
+    """
     headway = job._headway or Headway()  # noqa: SLF001 - the class is in this module
     headway.follows_reports = False
     return headway

@@ -94,7 +94,10 @@ class FileFetch:
         await self._shards.digests.write_file()
 
     def _require_answer(self) -> None:
-        """A node that hangs up twice counts as a release without files. But not if it has just sent some."""
+        """Fails the try if a source that has sent files now hangs up.
+
+        Otherwise it would count as a release without whole files, and all rows would travel instead.
+        """
         if self._resumption.has_got_files and not self._peers.known[self._source.node_id].knows_files:
             raise ShardUnavailable(f"no answer from {self._source.host}: it hangs up") from ConnectionResetError()
 

@@ -16,8 +16,9 @@ _MAX_CUT_BYTES = 64_000_000
 
 
 class Resumption:
-    """``cut_file`` has the beginning of the file that was arriving when a connection failed.
+    """The work that the next try of an interrupted copy can skip.
 
+    ``cut_file`` has the beginning of the file that was arriving when a connection failed.
     The rest holds for one attempt. During it, the node gets all writes, so compared times need no second comparison.
     ``has_got_files`` includes cut ones. ``file_bytes`` are those of the files that it has adopted.
     """
@@ -52,7 +53,7 @@ class Resumption:
 
 
 class Resumptions:
-    """Has one for each unfinished copy, as long as that has its `Headway`. Each try of a merge has a new one."""
+    """Keeps the `Resumption` of each copy for as long as its `Headway` exists. Each try of a merge gets a new one."""
 
     def __init__(self) -> None:
         self._of_copies: WeakKeyDictionary[Headway, Resumption] = WeakKeyDictionary()

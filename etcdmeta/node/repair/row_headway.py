@@ -9,8 +9,9 @@ from etcdmeta.node.data.batches import Batch, last_key
 
 
 class RowHeadway:
-    """The bytes that a copy reports grow with live writes, and with rows that it fetches again. These positions do not.
+    """Measures how far a copy of files and rows has come.
 
+    The bytes that a copy reports grow with live writes, and with rows that it fetches again. These positions do not.
     A copy completes its ranges of time from the newest to the oldest, and fetches the rows of each in their order.
     """
 

@@ -17,7 +17,7 @@ _FURTHER_FILE_METHODS = ("check_whole_file", "read_whole_file", "adopt_whole_fil
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StorageAbilities:
-    """All other code asks this class, and does not look at the storage's methods.
+    """The optional methods that a storage has. Other code asks this class, and does not inspect the storage.
 
     - ``lists_files``: the node may ask for whole files. ``missing_for_files``: a further method that those need.
     - ``doubted_override``: see `find_doubted_override`.
@@ -77,15 +77,16 @@ def files_hold_rows(storage: AnyStorage, *methods: str) -> bool:
 
 
 def find_doubted_override(storage: AnyStorage, *methods: str) -> str:
-    """The first of the methods that a class overrides for which no declaration vouches. It might encrypt values."""
+    """Returns the first of the methods that a class overrides without declaring ``files_hold_rows``, if any."""
     classes = _list_unvouched_classes(storage)
     return next((name for name in methods if any(name in vars(each) for each in classes)), "")
 
 
 def _list_unvouched_classes(storage: AnyStorage) -> list[type]:
-    """A storage that declares that its files hold its rows knows only its own bases. A mixin means all later ones.
+    """Returns the storage's classes that no ``files_hold_rows = True`` covers. Such a class might encrypt values.
 
-    The list is empty if no class declares that, or if the object itself does.
+    The declaration of a storage class covers its bases. That of a mixin covers all classes after it.
+    The list is empty if no class has the declaration, or if the object itself has it.
     """
     if not isinstance(storage, ColumnStorage) or not storage.files_hold_rows or _DECLARATION in vars(storage):
         return []
