@@ -45,6 +45,7 @@ class PreparedTransaction:
     - ``notices``: sentences about side effects that the caller should know.
     - ``lasting``: True if the ledger must keep the entry, see `Command.lasting`. For commands where that depends on the
       snapshot.
+    - ``other_node_ids``: the nodes whose history must show the entry, beside those in the result and in written keys.
     """
 
     compares: tuple[Compare, ...]
@@ -55,6 +56,7 @@ class PreparedTransaction:
     more: bool = False
     notices: tuple[str, ...] = ()
     lasting: bool = False
+    other_node_ids: tuple[int, ...] = ()
 
 
 class IdsNotReserved(Exception):
@@ -214,6 +216,7 @@ class TransactionBuilder:
         self._compares: dict[Compare, None] = {}
         self._writes: dict[bytes, Put | Delete] = {}
         self._range_deletes: list[DeleteRange] = []
+        self._other_node_ids: set[int] = set()
 
     def require_absent(self, key: bytes) -> TransactionBuilder:
         """The key must not exist."""
@@ -262,6 +265,11 @@ class TransactionBuilder:
         self._range_deletes.append(DeleteRange(start, end))
         return self
 
+    def involve_nodes(self, node_ids: Iterable[int]) -> TransactionBuilder:
+        """Lets the history of these nodes show the operation. The id 0 stands for no node."""
+        self._other_node_ids.update(filter(None, node_ids))
+        return self
+
     def build(
         self,
         summary: str,
@@ -274,7 +282,15 @@ class TransactionBuilder:
         compares = tuple(self._compares)
         writes = (*self._range_deletes, *self._writes.values())
         check_size(compares, writes, summary)
-        return PreparedTransaction(compares, writes, dict(result or {}), summary, more=more, notices=tuple(notices))
+        return PreparedTransaction(
+            compares,
+            writes,
+            dict(result or {}),
+            summary,
+            more=more,
+            notices=tuple(notices),
+            other_node_ids=tuple(sorted(self._other_node_ids)),
+        )
 
     def _require(self, compare: Compare) -> TransactionBuilder:
         self._compares[compare] = None

@@ -244,6 +244,7 @@ class ReportHandOver(Command):
         if (record := context.snapshot.verification(node.id)) is not None:
             check_unsigned([record.repaired_rows + total], "number")
             builder.update(keys.verification(node.id), record, repaired_rows=record.repaired_rows + total)
+        builder.involve_nodes(node_id for node_id, _ in pairs)
         result = {"shard_id": self.shard_id, "node_id": node.id, "rows": total}
         return builder.build(f"node {node.id} handed over shard {self.shard_id}: {gifts}", result)
 

@@ -157,7 +157,7 @@ class CreatePlan(Command):
         )
         if is_complete:
             plan = _propose(plan, moves, context.now)
-        builder = TransactionBuilder().create(plan)
+        builder = TransactionBuilder().create(plan).involve_nodes([*plan.subjects, plan.replacement])
         _put_pages(builder, plan_id, 0, moves)
         _delete_oldest_ended(builder, snapshot)
         return builder.build(
@@ -523,6 +523,7 @@ class NotePlan(Command):
                 rule="only an active plan has a note about its problems",
             )
         builder = TransactionBuilder().update(keys.plan(plan.id), plan, note=self.note)
+        builder.involve_nodes([*plan.subjects, plan.replacement])
         return builder.build(f"plan {plan.id}: {self.note}", _result(plan))
 
 
@@ -531,7 +532,7 @@ def _change_state(
 ) -> PreparedTransaction:
     """Writes the plan with a new state and other changed fields, and builds the transaction."""
     changed = plan.model_copy(update={"note": "", **update, "state": state, "changed_at": now})
-    builder.update(keys.plan(plan.id), changed)
+    builder.update(keys.plan(plan.id), changed).involve_nodes([*plan.subjects, plan.replacement])
     note = f": {changed.note}" if changed.note and state not in {PlanState.DONE, PlanState.RUNNING} else ""
     summary = f"plan {plan.id} ({name_kind(plan.kind)}) is {state}; it was {plan.state}{note}{extra_summary}"
     return builder.build(summary, _result(changed))
@@ -663,6 +664,7 @@ class AdvanceMove(Command):
             {**result, "step": str(step), **transaction.result},
             f"plan {plan.id}, move {self.number}: {transaction.summary}",
             notices=transaction.notices,
+            other_node_ids=transaction.other_node_ids,
         )
 
     def _prepare_step(self, edit: ShardEdit, plan: MovePlan, move: Move, step: MoveStep) -> PreparedTransaction:

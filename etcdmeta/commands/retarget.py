@@ -100,7 +100,7 @@ class RetargetMoves(Command):
             stored = snapshot.tables.plan_moves[plan.id, page][0]
             builder.put(keys.plan_moves(plan.id, page), replace_moves(stored, moves))
         summary = f"plan {plan.id}: changed {count} move{'s' * (count != 1)} that could not continue as planned"
-        return builder.build(summary, result)
+        return builder.involve_nodes(nodes).build(summary, result)
 
 
 def _change_owners(edit: ShardEdit, shard_id: int, dropped: int, staying: int) -> None:

@@ -398,6 +398,7 @@ def _force_active(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: boo
         if other.status == OwnerStatus.FAILED:
             continue
         check_owner_transition(other.status, OwnerStatus.FAILED)
+        edit.builder.involve_nodes([other.node_id])
         edit.delete_progress(other)
         edit.set_status(other, OwnerStatus.FAILED, f"n{node_id} was forced to active, and may have other points")
         on_return = "save its files before a repair or a plan replaces them"
@@ -712,6 +713,7 @@ class ShardEdit:
         """Returns the transaction of a command that concerns this owner. ``more``: further values of its result."""
         self.require_group_unchanged()
         self.write_group()
+        self.builder.involve_nodes([owner.source or 0])
         return self.builder.build(summary, self._result(owner) | more, notices=[*self.notices, *notices])
 
     def unchanged(self, summary: str, owner: ShardOwner) -> PreparedTransaction:

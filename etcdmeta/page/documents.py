@@ -59,8 +59,9 @@ from etcdmeta.report.shard_troubles import count_shard_troubles
 from etcdmeta.report.troubles import find_health_troubles
 from etcdmeta.report.verdicts import Trouble, TroubleKind, judge, list_reasons, list_steps, list_warnings
 from etcdmeta.store import MetaStore
-from etcdmeta.store.history import HistoryFilter, read_last_commits
+from etcdmeta.store.history import HistoryFilter
 from etcdmeta.store.metastore import read_member_statuses
+from etcdmeta.store.recent_history import RecentHistory
 
 MAX_LISTED = 10
 """Shards and warnings in the summary, the largest shards, and operations in the history."""
@@ -192,11 +193,28 @@ def read_history(store: MetaStore) -> dict[str, Document]:
     snapshot = store.snapshot()
     info = SnapshotInfo.of(snapshot, store.freshness().age)
     if ClusterSize.of(snapshot).has_long_ledger:
-        deadline, wanted = store.internal.deadline(None), HistoryFilter(with_sizes=False)
-        operations = read_last_commits(store.strategy, store.keyspace, snapshot, MAX_LISTED, deadline, wanted)
+        recent = RecentHistory(MAX_LISTED, HistoryFilter(with_sizes=False))
+        operations = recent.read(store.strategy, store.keyspace, snapshot, store.internal.deadline(None))
     else:
         operations = store.history(limit=MAX_LISTED, with_sizes=False)
     return {"history": Document.of(make_history_listing(operations[::-1]), info)}
+
+
+class OperationsReader:
+    """Reads the document ``operations``: like ``history``, but without the routine reports of the nodes.
+
+    It keeps its last result, because thousands of routine reports can lie between two of these operations.
+    """
+
+    def __init__(self) -> None:
+        self._recent = RecentHistory(MAX_LISTED, HistoryFilter(with_routine=False))
+
+    def read(self, store: MetaStore) -> dict[str, Document]:
+        """Raises `Unavailable`. Not thread-safe."""
+        snapshot = store.snapshot()
+        info = SnapshotInfo.of(snapshot, store.freshness().age)
+        operations = self._recent.read(store.strategy, store.keyspace, snapshot, store.internal.deadline(None))
+        return {"operations": Document.of(make_history_listing(operations[::-1]), info)}
 
 
 def read_explanation(store: MetaStore, shard_id: int, flags: Mapping[str, str]) -> Document:

@@ -10,7 +10,7 @@ const MAX_COPIES_PER_NODE = 3;
 const MAX_POLICIES = 6;
 const MAX_ZONES = 6;
 const MAX_NEIGHBOURS = 60;
-const EVENTS = ["summary", "nodes", "databases", "largest", "copies", "map", "plans", "history", "members", "disks"];
+const EVENTS = ["summary", "nodes", "databases", "largest", "copies", "map", "plans", "operations", "members", "disks"];
 const WATERMARKS = { "above-low": "above the low watermark", "above-high": "above the high watermark" };
 
 const documents = {};
@@ -459,7 +459,7 @@ function showPlans() {
 }
 
 function showHistory() {
-  const { items = [], error = "None yet." } = documents.history ?? { error: "Reading …" };
+  const { items = [], error = "None yet." } = documents.operations ?? { error: "Reading …" };
   show("history", !items.length && item(note(error)), items.map((operation) => item(
     line(operation.void ? `void: ${operation.command}` : operation.summary),
     note(joined(formatTime(operation.time), operation.actor)),

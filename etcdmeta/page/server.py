@@ -21,6 +21,7 @@ from etcdmeta.agent.http.server import Handler, error_response
 from etcdmeta.errors import EtcdMetaError, TooManyRequests
 from etcdmeta.page.documents import (
     Document,
+    OperationsReader,
     read_disks,
     read_explanation,
     read_history,
@@ -83,7 +84,7 @@ def page_routes(agent: Agent, authenticator: Authenticator) -> list[web.RouteDef
     return [
         web.get("/", send_page),
         *(web.get(f"/page/{name}", _file(name, kind)) for name, kind in _FILES.items()),
-        web.get(f"/api/v1/{{name:{'|'.join(_STATE_EVENTS)}|history|members|disks}}", for_admins(api.send_document)),
+        web.get(f"/api/v1/{{name:{'|'.join([*_STATE_EVENTS, *api.slow_readings])}}}", for_admins(api.send_document)),
         web.get("/api/v1/shards/{id}", for_admins(api.send_explanation)),
         web.get("/api/v1/events", for_admins(api.send_events), allow_head=False),
     ]
@@ -151,16 +152,20 @@ class _Api:
         self._map = _SharedReading(lambda: read_map(agent.store), self._state_version, _make_throttle(4))
         self._sizes = _SharedReading(lambda: read_sizes(agent.store), self._state_version, _make_throttle(4))
         # The history and each explanation can read the whole ledger from etcd.
-        self._history = _SharedReading(lambda: read_history(agent.store), self._history_version, _make_throttle(19))
+        history = _SharedReading(lambda: read_history(agent.store), self._history_version, _make_throttle(19))
+        reader = OperationsReader()
+        operations = _SharedReading(lambda: reader.read(agent.store), self._history_version, _make_throttle(19))
         self._members = _SharedReading(
             self._read_members, lambda: time.monotonic() // MEMBERS_SECONDS, _make_throttle(1)
         )
         # This plans a rebalance while a disk is above the high watermark.
-        self._disks = _SharedReading(
+        disks = _SharedReading(
             lambda: read_disks(agent.store, self._flags()),
             self._state_version,
             _make_throttle(19, longest=600.0),
         )
+        self.slow_readings = {"history": history, "operations": operations, "members": self._members, "disks": disks}
+        """By the name of their document. No other document waits for these."""
         self._explaining = asyncio.Lock()
         self._streams = 0
 
@@ -184,7 +189,7 @@ class _Api:
 
     async def send_document(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
-        readings = {"map": self._map, "history": self._history, "members": self._members, "disks": self._disks}
+        readings = {"map": self._map, **self.slow_readings}
         readings |= dict.fromkeys(_SIZE_EVENTS, self._sizes)
         if name == "summary" and self._agent.store.freshness().problem is None:
             await asyncio.shield(self._members.current())  # Otherwise it could say ok while etcd is full.
@@ -253,7 +258,7 @@ class _Api:
         # A new viewer gets all parts together. Later, no reading waits for another one.
         has_all = {*parts, *sent}.issuperset(_STATE_EVENTS)
         state = {name: parts[name] for name in _STATE_EVENTS if name in parts} if has_all else {}
-        for name, reading in (("history", self._history), ("members", self._members), ("disks", self._disks)):
+        for name, reading in self.slow_readings.items():
             result = reading.finished()
             state |= {name: _error_document(result)} if isinstance(result, EtcdMetaError) else result
         return state

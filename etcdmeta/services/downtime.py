@@ -1,4 +1,4 @@
-"""The service ``downtime``: records since when nodes are down, and ends the time in which a node is avoided.
+"""The service ``downtime``: records when nodes are down or have problems, and ends the time in which one is avoided.
 
 etcd deletes the liveness key of a dead node, and keeps no time for that. Only a process that was running can know it.
 """
@@ -10,7 +10,9 @@ from itertools import chain
 
 from etcdmeta.commands.node import RecordDowntime, is_downtime_outdated
 from etcdmeta.model.entities import Node
+from etcdmeta.model.names import MAX_NAMED
 from etcdmeta.services.base import ClusterService, PassContext
+from etcdmeta.services.problem_recorder import ProblemRecorder
 
 _NODES_PER_COMMIT = 25
 """A whole rack can fail at once, and every commit reaches every cache."""
@@ -28,15 +30,26 @@ class DowntimeService(ClusterService):
         self.interval = interval
         self._known: dict[int, Node] = {}
         """The nodes after the last pass. A returning node resets its own time, so no commit of this service tells."""
-        self._lock_revision = 0
+        self._problems: ProblemRecorder | None = None
+        self._term: tuple[int, int] | None = None
+        """The epoch and the revision of the leader lock to which the two fields above belong."""
 
     def run(self, context: PassContext) -> str:
         snapshot = context.store.latest()
-        if snapshot.cluster is None or snapshot.cluster.read_only:
+        if snapshot.cluster is None:
             return ""
-        lock_revision = context.require_fence().create_revision
-        if lock_revision != self._lock_revision:  # what happened under another leader is not news
-            self._known, self._lock_revision = {node.id: node for node in snapshot.nodes()}, lock_revision
+        term = snapshot.cluster.epoch, context.require_fence().create_revision
+        if term != self._term:  # what happened under another leader is not news
+            self._known, self._problems, self._term = {node.id: node for node in snapshot.nodes()}, None, term
+        changes = [] if snapshot.cluster.read_only else self._record_downtimes(context)
+        if self._problems is None:
+            self._problems = ProblemRecorder(context.store, self.interval)
+        problems = self._problems.run(context)
+        return "; ".join([*changes, *problems[:MAX_NAMED]])
+
+    def _record_downtimes(self, context: PassContext) -> list[str]:
+        """Returns the changes since the last pass, in words."""
+        snapshot = context.store.latest()
         now = context.clock.now()
         outdated = [node for node in snapshot.nodes() if is_downtime_outdated(snapshot, node, now)]
         for start in range(0, len(outdated), _NODES_PER_COMMIT):
@@ -45,7 +58,7 @@ class DowntimeService(ClusterService):
         before = {node.id: node for node in snapshot.nodes()} | self._known
         self._known = {node.id: node for node in context.store.latest().nodes()}
         changes = (_describe_change(before.get(node.id, node), node) for node in self._known.values())
-        return "; ".join(chain.from_iterable(changes))
+        return list(chain.from_iterable(changes))
 
 
 def _describe_change(before: Node, after: Node) -> Iterator[str]:

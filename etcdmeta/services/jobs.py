@@ -22,6 +22,7 @@ from etcdmeta.model.entities import JobReport
 from etcdmeta.model.health import format_seconds
 from etcdmeta.model.job_nodes import REST_AFTER_RESIGNING, Candidacy
 from etcdmeta.model.jobs import JobRuns
+from etcdmeta.model.names import pluralize
 from etcdmeta.services.base import ClusterService, PassContext, PassInterrupted
 from etcdmeta.services.election import is_still_held
 from etcdmeta.services.failures import is_etcd_well, points_to_etcd
@@ -280,6 +281,9 @@ class JobService(ClusterService):
             self._runs = jobs.after_end(self._runs)
             raise PassInterrupted
         self._gave_up_at = 0
+        if self._runs.failures:
+            failures = pluralize(self._runs.failures, "failed run")
+            log.warning("the job %s succeeds again, after %s", self.name, failures)
         self._schedule(jobs.after_success(self._runs, self._now()))
         return did
 

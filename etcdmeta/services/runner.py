@@ -332,6 +332,8 @@ class ServiceRunner:
             raise
         except EtcdMetaError as error:
             return self._record_failure(worker, error, has_begun=has_begun)
+        if worker.failed_tries and not service.is_job:  # A job also knows the failures of its earlier leaders.
+            log.warning("the %s succeeds again", worker.title)
         worker.forget_failures()
         self._supervisor.note_success(worker.work_name)
         status.notes, status.pass_ended = tuple(context.notes), self._clock.now()

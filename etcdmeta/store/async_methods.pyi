@@ -187,6 +187,7 @@ class AsyncMethods:
         touching: Sequence[TouchedKey] = (),
         timeout: float | None = None,
         with_sizes: bool = True,
+        with_routine: bool = True,
     ) -> list[HistoryEntry]:
         """The newest ``limit`` operations that match all filters, oldest first.
 

@@ -10,13 +10,10 @@ import re
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
-from itertools import islice
 from typing import NamedTuple
 
 from etcdmeta.cache.builder import SnapshotLoader
-from etcdmeta.cache.continuity import generation_record_of
 from etcdmeta.consensus.base import Compacted, FutureRevision, Strategy
 from etcdmeta.errors import HistoryCompacted, InvalidInput, NotFound, RecordUnreadable, StoreClosed, Unavailable
 from etcdmeta.model.entities import ClusterRecord, ShardGroup, ShardOwner
@@ -27,14 +24,19 @@ from etcdmeta.records.codec import decode_record
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import RawKeyValue, ReadResult
 from etcdmeta.store.actors import is_among
-from etcdmeta.store.ledger import HistoryEntry, TouchedKey, decode_entry, parse_operation_ids, touched_keys
+from etcdmeta.store.ledger import (
+    ROUTINE_COMMANDS,
+    HistoryEntry,
+    TouchedKey,
+    decode_entry,
+    parse_operation_ids,
+    touched_keys,
+)
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.local_cache import LocalCache, is_other_history
 
 _MAX_GENERATION_LOOKUPS = 200
 """For how many of the newest entries `read_history` finds the generation. Each takes a small read."""
-_MAX_WALKED_ENTRIES = 300
-"""Each takes three small reads in `read_last_commits`."""
 
 
 class HistoryFilter(NamedTuple):
@@ -51,6 +53,8 @@ class HistoryFilter(NamedTuple):
     """An entry matches if it touched any of these. See `touched_keys`."""
     with_sizes: bool = True
     """False leaves out the nodes' frequent reports of sizes, unless ``commands`` selects them."""
+    with_routine: bool = True
+    """False leaves out all of the nodes' routine reports, unless ``commands`` selects them."""
 
     def matches(self, entry: HistoryEntry) -> bool:
         return (
@@ -64,6 +68,8 @@ class HistoryFilter(NamedTuple):
     def _matches_command(self, name: str) -> bool:
         if self.commands:
             return name.startswith(tuple(self.commands))
+        if not self.with_routine:
+            return name not in ROUTINE_COMMANDS
         return self.with_sizes or name != REPORT_COMMAND
 
     def encoded_pattern(self) -> bytes:
@@ -103,35 +109,6 @@ def read_history(
         for entry in selected[:_MAX_GENERATION_LOOKUPS]
     ]
     return [*with_generation, *selected[_MAX_GENERATION_LOOKUPS:]][::-1]
-
-
-def read_last_commits(
-    strategy: Strategy, keyspace: Keyspace, snapshot: Snapshot, limit: int, deadline: float, wanted: HistoryFilter
-) -> list[HistoryEntry]:
-    """Like `read_history`, but only up to the snapshot, and it may leave out entries that have changed nothing.
-
-    It goes back commit by commit, and reads the whole ledger only if that finds too few, or etcd has compacted them.
-    """
-    with suppress(Compacted, FutureRevision):
-        entries = islice(_walk_back(strategy, keyspace, snapshot, deadline), _MAX_WALKED_ENTRIES)
-        selected = list(islice(filter(wanted.matches, entries), limit))
-        if len(selected) == limit:
-            return selected[::-1]
-    return read_history(strategy, keyspace, snapshot, limit, None, deadline, wanted)
-
-
-def _walk_back(strategy: Strategy, keyspace: Keyspace, snapshot: Snapshot, deadline: float) -> Iterator[HistoryEntry]:
-    """The entries of the commits, newest first. Their keys would not give that order, because clocks can be wrong."""
-    lookup = GenerationLookup(strategy, keyspace, snapshot, deadline)
-    commit = snapshot.generation_record
-    while commit is not None:
-        revision = commit.mod_revision
-        generation = lookup.find_committed_at(revision)
-        entries = read_operation_entries(strategy, keyspace, parse_operation_ids(commit.value), revision, deadline)
-        for entry in sorted(entries, key=lambda entry: entry.operation_id, reverse=True):
-            yield replace(entry, generation=generation)
-        earlier = strategy.read(keyspace.absolute(keys.GENERATION), revision=revision - 1, deadline=deadline)
-        commit = generation_record_of(earlier.kvs)
 
 
 def read_operation_entries(

@@ -9,11 +9,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, Final
 
 from etcdmeta.commands.base import PreparedTransaction
 from etcdmeta.errors import InvalidInput, RecordUnreadable
 from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.size_record import REPORT_COMMAND
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.codec import parse_message
@@ -21,7 +22,15 @@ from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.records.transaction import DeleteRange, RawKeyValue, Write
 from etcdmeta.store.operations import Operation, Outcome
 
+ROUTINE_COMMANDS: Final = frozenset(
+    {"raise start count", "count without push", REPORT_COMMAND, "report verified", "answer verification"}
+)
+"""Nodes commit these again and again, so the screens leave them out, and a large cluster prunes them early.
+
+Without its entry an operation can run twice, so that must be harmless.
+"""
 MAX_ACTOR_LENGTH = 256
+_MAX_OTHER_NODES = 50
 _MAX_TOUCHED_BYTES = 4 * 1024
 _MAX_SUMMARY_LENGTH = 1024
 _COMPACT_JSON = json.JSONEncoder(separators=(",", ":"))
@@ -56,6 +65,8 @@ class HistoryEntry:
     if etcd has compacted it."""
     more: bool = False
     notices: tuple[str, ...] = ()
+    other_node_ids: tuple[int, ...] = ()
+    """Up to 50 nodes that the operation concerns beside those in its result, such as the source of a copy."""
 
     def to_outcome(self, generation: int | None) -> Outcome:
         """The answer for the caller of the operation."""
@@ -73,7 +84,7 @@ class HistoryEntry:
     @property
     def changed(self) -> bool:
         """False if the operation found the requested state already there."""
-        return self.touched_count > 0 or _is_deletion(self)
+        return self.touched_count > 0 or _is_deletion(self) or _is_problem(self)
 
     @property
     def shard_id(self) -> int:
@@ -115,6 +126,7 @@ def encode_entry(operation: Operation, transaction: PreparedTransaction) -> byte
         lasting=operation.command.lasting or transaction.lasting,
         more=transaction.more,
         notices=to_valid_utf8("\n".join(transaction.notices))[:_MAX_SUMMARY_LENGTH],
+        other_node_ids=transaction.other_node_ids[:_MAX_OTHER_NODES],
     ).SerializeToString()
 
 
@@ -164,6 +176,7 @@ def decode_entry(kv: RawKeyValue) -> HistoryEntry:
         lasting=m.lasting,
         more=m.more,
         notices=tuple(m.notices.splitlines()),
+        other_node_ids=tuple(m.other_node_ids),
     )
 
 
@@ -213,11 +226,13 @@ class TouchedKey:
     shard_id: int = 0
     """Also matches the operations whose result names this shard, such as the differences that verification found."""
     node_id: int = 0
-    """Also matches what was reported about this node's copies: damage, differences, and hand-overs."""
+    """Also matches all else that concerns this node: its copies, those that it is the source of, and its problems."""
     database: str = ""
     """Also matches the deletions of points from this database, which write no key."""
     policy: str = ""
     """Of those deletions, matches only the ones that include this policy."""
+    database_id: int = 0
+    """Also matches the problems that concern this database."""
 
     def matches_entry(self, entry: HistoryEntry) -> bool:
         """Whether the operation touched the key, or is about the shard, the node or the points of the database."""
@@ -225,9 +240,10 @@ class TouchedKey:
             return self._matches_deletion(entry)
         if self.shard_id and entry.shard_id == self.shard_id:
             return True
-        if self.node_id and _reports_on_copy(entry):
-            is_author = _touched_key(keys.verification(self.node_id)).matches(entry.touched)
-            return is_author or entry.node_id == self.node_id
+        if self.node_id and _concerns_node(entry, self.node_id):
+            return True
+        if _is_problem(entry):
+            return self.database_id in entry.result.get("database_ids", ())
         return self.matches(entry.touched)
 
     def matches(self, touched: Iterable[str]) -> bool:
@@ -249,7 +265,7 @@ class TouchedKey:
         return written == self.key or written.startswith(self.key + "/")
 
 
-_DAMAGE_COMMANDS = frozenset({"report damage", "accept damage", "end damage"})
+_PROBLEM_COMMAND = "record problem"
 _DELETION_COMMANDS = frozenset({"begin deletion", "finish deletion"})
 """Names of commands never change. Importing the classes would slow the start of every program that only reads."""
 
@@ -259,11 +275,19 @@ def _is_deletion(entry: HistoryEntry) -> bool:
     return entry.command in _DELETION_COMMANDS and not entry.void
 
 
-def _reports_on_copy(entry: HistoryEntry) -> bool:
-    """Whether the operation is about the content of a copy. Of these, only those about damage change its owner."""
-    if entry.command in _DAMAGE_COMMANDS:
+def _is_problem(entry: HistoryEntry) -> bool:
+    """Whether the entry records the beginning or the end of a lasting problem."""
+    return entry.command == _PROBLEM_COMMAND and not entry.void
+
+
+def _concerns_node(entry: HistoryEntry, node_id: int) -> bool:
+    """Whether the entry names the node, or the operation has written one of the records that a node keeps."""
+    if node_id == entry.node_id or node_id in entry.other_node_ids:
         return True
-    return bool(entry.shard_id) and not any(key.startswith("state/db/") for key in entry.touched)
+    if _is_problem(entry):
+        return node_id in entry.result.get("node_ids", ())
+    own_keys = (keys.verification(node_id), keys.file_report(node_id), keys.leftovers(node_id))
+    return any(key.decode("ascii") in entry.touched for key in own_keys)
 
 
 def touched_keys(snapshot: Snapshot, subject: str, name: str | int | tuple[str, str]) -> tuple[TouchedKey, ...]:
@@ -300,7 +324,9 @@ def touched_keys(snapshot: Snapshot, subject: str, name: str | int | tuple[str, 
 def _database_keys(snapshot: Snapshot, name: str) -> tuple[TouchedKey, ...]:
     by_name = replace(_touched_key(keys.database_name(name)), database=name)
     database = snapshot.find_database(name)
-    return (by_name,) if database is None else (by_name, _touched_key(keys.database_range(database.id)[0]))
+    if database is None:
+        return (by_name,)
+    return by_name, replace(_touched_key(keys.database_range(database.id)[0]), database_id=database.id)
 
 
 def _policy_keys(snapshot: Snapshot, database_name: str, name: str) -> tuple[TouchedKey, ...]:

@@ -19,27 +19,22 @@ from __future__ import annotations
 import heapq
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from etcdmeta.consensus.base import Ambiguous, Strategy
 from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import ConflictPersists, RecordUnreadable
-from etcdmeta.model.size_record import REPORT_COMMAND
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import Compare, Delete, RawKeyValue, Transaction
-from etcdmeta.store.ledger import HistoryEntry, PruneResult, decode_entry, format_key
+from etcdmeta.store.ledger import ROUTINE_COMMANDS, HistoryEntry, PruneResult, decode_entry, format_key
 
 MIN_KEPT_ENTRIES = 50_000
 """The newest entries, which are kept however old they are."""
 MAX_LASTING_ENTRIES = 10_000
 MAX_LISTED_KEYS = 10
 """How many keys of undecodable entries are listed. The others are only counted."""
-ROUTINE_COMMANDS: Final = frozenset(
-    {"raise start count", "count without push", REPORT_COMMAND, "report verified", "answer verification"}
-)
-"""Nodes commit these again and again. Without its entry an operation can run twice, so that must be harmless."""
 _ENTRIES_PER_PAGE = 5_000
 _DELETES_PER_FLOOR = 25_000
 """Each new floor changes the cluster record, which wakes all nodes and conflicts with the commits that are underway."""

@@ -510,13 +510,14 @@ class MetaStore(CommandMethods, RecordMethods):
         touching: Sequence[TouchedKey] = (),
         timeout: float | None = None,
         with_sizes: bool = True,
+        with_routine: bool = True,
     ) -> list[HistoryEntry]:
         """The newest ``limit`` operations that match all filters, oldest first.
 
         ``operation_id``: only this operation. The other filters are explained in `HistoryFilter`; `touched_keys`
         creates the values for ``touching``. Only the newest 200 entries have a generation. Raises `Unavailable`.
         """
-        history_filter = HistoryFilter(actors, commands, since, until, touching, with_sizes)
+        history_filter = HistoryFilter(actors, commands, since, until, touching, with_sizes, with_routine)
         deadline = self.internal.deadline(timeout)
         snapshot = self._cache.wait_for_first_snapshot(deadline)
         return read_history(self._strategy, self._keyspace, snapshot, limit, operation_id, deadline, history_filter)
@@ -531,6 +532,7 @@ class MetaStore(CommandMethods, RecordMethods):
         touching: Sequence[TouchedKey] = (),
         timeout: float | None = None,
         with_sizes: bool = True,
+        with_routine: bool = True,
     ) -> Iterator[HistoryEntry]:
         """Operations from now on, or after the revision ``after``, in order, as soon as the local cache has them.
 
@@ -538,7 +540,7 @@ class MetaStore(CommandMethods, RecordMethods):
         the store is closed, or if nothing was committed for ``timeout`` seconds (None: never). Raises the same errors
         as `history`, except for `Unavailable`.
         """
-        history_filter = HistoryFilter(actors, commands, None, until, touching, with_sizes)
+        history_filter = HistoryFilter(actors, commands, None, until, touching, with_sizes, with_routine)
         return follow_history(
             self._strategy, self._keyspace, self._cache, history_filter, after, self.internal.deadline, timeout
         )

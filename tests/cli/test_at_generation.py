@@ -131,7 +131,7 @@ def test_history_filters(etcd_cli: Cli, store: MetaStore) -> None:
     assert operations("--group", "2") == ["create shard group"]
     shard = str(next(store.snapshot().groups()).shards[0].id)
     assert operations("--shard", shard) == ["create shard group"]
-    assert operations("--node", "a:8088") == operations("--node", "1") == ["add node"]
+    assert operations("--node", "a:8088") == operations("--node", "1") == ["finish copy", "begin copy", "add node"]
     assert set(operations("--name", "ann")) >= {"create user"}
     assert operations("--plan", "9") == []
     assert operations("--command", "drop") == ["drop database"]

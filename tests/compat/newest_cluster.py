@@ -21,6 +21,7 @@ from etcdmeta.commands.hold import ReportFiles, ReportMerge
 from etcdmeta.commands.job import PauseJob, ResumeJob
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
 from etcdmeta.commands.node_maintenance import StartMaintenance
+from etcdmeta.commands.problem import RecordProblem
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.commands.shard import FailOwner
 from etcdmeta.commands.sizes import ReportSizes
@@ -70,6 +71,7 @@ def fill_newest_cluster(store):
     store.execute(ResumeJob(name="means"))
     store.execute(PauseJob(name="means", reason="it needs too much memory"))
     store.execute(BeginDeletion(database="sharded", policy="", series=1, values=40, shards=6))
+    store.execute(RecordProblem(kind="unreachable", since=NOW, node_ids=(1,), other_node_ids=(2,), cause="refused"))
     _restore(store)
     _verify_shards(store)
     _list_leftovers(store)

@@ -43,7 +43,7 @@ def test_documents_have_the_items_of_the_command_line(
     for node in nodes.values():  # their reports would change the items
         node.stop(SECONDS)
     agent.store.wait_for(lambda snapshot: not any(map(snapshot.is_live, nodes)))
-    assert len(DOCUMENTED) == 11
+    assert len(DOCUMENTED) == 12
     for path, command in DOCUMENTED:
         with request(agent, path) as response:
             document = json.load(response)

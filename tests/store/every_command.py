@@ -64,6 +64,7 @@ from etcdmeta.commands.plan import (
     StartPlan,
 )
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
+from etcdmeta.commands.problem import RecordProblem
 from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
 from etcdmeta.commands.replication import BeginCatchUp, MarkMissedWrites, SetGateUse
 from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore
@@ -431,6 +432,7 @@ BATCHES: tuple[tuple[Command, ...], ...] = (
     (
         BeginDeletion(database="metrics", policy="autogen", series=1, values=40, shards=2),
         FinishDeletion(database="metrics", policy="autogen", series=1, values=40, shards=2),
+        RecordProblem(kind="full", since=1, node_ids=(1,)),
     ),
     # The number of pairs grows with the square of the requests, so commands for the same record share one.
     (

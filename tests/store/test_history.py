@@ -75,7 +75,7 @@ def test_filters(world: World) -> None:
     assert history_of("database", "metrics") == ["create database", *shard_commands]
     assert history_of("policy", ("metrics", "autogen")) == ["create database", *shard_commands]
     assert history_of("policy", ("metrics", "")) == ["create database", *shard_commands]
-    assert history_of("node", 1) == ["add node"]
+    assert history_of("node", 1) == history_of("node", 2) == ["add node", "begin copy", "finish copy"]
     assert history_of("user", "ann") == ["create user", "drop user"]
     assert history_of("plan", 7) == []
     with pytest.raises(errors.InvalidInput, match="weather"):

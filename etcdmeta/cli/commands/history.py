@@ -47,7 +47,7 @@ class SubjectOptions:
     ] = None
     node: Annotated[
         _OptionalList,
-        typer.Option("--node", metavar="NODE", help="Only changes to this node's record, and reports on its copies."),
+        typer.Option("--node", metavar="NODE", help="Only what concerns this node: its record, copies and problems."),
     ] = None
     name: Annotated[
         _OptionalList, typer.Option("--name", metavar="USER", help="Only changes to this database user.")
@@ -101,11 +101,12 @@ def history(
     ] = None,
     *,
     subjects: SubjectOptions,
+    show_all: Annotated[bool, typer.Option("--all", help="Also show the routine reports of the nodes.")] = False,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Continue to print operations as they happen.")
     ] = False,
 ) -> None:
-    """Show who changed what, and when: the newest operations first.
+    """Show who changed what, and when problems began and ended: the newest first.
 
     The actor is USER@MACHINE. It is followed by "via AGENT" if an agent has committed the operation, and by "as NAME"
     if the committing process has signed in to etcd with a password.
@@ -113,7 +114,8 @@ def history(
     Times are by the clock of the machine that issued the operation. An operation is shown as void if its result was
     unknown at first, and it is proven that it did not happen.
 
-    The nodes' reports of sizes are shown only with --command 'report sizes', or --command '' for all operations.
+    The table leaves out the routine reports of the nodes, and the other formats only their reports of sizes. --all or
+    --command shows them. For the lasting problems alone, use --command 'record problem'.
     """
     actors = frozenset(actor) if actor else None
     commands = tuple(command or ())
@@ -125,8 +127,10 @@ def history(
     store = session.store()
     snapshot, info = session.read_snapshot()
     touching = subjects.resolve(snapshot)
+    with_sizes = show_all or operation is not None
+    with_routine = with_sizes or not session.output.is_table
     entries = store.history(
-        limit=limit,
+        limit=limit + 1,  # One more shows whether the limit hides any.
         operation_id=operation,
         actors=actors,
         commands=commands,
@@ -134,10 +138,15 @@ def history(
         until=until,
         touching=touching,
         timeout=session.remaining_seconds(),
-        with_sizes=operation is not None,
+        with_sizes=with_sizes,
+        with_routine=with_routine,
     )
+    is_cut, entries = len(entries) > limit, entries[-limit:]
     if not follow:
         session.output.print_listing(make_history_listing(entries[::-1]), info)
+        if is_cut and since is not None:
+            oldest = format_time_to_second(entries[0].time)
+            session.note(f"this list reaches back only to {oldest}; raise --limit to see more")
         return
     new_entries = store.follow_history(
         after=max((entry.revision for entry in entries), default=snapshot.revision),
@@ -145,7 +154,8 @@ def history(
         commands=commands,
         until=until,
         touching=touching,
-        with_sizes=False,
+        with_sizes=with_sizes,
+        with_routine=with_routine,
     )
     session.note("following the history; press Ctrl-C to stop")
     for entry in chain(entries, new_entries):

@@ -870,7 +870,7 @@ class IdRun(_message.Message):
     def __init__(self, theirs: _Optional[int] = ..., ours: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class LedgerEntry(_message.Message):
-    __slots__ = ("operation_id", "void", "command", "fingerprint", "summary", "result", "actor", "time", "touched", "touched_count", "lasting", "more", "notices")
+    __slots__ = ("operation_id", "void", "command", "fingerprint", "summary", "result", "actor", "time", "touched", "touched_count", "lasting", "more", "notices", "other_node_ids")
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     VOID_FIELD_NUMBER: _ClassVar[int]
     COMMAND_FIELD_NUMBER: _ClassVar[int]
@@ -884,6 +884,7 @@ class LedgerEntry(_message.Message):
     LASTING_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     NOTICES_FIELD_NUMBER: _ClassVar[int]
+    OTHER_NODE_IDS_FIELD_NUMBER: _ClassVar[int]
     operation_id: str
     void: bool
     command: str
@@ -897,7 +898,8 @@ class LedgerEntry(_message.Message):
     lasting: bool
     more: bool
     notices: str
-    def __init__(self, operation_id: _Optional[str] = ..., void: bool = ..., command: _Optional[str] = ..., fingerprint: _Optional[bytes] = ..., summary: _Optional[str] = ..., result: _Optional[bytes] = ..., actor: _Optional[str] = ..., time: _Optional[int] = ..., touched: _Optional[_Iterable[str]] = ..., touched_count: _Optional[int] = ..., lasting: bool = ..., more: bool = ..., notices: _Optional[str] = ...) -> None: ...
+    other_node_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, operation_id: _Optional[str] = ..., void: bool = ..., command: _Optional[str] = ..., fingerprint: _Optional[bytes] = ..., summary: _Optional[str] = ..., result: _Optional[bytes] = ..., actor: _Optional[str] = ..., time: _Optional[int] = ..., touched: _Optional[_Iterable[str]] = ..., touched_count: _Optional[int] = ..., lasting: bool = ..., more: bool = ..., notices: _Optional[str] = ..., other_node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class IdCounter(_message.Message):
     __slots__ = ("highest",)

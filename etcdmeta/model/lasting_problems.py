@@ -1,0 +1,155 @@
+"""Finds the problems whose beginnings and ends the history records ("Problems in the ledger" in schemas/README.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from enum import StrEnum
+from typing import NamedTuple
+
+from etcdmeta.model.clocks import find_clock_offsets
+from etcdmeta.model.disks import DiskLevel, level_of
+from etcdmeta.model.durations import SECOND
+from etcdmeta.model.entities import Liveness, NodeProblemKind
+from etcdmeta.model.health import ShardStatusBuilder, format_seconds
+from etcdmeta.model.job_nodes import list_holders, list_liveness
+from etcdmeta.model.jobs import SUSPICIOUS_UNENDED_RUNS, JobRuns
+from etcdmeta.model.load import is_busy
+from etcdmeta.model.shard_index import nodes_of
+from etcdmeta.model.shard_statuses import evaluate_statuses
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import NodeState
+from etcdmeta.model.unreachable import find_report
+
+
+class ProblemKind(StrEnum):
+    """The kinds of lasting problems beside those of `StorageProblemKind` and `NodeProblemKind`."""
+
+    DISK_FILLING = "disk-filling"
+    BUSY = "busy"
+    CLOCK_SKEW = "clock-skew"
+    SHARDS_UNAVAILABLE = "shards-unavailable"
+    JOB_FAILS = "job-fails"
+    JOB_CRASHES = "job-crashes"
+    JOB_OVERDUE = "job-overdue"
+
+
+class ProblemKey(NamedTuple):
+    """Identifies a problem. ``node_id`` is 0 for one of the whole cluster, or of a job, which moves between nodes."""
+
+    kind: str
+    node_id: int = 0
+    job: str = ""
+
+
+class Problem(NamedTuple):
+    """Something that is wrong now.
+
+    - ``since``: by the clock of the node that reports it, 0 if unknown.
+    - ``other_node_ids``: the nodes that cannot reach the node, that own the shards, or that have run the job.
+    """
+
+    key: ProblemKey
+    since: int = 0
+    cause: str = ""
+    other_node_ids: frozenset[int] = frozenset()
+    database_ids: frozenset[int] = frozenset()
+
+
+class ClusterProblems:
+    """What a snapshot says about the problems at the time ``now``. ``job_runs``: by the names of the jobs."""
+
+    def __init__(self, snapshot: Snapshot, job_runs: Mapping[str, JobRuns], now: int) -> None:
+        self._snapshot = snapshot
+        self._job_runs = job_runs
+        self._now = now
+        self._held_jobs = {holder.report.name for holder in list_holders(snapshot)}
+
+    def find_present(self) -> Iterator[Problem]:
+        for liveness in list_liveness(self._snapshot):
+            if self._is_member(liveness.node_id):
+                yield from _find_own_problems(liveness)
+        yield from self._find_unreachable_nodes()
+        yield from self._find_clock_skew()
+        yield from self._find_job_problems()
+        yield from self._find_unavailable_shards()
+
+    def has_ended(self, problem: Problem) -> bool:
+        """Whether the absence of a problem shows its end. It does not while the nodes that would report it are down."""
+        key = problem.key
+        if key.job:
+            return key.job in self._held_jobs
+        if key.kind == NodeProblemKind.UNREACHABLE and all(map(self._is_down, problem.other_node_ids)):
+            return False
+        return not self._is_down(key.node_id)
+
+    def _is_member(self, node_id: int) -> bool:
+        node = self._snapshot.find_node(node_id)
+        return node is not None and node.state != NodeState.REMOVED
+
+    def _is_down(self, node_id: int) -> bool:
+        return self._is_member(node_id) and self._snapshot.is_live(node_id) is False
+
+    def _find_unreachable_nodes(self) -> Iterator[Problem]:
+        """Every report counts, because a cluster of two nodes, or an even partition, never gets a verdict."""
+        snapshot = self._snapshot
+        for node_id in filter(self._is_member, sorted(snapshot.tables.unreached_by)):
+            reporters = snapshot.unreached_by(node_id)
+            reports = list(filter(None, map(find_report, filter(None, map(snapshot.liveness, reporters)))))
+            # A report about several nodes has the beginning and the cause of only one of them.
+            exact = [report for report in reports if report.node_ids == (node_id,)]
+            yield Problem(
+                ProblemKey(NodeProblemKind.UNREACHABLE, node_id),
+                since=min((report.since for report in exact), default=0),
+                cause=exact[0].detail if exact else "",
+                other_node_ids=frozenset(reporters),
+            )
+
+    def _find_clock_skew(self) -> Iterator[Problem]:
+        for clock in find_clock_offsets(self._snapshot):
+            direction = "ahead" if clock.offset > 0 else "behind"
+            cause = f"{format_seconds(abs(clock.offset) / SECOND)} {direction}"
+            yield Problem(ProblemKey(ProblemKind.CLOCK_SKEW, clock.node_id), cause=cause)
+
+    def _find_job_problems(self) -> Iterator[Problem]:
+        """The text of a job's error is left out: it may contain secrets, and the ledger goes into backups."""
+        for name in sorted(self._held_jobs & self._job_runs.keys()):
+            runs = self._job_runs[name]
+            if runs.failures:
+                key = ProblemKey(ProblemKind.JOB_FAILS, job=name)
+                yield Problem(key, cause="the node's log has the error", other_node_ids=frozenset([runs.failed_node]))
+            if runs.unended_runs >= SUSPICIOUS_UNENDED_RUNS:
+                key = ProblemKey(ProblemKind.JOB_CRASHES, job=name)
+                yield Problem(key, other_node_ids=frozenset([runs.unended_node]))
+        for holder in list_holders(self._snapshot):
+            if holder.report.overdue_since:
+                key = ProblemKey(ProblemKind.JOB_OVERDUE, holder.node_id, holder.report.name)
+                yield Problem(key, since=holder.report.overdue_since)
+
+    def _find_unavailable_shards(self) -> Iterator[Problem]:
+        snapshot = self._snapshot
+        statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, self._now))
+        unavailable = statuses.of_kind(lambda status: not status.ready)
+        database_ids: set[int] = set()
+        owner_ids: set[int] = set()
+        for database, policy in unavailable.count_by_policy():
+            database_ids.add(snapshot.database(database).id)
+            for _, patterns in unavailable.patterns_by_kind((database, policy)):
+                owner_ids.update(*map(nodes_of, patterns))
+        if database_ids:
+            key = ProblemKey(ProblemKind.SHARDS_UNAVAILABLE)
+            yield Problem(key, other_node_ids=frozenset(owner_ids), database_ids=frozenset(database_ids))
+
+
+def _find_own_problems(liveness: Liveness) -> Iterator[Problem]:
+    """The problems that a node reports about itself."""
+    node_id = liveness.node_id
+    for storage in liveness.storage_problems:
+        yield Problem(ProblemKey(storage.kind, node_id), storage.since, storage.detail)
+    for reported in liveness.problems:
+        if reported.kind != NodeProblemKind.UNREACHABLE:
+            key = ProblemKey(reported.kind, node_id)
+            yield Problem(key, reported.since, reported.detail, database_ids=frozenset(reported.database_ids))
+    if level_of(liveness.disk) is DiskLevel.ABOVE_HIGH:
+        yield Problem(ProblemKey(ProblemKind.DISK_FILLING, node_id))
+    if liveness.load is not None and is_busy(liveness.load):
+        yield Problem(ProblemKey(ProblemKind.BUSY, node_id), database_ids=frozenset(liveness.load.refused_database_ids))
