@@ -2,7 +2,7 @@
 
 The records themselves are limited. But each change leaves its whole value in etcd's history until a compaction, and an
 entry in the ledger for 30 days. etcd does not say what takes its space, and both can be too large to read. So they are
-estimated from samples, with at most about 250 reads.
+estimated from samples, with at most about 280 reads.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from etcdmeta.commands.custom_record import DeleteRecord, SetRecord
 from etcdmeta.consensus.base import Compacted, FutureRevision
 from etcdmeta.errors import EtcdMetaError, RecordUnreadable
 from etcdmeta.model.custom_records import CLUSTER_SCOPE, describe_record
-from etcdmeta.model.durations import DAY, SECOND
+from etcdmeta.model.durations import DAY, MILLISECOND
 from etcdmeta.records import keys
-from etcdmeta.records.transaction import RawKeyValue, ReadResult
+from etcdmeta.records.transaction import RawKeyValue
 from etcdmeta.report.compaction import ADVISED_REVISIONS, format_compaction_flags, read_kept_revisions
 from etcdmeta.report.etcd_warnings import QUOTA_WARNING_FRACTION
 from etcdmeta.report.text import format_size
 from etcdmeta.store.ledger import decode_entry, parse_operation_ids
-from etcdmeta.store.operations import make_operation_id
+from etcdmeta.store.operations import make_operation_id, operation_time
 
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Snapshot
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
 _SAMPLED_REVISIONS = 64
 _LEDGER_DAYS = 30
-_LEDGER_PERIODS = 30
-_ENTRIES_PER_PERIOD = 200
+_LEDGER_PERIODS = 60
+_SAMPLED_ENTRIES = 100
 _LEDGER_OVERHEAD = 2
 """An entry takes 1.5 to 3 times its own bytes in etcd, depending on how full the pages of the database are."""
 _HIDDEN_SIZE_FRACTION = 0.6
@@ -45,6 +45,14 @@ _ADVISED_HISTORY_FRACTION = 1 / 3
 class _RecordId(NamedTuple):
     database_id: int
     name: str
+
+
+class _Period(NamedTuple):
+    """A part of the ledger. ``end``: nanoseconds since 1970. ``sample``: the first of its ``entries``."""
+
+    end: int
+    sample: Sequence[RawKeyValue]
+    entries: int
 
 
 def find_record_warnings(store: MetaStore, members: Sequence[MemberStatus], quota: int, deadline: float) -> list[str]:
@@ -59,9 +67,9 @@ def find_record_warnings(store: MetaStore, members: Sequence[MemberStatus], quot
         quota = fullest.quota or quota
         if fullest.db_size < quota * QUOTA_WARNING_FRACTION:
             return []
-        threshold = fullest.db_size / 2
+        threshold, most = fullest.db_size / 2, fullest.db_size
     elif snapshot.tables.custom_usage.records:
-        threshold = quota * _HIDDEN_SIZE_FRACTION
+        threshold, most = quota * _HIDDEN_SIZE_FRACTION, None
     else:
         return []
 
@@ -72,17 +80,19 @@ def find_record_warnings(store: MetaStore, members: Sequence[MemberStatus], quot
     # If etcd stops answering, or compacts meanwhile, the part that is known may be enough for a warning.
     with suppress(EtcdMetaError, Compacted, FutureRevision):
         history = _estimate_history(store, kept, deadline)
-        ledger = _estimate_ledger(store, kept.stop, deadline)
+        ledger = _estimate_ledger(store, deadline)
     both = history + ledger
     if both.total() <= threshold:
         return []
 
+    total = both.total() if most is None else min(both.total(), most)
     ((largest, _),) = both.most_common(1)
+    history_bytes = history.total() * total // both.total()
     assumption = "" if sized else " (assumed; --quota sets another)"
     return [
-        f"changes of custom records take about {format_size(both.total())} of etcd's quota of {format_size(quota)}"
+        f"changes of custom records take about {format_size(total)} of etcd's quota of {format_size(quota)}"
         f"{assumption}, for example of {_describe(snapshot, largest)}; "
-        f"{_advise(history.total(), ledger.total(), len(kept), quota)}"
+        f"{_advise(history_bytes, total - history_bytes, len(kept), quota)}"
     ]
 
 
@@ -131,37 +141,55 @@ def _estimate_history(store: MetaStore, kept: range, deadline: float) -> Counter
     return sizes
 
 
-def _estimate_ledger(store: MetaStore, end_revision: int, deadline: float) -> Counter[_RecordId]:
-    """The bytes of each record's entries. The first entries of a period stand for all its revisions."""
+def _estimate_ledger(store: MetaStore, deadline: float) -> Counter[_RecordId]:
+    """The bytes of each record's entries. The first entries of a period stand for all its entries."""
     sizes = Counter[_RecordId]()
-    for page in _read_periods(store, deadline):
-        revisions = [kv.mod_revision for kv in page.kvs]
-        first, last = min(revisions), max(revisions)
-        weight = max(1, (end_revision - first) / (last + 1 - first)) if page.more else 1
-        for record, kv in _select_changes(page.kvs):
+    for period in _divide_ledger(store, deadline):
+        for record, kv in _select_changes(period.sample):
+            weight = period.entries / len(period.sample)
             sizes[record] += int((len(kv.key) + len(kv.value)) * _LEDGER_OVERHEAD * weight)
-        end_revision = first
     return sizes
 
 
-def _read_periods(store: MetaStore, deadline: float) -> Iterator[ReadResult]:
-    """Divide the ledger's time evenly, and yield the first entries of each period that has any, the newest first."""
+def _divide_ledger(store: MetaStore, deadline: float) -> list[_Period]:
+    """Divide the ledger's time into periods, most finely where it has the most entries.
 
-    def read(since: int, until: int) -> ReadResult:
-        # An operation id begins with its time.
-        start, end = (store.keyspace.absolute(keys.ledger(make_operation_id(at))) for at in (since, until))
-        return store.strategy.read(start, range_end=end, limit=_ENTRIES_PER_PERIOD, deadline=deadline)
+    With even periods, a short burst at the start of one would stand for the other commands that follow it.
+    """
+
+    def read(since: int, until: int) -> _Period:
+        start, end = (store.keyspace.absolute(_make_first_key(at)) for at in (since, until))
+        page = store.strategy.read(start, range_end=end, limit=_SAMPLED_ENTRIES, deadline=deadline)
+        # An older agent does not count the entries. Then only those that were read are known to exist.
+        return _Period(until, page.kvs, max(page.range_size, len(page.kvs)))
 
     now = store.internal.clock.now()
-    oldest = read(now - _LEDGER_DAYS * DAY, now)
-    if not oldest.more:
-        yield from [oldest] if oldest.kvs else []
-        return
-    length = max(SECOND, (now - decode_entry(oldest.kvs[0]).time) // _LEDGER_PERIODS)
-    for number in range(_LEDGER_PERIODS):
-        page = read(now - (number + 1) * length, now - number * length)
-        if page.kvs:
-            yield page
+    periods = [read(now - _LEDGER_DAYS * DAY, now + MILLISECOND)]
+    while len(periods) < _LEDGER_PERIODS:
+        largest = max(filter(_can_divide, periods), key=lambda period: period.entries, default=None)
+        if largest is None:
+            break
+        middle = (_find_time(largest.sample[-1]) + largest.end) // 2
+        later = read(middle, largest.end)
+        periods.remove(largest)
+        periods += [_Period(middle, largest.sample, max(largest.entries - later.entries, len(largest.sample))), later]
+    return periods
+
+
+def _can_divide(period: _Period) -> bool:
+    """Whether it has entries that were not read, and time for two parts. The keys have only milliseconds."""
+    return period.entries > len(period.sample) and period.end - _find_time(period.sample[-1]) >= 2 * MILLISECOND
+
+
+def _make_first_key(time: int) -> bytes:
+    """The key before all entries of this millisecond. The first two groups of an operation id are its time."""
+    return keys.ledger("-".join(make_operation_id(time).split("-")[:2]))
+
+
+def _find_time(entry: RawKeyValue) -> int:
+    """The time by which the entry is sorted, in nanoseconds since 1970. It need not be that of its commit."""
+    operation_id = entry.key.rpartition(keys.LEDGER_RANGE[0])[2].partition(b"/")[0]
+    return operation_time(operation_id.decode(errors="replace"))
 
 
 def _select_changes(ledger: Sequence[RawKeyValue]) -> Iterator[tuple[_RecordId, RawKeyValue]]:

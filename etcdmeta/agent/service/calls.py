@@ -220,7 +220,7 @@ class UnaryMethods:
             limit=min(request.limit or MAX_READ_KEYS, MAX_READ_KEYS),
             keys_only=request.keys_only,
         )
-        response = pb.ReadResponse(header=header_to_wire(result.header), more=result.more)
+        response = pb.ReadResponse(header=header_to_wire(result.header), more=result.more, range_size=result.range_size)
         response.header.raft_term = result.raft_term
         size = 0
         for kv in result.kvs:

@@ -59,7 +59,13 @@ def snapshot_age(freshness: pb.Freshness) -> float | None:
 
 def decode_read(response: pb.ReadResponse) -> ReadResult:
     header = response.header
-    return ReadResult(agent_header(header.revision), response.kvs, response.more, relayed_term=header.raft_term)
+    return ReadResult(
+        agent_header(header.revision),
+        response.kvs,
+        response.more,
+        relayed_term=header.raft_term,
+        range_size=response.range_size,
+    )
 
 
 def decode_fetched_page(message: pb.FetchResponse, first: pb.FetchResponse) -> ReadResult:

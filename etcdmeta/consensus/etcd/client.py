@@ -88,7 +88,7 @@ def decode_transaction(txn: Transaction, response: Any) -> TxnResult:
 
 def decode_range(response: Any) -> ReadResult:
     """Converts etcd's response to a read. The key-values in it remain etcd's messages."""
-    return ReadResult(response.header, response.kvs, response.more)
+    return ReadResult(response.header, response.kvs, response.more, range_size=response.count)
 
 
 # --- Members

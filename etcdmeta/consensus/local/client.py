@@ -108,7 +108,7 @@ class LocalCluster:
             self._expire_leases()
             found = self._read(key, range_end, keys_only, revision)
             kvs = found[:limit] if limit else found
-            return ReadResult(Header(self._history.revision), kvs, more=len(kvs) < len(found))
+            return ReadResult(Header(self._history.revision), kvs, more=len(kvs) < len(found), range_size=len(found))
 
     def grant_lease(self, ttl: int) -> int:
         """Creates a lease of ``ttl`` seconds and returns its id."""

@@ -163,14 +163,16 @@ class ReadRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., revision: _Optional[int] = ..., limit: _Optional[int] = ..., keys_only: bool = ...) -> None: ...
 
 class ReadResponse(_message.Message):
-    __slots__ = ("header", "kvs", "more")
+    __slots__ = ("header", "kvs", "more", "range_size")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     KVS_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
+    RANGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     header: Header
     kvs: _containers.RepeatedCompositeFieldContainer[Record]
     more: bool
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., kvs: _Optional[_Iterable[_Union[Record, _Mapping]]] = ..., more: bool = ...) -> None: ...
+    range_size: int
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., kvs: _Optional[_Iterable[_Union[Record, _Mapping]]] = ..., more: bool = ..., range_size: _Optional[int] = ...) -> None: ...
 
 class Header(_message.Message):
     __slots__ = ("cluster_id", "member_id", "revision", "raft_term")
