@@ -100,16 +100,17 @@ class Recovery:
         """
         if self.move_refusal is not None:
             raise self.move_refusal
-        store = self.store
-        return recover_cluster(
-            store.strategy,
-            store.keyspace,
-            self.plan,
-            save_to=Path(save_to),
-            actor=store.actor,
-            now=time.time_ns(),
-            report=on_progress,
-        )
+        store, replaced = self.store, self.plan.replaced
+        with store.internal.expecting_recovery(None if replaced is None else replaced.cluster.epoch):
+            return recover_cluster(
+                store.strategy,
+                store.keyspace,
+                self.plan,
+                save_to=Path(save_to),
+                actor=store.actor,
+                now=time.time_ns(),
+                report=on_progress,
+            )
 
 
 def prepare_recovery(

@@ -68,6 +68,8 @@ class MemberConnection:
 
     def __init__(self, endpoints: Sequence[str], prefix: bytes, config: FollowerConfig, member_index: int) -> None:
         self.counters = FollowerCounters()
+        self.muted_counters: frozenset[str] = frozenset()
+        """`count_and_warn` increments these without a warning."""
         self.actions: list[Action] = []
         self.stream_id: int | None = None
         """The open watch, or None."""
@@ -196,7 +198,8 @@ class MemberConnection:
             return
         total = getattr(self.counters, counter) + 1
         setattr(self.counters, counter, total)
-        self.actions.append(messages.LogWarning(text, counter, total))
+        if counter not in self.muted_counters:
+            self.actions.append(messages.LogWarning(text, counter, total))
 
     def member_error(self, what: str) -> Unavailable:
         """An error of the current member. ``what`` follows its name in the message."""

@@ -127,7 +127,10 @@ def find_probe_anomaly(last_commit: GenerationRecord | None, current: Generation
         return None
     if current.mod_revision > last_commit.mod_revision:
         return None
-    return f"the generation is now {current!r}, and was {last_commit!r}"
+    return (
+        f"etcd's last commit is at revision {current.mod_revision}, "
+        f"but it had another one at revision {last_commit.mod_revision}"
+    )
 
 
 # --- Can this program follow the cluster?
@@ -182,8 +185,9 @@ def cluster_destroyed() -> ClusterDestroyed:
     return ClusterDestroyed(
         "the cluster record or the generation was deleted from etcd; consistent reads and changes of the metadata "
         "are refused, and caches keep their last snapshot",
-        rule="etcdmeta never deletes these records",
-        remedy="find out what deleted them, then follow `etcdmeta help recovery`",
+        rule="etcdmeta deletes these records only while a recovery replaces them",
+        remedy="if a recovery runs, wait for it; otherwise find out what deleted them, and follow "
+        "`etcdmeta help recovery`",
     )
 
 

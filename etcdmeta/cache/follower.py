@@ -76,6 +76,8 @@ from etcdmeta.records.transaction import RawHeader
 _ANSWER_MARGIN = 1.0
 """The driver ends every request at its deadline. This number of seconds later the follower stops waiting for an
 answer."""
+_SIGNS_OF_RECOVERY = frozenset({"destroyed", "alarms", "restores"})
+"""The counters of the warnings that a recovery causes, because it deletes all records and begins a new history."""
 
 
 class Follower:
@@ -131,6 +133,8 @@ class Follower:
         self._list_revision = 0
         self._unverified_list: Snapshot | None = None
         self._acknowledged: messages.CommitAcknowledged | None = None
+        self._replaced_epoch: int | None = None
+        """Set while this process recovers the cluster."""
         self._revisions: deque[Revision] = deque()
         """Revisions from the watch that are not published yet."""
         self._held_events = 0
@@ -146,6 +150,7 @@ class Follower:
             messages.InconsistencyFound: self._on_inconsistency_found,
             messages.WatchLate: self._on_watch_late,
             messages.CommitAcknowledged: self._on_commit_acknowledged,
+            messages.RecoveryExpected: self._on_recovery_expected,
             messages.EndpointsChanged: self._on_endpoints_changed,
             messages.ListPage: self._on_list_page,
             messages.ListEnded: self._on_list_ended,
@@ -420,6 +425,13 @@ class Follower:
     def _on_commit_acknowledged(self, item: messages.CommitAcknowledged) -> None:
         self._acknowledged = item
 
+    def _on_recovery_expected(self, item: messages.RecoveryExpected) -> None:
+        self._expect_recovery(item.replaced_epoch)
+
+    def _expect_recovery(self, replaced_epoch: int | None) -> None:
+        self._replaced_epoch = replaced_epoch
+        self._connection.muted_counters = frozenset() if replaced_epoch is None else _SIGNS_OF_RECOVERY
+
     def _acknowledged_commit_answered(self, pending: PendingRead, item: messages.ReadAnswered) -> None:
         """If the ledger entry is missing, etcd was restored. Only a list can show that it was pruned instead."""
         listing, revision = self._unverified_list, pending.commit_revision
@@ -594,6 +606,9 @@ class Follower:
     def _publish(self, outcome: Accepted, *, joined: bool) -> None:
         if self._acknowledged and self._acknowledged.position.epoch != outcome.snapshot.position.epoch:
             self._acknowledged = None
+        cluster = outcome.snapshot.cluster
+        if self._replaced_epoch is not None and cluster is not None and cluster.epoch != self._replaced_epoch:
+            self._expect_recovery(None)
         self._connection.actions.append(messages.Publish(outcome.snapshot, outcome.changes, joined, outcome.events))
         self._connection.report_quarantined(outcome.snapshot)
 

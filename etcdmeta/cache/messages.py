@@ -150,6 +150,16 @@ class CommitAcknowledged:
 
 
 @dataclass(slots=True)
+class RecoveryExpected:
+    """The store replaces the cluster's records. The follower does not warn of that until it publishes the new ones.
+
+    ``replaced_epoch``: that of the records in etcd. None if no records are replaced, or not any more.
+    """
+
+    replaced_epoch: int | None
+
+
+@dataclass(slots=True)
 class EndpointsChanged:
     """Members were added to etcd, or removed. ``endpoints``: all that are to be used from now on."""
 
@@ -241,6 +251,7 @@ Input = (
     | InconsistencyFound
     | WatchLate
     | CommitAcknowledged
+    | RecoveryExpected
     | EndpointsChanged
     | ListPage
     | ListEnded

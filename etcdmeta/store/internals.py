@@ -103,6 +103,10 @@ class StoreInternals:
             self._cache.check_open()
             raise WaitTimedOut("the local cache did not catch up in time", remedy="look at `etcdmeta health`")
 
+    def expecting_recovery(self, replaced_epoch: int | None) -> AbstractContextManager[None]:
+        """See `LocalCache.expecting_recovery`."""
+        return self._cache.expecting_recovery(replaced_epoch)
+
     def report_late_watch(self) -> None:
         """See `LocalCache.report_late_watch`."""
         self._cache.report_late_watch()

@@ -18,7 +18,8 @@ import random
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -366,7 +367,7 @@ class LocalCache:
             raise ClusterRestored(
                 f"etcd was restored from a backup, or lost data: {anomaly}",
                 rule="the local cache reads all records again before it answers",
-                remedy="try again",
+                remedy="try again; if this lasts, see `etcdmeta health`",
             )
 
     def wait_for_newer(self, snapshot: Snapshot, deadline: float) -> bool:
@@ -468,6 +469,19 @@ class LocalCache:
     def relist(self, reason: str) -> None:
         """Read all records again, because the cache seems to differ from etcd."""
         self._handle(messages.InconsistencyFound(reason))
+
+    @contextmanager
+    def expecting_recovery(self, replaced_epoch: int | None) -> Iterator[None]:
+        """Do not warn of the recovery that the block carries out. See `messages.RecoveryExpected`.
+
+        The follower can notice the recovery after the block has ended, so only a failure withdraws the notice.
+        """
+        self._handle(messages.RecoveryExpected(replaced_epoch))
+        try:
+            yield
+        except BaseException:
+            self._handle(messages.RecoveryExpected(None))
+            raise
 
     @uninterrupted
     def report_late_watch(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -286,3 +287,11 @@ def test_each_restore_of_one_backup_has_positions_of_its_own(cluster: LocalClust
         epochs.add(store.snapshot().position.epoch)
         store.accept_restore()
     assert len(epochs) == 2
+
+
+def test_a_consistent_read_names_the_revisions_of_a_restore_in_words(late: MetaStore) -> None:
+    with pytest.raises(errors.ClusterRestored) as refusal:
+        late.read_consistent()
+    assert re.search(
+        r": etcd's last commit is at revision \d+, but it had another one at revision \d+$", refusal.value.message
+    )
