@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import logging
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any, TextIO
@@ -32,14 +32,20 @@ def log_fields(**fields: object) -> dict[str, Any]:
 
 
 @contextmanager
-def logging_to(stream: TextIO, *, format: str = "text", level: int = logging.INFO) -> Iterator[None]:  # noqa: A002
+def logging_to(
+    stream: TextIO,
+    *,
+    format: str = "text",  # noqa: A002
+    level: int = logging.INFO,
+    complete: Callable[[str], str] = str,
+) -> Iterator[None]:
     """Writes log lines to ``stream`` while the block runs. ``format``: ``text`` or ``json``.
 
     ``level`` applies to our own logger; from libraries only warnings and errors are logged. Exceptions that end a
-    thread are logged, too.
+    thread are logged, too. ``complete`` adds the connection flags to the commands that a message suggests.
     """
     handler = logging.StreamHandler(stream)
-    handler.setFormatter(_LogFormatter(as_json=format == "json"))
+    handler.setFormatter(_LogFormatter(as_json=format == "json", complete=complete))
     before = [(logger := logging.getLogger(name), logger.level, logger.propagate) for name in LOGGERS]
     hook = threading.excepthook
     for logger, _, _ in before:
@@ -68,9 +74,10 @@ class _LogFormatter(logging.Formatter):
     """``time=2026-11-23T12:00:00.000Z level=info logger=etcdmeta.agent message="…" …``, or a JSON object with the same
     fields."""
 
-    def __init__(self, *, as_json: bool) -> None:
+    def __init__(self, *, as_json: bool, complete: Callable[[str], str]) -> None:
         super().__init__()
         self._as_json = as_json
+        self._complete = complete
 
     def format(self, record: logging.LogRecord) -> str:
         time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
@@ -78,7 +85,7 @@ class _LogFormatter(logging.Formatter):
             "time": time.replace("+00:00", "Z"),
             "level": record.levelname.lower(),
             "logger": record.name,
-            "message": record.getMessage(),
+            "message": self._complete(record.getMessage()),
         }
         for name, value in getattr(record, _FIELDS_ATTRIBUTE, {}).items():
             if value is not None:

@@ -16,7 +16,6 @@ from etcdmeta.cli.runtime.exit_codes import INTERRUPTED, USAGE, report_error, re
 from etcdmeta.cli.runtime.session import CliSession, Declined
 from etcdmeta.cli.tree import COMPLETE_VARIABLE
 from etcdmeta.errors import InvalidInput
-from etcdmeta.report.printed_commands import add_connection_flags
 
 if TYPE_CHECKING:
     from typer.exceptions import TyperException
@@ -78,7 +77,7 @@ def run(session: CliSession, arguments: list[str], program: Program | None = Non
             session.stderr.write("\x1b[0m\x1b[?25h\n")
         # A command that was interrupted while it was committed has a note that names its operation.
         message = "\n".join(["interrupted", *getattr(interrupt, "__notes__", ())])
-        session.stderr.write(add_connection_flags(message, session.flags) + "\n")
+        session.stderr.write(session.complete_commands(message) + "\n")
         return INTERRUPTED
     except Exception as error:  # noqa: BLE001  every error has its exit code
         return report_error(session, error)

@@ -17,7 +17,13 @@ from etcdmeta.agent import AgentConfig
 from etcdmeta.agent.datadir import find_agent_directory
 from etcdmeta.agent.jobs import check_jobs
 from etcdmeta.agent.process import run as run_process
-from etcdmeta.cli.commands.agent import AgentOptions, complete_options, configure_agent, logging_to_stderr
+from etcdmeta.cli.commands.agent import (
+    AgentOptions,
+    adapt_suggested_commands,
+    complete_options,
+    configure_agent,
+    logging_to_stderr,
+)
 from etcdmeta.cli.main import Program, main
 from etcdmeta.cli.runtime.app import Subcommand, single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession
@@ -117,6 +123,7 @@ def run_node_program(
             shared.log_ignored()
             grace, verify_every = _parse_grace(options.grace), _parse_period(options.verify_every)
             config, completed = _configure(session, given), complete_options(session, given)
+            adapt_suggested_commands(session, config)
             storage = _open_storage(make_storage, Path(completed.data_dir or "", "shards"))
             if isinstance(storage, ColumnStorage):
                 share_memory_between_threads()

@@ -14,6 +14,7 @@ MAJORITY_RULE = "etcd has a leader only while a majority of its members run and 
 PEERS_ENDPOINT = "peers"
 """The endpoint of an agent's `FallbackStrategy` that represents all other agents. It is not an address."""
 NO_MAJORITY = "etcd has no majority"
+IF_MAJORITY_IS_LOST = "if most members are lost for good, follow `etcdmeta help recovery`"
 RESTORED_DATA = "the data shown is from a restored etcd; see `etcdmeta health`"
 
 
@@ -67,7 +68,7 @@ def timed_out(message: str, endpoint: str) -> Unavailable:
 
 def no_leader(endpoint: str) -> Unavailable:
     """The error of a member that runs, but has no leader."""
-    remedy = "start the other members, or check the network between them"
+    remedy = f"start the other members, or check the network between them; {IF_MAJORITY_IS_LOST}"
     return Unavailable(f"{endpoint}: no leader", value=endpoint, rule=MAJORITY_RULE, remedy=remedy)
 
 

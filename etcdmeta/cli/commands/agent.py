@@ -14,6 +14,7 @@ import typer
 
 from etcdmeta.cli.runtime.app import command_group, subcommand
 from etcdmeta.cli.runtime.parse import parse_weight
+from etcdmeta.cli.runtime.service_flags import select_service_flags
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.cli.runtime.settings import parse_seconds
 from etcdmeta.errors import ConfigurationInvalid
@@ -199,6 +200,7 @@ def run(session: CliSession, options: AgentOptions) -> None:
 
     with logging_to_stderr(session):
         config = configure_agent(session, complete_options(session, options))
+        adapt_suggested_commands(session, config)
         run_process(StandaloneAgent(config, routes=page_routes))
 
 
@@ -207,7 +209,14 @@ def logging_to_stderr(session: CliSession) -> AbstractContextManager[None]:
     from etcdmeta.agent.logs import logging_to
 
     level = logging.WARNING if session.quiet else logging.DEBUG if session.verbosity else logging.INFO
-    return logging_to(session.stderr, format=session.settings.get("log-format") or "text", level=level)
+    log_format = session.settings.get("log-format") or "text"
+    return logging_to(session.stderr, format=log_format, level=level, complete=session.complete_commands)
+
+
+def adapt_suggested_commands(session: CliSession, config: AgentConfig) -> None:
+    """Make the commands in the log and in errors work in another shell, unless the process runs on a terminal."""
+    if not session.stderr.isatty():
+        session.service_flags = select_service_flags(config, session.settings, session.environ)
 
 
 def configure_agent(session: CliSession, options: AgentOptions) -> AgentConfig:

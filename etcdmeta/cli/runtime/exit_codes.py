@@ -12,7 +12,6 @@ import traceback
 from typing import TYPE_CHECKING, Any
 
 from etcdmeta import errors
-from etcdmeta.report.printed_commands import add_connection_flags
 
 if TYPE_CHECKING:
     from etcdmeta.cli.runtime.session import CliSession
@@ -149,9 +148,9 @@ def _print_error(session: CliSession, message: str, facts: dict[str, Any], code:
     facts = {name: value for name, value in facts.items() if value is not None}
     if isinstance(facts.get("value"), str):
         facts["value"] = mask_urls(facts["value"])
-    message = add_connection_flags(mask_urls(message), session.flags)  # it may repeat an argument that is misplaced
+    message = session.complete_commands(mask_urls(message))  # it may repeat an argument that is misplaced
     if "remedy" in facts:
-        facts["remedy"] = add_connection_flags(facts["remedy"], session.flags)
+        facts["remedy"] = session.complete_commands(facts["remedy"])
     # Not from the settings, because the error may be that these are invalid.
     if (session.flags.get("log_format") or session.environ.get("ETCDMETA_LOG_FORMAT")) == "json":
         line = json.dumps({"level": "error", "message": message, **facts, "exitCode": code}, default=str)

@@ -56,6 +56,7 @@ class CliSession:
         self.stdout = stdout or sys.stdout
         self.stderr = stderr or sys.stderr
         self.flags: dict[str, Any] = {}  # the global options that were given, by name with underscores
+        self.service_flags: Mapping[str, Any] | None = None  # see `etcdmeta.cli.runtime.service_flags`
         self._warnings: deque[str] = deque(maxlen=1000)  # bounded, because a watch may run for days
         self.outage = ""  # why agents are used instead of etcd, if the cause is known
         self.is_from_agents = False  # whether agents are used because etcd does not answer
@@ -138,6 +139,10 @@ class CliSession:
         timeout = self.settings.timeout
         return default if timeout is None else max(0.0, timeout - (time.monotonic() - self._started_at))
 
+    def complete_commands(self, text: str) -> str:
+        """Return the text with the connection flags in each command that it suggests."""
+        return add_connection_flags(text, self.flags if self.service_flags is None else self.service_flags)
+
     def note(self, text: str, level: str = "info", **fields: str) -> None:
         """Write a message to stderr. With ``--quiet`` only the levels "warning" and "error" are written.
 
@@ -147,7 +152,7 @@ class CliSession:
             self._warnings.append(text)
         if self.quiet and level not in ("warning", "error"):
             return
-        text = add_connection_flags(text, self.flags)
+        text = self.complete_commands(text)
         if self.flags.get("log_format") == "json" or self.settings.get("log-format") == "json":
             text = json.dumps({"level": level, **fields, "message": text})
         else:
@@ -273,7 +278,7 @@ class CliSession:
 
     def _warn_about_source(self, store: MetaStore, etcd_problem: str, *, is_screen: bool) -> None:
         """``etcd_problem``: why the store uses agents although the settings name etcd; "" if it does not."""
-        from etcdmeta.model.outages import RESTORED_DATA, describe_old_data
+        from etcdmeta.model.outages import IF_MAJORITY_IS_LOST, RESTORED_DATA, describe_old_data
 
         fresh = store.freshness()
         is_cut_off = fresh.state != "live"  # an agent that has lost its connection to etcd still serves what it has
@@ -283,6 +288,8 @@ class CliSession:
             parts.append(describe_old_data(fresh.age, agent_problem))
         elif store.latest().has_unaccepted_restore:
             parts.append(RESTORED_DATA)
+        if self.outage:
+            parts.append(IF_MAJORITY_IS_LOST)
         text = "; ".join(parts)
         hold = is_screen and self.stdout.isatty() and self.stderr.isatty()
         if text and hold:
@@ -422,7 +429,7 @@ def confirm(session: CliSession, consequence: str) -> None:
         return
     if not session.can_prompt:
         raise InvalidInput(f"{consequence}; cannot ask for confirmation: not a terminal", remedy="add --yes to confirm")
-    session.stderr.write(session.fit_message(f"{add_connection_flags(consequence, session.flags)}.\nContinue? [y/N] "))
+    session.stderr.write(session.fit_message(f"{session.complete_commands(consequence)}.\nContinue? [y/N] "))
     session.stderr.flush()
     if session.stdin.readline().strip().lower() not in ("y", "yes"):
         raise Declined
