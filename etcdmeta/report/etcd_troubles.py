@@ -23,6 +23,10 @@ from etcdmeta.report.verdicts import Trouble, TroubleKind
 MAX_REVISION_LAG = 5_000
 """A member that is more revisions behind than this is lagging. Smaller differences arise because members are not asked
 at exactly the same time."""
+_REGAIN_MAJORITY = (
+    Advice(remark="More than half of etcd's members must run and reach each other."),
+    Advice("etcdmeta help recovery", "if most members are lost for good"),
+)
 
 
 # --- The endpoints
@@ -84,9 +88,8 @@ def _advise_on_endpoints(found: ClusterHealth) -> list[Advice]:
     errors = found.problems.values()
     remedies = [error.remedy for error in errors if _has_own_cause(error) or silence_of(error) is Silence.FIRST_START]
     steps += [f"{remedy[0].upper()}{remedy[1:]}." for remedy in remedies if remedy]
-    if _may_lack_majority(found):
-        steps.append("More than half of etcd's members must run and reach each other.")
-    return [Advice(remark=step) for step in steps]
+    advice = [Advice(remark=step) for step in steps]
+    return [*advice, *_REGAIN_MAJORITY] if _may_lack_majority(found) else advice
 
 
 def _has_own_cause(error: EtcdMetaError) -> bool:
