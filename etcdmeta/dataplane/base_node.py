@@ -240,9 +240,11 @@ class BaseNode(Agent):
         failing = kind(
             lambda: self.store,
             self._times.lasting_problem,
-            is_live=lambda: self.fence() is not None,
+            is_live=lambda: self._serving is not None and self.fence() is not None,
             is_hindered=self._problems.can_requests_hang,
+            read_time=self.now,
         )
+        self._parts.callback(failing.log.close)
         self._problems.add_source(failing.find_problems)
         return failing
 

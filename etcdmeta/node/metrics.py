@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import aclosing, contextmanager
-from weakref import WeakSet
 
+from aiohttp import web
 from prometheus_client import CollectorRegistry, Counter
 
-from etcdmeta import clock, errors
+from etcdmeta import clock
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH
+from etcdmeta.dataplane.client_requests import find_request_of_route
 from etcdmeta.dataplane.traffic.failing_requests import FailingRequests
+from etcdmeta.dataplane.traffic.failure_log import Operation
 from etcdmeta.dataplane.traffic.load_meter import LoadMeter
 from etcdmeta.dataplane.traffic.metrics import RequestKind, RequestMetrics
-from etcdmeta.dataplane.wire.encoding import is_busy
 from etcdmeta.node.asking.intake import take_admission_time
 from etcdmeta.node.data.batches import count_points, last_key
 from etcdmeta.node.data.streams import Pages
@@ -30,8 +31,6 @@ class NodeMetrics(RequestMetrics):
         super().__init__(registry, load, failing, get_store)
         self._busy_answers = BusyAnswers(registry)
         self._read = Counter("etcdmeta_points_read", "Points that reads have returned to clients.", registry=registry)
-        self._counted: WeakSet[BaseException] = WeakSet()
-        """An error on its way from a call of the node through `admitting` to the port must count only once."""
 
     # --- Calls of the node
 
@@ -41,54 +40,53 @@ class NodeMetrics(RequestMetrics):
         return clock.monotonic() if admitted_at is None else admitted_at
 
     async def reading(self, database: str, pages: Pages) -> Pages:
-        """Passes the pages on. The duration leaves out the time that the client takes between them."""
+        """Passes the pages on. The duration leaves out the time that the client takes between them.
+
+        The caller notes a failure, because a read can also fail before the first page, or while a page is converted.
+        """
         seconds, reached = 0.0, None
-        with self._noting_outcome(RequestKind.READ, database):
-            async with aclosing(pages):
-                while True:
-                    asked_at = clock.monotonic()
-                    page = await anext(pages, None)
-                    seconds += clock.monotonic() - asked_at
-                    if page is None:
-                        break
-                    self._count_read(count_points(page, after=reached))
-                    reached = last_key(page)
-                    try:
-                        yield page
-                    except GeneratorExit:  # The client has all that it wants.
-                        break
+        async with aclosing(pages):
+            while True:
+                asked_at = clock.monotonic()
+                page = await anext(pages, None)
+                seconds += clock.monotonic() - asked_at
+                if page is None:
+                    break
+                self._count_read(count_points(page, after=reached))
+                reached = last_key(page)
+                try:
+                    yield page
+                except GeneratorExit:  # The client has all that it wants.
+                    break
+        self._note_success(Operation.READS, database)
         self._durations[RequestKind.READ].observe(seconds)
 
     def _count_read(self, points: int) -> None:
         self._read.inc(points)
         self._load.count_points(read=points)
 
-    # --- Refusals
+    @contextmanager
+    def deleting(self, database: str) -> Iterator[None]:
+        with self.noting_failure(Operation.DELETIONS, database):
+            yield
+        self._note_success(Operation.DELETIONS, database)
+
+    # --- Failures in routes
 
     @contextmanager
     def admitting(self, database: str) -> Iterator[None]:
-        """Counts a write that is refused before it is written, such as one that cannot be parsed."""
+        """Counts a write that fails before it is written, such as one that cannot be parsed."""
         try:
             yield
-        except errors.EtcdMetaError as error:
-            if not self._is_counted(error):
-                self._count_refusal(RequestKind.WRITE, error, database)
+        except (web.HTTPException, ConnectionError):
+            raise  # Only the port can tell whether these are failures, and whose.
+        except Exception as error:
+            self._record_failure(find_request_of_route(error), Operation.WRITES, database, error)
             raise
 
-    def count_error_answer(self, path: str, error: errors.EtcdMetaError) -> None:
-        """For each error that the port sends to a client. Call this only on the node's event loop."""
+    def count_error_answer(self, path: str, error: BaseException) -> None:
+        """For each request of a client that fails at the port. Call this only on the node's event loop."""
         # The node knows nothing of the author's routes, so it recognises only InfluxDB's paths for writes.
-        kind = RequestKind.WRITE if path in (WRITE_PATH, WRITE_V2_PATH) else RequestKind.OTHER
-        if is_busy(error):
-            self._busy_answers.count(error)
-        if not self._is_counted(error):
-            self._count_refusal(kind, error)
-
-    def _count_refusal(self, kind: RequestKind, error: errors.EtcdMetaError, database: str = "") -> None:
-        self._counted.add(error)
-        super()._count_refusal(kind, error, database)
-
-    def _is_counted(self, error: BaseException) -> bool:
-        """A route may have replaced the error that was counted by one with better advice."""
-        earlier = error.__context__
-        return error in self._counted or (earlier is not None and self._is_counted(earlier))
+        operation = Operation.WRITES if path in (WRITE_PATH, WRITE_V2_PATH) else Operation.OTHER
+        self._busy_answers.count(error)
+        self._record_failure(find_request_of_route(error), operation, "", error)

@@ -23,6 +23,7 @@ from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
 from etcdmeta.dataplane.base_node import BaseNode, EngineParts
 from etcdmeta.dataplane.loop_calls import LoopCalls
 from etcdmeta.dataplane.query_limits import DEFAULT_QUERY_TIMEOUT_SECONDS
+from etcdmeta.dataplane.traffic.failure_log import Operation
 from etcdmeta.dataplane.wire.access import PortAccess
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
@@ -204,7 +205,7 @@ class DatabaseNode(BaseNode):
         that are not safe; its cause is `NodeBusy` if too many writes are waiting. Raises `Unavailable` before the
         start, and `StoreClosed` once the node is stopping.
         """
-        serving = self._require_serving()
+        serving = self._begin_write(database)
         options = WriteOptions(database, policy, min_copies, timeout)
         listed = list(points)  # If the caller's iterator raises an error, that must not count as a failed write.
         with self._node_metrics.writing(database):
@@ -220,7 +221,7 @@ class DatabaseNode(BaseNode):
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
     ) -> None:
         """`write` for asyncio. If the task is cancelled, none of its points are acknowledged."""
-        serving = self._require_serving()
+        serving = self._begin_write(database)
         options = WriteOptions(database, policy, min_copies, timeout)
         listed = list(points)
         with self._node_metrics.writing(database):
@@ -244,7 +245,7 @@ class DatabaseNode(BaseNode):
         The ``points`` of `NotAcknowledged` are the numbers of rows, from 0. A stream is checked as it is read, so its
         beginning may be stored when this raises `PointsRefused`. After any error, the rest of a stream may be unread.
         """
-        serving = self._require_serving()
+        serving = self._begin_write(database)
         options = WriteOptions(database, policy, min_copies, timeout)
         with self._node_metrics.writing(database):
             serving.calls.call(serving.writer.write_table(table, layout, options))
@@ -260,7 +261,7 @@ class DatabaseNode(BaseNode):
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
     ) -> None:
         """`write_columns` for asyncio."""
-        serving = self._require_serving()
+        serving = self._begin_write(database)
         options = WriteOptions(database, policy, min_copies, timeout)
         with self._node_metrics.writing(database):
             await serving.calls.call_async(serving.writer.write_table(table, layout, options))
@@ -285,10 +286,11 @@ class DatabaseNode(BaseNode):
         The iteration raises `ShardUnavailable` if no owner of a shard answers, also after it has yielded rows. It
         raises `DatabaseNotFound`, `PolicyNotFound`, `InvalidTime`, and `Unavailable` without etcd.
         """
-        wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
-        with closing(self._read_pages(wanted)) as pages:
-            for page in pages:
-                yield from _iterate_rows(page)
+        with self._node_metrics.noting_failure(Operation.READS, database):
+            wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
+            with closing(self._read_pages(wanted)) as pages:
+                for page in pages:
+                    yield from _iterate_rows(page)
 
     async def read_async(
         self,
@@ -301,11 +303,12 @@ class DatabaseNode(BaseNode):
         consistent: bool = True,
     ) -> AsyncGenerator[Row, None]:
         """`read` for asyncio: ``async for row in node.read_async(…)``."""
-        wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
-        async with aclosing(self._read_pages_async(wanted)) as pages:
-            async for page in pages:
-                for row in _iterate_rows(page):
-                    yield row
+        with self._node_metrics.noting_failure(Operation.READS, database):
+            wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
+            async with aclosing(self._read_pages_async(wanted)) as pages:
+                async for page in pages:
+                    for row in _iterate_rows(page):
+                        yield row
 
     def read_columns(
         self,
@@ -323,15 +326,17 @@ class DatabaseNode(BaseNode):
         With a ``layout`` that names its fields, it has the points of that measurement, with a column for each tag and
         field. Otherwise it has all rows, in the columns ``time``, ``series``, ``field``, ``version`` and ``value``.
         """
-        shaper = make_shaper(layout)
-        selection = shaper.narrow(check_selection(selection))
-        wanted = WantedRows(database, policy, to_time(start), to_time(end), selection, consistent)
+        with self._node_metrics.noting_failure(Operation.READS, database):
+            shaper = make_shaper(layout)
+            selection = shaper.narrow(check_selection(selection))
+            wanted = WantedRows(database, policy, to_time(start), to_time(end), selection, consistent)
 
         def read_batches() -> Iterator[pa.RecordBatch]:
-            with closing(self._read_pages(wanted)) as pages:
-                for page in pages:
-                    yield from shaper.add(page)
-            yield from shaper.finish()
+            with self._node_metrics.noting_failure(Operation.READS, database):
+                with closing(self._read_pages(wanted)) as pages:
+                    for page in pages:
+                        yield from shaper.add(page)
+                yield from shaper.finish()
 
         return pa.RecordBatchReader.from_batches(shaper.schema, read_batches())
 
@@ -347,20 +352,22 @@ class DatabaseNode(BaseNode):
         consistent: bool = True,
     ) -> AsyncGenerator[pa.RecordBatch, None]:
         """`read_columns` for asyncio: ``async for batch in node.read_columns_async(…)``."""
-        shaper = make_shaper(layout)
-        selection = shaper.narrow(check_selection(selection))
-        wanted = WantedRows(database, policy, to_time(start), to_time(end), selection, consistent)
+        with self._node_metrics.noting_failure(Operation.READS, database):
+            shaper = make_shaper(layout)
+            selection = shaper.narrow(check_selection(selection))
+            wanted = WantedRows(database, policy, to_time(start), to_time(end), selection, consistent)
 
         def shape(page: Batch) -> list[pa.RecordBatch]:
             return list(shaper.add(page))
 
-        async with aclosing(self._read_pages_async(wanted)) as pages:
-            async for page in pages:
-                # Without a layout, a page only loses a column, which is not worth a change of threads.
-                for batch in shape(page) if layout is None else await run_in_thread(shape, page):
-                    yield batch
-        for batch in shaper.finish():
-            yield batch
+        with self._node_metrics.noting_failure(Operation.READS, database):
+            async with aclosing(self._read_pages_async(wanted)) as pages:
+                async for page in pages:
+                    # Without a layout, a page only loses a column, which is not worth a change of threads.
+                    for batch in shape(page) if layout is None else await run_in_thread(shape, page):
+                        yield batch
+            for batch in shaper.finish():
+                yield batch
 
     def query(
         self,
@@ -386,9 +393,9 @@ class DatabaseNode(BaseNode):
         Raises the errors of `read`, `InvalidQuery` if a storage refuses the request, `QueriesUnsupported` if no owner
         of a shard can answer queries, and `QueryTimedOut` after ``timeout`` seconds.
         """
-        wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
-        serving = self._require_serving()
         with self._node_metrics.querying(database):
+            wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
+            serving = self._require_serving()
             return serving.calls.call(serving.make_query(wanted, request, find).run(timeout))
 
     async def query_async(
@@ -405,9 +412,9 @@ class DatabaseNode(BaseNode):
         consistent: bool = True,
     ) -> pa.Table:
         """`query` for asyncio. Cancelling the task ends the query on all owners."""
-        wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
-        serving = self._require_serving()
         with self._node_metrics.querying(database):
+            wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
+            serving = self._require_serving()
             return await serving.calls.call_async(serving.make_query(wanted, request, find).run(timeout))
 
     def list_series(
@@ -432,9 +439,9 @@ class DatabaseNode(BaseNode):
 
         Raises the errors of `read`, `InvalidQuery` if the list is too large, and `QueryTimedOut`.
         """
-        wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
-        serving = self._require_serving()
         with self._node_metrics.querying(database):
+            wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
+            serving = self._require_serving()
             return serving.calls.call(serving.make_listing(wanted, only).run(timeout))
 
     async def list_series_async(
@@ -450,9 +457,9 @@ class DatabaseNode(BaseNode):
         consistent: bool = True,
     ) -> pa.Table:
         """`list_series` for asyncio."""
-        wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
-        serving = self._require_serving()
         with self._node_metrics.querying(database):
+            wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
+            serving = self._require_serving()
             return await serving.calls.call_async(serving.make_listing(wanted, only).run(timeout))
 
     def delete(
@@ -482,11 +489,12 @@ class DatabaseNode(BaseNode):
         Raises `DeletionUnsupported`, `ClusterHeld`, `ReadOnly` and the errors of `read` before anything is deleted.
         After `DeletionIncomplete` or `StoreClosed`, some points may be deleted. Repeat the call then.
         """
-        request = DeletionRequest(
-            database, policy, to_time(start), to_time(end), selection, min_copies, dry_run, actor, timeout
-        )
-        serving = self._require_serving()
-        return serving.calls.call(serving.make_deletion(request).run())
+        with self._node_metrics.deleting(database):
+            request = DeletionRequest(
+                database, policy, to_time(start), to_time(end), selection, min_copies, dry_run, actor, timeout
+            )
+            serving = self._require_serving()
+            return serving.calls.call(serving.make_deletion(request).run())
 
     async def delete_async(
         self,
@@ -502,11 +510,16 @@ class DatabaseNode(BaseNode):
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
     ) -> DeletionResult:
         """`delete` for asyncio. If the task is cancelled, some points may be deleted."""
-        request = DeletionRequest(
-            database, policy, to_time(start), to_time(end), selection, min_copies, dry_run, actor, timeout
-        )
-        serving = self._require_serving()
-        return await serving.calls.call_async(serving.make_deletion(request).run())
+        with self._node_metrics.deleting(database):
+            request = DeletionRequest(
+                database, policy, to_time(start), to_time(end), selection, min_copies, dry_run, actor, timeout
+            )
+            serving = self._require_serving()
+            return await serving.calls.call_async(serving.make_deletion(request).run())
+
+    def _begin_write(self, database: str) -> _Serving:
+        with self._node_metrics.noting_failure(Operation.WRITES, database):
+            return self._require_serving()
 
     def _read_pages(self, wanted: WantedRows) -> Generator[Batch, None, None]:
         serving = self._require_serving()

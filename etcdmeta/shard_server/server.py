@@ -16,6 +16,7 @@ from etcdmeta.dataplane.loop_calls import LoopCalls
 from etcdmeta.dataplane.query_limits import DEFAULT_QUERY_TIMEOUT_SECONDS, check_request
 from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.dataplane.traffic.failing_requests import FailingRequests
+from etcdmeta.dataplane.traffic.failure_log import Operation
 from etcdmeta.dataplane.traffic.metrics import RequestMetrics
 from etcdmeta.dataplane.wire.access import PortAccess
 from etcdmeta.errors import EtcdMetaError
@@ -111,7 +112,9 @@ class ShardServer(BaseNode):
         `PointsRefused`, `DatabaseNotFound`, or `NodeBusy` if too many writes are waiting. Raises `Unavailable` before
         the start, and `StoreClosed` once the node is stopping. If the task is cancelled, no entry is acknowledged.
         """
-        serving, listed = self._require_serving(), list(entries)
+        with self._requests.noting_failure(Operation.WRITES, database):
+            serving = self._require_serving()
+        listed = list(entries)  # If the caller's iterator raises an error, that must not count as a failed write.
         with self._requests.writing(database):
             check_entries(listed)
             writing = serving.coordinator.write(database, policy, cut_into_batches(listed), min_copies, timeout)
@@ -137,8 +140,8 @@ class ShardServer(BaseNode):
         the request, if that has more than 1 MB, or if the answers have more than 100 MB. Raises `DatabaseNotFound`,
         `PolicyNotFound`, `InvalidTime`, and `Unavailable` without etcd.
         """
-        serving = self._require_serving()
         with self._requests.querying(database):
+            serving = self._require_serving()
             check_request(request, "split the query")
             question = Question(to_time(start), to_time(end), request)
             return await serving.calls.call_async(serving.coordinator.query(database, policy, question, timeout))

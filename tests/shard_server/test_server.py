@@ -229,3 +229,15 @@ def test_requests_are_counted_and_lasting_failures_reach_the_screens(rig):
     assert "reads" not in rig.run("health").text
     server.storage.before["answer"] = fail
     wait_until(fails_and_is_reported)
+
+
+def test_the_first_failed_request_is_logged_and_counted(rig, caplog):
+    (server,) = rig.start_servers(1)
+    shard = rig.create_shard(replicas=1)
+    write(server, shard, b"first")
+    server.storage.before["answer"] = fail
+    with pytest.raises(errors.ShardUnavailable):
+        query(server, shard)
+    assert f"queries begin to fail (database {shard.database}): " in caplog.text
+    labels = {"operation": "query", "reason": "unavailable"}
+    assert server._metrics.registry.get_sample_value("etcdmeta_refused_requests_total", labels) == 1

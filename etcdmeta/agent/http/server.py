@@ -17,7 +17,8 @@ import ipaddress
 import json
 import logging
 import ssl
-from collections.abc import Awaitable, Callable, Collection, Iterable
+import traceback
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable
 from functools import lru_cache
 from http import HTTPStatus
 from typing import Any
@@ -28,6 +29,7 @@ from aiohttp.http import HttpProcessingError
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
+from etcdmeta import clock
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.http.connection import follow_request
 from etcdmeta.agent.http.cuts import reset_cut_responses
@@ -51,6 +53,7 @@ from etcdmeta.threads import Threads
 
 log = logging.getLogger("etcdmeta.agent")
 
+_TRACEBACK_PAUSE_SECONDS = 60.0
 MAX_CONNECTIONS = 4096
 """Open connections, if the limit of open files allows so many. Each collector keeps one."""
 _MAX_METRICS_THREADS = 4
@@ -84,13 +87,30 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class ServerLog(logging.LoggerAdapter[logging.Logger]):
-    """Keeps malformed requests out of the log: aiohttp quotes them, and they may contain a password."""
+    """Keeps malformed requests out of the log: aiohttp quotes them, and they may contain a password.
+
+    An error that each request raises again gets its traceback only once a minute.
+    """
+
+    def __init__(self, logger: logging.Logger) -> None:
+        super().__init__(logger)
+        self._logged_at: dict[Hashable, float] = {}
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
-        if isinstance(error := kwargs.get("exc_info"), HttpProcessingError | web.RequestPayloadError):
+        error = kwargs.get("exc_info")
+        if isinstance(error, HttpProcessingError | web.RequestPayloadError):
             self.logger.debug("refused a malformed HTTP request: %s", type(error).__name__)
-        else:
+        elif not isinstance(error, BaseException) or self._is_traceback_due(error):
             super().log(level, msg, *args, **kwargs)
+
+    def _is_traceback_due(self, error: BaseException) -> bool:
+        places = [(frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__)]
+        origin, now = (type(error), *places[-1:]), clock.monotonic()
+        self._logged_at = {key: at for key, at in self._logged_at.items() if now - at < _TRACEBACK_PAUSE_SECONDS}
+        if origin in self._logged_at:
+            return False
+        self._logged_at[origin] = now
+        return True
 
 
 class HttpServer:

@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from etcdmeta import clock, errors
+from etcdmeta.dataplane.traffic.failure_log import Cause, FailureLog, Operation
 from etcdmeta.model.entities import NodeProblem, NodeProblemKind
 from etcdmeta.model.node_problems import choose_ids
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.write import SPARE_ETCD_RULE
-from etcdmeta.store import MetaStore
+from etcdmeta.store import MetaStore, SystemClock
 from etcdmeta.supervision import describe_error
 
 _LASTING_FAILURES = 3
@@ -28,6 +29,11 @@ _NOT_OUR_FAULT = (
 )
 _IMPATIENCE = (errors.QueryTimedOut, asyncio.CancelledError)
 """The client chooses both its request and how long it waits. So these count only while the node knows a cause."""
+_ONLY_LOGGED = (errors.NodeBusy, errors.StoreClosed, errors.QueryTimedOut, errors.QueriesUnsupported)
+"""These are no problem that the node reports. But they are no mistake of the client, so the log must have them."""
+_LOG_PAUSE = 4
+"""As a multiple of the time after which failures are lasting."""
+_SYSTEM_CLOCK = SystemClock()
 
 
 class _Subject(NamedTuple):
@@ -74,7 +80,8 @@ class _Failures:
 class FailingRequests:
     """Any thread may use it. ``lasting``: see `AgentTimes.lasting_problem`.
 
-    ``is_live``: whether this node is. ``is_hindered``: whether it has found a problem that lets requests wait in vain.
+    ``is_live``: whether this node is live and has started. ``is_hindered``: whether it has found a problem that lets
+    requests wait in vain. ``read_time`` returns the time of day for the log.
     """
 
     def __init__(
@@ -84,7 +91,9 @@ class FailingRequests:
         *,
         is_live: Callable[[], bool],
         is_hindered: Callable[[], bool],
+        read_time: Callable[[], int] = _SYSTEM_CLOCK.now,
     ) -> None:
+        self.log = FailureLog(_LOG_PAUSE * lasting, read_time)
         self._get_store = get_store
         self._is_live = is_live
         self._is_hindered = is_hindered
@@ -115,7 +124,28 @@ class FailingRequests:
             failures.add(now, self._describe(cause), self._lasting)
             self._failures[subject] = failures
 
+    def log_error(self, operation: Operation, database: str, error: BaseException) -> bool:
+        """Passes a failure to the log, however short it is. Returns False if it is only the client's own mistake."""
+        cause = next((each for each in _list_causes(error) if self._is_logged(operation, each)), None)
+        if cause is None:
+            return False
+        # The error of a deletion could quote a tag, and a tag can name a person.
+        text = type(cause).__name__ if operation is Operation.DELETIONS else self._describe(cause)
+        self.log.note_failure(operation, database if self._exists(database) else "", Cause(type(cause), text))
+        return True
+
+    def _is_logged(self, operation: Operation, cause: BaseException) -> bool:
+        # It is normal to leave a long read. But a write that is given up has usually waited for an owner.
+        is_abandoned_write = operation is Operation.WRITES and isinstance(cause, asyncio.CancelledError)
+        return is_abandoned_write or isinstance(cause, _ONLY_LOGGED) or self._counts(cause)
+
+    def _exists(self, database: str) -> bool:
+        snapshot = self._find_snapshot()
+        return snapshot is not None and _find_database_id(snapshot, database) != 0
+
     def find_problems(self) -> Iterator[NodeProblem]:
+        """The heartbeat calls this regularly, so it also writes the lines of the log that are due."""
+        self.log.write_due_lines()
         now, lasting = clock.monotonic(), self._lasting
         with self._lock:
             self._failures = {key: each for key, each in self._failures.items() if not each.is_over(now, lasting)}
@@ -147,10 +177,15 @@ def _list_causes(error: BaseException) -> list[BaseException]:
 
 
 def _find_subject(snapshot: Snapshot, kind: NodeProblemKind, name: str) -> _Subject:
+    return _Subject(kind, _find_database_id(snapshot, name))
+
+
+def _find_database_id(snapshot: Snapshot, name: str) -> int:
+    """0 if the cache does not have the database."""
     try:
-        return _Subject(kind, snapshot.database(name).id)
+        return snapshot.database(name).id
     except errors.EtcdMetaError:
-        return _Subject(kind, 0)
+        return 0
 
 
 def _lacks_owner(snapshot: Snapshot, cause: BaseException) -> bool:

@@ -18,7 +18,9 @@ from prometheus_client.registry import Collector
 from etcdmeta import clock, errors
 from etcdmeta.agent.metric_families import counter
 from etcdmeta.agent.metrics import DURATION_BUCKETS, MAX_LABELLED_DATABASES
+from etcdmeta.dataplane.client_requests import ClientRequest, find_request_of_call
 from etcdmeta.dataplane.traffic.failing_requests import FailingRequests
+from etcdmeta.dataplane.traffic.failure_log import Operation
 from etcdmeta.dataplane.traffic.load_meter import LoadMeter
 from etcdmeta.dataplane.wire.encoding import is_busy
 from etcdmeta.model.entities import NodeProblemKind
@@ -27,11 +29,12 @@ from etcdmeta.store import MetaStore
 _BUCKETS = (*DURATION_BUCKETS, 30.0, 60.0)
 _BUSY = "busy"
 _OTHER_REASON = "other"
-_REASONS: dict[type[errors.EtcdMetaError], str] = {
+_REASONS: dict[type[BaseException], str] = {
     errors.InvalidInput: "invalid",
     errors.NotFound: "not_found",
     errors.AccessRefused: "denied",
     errors.WaitTimedOut: "timeout",
+    asyncio.CancelledError: "timeout",  # The client has given up.
     errors.Unavailable: "unavailable",
     errors.StoreClosed: "unavailable",
 }
@@ -43,7 +46,21 @@ class RequestKind(StrEnum):
     WRITE = "write"
     READ = "read"
     QUERY = "query"
-    OTHER = "other"  # any other request that the node's port refuses
+    OTHER = "other"  # a deletion, or any other request that the node's port refuses
+
+
+_KINDS = {
+    Operation.WRITES: RequestKind.WRITE,
+    Operation.READS: RequestKind.READ,
+    Operation.QUERIES: RequestKind.QUERY,
+    Operation.DELETIONS: RequestKind.OTHER,
+    Operation.OTHER: RequestKind.OTHER,
+}
+_PROBLEMS = {
+    Operation.WRITES: NodeProblemKind.WRITES_FAIL,
+    Operation.READS: NodeProblemKind.READS_FAIL,
+    Operation.QUERIES: NodeProblemKind.READS_FAIL,
+}
 
 
 class _PointsByDatabase(Collector):
@@ -126,8 +143,9 @@ class RequestMetrics:
     @contextmanager
     def writing(self, database: str) -> Iterator[None]:
         began = self._find_start_of_write()
-        with self._noting_outcome(RequestKind.WRITE, database):
+        with self.noting_failure(Operation.WRITES, database):
             yield
+        self._note_success(Operation.WRITES, database)
         self._durations[RequestKind.WRITE].observe(clock.monotonic() - began)
         self._load.count_write()
 
@@ -149,28 +167,42 @@ class RequestMetrics:
     @contextmanager
     def querying(self, database: str) -> Iterator[None]:
         began = clock.monotonic()
-        with self._noting_outcome(RequestKind.QUERY, database):
+        with self.noting_failure(Operation.QUERIES, database):
             yield
+        self._note_success(Operation.QUERIES, database)
         self._durations[RequestKind.QUERY].observe(clock.monotonic() - began)
 
     def time_storage_call(self, method: str, seconds: float) -> None:
         self._storage_calls.labels(method).observe(seconds)
 
-    # --- Refusals
+    # --- Outcomes
 
     @contextmanager
-    def _noting_outcome(self, kind: RequestKind, database: str) -> Iterator[None]:
-        problem = NodeProblemKind.WRITES_FAIL if kind is RequestKind.WRITE else NodeProblemKind.READS_FAIL
+    def noting_failure(self, operation: Operation, database: str) -> Iterator[None]:
+        """Counts and logs any error of a call of the node. Such blocks must not be nested."""
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:
-            if isinstance(error, errors.EtcdMetaError):
-                self._count_refusal(kind, error, database)
-            self._failing.note_error(problem, database, error)
+            self._record_failure(find_request_of_call(error), operation, database, error)
+            if operation in _PROBLEMS:
+                self._failing.note_error(_PROBLEMS[operation], database, error)
             raise
-        self._failing.note_success(problem, database)
 
-    def _count_refusal(self, kind: RequestKind, error: errors.EtcdMetaError, database: str = "") -> None:
+    def _note_success(self, operation: Operation, database: str) -> None:
+        self._failing.log.note_success(operation, database)
+        if operation in _PROBLEMS:
+            self._failing.note_success(_PROBLEMS[operation], database)
+
+    def _record_failure(
+        self, request: ClientRequest, operation: Operation, database: str, error: BaseException
+    ) -> None:
+        if not request.is_counted:
+            request.is_counted = True
+            self._count_refusal(_KINDS[operation], error, database)
+        if not request.is_logged:
+            request.is_logged = self._failing.log_error(operation, database, error)
+
+    def _count_refusal(self, kind: RequestKind, error: BaseException, database: str) -> None:
         self._refusals.labels(kind, _name_reason(error)).inc()
         if kind is not RequestKind.WRITE:
             return
@@ -180,7 +212,7 @@ class RequestMetrics:
             self._load.count_write()
 
 
-def _name_reason(error: errors.EtcdMetaError) -> str:
+def _name_reason(error: BaseException) -> str:
     if is_busy(error):
         return _BUSY
     if isinstance(error, errors.NotAcknowledged) and error.failures:

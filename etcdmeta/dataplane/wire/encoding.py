@@ -98,7 +98,7 @@ def encode_error(error: errors.EtcdMetaError, status: HTTPStatus | None = None) 
     return web.json_response({"error": format_error(error)}, status=status, headers=headers)
 
 
-def is_busy(error: errors.EtcdMetaError) -> bool:
+def is_busy(error: BaseException) -> bool:
     """Whether the answer tells its receiver to pause."""
     if isinstance(error, errors.NotAcknowledged):
         return any(isinstance(cause, errors.NodeBusy) for _, cause in error.failures)

@@ -22,6 +22,7 @@ from etcdmeta.agent.http.refusal_reasons import add_reasons
 from etcdmeta.agent.http.server import ServerLog
 from etcdmeta.agent.open_files import NODE_PORT_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.dataplane.client_requests import answering_client, has_request_failed
 from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.dataplane.wire import encoding
 from etcdmeta.dataplane.wire.access import PortAccess
@@ -32,6 +33,7 @@ from etcdmeta.errors import (
     InvalidInput,
     MessageTooLarge,
     NodeBusy,
+    NotFound,
     PermissionDenied,
     Unavailable,
 )
@@ -43,6 +45,12 @@ log = logging.getLogger("etcdmeta.node")
 _MAX_ROUTE_BODY_BYTES = 25_000_000
 """What ``request.read()`` accepts in the author's routes. InfluxDB has the same limit."""
 _SHUTDOWN_TIMEOUT_SECONDS = 0.5
+_ERRORS_BY_STATUS: dict[int, type[EtcdMetaError]] = {
+    HTTPStatus.UNAUTHORIZED: PermissionDenied,
+    HTTPStatus.FORBIDDEN: PermissionDenied,
+    HTTPStatus.NOT_FOUND: NotFound,
+    HTTPStatus.SERVICE_UNAVAILABLE: Unavailable,
+}
 
 
 class _OfNode(Protocol):
@@ -57,7 +65,8 @@ class NodePort(ABC, Generic[Shards]):
     """Serves other nodes, and the author's ``routes``, on the event loop on which it is started.
 
     ``wait_for_shards`` returns the node's shards, or raises `Unavailable` if the node does not serve. With
-    ``certificates`` and ``access``, each client must show a certificate.
+    ``certificates`` and ``access``, each client must show a certificate. ``count_error_answer`` gets the path and the
+    error of each request of a client that fails.
     """
 
     def __init__(
@@ -66,7 +75,7 @@ class NodePort(ABC, Generic[Shards]):
         routes: Iterable[web.AbstractRouteDef],
         certificates: ServerCertificates | None,
         access: PortAccess | None,
-        count_error_answer: Callable[[str, EtcdMetaError], None] = lambda _path, _error: None,
+        count_error_answer: Callable[[str, BaseException], None] = lambda _path, _error: None,
     ) -> None:
         node_routes = self._list_node_routes()
         self.node_paths = frozenset(route.path for route in node_routes)
@@ -75,7 +84,7 @@ class NodePort(ABC, Generic[Shards]):
         self._certificates = certificates
         self._access = access
         self._shards: Shards | None = None
-        middlewares = [follow_request, add_reasons, self._check_request, reset_cut_responses]
+        middlewares = [follow_request, add_reasons, self._count_failures, self._check_request, reset_cut_responses]
         application = web.Application(middlewares=middlewares, client_max_size=_MAX_ROUTE_BODY_BYTES)
         application.add_routes(node_routes)
         application.add_routes(routes)
@@ -125,6 +134,31 @@ class NodePort(ABC, Generic[Shards]):
         return context
 
     @web.middleware
+    async def _count_failures(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Counts the failures that `_check_request` does not see: other errors, and a route's own error status."""
+        if self._is_for_nodes(request):
+            return await handler(request)
+        with answering_client():
+            try:
+                response = await handler(request)
+            except web.HTTPException as answer:
+                self._count_status(request, answer.status)
+                raise
+            except Exception as error:
+                has_given_up = isinstance(error, ConnectionError) and has_left(request)
+                self._count_error(request, asyncio.CancelledError() if has_given_up else error)
+                raise
+            self._count_status(request, response.status)
+            return response
+
+    def _count_status(self, request: web.Request, status: int) -> None:
+        """The status says less than an error, so it only counts if no error has."""
+        if status >= HTTPStatus.BAD_REQUEST and not has_request_failed():
+            default = InvalidInput if status < HTTPStatus.INTERNAL_SERVER_ERROR else EtcdMetaError
+            error_class = _ERRORS_BY_STATUS.get(status, default)
+            self._count_error(request, error_class(f"a route has answered with status {status}"))
+
+    @web.middleware
     async def _check_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
             self._check_access(request)
@@ -147,7 +181,7 @@ class NodePort(ABC, Generic[Shards]):
         if self._is_for_nodes(request) and self._shards is not None:
             response.headers[encoding.NODE_HEADER] = str(self._shards.node_id)
 
-    def _count_error(self, request: web.Request, error: EtcdMetaError) -> None:
+    def _count_error(self, request: web.Request, error: BaseException) -> None:
         if not self._is_for_nodes(request):
             self._count_error_answer(request.path, error)
 

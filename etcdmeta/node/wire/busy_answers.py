@@ -1,31 +1,19 @@
-"""`BusyAnswers`: shows an operator that a node refuses the writes of clients, which otherwise only they would see."""
+"""`BusyAnswers`: shows an operator that a node refuses the requests of clients because of too much load."""
 
 from __future__ import annotations
 
-import logging
-import math
-
 from prometheus_client import CollectorRegistry, Counter
 
-from etcdmeta import clock
-from etcdmeta.errors import EtcdMetaError
-
-log = logging.getLogger("etcdmeta.node")
-
-_LOG_INTERVAL_SECONDS = 60.0
+from etcdmeta.dataplane.wire.encoding import is_busy
 
 
 class BusyAnswers:
-    """Belongs to one event loop."""
+    """Counts the answers of the port that tell a client to pause."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._counter = Counter("etcdmeta_busy_answers", "Requests of clients that got NODE_BUSY.", registry=registry)
-        self._total = 0
-        self._next_log_at = -math.inf
 
-    def count(self, refusal: EtcdMetaError) -> None:
-        self._counter.inc()
-        self._total += 1
-        if clock.monotonic() >= self._next_log_at:
-            self._next_log_at = clock.monotonic() + _LOG_INTERVAL_SECONDS
-            log.warning("too much load, writes are refused (%d since the start): %s", self._total, refusal.message)
+    def count(self, refusal: BaseException) -> None:
+        """Ignores other errors."""
+        if is_busy(refusal):
+            self._counter.inc()
