@@ -201,6 +201,8 @@ class _DatabaseSize:
             self._end(walk, None)
         else:
             if walk.is_finished:
+                if self._problem:
+                    log.info("the size of the database's files is known now")
                 self._problem = ""
                 self._end(walk, walk.total_bytes)
 

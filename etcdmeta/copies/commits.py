@@ -64,6 +64,8 @@ class Commits:
         for failures in itertools.count(1):
             try:
                 await self._threads.run(self.execute, *commands)
+                if failures > 1:
+                    log.warning("%s has succeeded now", _list_names(commands))
                 return
             except StoreClosed:
                 raise

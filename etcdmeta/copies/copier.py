@@ -14,6 +14,7 @@ from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy
 from etcdmeta.copies.cancellation import cancel_all, cancel_once
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_failure import SourceFailed, describe_failure
+from etcdmeta.copies.copy_log import CopyLog
 from etcdmeta.copies.copy_progress import ProgressReporter
 from etcdmeta.copies.copy_requests import (
     CopyKey,
@@ -30,7 +31,7 @@ from etcdmeta.copies.headway import Headway, Headways
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.retries import Retries, Retry
 from etcdmeta.copies.transfer_calls import copy_shard
-from etcdmeta.errors import CopyCancelled, InvalidInput, StoreClosed
+from etcdmeta.errors import CopyCancelled, EtcdMetaError, InvalidInput, StoreClosed
 from etcdmeta.model.capabilities import Impairment
 from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.names import format_size
@@ -66,6 +67,7 @@ class Copier(NodeJob):
         """
         self._room = CopyRoom(context)
         self._headways = Headways(context.node_id)
+        self._log = CopyLog(context.node_id)
         context.reservations.on_release(self.wake)
 
     def notice(self, publication: Publication) -> Urgency:
@@ -76,6 +78,7 @@ class Copier(NodeJob):
         await self._forget_ended_copies()
         requested = await self._context.threads.run(self._list_requested)
         snapshot, now = self._context.store.latest(), clock.monotonic()
+        self._log.log_ended(snapshot, requested)
         if self._context.gate is not None and snapshot.has_unaccepted_restore:
             requested = {}  # the gates of the sources would refuse
         self._reporters = {key: reporter for key, reporter in self._reporters.items() if key in requested}
@@ -94,6 +97,9 @@ class Copier(NodeJob):
 
     async def close(self) -> None:
         await cancel_all([*self._running.values(), *self._source_checks.values()])
+        with suppress(EtcdMetaError):  # The store may be closed.
+            self._log.log_ended(self._context.store.latest())
+        self._log.log_stop()
 
     async def _forget_ended_copies(self) -> None:
         """Drops the progress of ended copies. A busy node skips this, because the search can take long."""
@@ -256,11 +262,13 @@ class Copier(NodeJob):
         reporter = self._find_reporter(copy)
         claim = Claim.of(snapshot, copy, context.node_id)
         headway = self._headways.begin_try(copy)
+        self._log.note_try(copy)
         failure = await self._fetch(snapshot, copy, reporter, claim, headway)
         if damage := context.find_damage(shard_id):
             await self._commit_damage(copy, damage)
         elif failure is None:
             self._headways.forget(shard_id)
+            self._log.note_fetched(copy)
             await context.commits.commit(FinishCopy(shard_id=shard_id, node_id=context.node_id, attempt=copy.attempt))
         elif reporter.cancelled is not None:
             log.info("%s", reporter.cancelled.message)
@@ -351,7 +359,7 @@ class Copier(NodeJob):
     async def _commit_failure(self, copy: RequestedCopy, failure: BaseException) -> None:
         """Plans and screens must name the node that is at fault."""
         reason = describe_failure(copy, failure)
-        log.warning("copying shard %d, token %d, failed: %s", copy.shard.id, copy.attempt, reason)
+        self._log.log_failure(copy, reason)
         await self._fail_attempt(copy, reason, by_source=isinstance(failure, SourceFailed))
 
     async def _fail_attempt(self, copy: RequestedCopy, reason: str, *then: BeginCopy, by_source: bool = False) -> None:

@@ -6,6 +6,7 @@ All other code asks that table.
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, assert_never
@@ -35,6 +36,8 @@ class CopyRules:
     - ``trusts_digests``: it skips the windows whose saved digests equal those of the source. Otherwise it forgets them.
     - ``takes_whole_files``: it asks for files before it compares rows.
     - ``makes_room``: it deletes files that were set aside if it needs their space, and fails before the disk is full.
+    - ``outcome``: what the log says when it has finished.
+    - ``log_level``: of that line. A log that has shown why the copy was needed must show its end, too.
     """
 
     adds_shard: bool
@@ -43,6 +46,8 @@ class CopyRules:
     trusts_digests: bool
     takes_whole_files: bool
     makes_room: bool
+    outcome: str
+    log_level: int = logging.INFO
 
 
 def find_copy_kind(owner: ShardOwner | None, attempt: int) -> CopyKind:
@@ -72,6 +77,7 @@ def _describe(kind: CopyKind) -> CopyRules:
                 trusts_digests=False,
                 takes_whole_files=True,
                 makes_room=False,
+                outcome="the node serves the shard",
             )
         case CopyKind.RETURN:
             return CopyRules(
@@ -81,6 +87,7 @@ def _describe(kind: CopyKind) -> CopyRules:
                 trusts_digests=True,
                 takes_whole_files=True,
                 makes_room=False,
+                outcome="the node has caught up, and serves the shard again",
             )
         case CopyKind.HEAL:
             return CopyRules(
@@ -90,6 +97,8 @@ def _describe(kind: CopyKind) -> CopyRules:
                 trusts_digests=False,
                 takes_whole_files=True,
                 makes_room=True,
+                outcome="the copy has healed, and is no longer damaged",
+                log_level=logging.WARNING,
             )
         case CopyKind.MERGE:
             return CopyRules(
@@ -99,6 +108,7 @@ def _describe(kind: CopyKind) -> CopyRules:
                 trusts_digests=False,
                 takes_whole_files=False,  # A running query could meet the deleted rows of a new file.
                 makes_room=False,
+                outcome="the node has the points of both copies",
             )
         case _:
             assert_never(kind)

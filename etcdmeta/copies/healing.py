@@ -251,6 +251,7 @@ class Healing(NodeJob):
                     self._salvaging.add(shard_id)
                     log.info("removing the damaged parts of shard %d", shard_id)
                     await context.salvage(shard_id)
+                    _log_end_of_salvage(shard_id, owner)
                     await self._tell_problem(shard_id, "")
             finally:
                 self._salvaging.discard(shard_id)
@@ -285,6 +286,14 @@ def mark_own_copies(context: JobContext, snapshot: Snapshot, shard_ids: Iterable
         if others := [other.node_id for other in shard.intact_owners() if other.node_id != node_id]:
             marks.append(Mark(shard.id, owner.attempt, others[0]))
     commit_marks(context.store, node_id, marks, reason, lambda: None)
+
+
+def _log_end_of_salvage(shard_id: int, owner: ShardOwner) -> None:
+    name = f"removing the damaged parts of shard {shard_id}"
+    if owner.damage_accepted:
+        log.warning("%s has finished: their points are given up, and the copy is no longer damaged", name)
+    else:
+        log.info("%s has finished: the copy heals when it has caught up", name)
 
 
 def _list_wanted(work: _Work, left_out: Collection[int]) -> dict[int, None]:

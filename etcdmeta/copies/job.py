@@ -63,6 +63,8 @@ class NodeJob(ABC):
         """Each is set if there is news of at least this urgency."""
         self._failed_steps = 0
         self._last_problem = ""
+        self._log_level = logging.INFO
+        """Of the line that says when the failed steps have ended."""
 
     # --- What a job defines
 
@@ -126,16 +128,19 @@ class NodeJob(ABC):
             return Sleep(pause, rest=min(first, pause))
         if self._failed_steps:
             self._context.supervisor.note_success(self.NAME)
-        self._failed_steps, self._last_problem = 0, ""
+            log.log(self._log_level, "%s works again", self.NAME)
+        self._failed_steps, self._last_problem, self._log_level = 0, "", logging.INFO
         return sleep
 
     def _note_failure(self, error: Exception, pause: float) -> None:
         if isinstance(error, Defect) or not isinstance(error, EtcdMetaError):
             self._context.supervisor.note_failure(self.NAME, error, retry_in=pause)
+            self._log_level = logging.WARNING
         elif error.message != self._last_problem:
             self._last_problem = error.message
             is_known = isinstance(error, Unavailable | Fenced)  # The store or the heartbeat warns of these.
             level = logging.INFO if is_known else logging.WARNING
+            self._log_level = max(self._log_level, level)
             log.log(level, "%s will be tried again: %s", self.NAME, error.message)
 
     async def _sleep(self, sleep: Sleep) -> None:

@@ -17,12 +17,14 @@ from etcdmeta.commands.hold import HoldCluster, ReportMerge, RequestMerge
 from etcdmeta.copies.cancellation import cancel_all
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_failure import SourceFailed
+from etcdmeta.copies.copy_kinds import MERGE_ATTEMPT, find_copy_rules
 from etcdmeta.copies.file_inventory import FileInventory, is_restore_news
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.transfer_calls import merge_shard
 from etcdmeta.errors import Refused, WaitTimedOut
 from etcdmeta.model.files_after_restore_record import FileReport, MergeState
 from etcdmeta.model.files_after_restore_rules import MergeStatus, MergeStep, is_merging, merge_status, merge_steps
+from etcdmeta.model.health import format_seconds
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.marks import format_reason, shorten_reason
 from etcdmeta.seconds import check_optional_seconds, check_seconds
@@ -195,13 +197,20 @@ class ShardMerger(NodeJob):
 
     async def _merge(self, step: MergeStep) -> str:
         """Returns why that failed, or ""."""
+        name, began_at = f"merging shard {step.shard_id} from node {step.source}", clock.monotonic()
+        log.info("%s", name)
         try:
             await merge_shard(self._context, step)
+        except asyncio.CancelledError:
+            log.info("%s has ended unfinished: it was interrupted", name)
+            raise
         except Exception as error:  # noqa: BLE001 - the transfer may raise anything
             has_text = isinstance(error, SourceFailed) and str(error)
             reason = shorten_reason(str(error)) if has_text else format_reason(error)
-            log.warning("merging shard %d from node %d failed: %s", step.shard_id, step.source, reason)
+            log.warning("%s failed: %s", name, reason)
             return reason
+        rules, duration = find_copy_rules(None, MERGE_ATTEMPT), format_seconds(clock.monotonic() - began_at)
+        log.log(rules.log_level, "%s has finished after %s: %s", name, duration, rules.outcome)
         return ""
 
     def _is_wanted(self, epoch: int, step: MergeStep) -> bool:

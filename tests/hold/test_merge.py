@@ -149,3 +149,13 @@ def test_a_gate_that_is_newer_than_the_backup(site):
         site.store.execute(SetGateUse(node_id=3, uses_gate=False))
         site.store.accept_restore()
         assert merge_copies(site.store).is_complete
+
+
+@pytest.mark.long
+def test_the_log_has_the_end_of_each_merged_copy(site, caplog):
+    caplog.set_level("INFO", "etcdmeta")
+    diverge(site)
+    with gated(site, 1, 2, 3):
+        assert merge_copies(site.store, timeout=TIMEOUT).is_complete
+    lines = [message for message in caplog.messages if message.startswith("merging shard")]
+    assert (len(lines), sum("has finished" in line for line in lines)) == (10, 5)

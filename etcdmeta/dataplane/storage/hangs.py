@@ -108,5 +108,8 @@ class HangWatch:
             self._slowest_scans[call.shard_id] = timer.seconds
         self._hanging.remove(call.shard_id)
         self.stuck.pop(call.shard_id, None)
-        if not self._hanging and self._reports is not None:
+        if self._hanging:
+            return
+        log.warning("the storage no longer hangs")
+        if self._reports is not None:
             self._reports.clear_storage_problem(StorageProblemKind.HANGS)
