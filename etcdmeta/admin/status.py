@@ -44,17 +44,28 @@ class HealthReport:
 
 
 def health(
-    store: MetaStore, *, timeout: float = ASK_SECONDS, quota: int = DEFAULT_QUOTA_BYTES, lenient: bool = False
+    store: MetaStore,
+    *,
+    timeout: float = ASK_SECONDS,
+    quota: int = DEFAULT_QUOTA_BYTES,
+    lenient: bool = False,
+    critical_shards: bool = False,
 ) -> HealthReport:
     """Check etcd, the local cache, the nodes and the shards. An etcd that does not answer is a verdict, not an error.
 
     ``quota``: etcd's quota in bytes, for members that do not report theirs.
     ``lenient``: troubles of copies, plans, disks and storage are only warnings, as long as every shard is served.
+    ``critical_shards``: an unavailable shard makes the verdict unavailable, and not only degraded.
     Raises `AccessRefused` and `SchemaTooNew`.
     """
     check_seconds(timeout)
     found, troubles = collect_health(
-        store, are_agents=uses_agents(store), timeout=timeout, quota=quota, lenient=lenient
+        store,
+        are_agents=uses_agents(store),
+        timeout=timeout,
+        quota=quota,
+        lenient=lenient,
+        critical_shards=critical_shards,
     )
     return HealthReport(judge(troubles), list_reasons(troubles), list_warnings(troubles), found)
 

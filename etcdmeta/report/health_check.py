@@ -22,7 +22,7 @@ from etcdmeta.report.hold_notices import find_file_warnings, summarise_hold
 from etcdmeta.report.plan_troubles import find_plan_troubles
 from etcdmeta.report.shard_troubles import count_shard_troubles, count_troubled_shards
 from etcdmeta.report.troubles import find_health_troubles
-from etcdmeta.report.verdicts import Trouble, tolerate
+from etcdmeta.report.verdicts import Trouble, escalate_unavailable_shards, tolerate
 
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Snapshot
@@ -30,7 +30,14 @@ if TYPE_CHECKING:
 
 
 def collect_health(
-    store: MetaStore, *, are_agents: bool, timeout: float, quota: int, any_version: bool = False, lenient: bool = False
+    store: MetaStore,
+    *,
+    are_agents: bool,
+    timeout: float,
+    quota: int,
+    any_version: bool = False,
+    lenient: bool = False,
+    critical_shards: bool = False,
 ) -> tuple[ClusterHealth, list[Trouble]]:
     """Return what the endpoints and the cache say, and the troubles in that.
 
@@ -39,6 +46,7 @@ def collect_health(
 
     ``quota``: etcd's quota in bytes, for members that do not report theirs.
     ``any_version``: do not warn about etcd releases with known defects. ``lenient``: see `tolerate`.
+    ``critical_shards``: see `escalate_unavailable_shards`. A lenient verdict counts unavailable shards, too.
     Raises `AccessRefused` and `SchemaTooNew`, because nothing can be judged then.
     """
     from etcdmeta.report.jobs import find_job_troubles, read_jobs
@@ -71,6 +79,8 @@ def collect_health(
             of_records = find_record_warnings(store, found.answering, quota, deadline)
             found = replace(found, warnings=[*found.warnings, *of_history, *of_records])
     troubles = find_health_troubles(found, snapshot, now)
+    if critical_shards:
+        troubles = escalate_unavailable_shards(troubles)
     return found, tolerate(troubles) if lenient else troubles
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import InvalidInput, LimitReached, PlanConflict, PolicyNotFound, Unavailable
-from etcdmeta.model.entities import ShardGroup
+from etcdmeta.model.entities import MAX_NAMED_IDS, NodeProblem, NodeProblemKind, ShardGroup
 from etcdmeta.model.health import (
     CATCHING_UP,
     DAMAGED,
@@ -28,9 +28,10 @@ from etcdmeta.model.health import (
     summarise_health,
 )
 from etcdmeta.model.moves import find_active_moves
+from etcdmeta.model.node_problems import list_problems
 from etcdmeta.model.plans import PlanState, name_kind
 from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_statuses
-from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.placement import UnderusedNode, find_underused_nodes
 from etcdmeta.report.advice import Advice
@@ -62,6 +63,7 @@ class StatusView(NamedTuple):
     - ``troubles``: those of running plans; none with a filter.
     - ``is_from_agents``: agents were asked, because etcd did not answer.
     - ``alarms``: those of etcd, if the caller has asked for them; see `with_alarms`.
+    - ``database_ids``: the databases to which the filter limits the view; None if it names none.
     """
 
     snapshot: Snapshot
@@ -78,6 +80,7 @@ class StatusView(NamedTuple):
     is_watched: bool = False
     is_from_agents: bool = False
     alarms: Sequence[str] = ()
+    database_ids: frozenset[int] | None = None
 
     def with_alarms(self, alarms: Sequence[str]) -> StatusView:
         """While etcd has an alarm, some writes fail although all shards are ok. With a filter, only shards count."""
@@ -93,6 +96,18 @@ class StatusView(NamedTuple):
         if self.summary.verdict is not Health.OK or not self.summary.down:
             return False
         return any(trouble.kind is TroubleKind.NODE_DOWN for trouble in find_status_troubles(self))
+
+    def find_failing_requests(self) -> set[NodeProblemKind]:
+        """Return whether nodes report that writes, reads or both keep failing in the databases of this view."""
+        problems = (problem for node in self.snapshot.nodes() for problem in list_problems(self.snapshot, node.id))
+        kinds = {problem.kind for problem in problems if self._may_concern(problem)}
+        return {kind for kind in (NodeProblemKind.WRITES_FAIL, NodeProblemKind.READS_FAIL) if kind in kinds}
+
+    def _may_concern(self, problem: NodeProblem) -> bool:
+        may_omit_databases = len(problem.database_ids) >= MAX_NAMED_IDS
+        if self.database_ids is None or may_omit_databases:
+            return True
+        return not self.database_ids.isdisjoint(problem.database_ids)
 
     def select(self, shard_ids: Iterable[int]) -> list[ShardStatus]:
         """Return the statuses of these shards in this order, each once."""
@@ -188,7 +203,8 @@ def evaluate_shards(
     stale = snapshot.has_unaccepted_restore or (max_age is not None and info.age > max_age)
     is_cut_off = bool(problem) and not past and (max_age or 0) <= MAX_CACHE_AGE_SECONDS
     builder = ShardStatusBuilder.of(snapshot, now, stale=stale)
-    statuses = ShardSelector(snapshot, shard_filter).evaluate(builder)
+    selector = ShardSelector(snapshot, shard_filter)
+    statuses = selector.evaluate(builder)
     summary = summarise_health(
         statuses, builder.availability, stale=stale or is_cut_off, down_databases=snapshot.down_databases()
     )
@@ -204,6 +220,7 @@ def evaluate_shards(
         problem=problem,
         filtered=filtered,
         past=past,
+        database_ids=selector.find_database_ids(),
         warnings=[
             f"{key.decode('ascii', 'backslashreplace')} cannot be decoded and is left out: {reason}"
             for key, reason in snapshot.unreadable.items()
@@ -275,10 +292,26 @@ class ShardSelector:
             include_deleted=bool(self._criteria.deleted or self._groups or self._shards),
         ).of_kind(self._matches_status)
 
+    def find_database_ids(self) -> frozenset[int] | None:
+        """Return the databases that the filter names, also by a policy, a group or a shard. None if it names none."""
+        snapshot, named = self._snapshot, self._find_named_groups()
+        if not (named or self._databases or self._policies):
+            return None
+        ids = frozenset(d.id for d in snapshot.databases() if self._matches_database(d))
+        return ids & {snapshot.part_of_group(group_id).database_id for group_id in named} if named else ids
+
+    def _matches_database(self, database: DatabaseView) -> bool:
+        if self._databases and database.name not in self._databases:
+            return False
+        return not self._policies or any(policy.id in self._policies for policy in database.policies())
+
+    def _find_named_groups(self) -> set[int]:
+        return self._groups | {self._snapshot.group_of_shard(shard_id).id for shard_id in self._shards}
+
     def _find_groups(self) -> list[int] | None:
         """Return the ids of the groups that may contain selected shards; None if all may."""
         snapshot, criteria = self._snapshot, self._criteria
-        named = self._groups | {snapshot.group_of_shard(shard_id).id for shard_id in self._shards}
+        named = self._find_named_groups()
         by_time = criteria.at or criteria.since is not None or criteria.until is not None
         if not (named or by_time or self._databases or self._policies):
             return None

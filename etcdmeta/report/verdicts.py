@@ -96,6 +96,14 @@ def tolerate(troubles: Iterable[Trouble]) -> list[Trouble]:
     ]
 
 
+def escalate_unavailable_shards(troubles: Iterable[Trouble]) -> list[Trouble]:
+    """The troubles of `health` for a verdict that is unavailable while a shard is, and not only degraded."""
+    return [
+        replace(trouble, severity=Health.UNAVAILABLE) if trouble.kind is TroubleKind.SHARDS else trouble
+        for trouble in troubles
+    ]
+
+
 def list_reasons(troubles: Iterable[Trouble]) -> list[str]:
     """The words of the troubles that count, the worst first."""
     worst_first = sorted(troubles, key=lambda trouble: trouble.severity.severity)

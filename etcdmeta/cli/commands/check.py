@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Annotated, Any
 
 import typer
 from typer.exceptions import TyperException
@@ -38,6 +38,14 @@ _MAX_TEXT_LENGTH = 2048  # characters; older monitoring systems read at most 4 K
 _RELIEF = "`etcdmeta health` says whether `etcdmeta plan rebalance` or `etcdmeta cluster delete-files` relieves a disk"
 """To know which one helps, a rebalance must be planned. That can take longer than a monitoring system waits."""
 
+CriticalShards = Annotated[
+    bool,
+    typer.Option(
+        "--critical-shards",
+        help="Report CRITICAL instead of WARNING while a shard is unavailable, also with --lenient.",
+    ),
+]
+
 
 class _CheckCommand(Subcommand):
     """Reports an invalid command line as a status line."""
@@ -61,7 +69,13 @@ class _CheckCommand(Subcommand):
     epilog="Prints one line in the format of Nagios plugins, whatever --output says. Exit code: 0 OK, 1 WARNING, "
     "2 CRITICAL, 3 UNKNOWN. `etcdmeta health` shows the details.",
 )
-def check(session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion = False, lenient: Lenient = False) -> int:
+def check(
+    session: CliSession,
+    quota: Quota = "2GiB",
+    any_version: AnyVersion = False,
+    lenient: Lenient = False,
+    critical_shards: CriticalShards = False,
+) -> int:
     """Check etcd, the nodes and the shards, for a monitoring system."""
     try:
         size = parse_size(quota)
@@ -72,6 +86,7 @@ def check(session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion = 
             quota=size,
             any_version=any_version,
             lenient=lenient,
+            critical_shards=critical_shards,
         )
     except EtcdMetaError as error:
         status = _CRITICAL if isinstance(error, Unavailable) else _UNKNOWN

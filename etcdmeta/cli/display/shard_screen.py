@@ -28,6 +28,7 @@ from etcdmeta.cli.display.table import (
     verdict_lines,
 )
 from etcdmeta.cli.display.text import escape_unprintable, to_ascii
+from etcdmeta.model.entities import NodeProblemKind
 from etcdmeta.model.health import Health, HealthSummary, OwnerDetails, ShardStatus, format_seconds
 from etcdmeta.model.names import format_policy, name_nodes, pluralize
 from etcdmeta.model.states import OwnerStatus
@@ -123,9 +124,21 @@ def _header(view: StatusView, options: RenderOptions) -> list[str]:
             facts.append("showing what the agents know")
     if view.is_ok_without_nodes:
         first_lines = verdict_lines(Health.UNAVAILABLE, facts, options, word="ALL DOWN")
+    elif word := name_failing_requests(view):
+        first_lines = verdict_lines(Health.DEGRADED, facts, options, word=word)
     else:
         first_lines = verdict_lines(summary.verdict, facts, options)
     return [*first_lines, *join_to_width(_describe_counts(view), " · ", 0, options)]
+
+
+def name_failing_requests(view: StatusView) -> str:
+    """Return the words that replace OK while requests keep failing, or "". With a filter, the verdict stays ok."""
+    failing = view.find_failing_requests() if view.summary.verdict is Health.OK else set()
+    if len(failing) > 1:
+        return "REQUESTS FAIL"
+    if NodeProblemKind.WRITES_FAIL in failing:
+        return "WRITES FAIL"
+    return "READS FAIL" if failing else ""
 
 
 def _describe_nodes(summary: HealthSummary) -> list[str]:
