@@ -139,7 +139,7 @@ groups:
         expr: >-
           round(increase(etcdmeta_lease_losses_total[10m])) >= 3
           and increase(etcdmeta_lease_losses_total[5m]) > 0
-          unless on (job, instance) instance:etcdmeta_in_maintenance
+          unless on (job, instance) max_over_time(instance:etcdmeta_in_maintenance[5m])
           unless on (job, instance) (instance:etcdmeta_node_down and on (job) ALERTS{alertname="EtcdmetaNodeDown", alertstate="firing"})
           unless on (job) max_over_time(job:etcdmeta_unsettled[5m])
         labels:

@@ -340,23 +340,25 @@ class InterruptionHistory:
     Every time except the first is the end of an interruption. With a file the history survives restarts. Problems with
     the file are logged and otherwise ignored: they must not stop the node, and the times of this process still count.
 
-    Times are in nanoseconds since 1970.
+    Times are in nanoseconds since 1970. ``is_planned``: the node is in maintenance, so its return does not count.
     """
 
     def __init__(self, path: Path | None = None) -> None:
         self._path = path
         self._live_since = [] if path is None else _read_live_times(path)
 
-    def interruptions(self, *, becoming_live_at: int | None = None) -> tuple[int, ...]:
+    def interruptions(self, *, becoming_live_at: int | None = None, is_planned: bool = False) -> tuple[int, ...]:
         """Ends of the last `MAX_INTERRUPTIONS` interruptions, oldest first.
 
         ``becoming_live_at``: a time to include that has not been recorded yet.
         """
-        times = self._live_since if becoming_live_at is None else [*self._live_since, becoming_live_at]
+        times = self._live_since if becoming_live_at is None or is_planned else [*self._live_since, becoming_live_at]
         return tuple(times[1:][-MAX_INTERRUPTIONS:])
 
-    def record_live(self, time: int) -> None:
+    def record_live(self, time: int, *, is_planned: bool = False) -> None:
         """Records that the node became live."""
+        if is_planned and self._live_since:  # Without the first start, a later return would be taken for it.
+            return
         self._live_since = [*self._live_since, time][-MAX_INTERRUPTIONS - 1 :]
         if self._path is not None:
             try:

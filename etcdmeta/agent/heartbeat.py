@@ -348,6 +348,8 @@ class Heartbeat:
             return self._handle_failure(
                 Defect(f"unexpected error in the heartbeat of node {self._node_id}: {type(error).__name__}")
             )
+        if self._last_error is not None and self._live_since:
+            log.warning("node %d: can renew its lease and update its record again", self._node_id)
         self._failures_in_a_row, self._last_error = 0, None
         return delay
 
@@ -372,7 +374,10 @@ class Heartbeat:
         since = (self._cluster_clock or self._clock).now()
         if self._cluster_clock is not None:
             self._cluster_clock.ask_with_first_record()
-        record = self._build_record(since, self._interruptions.interruptions(becoming_live_at=since))
+        node = self._store.latest().find_node(self._node_id)
+        is_planned = node is not None and node.is_in_maintenance(since)
+        interruptions = self._interruptions.interruptions(becoming_live_at=since, is_planned=is_planned)
+        record = self._build_record(since, interruptions)
         self._vanished_key = 0
         found = self.key.acquire(encode_record(record))
         if found is not None:
@@ -380,7 +385,7 @@ class Heartbeat:
         self._live_since = since
         self._note_stored(record, asked_at)
         self._waiting_since = None
-        self._interruptions.record_live(since)
+        self._interruptions.record_live(since, is_planned=is_planned)
         log.info("node %d is live as %s, lease %x", self._node_id, self._host, self.key.lease_id)
         return self.key.next_renewal - self._monotonic()
 

@@ -695,7 +695,8 @@ class Liveness(Record):
 
     - ``instance``: a random number that distinguishes processes. ``since``: when this process became live.
     - ``generation``, ``cache_age``: the state of the node's local cache. An age of 0 means that it is up to date.
-    - ``interruptions``: when the node came back after a restart or a lost lease, most recent ones only.
+    - ``interruptions``: when the node came back after a restart or a lost lease, most recent ones only. A return
+      during its maintenance period is left out.
     - ``lease_seconds``: how long the record outlives its last renewal, 0 if unknown.
     - ``clock``: the node's clock when it wrote the record. Cluster services compare it with their own. 0 if unknown,
       and for most nodes of a large cluster.

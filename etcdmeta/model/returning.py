@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import Node
+from etcdmeta.model.entities import Liveness, Node
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 
@@ -33,7 +33,7 @@ def find_returning_nodes(snapshot: Snapshot, now: int) -> frozenset[int]:
     for report in map(snapshot.liveness, snapshot.tables.live_node_ids):
         if report is None or not _is_member(snapshot, report.node_id):
             continue
-        if not (report.interruptions and _is_within(longest, report.since, now)):
+        if not (_was_live_before(snapshot, report, now) and _is_within(longest, report.since, now)):
             return frozenset()
         live.append(report)
     if live and not any(_is_within(RETURN_TIME, report.since, now) for report in live):
@@ -48,6 +48,11 @@ def find_returning_nodes(snapshot: Snapshot, now: int) -> frozenset[int]:
 def _is_member(snapshot: Snapshot, node_id: int) -> bool:
     node = snapshot.find_node(node_id)
     return node is not None and node.state != NodeState.REMOVED
+
+
+def _was_live_before(snapshot: Snapshot, report: Liveness, now: int) -> bool:
+    """Whether this is not the node's first start. A return during a maintenance is not among its interruptions."""
+    return bool(report.interruptions) or snapshot.node(report.node_id).is_in_maintenance(now)
 
 
 def _has_just_lapsed(node: Node, now: int) -> bool:

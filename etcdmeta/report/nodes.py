@@ -46,8 +46,8 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
       each new generation. Then ``generation`` is only a lower bound, and ``lag`` is null.
     - ``cacheAgeSeconds``: age of the data in the node's cache; null if it was never up to date.
     - ``schemaVersion``: the newest version of the stored format that the node's agent supports.
-    - ``interruptions``: how often the node lost its lease or was restarted in the last 10 minutes; from 3 on, it is
-      ``flapping``.
+    - ``interruptions``: how often the node lost its lease or was restarted in the last 10 minutes, outside a
+      maintenance period; from 3 on, it is ``flapping``.
     - ``databaseProblem``: null unless the node is down because the check of its database fails.
     - ``usesGate``: whether its database follows the protocol that loses no points while shards move.
     - ``maintenanceUntil``, ``maintenanceReason``: null unless a maintenance period is running.

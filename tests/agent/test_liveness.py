@@ -614,6 +614,30 @@ def test_a_node_that_restarts_often_is_flapping(scenario: Scenario, tmp_path: Pa
     assert not seen.is_flapping(scenario.clock.now() + 600 * 10**9)
 
 
+@pytest.mark.parametrize("is_first_start_planned", [False, True])
+@pytest.mark.parametrize("has_expired", [False, True], ids=["ended", "expired"])
+def test_only_restarts_outside_a_maintenance_count(
+    scenario: Scenario, tmp_path: Path, is_first_start_planned: bool, has_expired: bool
+) -> None:
+    def restart() -> Liveness:
+        scenario.advance(10)
+        heartbeat = scenario.live_heartbeat(starts=tmp_path / "starts.json")
+        seen = scenario.current_snapshot().liveness(NODE)
+        assert seen is not None
+        heartbeat.key.release()
+        return seen
+
+    if not is_first_start_planned:
+        restart()
+    scenario.join(NODE, maintenance_until=scenario.clock.now() + 60 * 10**9)
+    assert [restart().interruptions for _ in range(4)] == [()] * 4
+    if has_expired:
+        scenario.advance(20)
+    else:
+        scenario.join(NODE)
+    assert [restart().is_flapping(scenario.clock.now()) for _ in range(3)] == [False, False, True]
+
+
 @pytest.mark.parametrize(
     "content", [soak(b""), b"{", b"[]", soak(b'{"becameLive": 3}'), b'{"becameLive": ["x"]}', b"\xff"]
 )

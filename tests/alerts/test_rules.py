@@ -66,7 +66,12 @@ CASES = {
         ],
     ),
     "NotLive": unless_in_maintenance(3, "live: 0", "live: 0 1x3"),
-    "Flapping": unless_in_maintenance(10, "lease_losses_total: 0+1x10", "lease_losses_total: 7x4 8x5"),
+    "Flapping": unless_in_maintenance(
+        10,
+        "lease_losses_total: 0+1x10",
+        "lease_losses_total: 7x4 8x5",
+        f"lease_losses_total: 0+1x4 4x6; {IN_MAINTENANCE}x5 stale",
+    ),
     "Reconnecting": unless_in_maintenance(20, "reconnects_total: 0+10x20", "reconnects_total: 0+1x20"),
     "Relisting": (10, ["relists_total: 0+1x10"], ["relists_total: 9x4 10x5"]),
     "Quarantine": (1, ["quarantined_records: 1"], ["quarantined_records: 0"]),

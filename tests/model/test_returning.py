@@ -30,3 +30,12 @@ def test_a_large_cluster_may_take_longer_while_nodes_keep_returning(nodes, secon
         builder.put(keys.liveness(node_id), Liveness(node_id=node_id, instance=1, since=since, interruptions=(since,)))
     expected = set(range(3, nodes + 1)) if are_others_expected else set()
     assert find_returning_nodes(builder.build(), NOW) == expected
+
+
+@pytest.mark.parametrize(("maintenance_until", "expected"), [(NOW + SECOND, {2}), (0, set())])
+def test_a_node_that_returns_during_its_maintenance_expects_the_others(maintenance_until, expected):
+    builder = SnapshotBuilder()
+    builder.node(Node(id=1, host="h1:1", reports_liveness=True, maintenance_until=maintenance_until))
+    builder.node(Node(id=2, host="h2:1", reports_liveness=True))
+    builder.put(keys.liveness(1), Liveness(node_id=1, instance=1, since=NOW))
+    assert find_returning_nodes(builder.build(), NOW) == expected

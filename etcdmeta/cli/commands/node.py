@@ -74,15 +74,15 @@ def list_(
     """List the nodes, in the order in which they joined.
 
     STATE is live, down, draining, joining (for 10 seconds), unknown (the node never reported), removing or removed. A
-    node that lost its lease or was restarted three times in ten minutes is flapping. GENERATION is the one that the
-    node last reported; LAG is how far that is behind. In a large cluster, most nodes report only "current" or
-    "behind". "(database)" means that the agent runs, but its check of the database fails. "(unreachable)" means that
-    other nodes cannot reach it. "(disk missing)", "(storage hangs)", "(disk unwritable)" and "(disk full)" are what a
-    live node reports about its storage; node show has the ways out. DISK is how full the disk with its shards is, or ?
-    if that is unknown. Above the low watermark (85 %, "> low"), a node gets new shards only if no other can take them.
-    Above the high one (90 %, "> high"), plan rebalance moves shards away from it. SIZE is the sum of its copies.
-    WRITTEN/S and READ/S are the points per second of its clients. "(busy)" means that it refuses writes because of too
-    much load. node show explains "(problem)".
+    node that lost its lease or was restarted three times in ten minutes, outside maintenance, is flapping. GENERATION
+    is the one that the node last reported; LAG is how far that is behind. In a large cluster, most nodes report only
+    "current" or "behind". "(database)" means that the agent runs, but its check of the database fails. "(unreachable)"
+    means that other nodes cannot reach it. "(disk missing)", "(storage hangs)", "(disk unwritable)" and "(disk full)"
+    are what a live node reports about its storage; node show has the ways out. DISK is how full the disk with its
+    shards is, or ? if that is unknown. Above the low watermark (85 %, "> low"), a node gets new shards only if no other
+    can take them. Above the high one (90 %, "> high"), plan rebalance moves shards away from it. SIZE is the sum of its
+    copies. WRITTEN/S and READ/S are the points per second of its clients. "(busy)" means that it refuses writes because
+    of too much load. node show explains "(problem)".
 
     If a terminal cannot show all nodes of a large cluster, it shows every node in trouble, the worst first, and counts
     the others; -o wide lists all.
@@ -263,7 +263,7 @@ def format_node_details(
             ("Agent", item.agent_address or "none"),
             ("Generation", format_generation(snapshot, item) + (remark or f" ({_format_lag(snapshot, item)})")),
             ("Cache", _format_cache_age(item) if is_current else "unknown without etcd"),
-            ("Restarts", f"{item.interruptions or 0} in the last 10 minutes, including lost leases"),
+            ("Restarts", f"{item.interruptions or 0} in the last 10 minutes outside maintenance, with lost leases"),
         ]
     for plan in snapshot.plans():
         if plan.is_active and item.id in plan.subjects:

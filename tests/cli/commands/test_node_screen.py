@@ -147,7 +147,7 @@ def test_the_details() -> None:
     assert "Cache:       70 s old" in screens[2]
     assert "State:       live (flapping)" in screens[5]
     assert "Cache:       never up to date" in screens[5]
-    assert "Restarts:    3 in the last 10 minutes, including lost leases" in screens[5]
+    assert "Restarts:    3 in the last 10 minutes outside maintenance, with lost leases" in screens[5]
 
 
 def node_with_many_shards() -> Snapshot:
