@@ -7,6 +7,8 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 
+from etcdmeta.admin.healing_wait import HealingWait
+from etcdmeta.admin.maintenance import OnWait
 from etcdmeta.admin.operator import Operator
 from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.commands.verification import RequestVerification
@@ -40,12 +42,16 @@ def verify_shards(
     report: Callable[[VerificationProgress], object] = lambda _progress: None,
     patience: float = PATIENCE_SECONDS,
     timeout: float | None = None,
+    on_wait: OnWait | None = None,
 ) -> VerificationResult:
     """Give each serving owner of these shards, or of all, the rows that any other node has. Writes may continue.
 
     Returns when no node can do any more; check ``is_complete``. ``report`` gets the progress. A node that makes no
     progress for ``patience`` seconds counts as one that does not answer. If many nodes verify at once, they
     report less often, and that delay is added.
+
+    It waits for a damaged copy while its healing advances, with the same patience, and then verifies the shard again.
+    ``on_wait`` is told which copies it waits for.
 
     Raises `InvalidInput`, `ShardNotFound`, `ReadOnly`, `Refused` if the cluster is restored meanwhile, and
     `WaitTimedOut` after ``timeout`` seconds. The nodes then finish what they were asked for.
@@ -55,7 +61,13 @@ def verify_shards(
     with before_commit():
         snapshot = require_cluster(store, store.read_consistent(timeout))
     return verify_in_rounds(
-        operator, snapshot, shard_ids, read_after_round=store.read_consistent, report=report, patience=patience
+        operator,
+        snapshot,
+        shard_ids,
+        read_after_round=store.read_consistent,
+        report=report,
+        patience=patience,
+        on_wait=on_wait,
     )
 
 
@@ -67,15 +79,17 @@ def verify_in_rounds(
     read_after_round: Callable[[], Snapshot],
     report: Callable[[VerificationProgress], object],
     patience: float = PATIENCE_SECONDS,
+    on_wait: OnWait | None = None,
 ) -> VerificationResult:
     """Verifies shards like `verify_shards`, beginning with the owners that the consistent ``snapshot`` shows.
 
-    A shard gets another round if its owners have changed during the last one. ``read_after_round`` returns the
-    consistent snapshot that decides this, and may first wait for copies.
+    A shard gets another round if its owners have changed during the last one, as they do when a copy heals.
+    ``read_after_round`` returns the consistent snapshot that decides this, and may first wait for other copies.
     """
     for shard_id in shard_ids or ():
         snapshot.row_of_shard(shard_id)
-    run = _Run(operator, snapshot, patience, report)
+    healings = HealingWait(operator, on_wait)
+    run = _Run(operator, snapshot, patience, report, healings)
     shards = _read_selected(snapshot, shard_ids)
     selected = set(shards if shard_ids is None else shard_ids)
     deleted = selected.difference(shards)
@@ -88,6 +102,8 @@ def verify_in_rounds(
         current = _read_selected(snapshot, shards)
         deleted |= shards.keys() - current.keys()
         changed = {i: shard for i, shard in current.items() if shard.intact_attempts() != shards[i].intact_attempts()}
+        # An answer about damage may come from an intact node, and need not say whose copy it means.
+        failures |= healings.describe_damage(snapshot, current)
         for shard_id in current.keys() - changed.keys():
             if problem := failures.get(shard_id) or _describe_running_copy(current[shard_id]):
                 problems[shard_id] = problem
@@ -108,7 +124,19 @@ def verify_in_rounds(
     damage = run.find_damage(repeated.intersection(verified))
     warnings += [_describe_damage(node_id, damaged) for node_id, damaged in damage.items()]
     healed = sorted(set().union(*damage.values()))
-    return VerificationResult(verified, dict(sorted(problems.items())), differences, warnings, healed, missed)
+    healed_nodes = _find_healed_nodes(snapshot, damage)
+    problems = dict(sorted(problems.items()))
+    return VerificationResult(verified, problems, differences, warnings, healed, missed, healed_nodes)
+
+
+def _find_healed_nodes(snapshot: Snapshot, damage: Mapping[int, Collection[int]]) -> dict[int, list[int]]:
+    """By shard id, the nodes whose copies were damaged and serve again. A copy that was replaced has not healed."""
+    healed: dict[int, list[int]] = {}
+    for node_id, shard_ids in damage.items():
+        for shard in filter(None, map(snapshot.find_shard, shard_ids)):
+            if any(owner.node_id == node_id for owner in shard.intact_owners()):
+                healed.setdefault(shard.id, []).append(node_id)
+    return healed
 
 
 def _list_differences(findings: Collection[tuple[int, Finding]]) -> list[Difference]:
@@ -178,9 +206,15 @@ class _Run:
     """One call of `verify_shards`. It has several rounds if owners change."""
 
     def __init__(
-        self, operator: Operator, start: Snapshot, patience: float, report: Callable[[VerificationProgress], object]
+        self,
+        operator: Operator,
+        start: Snapshot,
+        patience: float,
+        report: Callable[[VerificationProgress], object],
+        healings: HealingWait,
     ) -> None:
         self._operator = operator
+        self._healings = healings
         self._start = start
         self._patience = patience
         self._report_delay = 0.0
@@ -190,12 +224,17 @@ class _Run:
         self._unshared_leftovers: defaultdict[tuple[int, str], set[int]] = defaultdict(set)
 
     def ask_all(self, snapshot: Snapshot, shards: Mapping[int, ShardCopies]) -> dict[int, str]:
-        """Returns why some of the shards are not verified."""
+        """Returns why some of the shards are not verified. It also waits for their damaged copies to heal."""
+        for shard_ids in self._unshared_leftovers.values():
+            shard_ids.difference_update(shards)  # Only the last round of a shard counts.
         obstacles = {i: obstacle for i, shard in shards.items() if (obstacle := find_obstacle(snapshot, shard))}
         holders = _find_holders(snapshot, {i: shard for i, shard in shards.items() if i not in obstacles})
         inquiries = [_Inquiry(self._operator, node_id, ids) for node_id, ids in sorted(holders.items())]
         self._inquiries += inquiries
         self._wait_for_answers()
+        failed = {shard_id: shards[shard_id] for inquiry in inquiries for shard_id in inquiry.failed_shards}
+        self._healings.wait_for_reports(failed, self._patience)
+        self._healings.wait_for_healings(shards, self._patience + self._report_delay)
         reasons: defaultdict[int, list[str]] = defaultdict(list)
         for inquiry in inquiries:
             for shard_id, problem in inquiry.problems.items():
@@ -268,6 +307,7 @@ class _Run:
         warnings = [
             f"the leftover files of node {node_id} are not verified (shard {list_some(sorted(ids))}): {problem}"
             for (node_id, problem), ids in self._unshared_leftovers.items()
+            if ids
         ]
         sent = sum(inquiry.count_sent_rows() for inquiry in self._inquiries)
         if (unlisted := sent - sum(difference.sent_rows for difference in differences)) > 0:
@@ -300,6 +340,8 @@ class _Inquiry:
         self.node_id = node_id
         self.problems: dict[int, str] = {}
         """Why the node has not shared a shard."""
+        self.failed_shards: set[int] = set()
+        """Those of the ``problems`` that the node has tried to share."""
         self._operator = operator
         self._total = len(shard_ids)
         self._unasked = sorted(shard_ids)
@@ -359,7 +401,8 @@ class _Inquiry:
         reasons = {finding.shard_id: finding.problem for finding in answer.findings if finding.problem}
         for shard_id in self._awaited.intersection(answer.failed_shards):
             reason = reasons.get(shard_id) or f"`etcdmeta shard verify {shard_id}` shows why it failed"
-            self.problems[shard_id] = f"node {self.node_id}: {reason}"
+            self.problems[shard_id] = f"node {self.node_id} could not verify it: {reason}"
+            self.failed_shards.add(shard_id)
         self._awaited.difference_update(self._order[: answer.done])
 
     def _follow_newer_request(self, record: Verification) -> None:

@@ -150,14 +150,14 @@ def find_backlog(snapshot: Snapshot, node_id: int) -> CatchUpBacklog:
                 activity.add((shard.id, owner.attempt, 0 if progress is None else progress.updated))
             if not _had_complete_copy(owner):
                 continue
-            if obstacle := _find_obstacle(snapshot, shard, owner):
+            if obstacle := find_catch_up_obstacle(snapshot, shard, owner):
                 blocked.setdefault(obstacle, set()).add(shard.id)
             else:
                 awaited.add(shard.id)
     return CatchUpBacklog(frozenset(awaited), blocked, frozenset(activity))
 
 
-def _find_obstacle(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> str:
+def find_catch_up_obstacle(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> str:
     """What an owner that catches up needs besides time: another node, or an operator. Empty if nothing."""
     if snapshot.has_unaccepted_restore:
         return "etcd was restored, and no operator has accepted that yet"

@@ -201,7 +201,7 @@ def _read_damaged(stage: Stage, shards: Sequence[ExposedShard]) -> None:
 
 
 def _verify(stage: Stage, shards: Sequence[CountedShard]) -> None:
-    """A verification fails if it finds damage. The copy then heals, and the next one succeeds."""
+    """Verifies until it succeeds, because a verification gives up on a healing that pauses for too long."""
     stage.note("run `etcdmeta shard verify` until it succeeds")
     remaining = {shard.id: shard for shard in shards}
 

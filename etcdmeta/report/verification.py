@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.verification_record import format_rows_and_tombstones
 from etcdmeta.report.items import Id, Item, OptionalText
 from etcdmeta.report.listing import GREEN, MAGENTA, RED, Column, LazyItems, Listing, problem_column
@@ -56,6 +56,7 @@ class VerificationResult:
     - ``warnings``: former owners that could not push their rows, and differences that are too many to be listed.
     - ``healed``: the verified shards of which a copy was found damaged meanwhile. The ``warnings`` name the nodes.
     - ``missed_deletions``: like ``differences``, for tombstones instead of rows.
+    - ``healed_nodes``: for the shards in ``healed``, the ids of the nodes whose damaged copies serve again.
     """
 
     verified: Sequence[int]
@@ -64,6 +65,7 @@ class VerificationResult:
     warnings: Sequence[str] = ()
     healed: Sequence[int] = ()
     missed_deletions: Sequence[MissedDeletions] = ()
+    healed_nodes: Mapping[int, Sequence[int]] = field(default_factory=dict)
 
     @property
     def is_complete(self) -> bool:
@@ -105,28 +107,34 @@ class MissingRowsItem(Item):
 
 
 class VerifiedShardItem(Item, kind="ShardVerificationList", plural="shards"):
-    """The verification of a shard. ``problem`` says why it is not ``verified``; more may be ``missing`` then."""
+    """The verification of a shard. ``problem`` says why it is not ``verified``; more may be ``missing`` then.
+
+    ``healedNodes``: the nodes whose copies of a verified shard were damaged, and have healed during the verification.
+    """
 
     shard: Id
     verified: bool
     missing: list[MissingRowsItem]
     problem: OptionalText
+    healed_nodes: tuple[Id, ...] = ()
 
 
 def make_verification_listing(result: VerificationResult, *, only_findings: bool = False) -> Listing[VerifiedShardItem]:
-    """``only_findings``: leave out the verified shards of which no row was missing."""
+    """``only_findings``: leave out the verified shards of which no row was missing and no copy has healed."""
     missing: defaultdict[int, list[MissingRowsItem]] = defaultdict(list)
     for difference in result.differences:
         missing[difference.shard_id].append(MissingRowsItem.of(difference, node=difference.node_id, sent_tombstones=0))
     for missed in result.missed_deletions:
         missing[missed.shard_id].append(MissingRowsItem.of(missed, node=missed.node_id, sent_rows=0, withheld_rows=0))
-    shard_ids = {*result.problems, *(missing if only_findings else result.verified)}
+    with_findings = {*missing, *result.healed_nodes}
+    shard_ids = {*result.problems, *(with_findings if only_findings else result.verified)}
     sources = [
         {
             "shard": i,
             "verified": i not in result.problems,
             "missing": missing.get(i, []),
             "problem": result.problems.get(i),
+            "healed_nodes": tuple(result.healed_nodes.get(i, ())),
         }
         for i in sorted(shard_ids)
     ]
@@ -154,13 +162,14 @@ def make_verification_listing(result: VerificationResult, *, only_findings: bool
 def _name_result(item: VerifiedShardItem) -> str:
     if not item.verified:
         return "not verified"
-    return "repaired" if item.missing else "verified"
+    result = "repaired" if item.missing else "verified"
+    return f"damaged on {name_nodes(item.healed_nodes)}, healed, {result}" if item.healed_nodes else result
 
 
 def _choose_colour(item: VerifiedShardItem) -> str:
     if not item.verified:
         return RED
-    return MAGENTA if item.missing else GREEN
+    return MAGENTA if item.missing or item.healed_nodes else GREEN
 
 
 def _describe_missing(item: VerifiedShardItem) -> str:

@@ -241,8 +241,8 @@ def test_many_shards_take_several_requests_through_an_agent(etcd_cluster, etcd_p
         result = verify(cluster)
     assert result.verified == shards[2:]
     assert result.problems == {
-        shards[0]: "node 1: no answer",
-        shards[1]: f"node 1: `etcdmeta shard verify {shards[1]}` shows why it failed",
+        shards[0]: "node 1 could not verify it: no answer",
+        shards[1]: f"node 1 could not verify it: `etcdmeta shard verify {shards[1]}` shows why it failed",
     }
     assert (result.differences, result.warnings) == ([Difference(shards[4], 2, 1, 2, 0)], [])
 

@@ -47,7 +47,7 @@ def test_a_changed_byte_gives_no_wrong_value_and_heals(cluster, rng, storage):
         shard.write(victim, range(0, 50, 7))
         shard.check_disks(damaged=victim)
 
-    # A verification that finds damage leaves the shard to the catch-up, and names it.
+    # A verification that finds damage waits for the healing, unless the damage is reported very late.
     for _ in range(2):
         for shard in shards:
             shard.wait_until_served_by(victim, intact)

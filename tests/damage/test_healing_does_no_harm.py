@@ -137,12 +137,17 @@ def test_a_verification_sends_no_foreign_row_that_it_has_read_before_the_copy_wa
     async def repair_after_healing(sharing):
         if [owner.node_id for owner in sharing._job.send_to] == [intact.id]:
             await asyncio.to_thread(wait_until, is_discarded, shard.explain)
-        await repair(sharing)
+            try:
+                await repair(sharing)
+            finally:
+                monkeypatch.setattr(CatchingUp, "find_next", find_next)  # The command waits for the healing.
+        else:
+            await repair(sharing)
 
     shard, victim, intact = make_shard(cluster, 2, Storage)
     block = take_block_of_dropped_database(cluster, victim, 200, is_of_older_release=True)
     replace_block(victim.file(shard), 100, block)
-    repair = RowSharing._repair_waiting_pages
+    repair, find_next = RowSharing._repair_waiting_pages, CatchingUp.find_next
     monkeypatch.setattr(RowSharing, "_repair_waiting_pages", repair_after_healing)
     monkeypatch.setattr(CatchingUp, "find_next", lambda _: None)  # a copy would cancel the verification
 

@@ -465,7 +465,7 @@ def test_a_verification_finds_a_changed_byte_and_the_healing_decodes_only_its_fi
     expected, victim = scene.values(scene.source), scene.owners[1]
     scene.change_a_byte(victim, hour=3)
     with noting_decoded_hours() as hours:
-        # A verification does not wait for a healing. Its first report comes after its requests to the nodes.
+        # The first report comes after the requests to the nodes.
         assert scene.verify(report=lambda _: scene.wait_until_healed()).healed == [scene.shard.id]
     assert hours <= {3, 4}  # The search for the end of the damage finds the first row behind it.
     assert scene.values(victim) == expected

@@ -20,7 +20,8 @@ _SECONDS_BETWEEN_NOTES = 10.0
     app,
     "verify",
     epilog="Each node that has rows of a shard sends the serving owners those that they lack, at full speed. An owner "
-    "that has missed a deletion gets it, too, and deletes those points. Writes can continue. Without IDs, the table "
+    "that has missed a deletion gets it, too, and deletes those points. Writes can continue. The command waits for "
+    "a damaged copy while its healing advances, and then verifies the shard again. Without IDs, the table "
     "has only the shards with a finding. Ctrl-C ends only the waiting."
     "\n\nExit code: 0 all are verified, 8 some are not, 124 not done before --timeout.",
 )
@@ -41,8 +42,15 @@ def verify(
             noted_at = time.monotonic()
             session.note(progress.describe())
 
+    def show_wait(text: str) -> None:
+        if session.status_line.enabled:
+            session.status_line.draw(text)
+        else:
+            session.note(text)
+
+    timeout = session.remaining_seconds()
     try:
-        result = verify_shards(store, ids or None, report=show, patience=seconds, timeout=session.remaining_seconds())
+        result = verify_shards(store, ids or None, report=show, patience=seconds, timeout=timeout, on_wait=show_wait)
     finally:
         session.status_line.draw("")
     _, info = session.read_snapshot()

@@ -27,13 +27,13 @@ def test_verify_says_what_was_missing_and_what_is_not_verified(etcd_cli, etcd_cl
         result = etcd_cli("shard", "verify", "2", "3", "-o", "json")
         missing = {"node": "1", "source": "2", "sentRows": 1, "withheldRows": 0, "sentTombstones": 0}
         assert result.items == [
-            {"shard": "2", "verified": True, "missing": [missing], "problem": None},
-            {"shard": "3", "verified": False, "missing": [], "problem": "no owner serves the shard"},
+            {"shard": "2", "verified": True, "missing": [missing], "problem": None, "healedNodes": []},
+            {"shard": "3", "verified": False, "missing": [], "problem": "no owner serves the shard", "healedNodes": []},
         ]
         sent = {"sentRows": 1, "sentTombstones": 0}
         assert result.json["summary"] == {"complete": False, "verified": 1, "notVerified": 1, **sent}
 
         two.points[different].add(-2)
         result = etcd_cli("shard", "verify", "2", "-o", "csv")
-        assert (result.code, result.lines) == (0, ["shard,verified,missing,problem", "2,true,n1:n2:1:0,"])
+        assert (result.code, result.lines) == (0, ["shard,verified,missing,problem,healedNodes", "2,true,n1:n2:1:0,,"])
         assert etcd_cli("shard", "verify", "9").code == 3
