@@ -239,6 +239,6 @@ def test_client_beyond_the_backlog_gets_503_with_retry_after(site, limit, monkey
     assert "node 1 is busy" in json.loads(body)["error"]
     assert (first.result()[0].status, write(3)[0].status) == (204, 204)
     assert node.storage.times(shard.id) == [NOW, NOW + 1, NOW + 3]
-    assert "writes are refused (1 since the start)" in caplog.text
+    assert f"writes begin to fail (database {shard.database}): node {node.node_id} is busy" in caplog.text
     with urlopen(f"http://127.0.0.1:{node.metrics_port}/metrics", timeout=TIMEOUT) as metrics:
         assert b"etcdmeta_busy_answers_total 1.0" in metrics.read()
