@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, check_unsigned
 from etcdmeta.errors import InvalidInput
@@ -37,7 +37,7 @@ _WORDS: Final[Mapping[str, str]] = {
     ProblemKind.DISK_FILLING: "disk above the high watermark on {nodes}",
     ProblemKind.BUSY: "writes refused under load on {nodes}",
     ProblemKind.CLOCK_SKEW: "clock skew on {nodes}",
-    ProblemKind.SHARDS_UNAVAILABLE: "shards unavailable on {others}",
+    ProblemKind.SHARDS_UNAVAILABLE: "shards unavailable on {nodes}",
     ProblemKind.JOB_FAILS: "the job {job} fails on {others}",
     ProblemKind.JOB_CRASHES: "runs of the job {job} end with the death of {others}",
     ProblemKind.JOB_OVERDUE: "a run of the job {job} is overdue on {nodes}",
@@ -49,8 +49,9 @@ class RecordProblem(Command):
     """Records that a lasting problem has begun at ``since``, or with ``until``, that it has ended.
 
     - ``kind``: that of a storage problem or of a node's problem, or a `ProblemKind`.
-    - ``node_ids``: the nodes that have it. It is empty for a problem of the cluster, or of a ``job``.
-    - ``other_node_ids``: some of the nodes that cannot reach those, that own the shards, or that have run the job.
+    - ``node_ids``: the nodes that have it. It is empty for the failures of a ``job``, and for shards without owners.
+    - ``database_id``: the database for which they report it, 0 for none. ``database_ids``: others that it concerns.
+    - ``other_node_ids``: some of the nodes that cannot reach those, or that have run the job.
     - ``times``: how often it has begun in this period. ``is_flapping``: its end is recorded only after a long pause.
 
     Compares and writes nothing but what each commit does.
@@ -62,9 +63,10 @@ class RecordProblem(Command):
 
     kind: str
     since: int
-    until: int = 0
+    until: int | None = None
     node_ids: tuple[int, ...] = ()
     job: str = ""
+    database_id: int = 0
     other_node_ids: tuple[int, ...] = ()
     database_ids: tuple[int, ...] = ()
     cause: str = ""
@@ -76,8 +78,8 @@ class RecordProblem(Command):
         words = _WORDS.get(self.kind, _UNKNOWN_KIND).format(
             kind=self.kind,
             job=self.job,
-            nodes=name_nodes(self.node_ids),
-            others=name_nodes(self.other_node_ids) or "no node",
+            nodes=name_nodes(self.node_ids) or "no node",
+            others=name_nodes(self.other_node_ids),
         )
         summary = self._describe_period(words + self._name_databases(context.snapshot))
         if self.cause:
@@ -96,21 +98,35 @@ class RecordProblem(Command):
         return f"problem began: {words}, at {since}"
 
     def _name_databases(self, snapshot: Snapshot) -> str:
-        names = [quote_name(database.name) for database in snapshot.databases() if database.id in self.database_ids]
+        ids = {self.database_id, *self.database_ids}
+        names = [quote_name(database.name) for database in snapshot.databases() if database.id in ids]
         if not names:
             return ""
         noun = "database" if len(names) == 1 else "databases"
         return f" ({noun} {list_some(names, _MAX_NAMED_DATABASES)})"
 
     def _check_limits(self) -> None:
-        check_unsigned((*self.node_ids, *self.other_node_ids, *self.database_ids, self.times), "id or count")
-        check_unsigned((self.since, self.until), "time", bits=63)
+        check_unsigned((*self.node_ids, *self.other_node_ids, self.database_id, *self.database_ids), "id")
+        check_unsigned([self.times], "count")
+        check_unsigned((self.since, self.until or 0), "time", bits=63)
         _check_length("node_ids", self.node_ids, MAX_NODES)
         _check_length("other_node_ids", self.other_node_ids, MAX_OTHER_IDS)
         _check_length("database_ids", self.database_ids, MAX_OTHER_IDS)
         _check_text("kind", self.kind, MAX_NAME_BYTES)
         _check_text("job", self.job, MAX_NAME_BYTES)
         _check_text("cause", self.cause, MAX_CAUSE_BYTES)
+
+
+def find_recorded_problem(command: str, result: Mapping[str, Any]) -> RecordProblem | None:
+    """Returns the command that has written a ledger entry. None for another command, or without a valid result."""
+    if command != RecordProblem.NAME:
+        return None
+    # A later release may have added fields.
+    known = {name: value for name, value in result.items() if name in RecordProblem.model_fields}
+    try:
+        return RecordProblem(**known)
+    except InvalidInput:  # A void entry has no result.
+        return None
 
 
 def fit_text(text: str, max_bytes: int) -> str:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from etcdmeta.model.clocks import find_clock_offsets
 from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import Liveness, NodeProblemKind
+from etcdmeta.model.entities import Liveness, NodeProblem, NodeProblemKind
 from etcdmeta.model.health import ShardStatusBuilder, format_seconds
 from etcdmeta.model.job_nodes import list_holders, list_liveness
 from etcdmeta.model.jobs import SUSPICIOUS_UNENDED_RUNS, JobRuns
@@ -19,6 +20,9 @@ from etcdmeta.model.shard_statuses import evaluate_statuses
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.model.unreachable import find_report
+
+TIME_TO_REPORT: Final = 30 * SECOND
+"""How long a node may take after its start to report again a problem that has never ended."""
 
 
 class ProblemKind(StrEnum):
@@ -34,18 +38,24 @@ class ProblemKind(StrEnum):
 
 
 class ProblemKey(NamedTuple):
-    """Identifies a problem. ``node_id`` is 0 for one of the whole cluster, or of a job, which moves between nodes."""
+    """Identifies a problem.
+
+    ``node_id`` is 0 for the failures of a job, which moves between nodes, and for shards without owners.
+    ``database_id`` is 0 unless a node reports the problem for a database.
+    """
 
     kind: str
     node_id: int = 0
     job: str = ""
+    database_id: int = 0
 
 
 class Problem(NamedTuple):
     """Something that is wrong now.
 
     - ``since``: by the clock of the node that reports it, 0 if unknown.
-    - ``other_node_ids``: the nodes that cannot reach the node, that own the shards, or that have run the job.
+    - ``other_node_ids``: the nodes that cannot reach the node, or that have run the job.
+    - ``database_ids``: the databases that it concerns, beside that of its key.
     """
 
     key: ProblemKey
@@ -74,20 +84,28 @@ class ClusterProblems:
         yield from self._find_unavailable_shards()
 
     def has_ended(self, problem: Problem) -> bool:
-        """Whether the absence of a problem shows its end. It does not while the nodes that would report it are down."""
+        """Whether the absence of a problem shows its end. It does not while no node could report it."""
         key = problem.key
+        if key.kind == ProblemKind.SHARDS_UNAVAILABLE:
+            return True  # This needs no report.
         if key.job:
-            return key.job in self._held_jobs
-        if key.kind == NodeProblemKind.UNREACHABLE and all(map(self._is_down, problem.other_node_ids)):
+            return key.job in self._held_jobs or not any(self._is_silent(node.id) for node in self._snapshot.nodes())
+        if key.kind == NodeProblemKind.UNREACHABLE and all(map(self._is_silent, problem.other_node_ids)):
             return False
-        return not self._is_down(key.node_id)
+        return not self._is_silent(key.node_id)
 
     def _is_member(self, node_id: int) -> bool:
         node = self._snapshot.find_node(node_id)
         return node is not None and node.state != NodeState.REMOVED
 
-    def _is_down(self, node_id: int) -> bool:
-        return self._is_member(node_id) and self._snapshot.is_live(node_id) is False
+    def _is_silent(self, node_id: int) -> bool:
+        """Whether the node is down, or has only just returned."""
+        if not self._is_member(node_id):
+            return False
+        if self._snapshot.is_live(node_id) is False:
+            return True
+        liveness = self._snapshot.liveness(node_id)
+        return liveness is not None and abs(self._now - liveness.since) < TIME_TO_REPORT
 
     def _find_unreachable_nodes(self) -> Iterator[Problem]:
         """Every report counts, because a cluster of two nodes, or an even partition, never gets a verdict."""
@@ -126,18 +144,18 @@ class ClusterProblems:
                 yield Problem(key, since=holder.report.overdue_since)
 
     def _find_unavailable_shards(self) -> Iterator[Problem]:
+        """Each owner has a problem of its own, so that one lost shard does not hide the outages on other nodes."""
         snapshot = self._snapshot
         statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, self._now))
         unavailable = statuses.of_kind(lambda status: not status.ready)
-        database_ids: set[int] = set()
-        owner_ids: set[int] = set()
+        databases_by_owner = defaultdict[int, set[int]](set)
         for database, policy in unavailable.count_by_policy():
-            database_ids.add(snapshot.database(database).id)
+            database_id = snapshot.database(database).id
             for _, patterns in unavailable.patterns_by_kind((database, policy)):
-                owner_ids.update(*map(nodes_of, patterns))
-        if database_ids:
-            key = ProblemKey(ProblemKind.SHARDS_UNAVAILABLE)
-            yield Problem(key, other_node_ids=frozenset(owner_ids), database_ids=frozenset(database_ids))
+                for owner_id in {owner_id for pattern in patterns for owner_id in nodes_of(pattern) or [0]}:
+                    databases_by_owner[owner_id].add(database_id)
+        for owner_id, database_ids in databases_by_owner.items():
+            yield Problem(ProblemKey(ProblemKind.SHARDS_UNAVAILABLE, owner_id), database_ids=frozenset(database_ids))
 
 
 def _find_own_problems(liveness: Liveness) -> Iterator[Problem]:
@@ -147,9 +165,20 @@ def _find_own_problems(liveness: Liveness) -> Iterator[Problem]:
         yield Problem(ProblemKey(storage.kind, node_id), storage.since, storage.detail)
     for reported in liveness.problems:
         if reported.kind != NodeProblemKind.UNREACHABLE:
-            key = ProblemKey(reported.kind, node_id)
-            yield Problem(key, reported.since, reported.detail, database_ids=frozenset(reported.database_ids))
+            yield from _split_by_database(node_id, reported)
     if level_of(liveness.disk) is DiskLevel.ABOVE_HIGH:
         yield Problem(ProblemKey(ProblemKind.DISK_FILLING, node_id))
     if liveness.load is not None and is_busy(liveness.load):
         yield Problem(ProblemKey(ProblemKind.BUSY, node_id), database_ids=frozenset(liveness.load.refused_database_ids))
+
+
+def _split_by_database(node_id: int, reported: NodeProblem) -> Iterator[Problem]:
+    """Each database has a problem of its own, so that one that fails for days does not hide the others."""
+    if len(reported.database_ids) <= 1:
+        key = ProblemKey(reported.kind, node_id, database_id=max(reported.database_ids, default=0))
+        yield Problem(key, reported.since, reported.detail)
+        return
+    # The report has the beginning of whichever database has failed first, and the cause of the lowest id.
+    for database_id in reported.database_ids:
+        cause = reported.detail if database_id == min(reported.database_ids) else ""
+        yield Problem(ProblemKey(reported.kind, node_id, database_id=database_id), cause=cause)

@@ -27,6 +27,10 @@ _REGAIN_MAJORITY = (
     Advice(remark="More than half of etcd's members must run and reach each other."),
     Advice("etcdmeta help recovery", "if most members are lost for good"),
 )
+_REPLACE_REMOVED_MEMBERS = (
+    Advice(remark="Never start a member with its old data after --force-new-cluster has removed it."),
+    Advice("etcdmeta help recovery", "says how to add new members"),
+)
 
 
 # --- The endpoints
@@ -89,7 +93,16 @@ def _advise_on_endpoints(found: ClusterHealth) -> list[Advice]:
     remedies = [error.remedy for error in errors if _has_own_cause(error) or silence_of(error) is Silence.FIRST_START]
     steps += [f"{remedy[0].upper()}{remedy[1:]}." for remedy in remedies if remedy]
     advice = [Advice(remark=step) for step in steps]
-    return [*advice, *_REGAIN_MAJORITY] if _may_lack_majority(found) else advice
+    if _may_lack_majority(found):
+        return [*advice, *_REGAIN_MAJORITY]
+    if silent and _runs_without_most_endpoints(found):
+        return [*_REPLACE_REMOVED_MEMBERS, *advice]
+    return advice
+
+
+def _runs_without_most_endpoints(found: ClusterHealth) -> bool:
+    """Whether etcd has a leader although most endpoints fail. They cannot all be its members then."""
+    return not found.are_agents and bool(found.running) and 2 * len(found.problems) > len(found.members)
 
 
 def _has_own_cause(error: EtcdMetaError) -> bool:

@@ -18,6 +18,7 @@ from etcdmeta.commands.problem import (
     MAX_NODES,
     MAX_OTHER_IDS,
     RecordProblem,
+    find_recorded_problem,
     fit_text,
 )
 from etcdmeta.model.cluster_size import ClusterSize
@@ -114,9 +115,10 @@ def _make_command(periods: Sequence[ProblemPeriod]) -> RecordProblem:
     return RecordProblem(
         kind=fit_text(joined.key.kind, MAX_NAME_BYTES),
         since=min(problem.since for problem in problems),
-        until=max(period.until for period in periods),
+        until=max(period.until for period in periods) or None,
         node_ids=sorted(problem.key.node_id for problem in problems if problem.key.node_id),
         job=fit_text(joined.key.job, MAX_NAME_BYTES),
+        database_id=joined.key.database_id,
         other_node_ids=sorted(joined.other_node_ids)[:MAX_OTHER_IDS],
         database_ids=sorted(joined.database_ids)[:MAX_OTHER_IDS],
         cause=fit_text(joined.cause, MAX_CAUSE_BYTES),
@@ -129,23 +131,19 @@ def _read_open_periods(store: MetaStore) -> list[ProblemPeriod]:
     """The periods whose beginnings the ledger has, but not their ends."""
     periods: dict[ProblemKey, ProblemPeriod] = {}
     for entry in store.history(limit=None, commands=[RecordProblem.NAME], timeout=_LEDGER_TIMEOUT_SECONDS):
-        if entry.void or entry.command != RecordProblem.NAME:
-            continue
-        # A later release may have added fields.
-        known = {name: value for name, value in entry.result.items() if name in RecordProblem.model_fields}
-        for period in _list_periods(RecordProblem(**known)):
-            periods[period.problem.key] = period
+        if recorded := find_recorded_problem(entry.command, entry.result):
+            periods |= {period.problem.key: period for period in _list_periods(recorded)}
     return [period for period in periods.values() if not period.until]
 
 
 def _list_periods(recorded: RecordProblem) -> Iterator[ProblemPeriod]:
     for node_id in recorded.node_ids or [0]:
         problem = Problem(
-            ProblemKey(recorded.kind, node_id, recorded.job),
+            ProblemKey(recorded.kind, node_id, recorded.job, recorded.database_id),
             recorded.since,
             recorded.cause,
             frozenset(recorded.other_node_ids),
             frozenset(recorded.database_ids),
         )
         streak = FLAPPING_COUNT if recorded.is_flapping else 1
-        yield ProblemPeriod(problem, recorded.until, recorded.times, streak, is_recorded=True)
+        yield ProblemPeriod(problem, recorded.until or 0, recorded.times, streak, is_recorded=True)

@@ -243,12 +243,17 @@ class TouchedKey:
         if self.node_id and _concerns_node(entry, self.node_id):
             return True
         if _is_problem(entry):
-            return self.database_id in entry.result.get("database_ids", ())
+            return self._matches_problem(entry)
         return self.matches(entry.touched)
 
     def matches(self, touched: Iterable[str]) -> bool:
         """``touched``: as in `HistoryEntry.touched`."""
         return any(self._matches(written) for written in touched)
+
+    def _matches_problem(self, entry: HistoryEntry) -> bool:
+        if not self.database_id:
+            return False
+        return self.database_id in (entry.result.get("database_id"), *entry.result.get("database_ids", ()))
 
     def _matches_deletion(self, entry: HistoryEntry) -> bool:
         if entry.result.get("database") != self.database:

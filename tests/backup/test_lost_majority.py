@@ -115,6 +115,7 @@ def test_a_current_survivor_needs_no_recovery_and_grows_to_three_members(site):
     assert "there is nothing to recover" in site.compare_with_agents().messages
     write(site.writer, OLD, NEW, LATER)
     site.check_points()
+    assert "Never start a member with its old data" in site.read_health()
 
     site.add_member(1)
     site.add_member(2)

@@ -10,6 +10,7 @@ from etcdmeta.commands.damage import CountStart, RaiseStartCount
 from etcdmeta.commands.hold import ReportFiles
 from etcdmeta.commands.leftovers import ReportHandOver
 from etcdmeta.commands.plan import AdvanceMove
+from etcdmeta.commands.problem import RecordProblem
 from etcdmeta.commands.replication import BeginCatchUp, MarkMissedWrites
 from etcdmeta.commands.shard import FailOwner, FinishCopy
 from etcdmeta.commands.sizes import ReportSizes
@@ -89,6 +90,25 @@ def test_only_the_table_leaves_the_routine_out(store, etcd_cli):
     assert count("-o", "json") == count("-o", "csv") == (1, 2, 0)
     assert count("--all") == count("--all", "-o", "json") == count("--command", "") == (1, 2, 1)
     assert count("--command", "raise") == (0, 2, 0)
+
+
+def test_programs_get_the_fields_of_a_problem(store, etcd_cli):
+    store.execute(RecordProblem(kind="writes-fail", since=0, until=10**9, node_ids=(2,), database_id=1, cause="x"))
+    ended, earlier = etcd_cli("history", "--db", "w", "--limit", "2", "-o", "json").items
+    assert earlier["problem"] is None
+    assert ended["problem"] == {
+        "kind": "writes-fail",
+        "since": "1970-01-01T00:00:00Z",
+        "until": "1970-01-01T00:00:01Z",
+        "nodeIds": ["2"],
+        "otherNodeIds": [],
+        "databaseIds": ["1"],
+        "job": None,
+        "cause": "x",
+        "times": 1,
+    }
+    assert etcd_cli("history", "-o", "csv").lines[0].endswith(",void,problem")
+    assert etcd_cli("history", "--plan", "9", "-o", "json").items == []
 
 
 def test_a_list_that_does_not_reach_back_far_enough_says_so(store, etcd_cli):

@@ -199,6 +199,15 @@ def test_a_failing_check_floods_no_log_and_a_stop_logs_the_count(etcd_cluster, e
 
 
 @pytest.mark.long
+def test_the_log_counts_each_failed_call_of_one_long_request(etcd_cluster, etcd_prefix, tmp_path, caplog):
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as rig:
+        (node,) = rig.start_nodes(1, routes=make_failing_routes, check_write=check_write)
+        node.store.create_database("broken")
+        node.request("GET", "/twice")
+        node.stop(TIMEOUT)
+    assert "writes have failed (database broken), 2 so far" in caplog.text
+
+
 def test_a_filtered_screen_does_not_begin_with_ok_while_its_requests_fail(rig, caplog):
     def first_words(options):
         answer = rig.run(f"shard status {options}")

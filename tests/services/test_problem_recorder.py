@@ -55,8 +55,8 @@ class Night:
         self._put({keys.node(node.id): node for node in nodes}, Put(keys.GENERATION, encode_generation(1, [])))
         self.report(*range(1, count + 1))
 
-    def report(self, *node_ids, **fields):
-        self._put({keys.liveness(each): Liveness(node_id=each, instance=each, since=1, **fields) for each in node_ids})
+    def report(self, *node_ids, since=1, **fields):
+        self._put({keys.liveness(each): Liveness(node_id=each, instance=1, since=since, **fields) for each in node_ids})
 
     def lose(self, *node_ids):
         self._commit(*(Delete(self.world.keyspace.absolute(keys.liveness(each))) for each in node_ids))
@@ -142,14 +142,18 @@ def test_the_beginning_is_the_one_that_the_node_reports(night):
     assert night.look() == f"problem began: background work fails on n2, at {at(-60)}"
 
 
-def test_the_end_names_each_database_that_was_hit(night):
-    ids = [night.store.create_database(name).id for name in ("a", "b", "c")]
-    for database_ids in ([ids[0]], [ids[1]]):
-        night.report(1, **reporting("reads-fail", database_ids=database_ids))
+def test_a_database_that_keeps_failing_does_not_hide_another(night):
+    a, b, _ = (night.store.create_database(name).id for name in "abc")
+    for database_ids in ([a], [a, b], [a]):
+        night.report(1, **reporting("reads-fail", database_ids=database_ids, since=NOW, detail="KeyError"))
         night.look()
-    night.report(1)
-    assert "reads fail on n1 (databases a, b), from" in night.look()
-    assert [len(night.story("database", name)) for name in "abc"] == [2, 1, 0]
+        night.elect()
+    assert night.story("database", "a") == [f"problem began: reads fail on n1 (database a), at {at(0)}; KeyError"]
+    assert night.story("database", "b") == [
+        f"problem began: reads fail on n1 (database b), at {at(10)}",
+        f"problem ended: reads fail on n1 (database b), from {at(10)} to {at(15)} (5 s)",
+    ]
+    assert night.story("database", "c") == []
 
 
 def test_a_failing_job_is_one_problem_on_all_its_nodes(night):
@@ -167,9 +171,15 @@ def test_a_failing_job_is_one_problem_on_all_its_nodes(night):
     assert "hunter2" not in repr(night.entries())
 
 
-def test_a_job_that_no_node_has_any_more_is_no_news(night):
+def test_the_failures_of_a_job_end_when_no_node_has_it_any_more(night):
     night.store_runs(failures=3, failed_node=1)
+    night.report(1, jobs=(JobReport(name="means"),))
+    night.look()
+    night.lose(1)
+    night.look()
+    assert len(night.story()) == 1
     night.report(1, jobs=(JobReport(name="another"),))
+    assert "problem ended: the job means fails" in night.look()
     assert night.look() == ""
 
 
@@ -183,27 +193,40 @@ def test_shards_without_an_owner_that_serves(night):
     night.look()
     night.report(2)
     night.look()
-    words = "shards unavailable on n1, n2, n3 (database w)"
+    words = "shards unavailable on n3 (database w)"
     assert night.story("node", 3) == [
         f"problem began: {words}, at {at(10)}",
         f"problem ended: {words}, from {at(10)} to {at(15)} (5 s)",
     ]
 
 
+def test_a_lost_shard_does_not_hide_an_outage_on_other_nodes(night):
+    night.store.create_database("w", replicas=1)
+    night.store.create_shard_group("w", "autogen", NOW)
+    night.lose(1)
+    night.look()
+    night.lose(2)
+    night.look(after=3600)
+    night.report(2)
+    assert f"ended: shards unavailable on n2 (database w), from {at(3605)} to {at(3610)}" in night.look()
+    assert len(night.story("node", 1)) == 1
+
+
 @pytest.mark.parametrize(
     ("report", "dying"),
     [(FULL, 2), (reporting("unreachable", node_ids=(3,)), 2), (reporting("unreachable", node_ids=(3,)), 3)],
 )
-def test_a_problem_does_not_end_by_the_death_of_a_node(night, report, dying):
+def test_a_problem_does_not_end_by_the_death_or_the_restart_of_a_node(night, report, dying):
     night.report(2, **report)
     night.look()
     night.report(2)
     night.lose(dying)
     night.look()
-    assert len(night.story()) == 1
-    night.report(dying)
+    night.report(dying, since=NOW + 10 * SECOND)
+    night.look(after=25)
+    assert len(night.story()) == 1, "the node may not have found the problem again yet"
     night.look()
-    assert f"from {at(5)} to {at(15)}" in night.story()[1]
+    assert f"from {at(5)} to {at(40)}" in night.story()[1]
 
 
 def test_the_next_leader_ends_what_the_last_one_began(night):

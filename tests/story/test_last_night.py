@@ -26,6 +26,7 @@ __all__ = ["names"]
 def rig(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
     monkeypatch.setattr(agent, "SERVICE_CLASSES", {"downtime": partial(DowntimeService, interval=0.05)})
     monkeypatch.setattr("etcdmeta.services.job_runs.SAVE_PERIOD_SECONDS", 0)
+    monkeypatch.setattr("etcdmeta.model.lasting_problems.TIME_TO_REPORT", 0)
     times = patient_times(**SOON, job_takeover=0)
     with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=times) as rig:
         yield rig

@@ -14,7 +14,7 @@ from etcdmeta.cli.display.pipes import has_reader
 from etcdmeta.cli.runtime.app import single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.errors import InvalidInput
-from etcdmeta.report.history import HistoryItem, describe_entry, make_history_listing
+from etcdmeta.report.history import describe_entry, make_history_item, make_history_listing
 from etcdmeta.report.parse import check_time_range, parse_id, parse_policy, parse_time_argument
 from etcdmeta.report.text import format_time_to_second
 
@@ -115,7 +115,7 @@ def history(
     unknown at first, and it is proven that it did not happen.
 
     The table leaves out the routine reports of the nodes, and the other formats only their reports of sizes. --all or
-    --command shows them. For the lasting problems alone, use --command 'record problem'.
+    --command shows them. `etcdmeta help last-night` explains the entries about problems.
     """
     actors = frozenset(actor) if actor else None
     commands = tuple(command or ())
@@ -159,7 +159,7 @@ def history(
     )
     session.note("following the history; press Ctrl-C to stop")
     for entry in chain(entries, new_entries):
-        item = HistoryItem.model_validate(entry)
+        item = make_history_item(entry)
         generation = "-" if item.generation is None else item.generation
         line = f"{format_time_to_second(item.time)}  {generation}  {item.actor}  {describe_entry(item)}"
         print_streamed_item(session.output, item, info, line)

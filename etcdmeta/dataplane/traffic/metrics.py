@@ -183,7 +183,11 @@ class RequestMetrics:
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:
-            self._record_failure(find_request_of_call(error), operation, database, error)
+            request = find_request_of_call(error)
+            self._count_once(request, operation, database, error)
+            # One request at the port can make calls for hours, so the log gets each of them.
+            if self._failing.log_error(operation, database, error):
+                request.is_logged = True
             if operation in _PROBLEMS:
                 self._failing.note_error(_PROBLEMS[operation], database, error)
             raise
@@ -196,11 +200,15 @@ class RequestMetrics:
     def _record_failure(
         self, request: ClientRequest, operation: Operation, database: str, error: BaseException
     ) -> None:
+        """Counts and logs an error in a route, unless a call of the same request has done that."""
+        self._count_once(request, operation, database, error)
+        if not request.is_logged:
+            request.is_logged = self._failing.log_error(operation, database, error)
+
+    def _count_once(self, request: ClientRequest, operation: Operation, database: str, error: BaseException) -> None:
         if not request.is_counted:
             request.is_counted = True
             self._count_refusal(_KINDS[operation], error, database)
-        if not request.is_logged:
-            request.is_logged = self._failing.log_error(operation, database, error)
 
     def _count_refusal(self, kind: RequestKind, error: BaseException, database: str) -> None:
         self._refusals.labels(kind, _name_reason(error)).inc()
