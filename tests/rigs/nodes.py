@@ -45,6 +45,16 @@ class Answer(NamedTuple):
     """Both stdout and stderr, in one line."""
 
 
+class _SessionBesideNodes(CliSession):
+    """A command prints the warnings of its process. Here that has the nodes, too, whose lines are not on its screen."""
+
+    _LOGGERS_OF_NODES = ("etcdmeta.agent", "etcdmeta.copies", "etcdmeta.node", "etcdmeta.replication")
+
+    def note(self, text, level="info", **fields):
+        if not fields.get("logger", "").startswith(self._LOGGERS_OF_NODES):
+            super().note(text, level, **fields)
+
+
 class Node(DatabaseNode):
     """Lets a test reach the storage."""
 
@@ -163,7 +173,7 @@ class NodeRig:
         """Runs a command line, given without ``etcdmeta``."""
         settings = {"ETCDMETA_ENDPOINTS": ",".join(self.endpoints), "ETCDMETA_CLUSTER": self.name}
         output = io.StringIO()
-        session = CliSession({"HOME": str(self.folder), **settings}, io.StringIO(), output, output)
+        session = _SessionBesideNodes({"HOME": str(self.folder), **settings}, io.StringIO(), output, output)
         code = run(session, ["--timeout", f"{TIMEOUT:.0f}s", *shlex.split(line)])
         return Answer(code, " ".join(output.getvalue().split()))
 
