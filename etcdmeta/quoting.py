@@ -43,6 +43,12 @@ def quote_text(text: str) -> str:
     return repr(text) if _NEEDS_QUOTES.search(re.sub(QUOTED_TEXT, " ", text)) else text
 
 
+def fit_text(text: str, max_bytes: int) -> str:
+    """Return the text as one printable line, cut to ``max_bytes`` of UTF-8. Other characters become spaces."""
+    printable = "".join(letter if letter.isprintable() else " " for letter in text)
+    return printable.encode()[:max_bytes].decode(errors="ignore")
+
+
 def defuse_formula(text: str) -> str:
     """Put an apostrophe before a text that a spreadsheet would compute."""
     return f"'{text}" if _FORMULA.match(text) else text

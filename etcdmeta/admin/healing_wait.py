@@ -22,7 +22,10 @@ DAMAGE_REPORT_SECONDS = 5.0
 
 
 class _DamagedCopy(NamedTuple):
-    """``obstacle`` completes "does not heal, because …". It is empty if the copy needs only time."""
+    """An owner whose copy is damaged.
+
+    ``obstacle`` completes "does not heal, because …". It is empty if the copy needs only time.
+    """
 
     shard_id: int
     owner: ShardOwner
@@ -37,7 +40,10 @@ class _Activity(NamedTuple):
 
 
 class HealingWait:
-    """Serves all rounds of one verification, so that a healing that has stalled is not awaited again."""
+    """Waits for damaged copies to heal.
+
+    One object serves all rounds of a verification, so that a stalled healing is not awaited again.
+    """
 
     def __init__(self, operator: Operator, on_wait: OnWait | None) -> None:
         self._operator = operator

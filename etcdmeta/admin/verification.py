@@ -51,7 +51,7 @@ def verify_shards(
     report less often, and that delay is added.
 
     It waits for a damaged copy while its healing advances, with the same patience, and then verifies the shard again.
-    ``on_wait`` is told which copies it waits for.
+    ``on_wait`` is called with a sentence that names these copies.
 
     Raises `InvalidInput`, `ShardNotFound`, `ReadOnly`, `Refused` if the cluster is restored meanwhile, and
     `WaitTimedOut` after ``timeout`` seconds. The nodes then finish what they were asked for.

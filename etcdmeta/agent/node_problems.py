@@ -85,7 +85,10 @@ class NodeProblems:
 
 
 def _find_subject(problem: NodeProblem) -> object:
-    """The detail of other kinds is a cause, which can change with each failure."""
+    """Returns what the problem concerns: its background work, or its nodes and databases.
+
+    For most kinds, the detail is left out. It is a cause, which can change with each failure.
+    """
     if problem.kind == NodeProblemKind.WORK_FAILS:
         return problem.detail
     return problem.node_ids, problem.database_ids

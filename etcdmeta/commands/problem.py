@@ -14,6 +14,7 @@ from etcdmeta.model.lasting_problems import ProblemKind
 from etcdmeta.model.names import list_some, name_nodes, quote_name
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
+from etcdmeta.quoting import fit_text
 
 MAX_NODES: Final = 200
 MAX_OTHER_IDS: Final = 20
@@ -46,7 +47,7 @@ _UNKNOWN_KIND = "{kind} on {nodes}"
 
 
 class RecordProblem(Command):
-    """Records that a lasting problem has begun at ``since``, or with ``until``, that it has ended.
+    """Records the beginning of a lasting problem, or its end if ``until`` is set. It has begun at ``since``.
 
     - ``kind``: that of a storage problem or of a node's problem, or a `ProblemKind`.
     - ``node_ids``: the nodes that have it. It is empty for the failures of a ``job``, and for shards without owners.
@@ -127,12 +128,6 @@ def find_recorded_problem(command: str, result: Mapping[str, Any]) -> RecordProb
         return RecordProblem(**known)
     except InvalidInput:  # A void entry has no result.
         return None
-
-
-def fit_text(text: str, max_bytes: int) -> str:
-    """Returns the beginning of a text in a form that `RecordProblem` accepts."""
-    printable = "".join(letter if letter.isprintable() else " " for letter in text)
-    return printable.encode()[:max_bytes].decode(errors="ignore")
 
 
 def _check_text(field: str, text: str, max_bytes: int) -> None:

@@ -27,9 +27,10 @@ class _Attempt:
 
 
 class CopyLog:
-    """Takes the end from the metadata, because a task can be cancelled before it learns that its commit has succeeded.
+    """Logs the end of each attempt to copy a shard. Use it only on the event loop.
 
-    An attempt can also end while it has no task. This belongs to the event loop.
+    It takes the end from the metadata, because a task can be cancelled before it learns that its commit has succeeded.
+    An attempt can also end while it has no task.
     """
 
     def __init__(self, node_id: int) -> None:
@@ -50,7 +51,7 @@ class CopyLog:
         log.warning("copying shard %d, token %d, failed: %s", copy.shard.id, copy.attempt, reason)
 
     def log_ended(self, snapshot: Snapshot, requested: Collection[CopyKey] = ()) -> None:
-        """``requested``: copies that need no look, because they are known to go on."""
+        """Logs the attempts that have ended. ``requested``: the copies that are known to continue."""
         for key in [key for key in self._attempts if key not in requested]:
             shard_id = self._attempts[key].copy.shard.id
             current = find_requested_copy(snapshot, self._node_id, shard_id)
@@ -58,7 +59,7 @@ class CopyLog:
                 self._log_end(self._attempts.pop(key), find_owner(snapshot, self._node_id, shard_id))
 
     def log_stop(self) -> None:
-        """Logs the attempts that go on when the node starts again."""
+        """Logs the unfinished attempts when the node stops."""
         for attempt in self._attempts.values():
             log.info("%s is interrupted, because node %d stops", _name(attempt.copy), self._node_id)
         self._attempts.clear()

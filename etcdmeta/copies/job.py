@@ -64,7 +64,7 @@ class NodeJob(ABC):
         self._failed_steps = 0
         self._last_problem = ""
         self._log_level = logging.INFO
-        """Of the line that says when the failed steps have ended."""
+        """The log level of the message that the job works again."""
 
     # --- What a job defines
 

@@ -28,7 +28,7 @@ _at_port: ContextVar[ClientRequest | None] = ContextVar("client request", defaul
 
 @contextmanager
 def answering_client() -> Iterator[None]:
-    """All calls of the node in this block, and in the tasks that it starts, belong to one request."""
+    """Makes all calls of the node in this block, and in the tasks that it starts, part of one request."""
     request = ClientRequest()
     token = _at_port.set(request)
     try:

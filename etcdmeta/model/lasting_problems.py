@@ -66,7 +66,7 @@ class Problem(NamedTuple):
 
 
 class ClusterProblems:
-    """What a snapshot says about the problems at the time ``now``. ``job_runs``: by the names of the jobs."""
+    """Finds the problems in a snapshot at the time ``now``. ``job_runs`` has the runs of each job by its name."""
 
     def __init__(self, snapshot: Snapshot, job_runs: Mapping[str, JobRuns], now: int) -> None:
         self._snapshot = snapshot
@@ -84,7 +84,7 @@ class ClusterProblems:
         yield from self._find_unavailable_shards()
 
     def has_ended(self, problem: Problem) -> bool:
-        """Whether the absence of a problem shows its end. It does not while no node could report it."""
+        """Whether a problem that is not reported any more has ended. False while no node could report it."""
         key = problem.key
         if key.kind == ProblemKind.SHARDS_UNAVAILABLE:
             return True  # This needs no report.
@@ -108,7 +108,10 @@ class ClusterProblems:
         return liveness is not None and abs(self._now - liveness.since) < TIME_TO_REPORT
 
     def _find_unreachable_nodes(self) -> Iterator[Problem]:
-        """Every report counts, because a cluster of two nodes, or an even partition, never gets a verdict."""
+        """Yields a problem for each node that another one cannot reach.
+
+        Every report counts, because a cluster of two nodes, or an even partition, never gets a verdict.
+        """
         snapshot = self._snapshot
         for node_id in filter(self._is_member, sorted(snapshot.tables.unreached_by)):
             reporters = snapshot.unreached_by(node_id)
@@ -129,7 +132,10 @@ class ClusterProblems:
             yield Problem(ProblemKey(ProblemKind.CLOCK_SKEW, clock.node_id), cause=cause)
 
     def _find_job_problems(self) -> Iterator[Problem]:
-        """The text of a job's error is left out: it may contain secrets, and the ledger goes into backups."""
+        """Yields the jobs that fail, crash their nodes, or are overdue.
+
+        The text of a job's error is left out: it may contain secrets, and the ledger goes into backups.
+        """
         for name in sorted(self._held_jobs & self._job_runs.keys()):
             runs = self._job_runs[name]
             if runs.failures:
@@ -144,7 +150,10 @@ class ClusterProblems:
                 yield Problem(key, since=holder.report.overdue_since)
 
     def _find_unavailable_shards(self) -> Iterator[Problem]:
-        """Each owner has a problem of its own, so that one lost shard does not hide the outages on other nodes."""
+        """Yields a problem for each node that owns unavailable shards.
+
+        With a single problem for all, one lost shard would hide the outages on other nodes.
+        """
         snapshot = self._snapshot
         statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, self._now))
         unavailable = statuses.of_kind(lambda status: not status.ready)
@@ -173,7 +182,10 @@ def _find_own_problems(liveness: Liveness) -> Iterator[Problem]:
 
 
 def _split_by_database(node_id: int, reported: NodeProblem) -> Iterator[Problem]:
-    """Each database has a problem of its own, so that one that fails for days does not hide the others."""
+    """Yields a problem for each database in a report.
+
+    With a single problem for all, a database that fails for days would hide the others.
+    """
     if len(reported.database_ids) <= 1:
         key = ProblemKey(reported.kind, node_id, database_id=max(reported.database_ids, default=0))
         yield Problem(key, reported.since, reported.detail)

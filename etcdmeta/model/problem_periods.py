@@ -1,4 +1,4 @@
-"""`ProblemPeriods`: turns repeated looks at the problems into the few beginnings and ends that are worth an entry."""
+"""`ProblemPeriods`: tracks when problems begin and end, and decides which of these changes are recorded."""
 
 from __future__ import annotations
 

@@ -210,7 +210,7 @@ class OperationsReader:
         self._recent = RecentHistory(MAX_LISTED, HistoryFilter(with_routine=False))
 
     def read(self, store: MetaStore) -> dict[str, Document]:
-        """Raises `Unavailable`. Not thread-safe."""
+        """Returns the document by its name. Raises `Unavailable`. Not thread-safe."""
         snapshot = store.snapshot()
         info = SnapshotInfo.of(snapshot, store.freshness().age)
         operations = self._recent.read(store.strategy, store.keyspace, snapshot, store.internal.deadline(None))

@@ -165,7 +165,7 @@ class _Api:
             _make_throttle(19, longest=600.0),
         )
         self.slow_readings = {"history": history, "operations": operations, "members": self._members, "disks": disks}
-        """By the name of their document. No other document waits for these."""
+        """The readings that no other document waits for, by the name of their document."""
         self._explaining = asyncio.Lock()
         self._streams = 0
 

@@ -15,6 +15,7 @@ from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.outages import silence_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
+from etcdmeta.quoting import fit_text
 from etcdmeta.store import MetaStore
 
 log = logging.getLogger("etcdmeta.replication")
@@ -79,5 +80,4 @@ def format_reason(error: BaseException) -> str:
 
 def shorten_reason(text: str) -> str:
     """Any text as one printable line that fits into the record of an owner."""
-    printable = "".join(c if c.isprintable() else " " for c in text)
-    return printable.encode("utf-8", "replace")[: MAX_REASON_BYTES // 2].decode("utf-8", "ignore")
+    return fit_text(text, MAX_REASON_BYTES // 2)

@@ -97,7 +97,7 @@ def tolerate(troubles: Iterable[Trouble]) -> list[Trouble]:
 
 
 def escalate_unavailable_shards(troubles: Iterable[Trouble]) -> list[Trouble]:
-    """The troubles of `health` for a verdict that is unavailable while a shard is, and not only degraded."""
+    """Returns the troubles, with the severity of unavailable shards raised from degraded to unavailable."""
     return [
         replace(trouble, severity=Health.UNAVAILABLE) if trouble.kind is TroubleKind.SHARDS else trouble
         for trouble in troubles

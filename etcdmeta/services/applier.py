@@ -40,6 +40,7 @@ from etcdmeta.model.retargeting import find_lost_nodes, may_still_succeed
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tables import Tables
 from etcdmeta.placement import choose_new_targets
+from etcdmeta.quoting import fit_text
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.services.base import require_leader
 from etcdmeta.services.follow_up import follow_up_before_end
@@ -330,7 +331,7 @@ class PlanApplier:
 
     def _send_note(self, pool: Threads, plan: MovePlan, text: str) -> None:
         """Store why the plan cannot continue."""
-        note = "".join(c if c.isprintable() else " " for c in text).encode()[:MAX_REASON_BYTES].decode(errors="ignore")
+        note = fit_text(text, MAX_REASON_BYTES)
         if note and plan.note != note:
             self._send(pool, _SentCommand(plan.id, None, NotePlan(plan_id=plan.id, note=note)))
 

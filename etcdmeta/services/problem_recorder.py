@@ -19,7 +19,6 @@ from etcdmeta.commands.problem import (
     MAX_OTHER_IDS,
     RecordProblem,
     find_recorded_problem,
-    fit_text,
 )
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import SECOND
@@ -30,6 +29,7 @@ from etcdmeta.model.lasting_problems import ClusterProblems, Problem, ProblemKey
 from etcdmeta.model.names import MAX_NAMED
 from etcdmeta.model.problem_periods import ProblemPeriod, ProblemPeriods, join_problems
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.quoting import fit_text
 from etcdmeta.services.base import PassContext
 from etcdmeta.services.election import READ_TIMEOUT_SECONDS
 from etcdmeta.services.job_runs import read_stored_jobs
@@ -61,7 +61,7 @@ class ProblemRecorder:
         self._last_news_at = 0
 
     def run(self, context: PassContext) -> list[str]:
-        """Looks at the problems, commits the news that are due, and returns their summaries."""
+        """Finds the problems, commits the beginnings and ends that are due, and returns their summaries."""
         snapshot, now = self._store.latest(), context.clock.now()
         found = ClusterProblems(snapshot, self._read_job_runs(snapshot), now)
         self._periods.observe(found.find_present(), found.has_ended, now)
@@ -84,7 +84,10 @@ class ProblemRecorder:
         return read_stored_jobs(self._store, time.monotonic() + READ_TIMEOUT_SECONDS).runs
 
     def _are_news_due(self, snapshot: Snapshot, now: int) -> bool:
-        """Among many nodes, each pass may find news. Those of several passes then share their entries."""
+        """Whether enough time has passed since the last entries.
+
+        Among many nodes, each pass may find changes. Those of several passes then share their entries.
+        """
         pause = ClusterSize.of_members(snapshot).report_period(self._interval) - self._interval
         return abs(now - self._last_news_at) >= pause * SECOND
 
@@ -98,7 +101,10 @@ class ProblemRecorder:
 
 
 def _make_commands(news: Iterable[ProblemPeriod]) -> Iterator[RecordProblem]:
-    """A few nodes with the same news get an entry each, with their own times and causes. More of them share one."""
+    """Yields the commands that record these beginnings and ends.
+
+    A few nodes with the same change get an entry each, with their own times and causes. More of them share one.
+    """
     alike = defaultdict[tuple[ProblemKey, bool, bool], list[ProblemPeriod]](list)
     for period in sorted(news, key=lambda period: (period.until or period.problem.since, period.problem.key)):
         alike[period.problem.key._replace(node_id=0), bool(period.until), period.is_flapping].append(period)

@@ -25,7 +25,7 @@ from etcdmeta.store.operations import Operation, Outcome
 ROUTINE_COMMANDS: Final = frozenset(
     {"raise start count", "count without push", REPORT_COMMAND, "report verified", "answer verification"}
 )
-"""Nodes commit these again and again, so the screens leave them out, and a large cluster prunes them early.
+"""The commands that nodes commit regularly. The screens leave them out, and a large cluster prunes them early.
 
 Without its entry an operation can run twice, so that must be harmless.
 """

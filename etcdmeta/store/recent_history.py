@@ -16,7 +16,7 @@ from etcdmeta.store.history import GenerationLookup, HistoryFilter, read_history
 from etcdmeta.store.ledger import HistoryEntry, parse_operation_ids
 
 _MAX_WALKED_ENTRIES = 300
-"""Each takes three small reads."""
+"""How many entries are read one by one, before the whole ledger is read. Each takes three small reads."""
 
 
 class RecentHistory:

@@ -33,7 +33,8 @@ class SubjectOptions:
     """The options that select operations by the objects that they changed."""
 
     db: Annotated[
-        _OptionalList, typer.Option("--db", metavar="NAME", help="Only changes to this database; repeatable.")
+        _OptionalList,
+        typer.Option("--db", metavar="NAME", help="Only changes to this database, and its problems; repeatable."),
     ] = None
     rp: Annotated[
         _OptionalList, typer.Option("--rp", metavar="DB.POLICY", help="Only changes to this retention policy.")
@@ -47,7 +48,7 @@ class SubjectOptions:
     ] = None
     node: Annotated[
         _OptionalList,
-        typer.Option("--node", metavar="NODE", help="Only what concerns this node: its record, copies and problems."),
+        typer.Option("--node", metavar="NODE", help="Only changes to this node and its copies, and its problems."),
     ] = None
     name: Annotated[
         _OptionalList, typer.Option("--name", metavar="USER", help="Only changes to this database user.")

@@ -43,13 +43,16 @@ def _select_location(config: AgentConfig, settings: CliSettings) -> dict[str, An
 
 
 def _has_private_password(settings: CliSettings, environ: Mapping[str, str]) -> bool:
-    """No flag can pass a password on, so another process finds it only through the configuration file."""
+    """Whether the service has a password that another process cannot find.
+
+    No flag can pass a password on, so another process finds it only through the configuration file.
+    """
     is_from_file = _is_from_file(settings["password-file"], settings) and not environ.get("ETCDMETA_PASSWORD")
     return settings.user is not None and not is_from_file
 
 
 def _has_private_certificates(settings: CliSettings, environ: Mapping[str, str]) -> bool:
-    """systemd deletes a service's copies of its credentials when the service ends."""
+    """Whether the service's certificates are copies that systemd deletes when the service ends."""
     directory = environ.get("CREDENTIALS_DIRECTORY")
     if not directory:
         return False

@@ -30,9 +30,9 @@ _NOT_OUR_FAULT = (
 _IMPATIENCE = (errors.QueryTimedOut, asyncio.CancelledError)
 """The client chooses both its request and how long it waits. So these count only while the node knows a cause."""
 _ONLY_LOGGED = (errors.NodeBusy, errors.StoreClosed, errors.QueryTimedOut, errors.QueriesUnsupported)
-"""These are no problem that the node reports. But they are no mistake of the client, so the log must have them."""
+"""Errors that are logged, because they are not the client's fault, but do not count as a problem of the node."""
 _LOG_PAUSE = 4
-"""As a multiple of the time after which failures are lasting."""
+"""The longest interval between two log lines, as a multiple of ``lasting``."""
 _SYSTEM_CLOCK = SystemClock()
 
 
@@ -144,7 +144,10 @@ class FailingRequests:
         return snapshot is not None and _find_database_id(snapshot, database) != 0
 
     def find_problems(self) -> Iterator[NodeProblem]:
-        """The heartbeat calls this regularly, so it also writes the lines of the log that are due."""
+        """Yields the problems of writes and reads that keep failing.
+
+        The heartbeat calls this regularly, so it also writes the lines of the log that are due.
+        """
         self.log.write_due_lines()
         now, lasting = clock.monotonic(), self._lasting
         with self._lock:
@@ -181,7 +184,7 @@ def _find_subject(snapshot: Snapshot, kind: NodeProblemKind, name: str) -> _Subj
 
 
 def _find_database_id(snapshot: Snapshot, name: str) -> int:
-    """0 if the cache does not have the database."""
+    """Returns the id of a database, or 0 if the snapshot does not have it."""
     try:
         return snapshot.database(name).id
     except errors.EtcdMetaError:

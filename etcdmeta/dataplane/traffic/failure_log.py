@@ -16,13 +16,13 @@ from etcdmeta.report.text import format_time_to_second
 log = logging.getLogger("etcdmeta.node")
 
 MAX_NAMED_SERIES = 10
-"""The failures in further databases are logged together, so that many databases do not flood the log."""
+"""How many series name their database. Further databases share one, so that they do not flood the log."""
 _FIRST_COUNT_AFTER = 1 / 12
-"""As a part of the longest pause."""
+"""The time until the first count is logged, as a fraction of the longest interval."""
 
 
 class Operation(StrEnum):
-    """What the log calls the requests."""
+    """A kind of request, as the log names it."""
 
     WRITES = "writes"
     READS = "reads"
@@ -39,7 +39,10 @@ class Cause(NamedTuple):
 
 
 class _Subject(NamedTuple):
-    """``database`` is "" if it is unknown. With ``is_rest``, this stands for all that have no series of their own."""
+    """The kind of request and the database of one series of failures.
+
+    ``database`` is "" if it is unknown. With ``is_rest``, this stands for all that have no series of their own.
+    """
 
     operation: Operation
     database: str = ""
@@ -90,7 +93,10 @@ class FailureLog:
             series.has_success_since = True
 
     def note_failure(self, operation: Operation, database: str, cause: Cause) -> None:
-        """``database`` must exist, or be "". Otherwise clients could put any text into the log."""
+        """Counts a failure, and logs it if it begins a series.
+
+        ``database`` must exist, or be "". Otherwise clients could put any text into the log.
+        """
         with self._lock:
             now, time = clock.monotonic(), self._read_time()
             self._write_due_lines(now)
@@ -109,7 +115,7 @@ class FailureLog:
             series.causes[cause.error_class] = cause.text
 
     def write_due_lines(self) -> None:
-        """Call this regularly."""
+        """Logs the counts and the ends that are due. Call this regularly."""
         with self._lock:
             self._write_due_lines(clock.monotonic())
 
@@ -137,7 +143,10 @@ class FailureLog:
                 del self._series[subject]
 
     def _choose_interval(self, series: _Series) -> float:
-        """It doubles, so that a short fault gets its count soon, and a long one gets few lines."""
+        """Returns the seconds between the last line of a series and its next one.
+
+        It doubles, so that a short fault gets its count soon, and a long one gets few lines.
+        """
         age = series.logged_at - series.began_at
         return min(max(age, _FIRST_COUNT_AFTER * self._pause), self._pause)
 

@@ -152,7 +152,7 @@ class NodePort(ABC, Generic[Shards]):
             return response
 
     def _count_status(self, request: web.Request, status: int) -> None:
-        """The status says less than an error, so it only counts if no error has."""
+        """Counts a route's error status, unless an error of the same request was counted already."""
         if status >= HTTPStatus.BAD_REQUEST and not has_request_failed():
             default = InvalidInput if status < HTTPStatus.INTERNAL_SERVER_ERROR else EtcdMetaError
             error_class = _ERRORS_BY_STATUS.get(status, default)

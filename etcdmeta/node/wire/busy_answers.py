@@ -14,6 +14,6 @@ class BusyAnswers:
         self._counter = Counter("etcdmeta_busy_answers", "Requests of clients that got NODE_BUSY.", registry=registry)
 
     def count(self, refusal: BaseException) -> None:
-        """Ignores other errors."""
+        """Counts the error if it tells the client to pause."""
         if is_busy(refusal):
             self._counter.inc()
