@@ -653,7 +653,7 @@ class Agent:
 
     def _look_for_missing_services(self) -> None:
         names = [name for name in NEEDED_SERVICES if name not in self._service_names]
-        if names and self._sources.etcd:
+        if self._sources.etcd:
             missing = MissingServices(self.store, self.node_id, names, self._times)
             self._problems.add_source(missing.find_problems)
             self._keep_running("looking for the leaders of the services", missing.run)

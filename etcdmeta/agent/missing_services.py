@@ -1,4 +1,4 @@
-"""`MissingServices`: notices that no agent runs the services without which data piles up.
+"""`MissingServices`: notices that no agent runs the services without which data piles up, or shards grow too large.
 
 Only the leaders' keys show that, because an agent needs no node to run services. The screens cannot read those keys
 through an agent or with the role of a reader, so a node looks for them.
@@ -7,18 +7,28 @@ through an agent or with the role of a reader, so a node looks for them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.entities import NodeProblem, NodeProblemKind
-from etcdmeta.services.election import read_leaders
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.services.election import LeaderRecord, read_leaders
+from etcdmeta.services.precreation import PrecreationService
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import run_in_thread
 
 NEEDED_SERVICES = ("retention", "ledger")
 """Without the others, a command or a write does their work, or an operator only lacks a hint."""
+
+
+class _Look(NamedTuple):
+    """``vacant``: the needed services without a leader."""
+
+    vacant: Sequence[str] = ()
+    rollover_obstacle: str = ""
 
 
 class MissingServices:
@@ -30,25 +40,43 @@ class MissingServices:
         self._names = names
         self._times = times
         self._missing: list[str] = []
+        self._rollover_obstacle = ""
 
     def find_problems(self) -> Iterator[NodeProblem]:
         if missing := self._missing:
             yield NodeProblem(kind=NodeProblemKind.NO_SERVICES, detail=", ".join(missing))
+        if obstacle := self._rollover_obstacle:
+            yield NodeProblem(kind=NodeProblemKind.NO_ROLLOVER, detail=obstacle)
 
     async def run(self) -> None:
         """Runs until it is cancelled. One look without a leader may only have met an election."""
-        before: list[str] = []
+        before = _Look()
         while True:
-            vacant = await run_in_thread(self._find_vacant)
-            self._missing = [name for name in vacant if name in before]
-            before = vacant
+            look = await run_in_thread(self._look)
+            self._missing = [name for name in look.vacant if name in before.vacant]
+            self._rollover_obstacle = look.rollover_obstacle if before.rollover_obstacle else ""
+            before = look
             await asyncio.sleep(self._times.lasting_problem)
 
-    def _find_vacant(self) -> list[str]:
+    def _look(self) -> _Look:
         try:
-            if not ClusterSize.of(self._store.latest()).is_speaker(self._node_id):
-                return []
+            snapshot = self._store.latest()
+            if not ClusterSize.of(snapshot).is_speaker(self._node_id):
+                return _Look()
             leaders = read_leaders(self._store, self._times.attempt)
         except EtcdMetaError:  # While etcd is away, no agent could lead.
-            return []
-        return [name for name in self._names if name not in leaders]
+            return _Look()
+        return _Look([name for name in self._names if name not in leaders], _find_rollover_obstacle(snapshot, leaders))
+
+
+def _find_rollover_obstacle(snapshot: Snapshot, leaders: Mapping[str, LeaderRecord | None]) -> str:
+    """Returns why nobody would end a full shard group. Empty if somebody would, or no policy has a shard size."""
+    service = PrecreationService.name
+    leader = leaders.get(service)
+    if service not in leaders:
+        obstacle = f"no agent runs the service {service}"
+    elif leader is not None and not leader.version:
+        obstacle = f"an earlier release leads the service {service}: {leader.name}"
+    else:
+        return ""
+    return obstacle if any(snapshot.policies_with_shard_size()) else ""

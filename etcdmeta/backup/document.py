@@ -35,6 +35,7 @@ from pydantic.dataclasses import dataclass
 
 from etcdmeta.cache.metadata import ClusterMetadata, custom_records_of, load_metadata
 from etcdmeta.errors import EtcdMetaError, InvalidInput
+from etcdmeta.model.byte_sizes import MAX_SIZE
 from etcdmeta.model.custom_records import CLUSTER_SCOPE, CustomRecord, check_record_name, check_record_text
 from etcdmeta.model.entities import (
     ClusterRecord,
@@ -132,6 +133,7 @@ _Time = Annotated[Time, BeforeValidator(_time_from_json)]
 _EventTime = Annotated[_Time, BeforeValidator(_refuse_zero)]
 _Weight = Annotated[float, Field(ge=MIN_WEIGHT, le=MAX_WEIGHT, allow_inf_nan=False), BeforeValidator(_refuse_boolean)]
 _ShardCount = Annotated[int, Field(ge=0, le=MAX_SHARDS_PER_GROUP), BeforeValidator(_refuse_boolean)]
+_Size = Annotated[int, Field(ge=0, le=MAX_SIZE), BeforeValidator(_refuse_boolean)]
 _T = TypeVar("_T")
 _List = Annotated[list[_T], FailFast()]
 """Without it, pydantic keeps an error of a kilobyte for each invalid item."""
@@ -213,6 +215,8 @@ class DocumentPolicy:
 
     ``shardsPerGroup``: the number of shards in new groups. If it is missing or 0, they have as many as the nodes and
     their weights need.
+
+    ``shardSizeBytes``: the size that its shards should not exceed. If it is missing or 0, the policy has none.
     """
 
     id: Id
@@ -225,6 +229,7 @@ class DocumentPolicy:
     subscriptions: _List[DocumentSubscription] = field(default_factory=list)
     groups: _List[DocumentGroup] = field(default_factory=list)
     shards_per_group: _ShardCount = 0
+    shard_size_bytes: _Size = 0
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -328,7 +333,7 @@ def _common_fields(*models: Any) -> Set[str]:
 
 _UNUSED_KEYS: Final = re.compile(
     r',\n +"(?:damage": "",\n +"damageAccepted": false|weight": 1\.0\b|agentWeight": null|shardsPerGroup": 0'
-    r'|dropAttempt": 0|customRecords": \[\])'
+    r'|shardSizeBytes": 0|dropAttempt": 0|customRecords": \[\])'
 )
 """These keys are left out, so that older releases find nothing unknown in the document of a cluster that does not use
 them. No value can match, because JSON escapes its line breaks. A serializer in Python would be called for each of
@@ -384,6 +389,7 @@ def _policy_to_document(view: PolicyView) -> DocumentPolicy:
         shard_group_duration=view.group_duration,
         shard_group_duration_ns=int(view.group_duration),
         shards_per_group=min(view.shards_per_group, MAX_SHARDS_PER_GROUP),
+        shard_size_bytes=min(view.shard_size, MAX_SIZE),
         subscriptions=[_convert(subscription, DocumentSubscription) for subscription in view.subscriptions()],
         groups=[
             _convert(group, DocumentGroup, shards=[_shard_to_document(shard) for shard in group.shards])
@@ -534,7 +540,13 @@ def _to_records(document: ClusterDocument) -> Iterator[KeyValue]:
             ids_seen.add(("policy", policy.id))
             ids = {"database_id": database.id, "policy_id": policy.id}
             yield from _store(
-                _convert(policy, RetentionPolicy, database_id=database.id, group_duration=policy.shard_group_duration)
+                _convert(
+                    policy,
+                    RetentionPolicy,
+                    database_id=database.id,
+                    group_duration=policy.shard_group_duration,
+                    shard_size=policy.shard_size_bytes,
+                )
             )
             for place, subscription in enumerate(policy.subscriptions):
                 yield from _store(_convert(subscription, Subscription, **ids, place=place))

@@ -6,10 +6,11 @@ from typing import ClassVar, Final
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.commands.policy import describe_policy, new_policy
+from etcdmeta.commands.shard_size_notices import describe_shard_size
 from etcdmeta.errors import DatabaseExists
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import Database
-from etcdmeta.model.names import check_name
+from etcdmeta.model.names import check_name, format_size
 from etcdmeta.model.retention import FOREVER, normalise_group_duration
 from etcdmeta.model.snapshot import DatabaseView, PolicyView
 from etcdmeta.records import keys
@@ -26,7 +27,8 @@ class CreateDatabase(Command):
     """Creates a database and its default retention policy.
 
     Options that are None have defaults: the policy is called ``autogen``, keeps data forever and has one replica, and
-    the length of its shard groups follows from its duration. For ``shards_per_group``, see `CreatePolicy`.
+    the length of its shard groups follows from its duration. For ``shards_per_group`` and ``shard_size``, see
+    `CreatePolicy`.
 
     If the database exists, nothing changes. If an option differs from the existing default policy, the command fails.
 
@@ -34,7 +36,7 @@ class CreateDatabase(Command):
     Writes: ``name/db/E``, ``db/D/info``, ``rp/P/info``, ``db/D/name/E`` of the policy.
     Result: ``database_id``, ``policy_id``.
     Errors: `DatabaseExists`, `InvalidName`, `ReplicationFactorTooLow`, `DurationTooLow`, `IncompatibleDurations`,
-    `InvalidInput` (shards per group), `RecordUnreadable`.
+    `InvalidInput` (shards per group, shard size), `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE DATABASE … WITH.
     """
 
@@ -46,6 +48,7 @@ class CreateDatabase(Command):
     replicas: int | None = None
     group_duration: Duration | None = None
     shards_per_group: int | None = None
+    shard_size: int | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_name(self.name, "database")
@@ -56,6 +59,7 @@ class CreateDatabase(Command):
             DEFAULT_REPLICAS if self.replicas is None else self.replicas,
             self.group_duration,
             self.shards_per_group or 0,
+            self.shard_size or 0,
         )
         name_key = keys.database_name(self.name)
         existing = context.snapshot.find_database(self.name)
@@ -76,6 +80,7 @@ class CreateDatabase(Command):
         return builder.build(
             f"created database {self.name!r} with policy {describe_policy(policy)}",
             {"database_id": database_id, "policy_id": policy_id},
+            notices=describe_shard_size(context.snapshot, self.name, policy, None, context.now),
         )
 
     def _check_existing(self, database: DatabaseView) -> PreparedTransaction:
@@ -97,8 +102,8 @@ class CreateDatabase(Command):
     def _describe_differences(self, policy: PolicyView | None) -> list[str]:
         """Lists what the existing default policy has instead of the requested options."""
         if policy is None:
-            options = (self.policy, self.duration, self.replicas, self.group_duration, self.shards_per_group)
-            return [] if all(option is None for option in options) else ["no default policy"]
+            options = self.model_dump(exclude={"name"}, exclude_none=True)
+            return ["no default policy"] if options else []
         differences = []
         if self.policy is not None and self.policy != policy.name:
             differences.append(f"the name {policy.name!r}")
@@ -113,6 +118,8 @@ class CreateDatabase(Command):
             differences.append(f"shard group duration {policy.group_duration.influxql()}")
         if self.shards_per_group is not None and self.shards_per_group != policy.shards_per_group:
             differences.append(f"shards per group {policy.shards_per_group or 'auto'}")
+        if self.shard_size is not None and self.shard_size != policy.shard_size:
+            differences.append(f"shard size {format_size(policy.shard_size) if policy.shard_size else 'off'}")
         return differences
 
 

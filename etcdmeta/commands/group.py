@@ -19,6 +19,7 @@ from etcdmeta.commands.base import (
 )
 from etcdmeta.errors import NodesRequired
 from etcdmeta.model.entities import Node, ShardGroup
+from etcdmeta.model.group_lengths import TimeRange, choose_time_range
 from etcdmeta.model.retention import group_window, is_expired
 from etcdmeta.model.returning import find_returning_nodes
 from etcdmeta.model.shares import weight_of
@@ -117,7 +118,8 @@ class DeleteShardGroup(Command):
 # --- A new group: its time range, its owners, and the compares that keep groups from overlapping.
 #
 # The group durations of a policy divide time into windows, as in InfluxDB: weeks, for example. A new group for time t
-# gets the window that contains t, without the parts that live groups already cover.
+# gets the window that contains t, without the parts that live groups already cover. If the policy has a shard size, it
+# may get only a part of that (`etcdmeta.model.group_lengths`). Two clients can then choose different parts.
 #
 # Why the compares are enough. Let the snapshot have revision r, and let the window be [w, v). The transaction must not
 # commit if another client committed an overlapping group after r:
@@ -152,15 +154,17 @@ class FreeTimeRange:
     compare_from: int
 
 
-def find_free_time_range(policy: PolicyView, time: int) -> FreeTimeRange:
+def find_free_time_range(policy: PolicyView, time: int, truncated: ShardGroup | None = None) -> FreeTimeRange:
     """Returns the part of the window around ``time`` that no live group covers. ``time`` must be free.
 
     As in InfluxDB 1.x, the range begins where the previous group ends, and ends where the next group starts, even if
-    the next group was truncated at its start. Raises `InvalidTime`.
+    the next group was truncated at its start. ``truncated``: a group as the same transaction will change it.
+    Raises `InvalidTime`.
     """
     window_start, window_end = group_window(time, policy.group_duration)
     start, end, compare_from = window_start, window_end, window_start
-    for group in policy.groups_between(window_start, window_end - 1):
+    for stored in policy.groups_between(window_start, window_end - 1):
+        group = truncated if truncated is not None and truncated.id == stored.id else stored
         compare_from = min(compare_from, group.start)
         if group.effective_end <= time:
             start = max(start, group.effective_end)
@@ -170,9 +174,19 @@ def find_free_time_range(policy: PolicyView, time: int) -> FreeTimeRange:
 
 
 def add_group(
-    builder: TransactionBuilder, context: CommandContext, policy: PolicyView, time: int, load: Mapping[int, int]
+    builder: TransactionBuilder,
+    context: CommandContext,
+    policy: PolicyView,
+    time: int,
+    load: Mapping[int, int],
+    *,
+    is_precreated: bool = False,
+    truncated: ShardGroup | None = None,
 ) -> ShardGroup:
     """Adds a new group for ``time`` to a transaction, and returns it. ``load``: number of owners per node.
+
+    ``is_precreated``: the group continues the present, and no point has asked for it. For ``truncated``, see
+    `find_free_time_range`.
 
     Compares ``mod(rp/P/info)`` and the groups that could overlap, as explained above. The caller must also call
     `require_nodes_unchanged`, once for all groups of the transaction.
@@ -180,7 +194,7 @@ def add_group(
     Raises `InvalidTime`, `NodesRequired`, `RecordUnreadable` and `IdsNotReserved`.
     """
     snapshot, database_id = context.snapshot, policy.database.id
-    free = find_free_time_range(policy, time)
+    free = find_free_time_range(policy, time, truncated)
     if snapshot.unreadable:
         # A quarantined group may start up to one group duration earlier and still cover this time.
         earliest = max(free.compare_from - policy.group_duration, MIN_TIME)
@@ -194,13 +208,15 @@ def add_group(
             remedy="add a node; `etcdmeta node join --help` shows how",
         )
     owners = choose_new_owners(snapshot, policy.replicas, policy.shards_per_group, load, context.now)
+    gap = TimeRange(free.start, free.end)
+    chosen = choose_time_range(policy, gap, time, now=context.now, shard_count=len(owners), is_precreated=is_precreated)
     ids = context.ids.take(group=1, shard=len(owners))
     fields: dict[str, Any] = {
         "id": ids["group"][0],
         "database_id": database_id,
         "policy_id": policy.id,
-        "start": free.start,
-        "end": free.end,
+        "start": chosen.start,
+        "end": chosen.end,
         "shards": tuple(
             {
                 "id": shard_id,
@@ -212,7 +228,7 @@ def add_group(
         ),
     }
     group = ShardGroup.model_validate(fields)
-    span = keys.groups_starting_between(database_id, policy.id, free.compare_from, free.end)
+    span = keys.groups_starting_between(database_id, policy.id, free.compare_from, chosen.end)
     builder.require_mod_revision(keys.policy_info(database_id, policy.id), policy.mod_revision)
     builder.require_unchanged_range(*span, snapshot.revision)
     builder.put(group_key(group), encode_record(group))

@@ -23,6 +23,7 @@ from etcdmeta.commands.base import (
 from etcdmeta.commands.group import (
     add_group,
     delete_copy_progress,
+    find_free_time_range,
     group_key,
     owner_node_ids,
     require_nodes_unchanged,
@@ -33,7 +34,7 @@ from etcdmeta.errors import InvalidInput, InvalidTime, RecordUnreadable, Refused
 from etcdmeta.model.durations import DAY
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.expiry import expired_groups
-from etcdmeta.model.retention import group_window, is_expired
+from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, check_time, format_time
 from etcdmeta.quoting import quote_text
@@ -90,7 +91,7 @@ class PrecreateShardGroups(Command):
         more = len(due) > MAX_PRECREATED_PER_STEP
         for policy, starts in due[:MAX_PRECREATED_PER_STEP]:
             try:
-                group = add_group(builder, context, policy, starts[0], load)
+                group = add_group(builder, context, policy, starts[0], load, is_precreated=True)
             except RecordUnreadable as unreadable:
                 notices.append(str(unreadable))
                 continue
@@ -107,16 +108,20 @@ class PrecreateShardGroups(Command):
 
 
 def _starts_to_precreate(policy: PolicyView, until: int, now: int) -> list[int]:
-    """Returns the end of each live group that needs a successor. The successor starts there."""
+    """Returns a time for each successor that a live group needs, in ascending order.
+
+    That is the group's end, or ``now`` if it has passed. A short successor at an earlier time would end in the past.
+    """
     earliest = max(now - policy.group_duration, MIN_TIME)  # successors of earlier groups have already ended
-    return [
-        group.end
+    times = {
+        max(group.end, now)
         for group in policy.groups_between(earliest, until)
         if group.end < min(until, MAX_TIME)
         and not is_expired(group.end, policy.duration, now)
         and policy.group_id_at(group.end) is None
-        and group_window(group.end, policy.group_duration)[1] > now
-    ]
+        and find_free_time_range(policy, group.end).end > now
+    }
+    return sorted(times)
 
 
 # --- Truncate, and undo it

@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import Any, ClassVar, Final
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
+from etcdmeta.commands.shard_size_notices import describe_shard_size
 from etcdmeta.errors import InvalidInput, PolicyExists, ReplicationFactorTooLow
+from etcdmeta.model.byte_sizes import MAX_SIZE
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import RetentionPolicy
-from etcdmeta.model.names import check_name, format_policy, pluralize
+from etcdmeta.model.names import check_name, format_policy, format_size, pluralize
 from etcdmeta.model.retention import FOREVER, check_durations, normalise_group_duration
 from etcdmeta.model.shares import MAX_OWNERS_PER_GROUP, MAX_SHARDS_PER_GROUP
 from etcdmeta.model.snapshot import DatabaseView, PolicyView
@@ -30,11 +32,14 @@ class CreatePolicy(Command):
     ``shards_per_group``: the number of shards in each new group; 0 leaves it to placement. None means 0 for a new
     policy, and matches any number in an existing one, because InfluxQL and older programs cannot name it.
 
+    ``shard_size``: the bytes that a shard should not exceed; 0 means off. None has the same meaning as above. A notice
+    says how many shards the size leads to.
+
     Compares: ``create(db/D/name/E)=0``, ``create(db/D/info)``; for a default policy ``mod(db/D/info)`` instead.
     Writes: ``db/D/name/E``, ``rp/P/info``; for a default policy also ``db/D/info``.
     Result: ``database_id``, ``policy_id``. For the notice of a new default, see `SetDefaultPolicy`.
     Errors: `DatabaseNotFound`, `PolicyExists`, `InvalidName`, `ReplicationFactorTooLow`, `DurationTooLow`,
-    `IncompatibleDurations`, `InvalidInput` (shards per group), `RecordUnreadable`.
+    `IncompatibleDurations`, `InvalidInput` (shards per group, shard size), `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE RETENTION POLICY.
     """
 
@@ -47,9 +52,17 @@ class CreatePolicy(Command):
     group_duration: Duration | None = None
     default: bool = False
     shards_per_group: int | None = None
+    shard_size: int | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
-        policy = new_policy(self.name, self.duration, self.replicas, self.group_duration, self.shards_per_group or 0)
+        policy = new_policy(
+            self.name,
+            self.duration,
+            self.replicas,
+            self.group_duration,
+            self.shards_per_group or 0,
+            self.shard_size or 0,
+        )
         database = context.snapshot.database(self.database)
         name_key = keys.policy_name(database.id, self.name)
         existing = database.find_policy(self.name)
@@ -62,9 +75,9 @@ class CreatePolicy(Command):
         builder.require_absent(name_key)
         builder.put(name_key, encode_name_ref(policy_id))
         builder.put(keys.policy_info(database.id, policy_id), encode_record(policy))
-        notices = []
+        notices = describe_shard_size(context.snapshot, self.database, policy, None, context.now)
         if self.default:
-            notices = _change_default(builder, database, policy_id)
+            notices += _change_default(builder, database, policy_id)
         else:
             builder.require_create_revision(keys.database_info(database.id), database.create_revision)
         default = "default " if self.default else ""
@@ -77,7 +90,8 @@ class CreatePolicy(Command):
     def _check_existing(self, existing: PolicyView, policy: RetentionPolicy) -> PreparedTransaction:
         """Raises `PolicyExists` if the existing policy is not what this command asks for."""
         has_other_shards = self.shards_per_group not in (None, existing.shards_per_group)
-        if has_other_shards or _settings(existing.record) != _settings(policy):
+        has_other_size = self.shard_size not in (None, existing.shard_size)
+        if has_other_shards or has_other_size or _settings(existing.record) != _settings(policy):
             raise PolicyExists(
                 f"policy {describe_policy(existing.record)} already exists in database {self.database!r}",
                 value=self.name,
@@ -102,14 +116,15 @@ class AlterPolicy(Command):
 
     Existing shard groups do not change. A default policy that is renamed stays the default. A new duration does not
     change the shard group duration: if the two would not fit together, give both. A ``shards_per_group`` of 0
-    leaves the number to placement again.
+    leaves the number to placement again, and a ``shard_size`` of 0 turns that off.
 
     Compares: ``mod(rp/P/info)``; for a new name ``mod(name/E1)`` and ``create(name/E2)=0``; for a new default
     ``mod(db/D/info)``.
     Writes: ``rp/P/info``; for a new name it deletes ``name/E1`` and writes ``name/E2``; for a new default
     ``db/D/info``.
     Result: ``database_id``, ``policy_id``. A notice says if longer groups keep the new durations from taking effect.
-    For that of a new default, see `SetDefaultPolicy`.
+    Others say how many shards a shard size leads to, and why it cannot be kept. For that of a new default, see
+    `SetDefaultPolicy`.
     Errors: `DatabaseNotFound`, `PolicyNotFound`, `PolicyExists` (the new name is taken), and those of `CreatePolicy`.
     Source: InfluxDB 1.x, ALTER RETENTION POLICY, and the rename in its meta client.
     """
@@ -124,6 +139,7 @@ class AlterPolicy(Command):
     group_duration: Duration | None = None
     default: bool = False
     shards_per_group: int | None = None
+    shard_size: int | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         database = context.snapshot.database(self.database)
@@ -144,8 +160,11 @@ class AlterPolicy(Command):
             return unchanged(f"policy {self.name!r} already has these settings", result)
         if update:
             builder.update(keys.policy_info(database.id, policy.id), policy.record, **update)
+        altered = policy.record.model_copy(update=update)
         if "duration" in update or "group_duration" in update:
-            notices += _describe_long_groups(policy, policy.record.model_copy(update=update), context.now)
+            notices += _describe_long_groups(policy, altered, context.now)
+        if update.keys() - {"name"}:  # Each of the other settings can change the number of shards.
+            notices += describe_shard_size(context.snapshot, self.database, altered, policy, context.now)
         summary = f"altered policy {self.name!r} of database {self.database!r}: {', '.join(changed)}"
         return builder.build(summary, result, notices=notices)
 
@@ -165,6 +184,7 @@ class AlterPolicy(Command):
             "replicas": replicas,
             "group_duration": group_duration,
             "shards_per_group": shards,
+            "shard_size": record.shard_size if self.shard_size is None else check_shard_size(self.shard_size),
         }
         return {field: value for field, value in settings.items() if value != getattr(record, field)}
 
@@ -278,7 +298,12 @@ class DropPolicy(Command):
 
 
 def new_policy(
-    name: str, duration: Duration, replicas: int, group_duration: Duration | None, shards_per_group: int = 0
+    name: str,
+    duration: Duration,
+    replicas: int,
+    group_duration: Duration | None,
+    shards_per_group: int = 0,
+    shard_size: int = 0,
 ) -> RetentionPolicy:
     """Returns a policy that follows InfluxDB's rules. It has no ids yet.
 
@@ -295,6 +320,7 @@ def new_policy(
         duration=duration,
         group_duration=group_duration,
         shards_per_group=check_shards_per_group(shards_per_group, replicas),
+        shard_size=check_shard_size(shard_size),
     )
 
 
@@ -332,12 +358,25 @@ def check_shards_per_group(shards: int, replicas: int) -> int:
     return shards
 
 
+def check_shard_size(size: int) -> int:
+    """Returns the shard size in bytes, where 0 means off. Raises `InvalidInput` if it is out of range."""
+    if not 0 <= size <= MAX_SIZE:
+        raise InvalidInput(
+            f"invalid shard size: {size} bytes",
+            value=size,
+            rule=f"a shard size is 1 to {MAX_SIZE} bytes",
+            remedy="choose a size such as 1GiB, or off (0 in a program)",
+        )
+    return size
+
+
 def describe_policy(policy: RetentionPolicy) -> str:
     """Returns the name and the settings of a policy in one line."""
     shards = f" with {pluralize(policy.shards_per_group, 'shard')}" if policy.shards_per_group else ""
+    size = f", shard size {format_size(policy.shard_size)}" if policy.shard_size else ""
     return (
         f"{policy.name!r} (duration {policy.duration.influxql()}, replication factor {policy.replicas}, "
-        f"shard groups of {policy.group_duration.influxql()}{shards})"
+        f"shard groups of {policy.group_duration.influxql()}{shards}{size})"
     )
 
 
@@ -378,4 +417,6 @@ def _format_set_default(policy: PolicyView) -> str:
 def _format_value(field: str, value: object) -> str:
     if field == "shards_per_group" and value == 0:
         return "auto"
+    if field == "shard_size" and isinstance(value, int):
+        return format_size(value) if value else "off"
     return value.influxql() if isinstance(value, Duration) else repr(value)

@@ -93,6 +93,8 @@ class RetentionPolicy(Record):
 
     Data are grouped into shard groups of ``group_duration`` each. A ``duration`` of 0 keeps data forever. New groups
     have ``shards_per_group`` shards; with 0, as many as the nodes and their weights need.
+
+    With a ``shard_size`` in bytes, new groups are shorter if their shards would otherwise exceed it. 0 means off.
     """
 
     id: Id
@@ -102,6 +104,7 @@ class RetentionPolicy(Record):
     duration: Duration
     group_duration: Duration
     shards_per_group: int = 0
+    shard_size: int = 0
 
 
 class ContinuousQuery(Record):
@@ -642,6 +645,8 @@ class NodeProblemKind(StrEnum):
     """It has given points versions that its clock has not reached."""
     NO_SERVICES = "no-services"
     """Neither its own agent nor another one runs retention, or prunes the ledger."""
+    NO_ROLLOVER = "no-rollover"
+    """A policy has a shard size, but the service precreation has no leader, or one of an earlier release."""
 
 
 MAX_NAMED_IDS = 5

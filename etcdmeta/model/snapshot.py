@@ -87,6 +87,7 @@ from etcdmeta.model.tables import (
     Row,
     Tables,
 )
+from etcdmeta.model.timeindex import Span
 from etcdmeta.model.times import AnyTime, to_time
 from etcdmeta.model.unreachable import find_beginning, is_unreachable
 from etcdmeta.model.verification_record import Verification
@@ -249,6 +250,10 @@ class Snapshot:
             )
         return default
 
+    def policies_with_shard_size(self) -> Iterator[PolicyView]:
+        """The policies of all databases that have a `PolicyView.shard_size`."""
+        return (policy for database in self.databases() for policy in database.policies() if policy.shard_size)
+
     # --- Custom records
 
     def records(self, database: str = "") -> tuple[CustomRecord, ...]:
@@ -327,11 +332,14 @@ class Snapshot:
 
         A point is any object with ``time`` (nanoseconds since 1970), ``measurement`` and ``tags``. With ``series``, a
         function that returns a point's series key or its hash as for `route`, a point needs only ``time``.
+
+        The points of a missing group are those of one gap between the groups. If the policy has a shard size, the new
+        group may cover only a part of that gap, so route the points again until no group is missing.
         """
         view, points = self.policy(database, policy), list(points)
         hashes = self._hash_points(points, series)
         by_group: dict[int, defaultdict[int, list[P]]] = {}
-        missing: dict[tuple[int, int], list[P]] = {}
+        missing: dict[Hashable, list[P]] = {}
         # The group of the previous point. Nearly all points of a batch are in the same one.
         start, end, shard_count = 0, 0, 0
         by_shard: dict[int, list[P]] = {}
@@ -339,7 +347,7 @@ class Snapshot:
             if not start <= point.time < end:
                 group = view.group_at(point.time)
                 if group is None:
-                    missing.setdefault(group_window(point.time, view.group_duration), []).append(point)
+                    missing.setdefault(view.identify_gap(point.time), []).append(point)
                     continue
                 start, end, shard_count = group.start, group.effective_end, group.shard_count
                 by_shard = by_group.setdefault(group.id, defaultdict(list))
@@ -1095,6 +1103,11 @@ class PolicyView:
         return self.record.shards_per_group
 
     @property
+    def shard_size(self) -> int:
+        """The bytes that a shard should not exceed. New groups are short enough for that. 0 means off."""
+        return self.record.shard_size
+
+    @property
     def is_default(self) -> bool:
         return self.database.record.default_policy_id == self.id
 
@@ -1111,6 +1124,20 @@ class PolicyView:
     def group_id_at(self, time: int) -> int | None:
         """The id of the group that `group_at` returns. This is faster, because nothing is decoded."""
         return self._table.serving.find(time)
+
+    def spans_until(self, time: int) -> Iterator[Span]:
+        """The start, the effective end and the id of each group that accepts points up to ``time``, the latest first.
+
+        Nothing is decoded.
+        """
+        return self._table.serving.until(time)
+
+    def identify_gap(self, time: int) -> Hashable:
+        """A value that is equal for two times without a group if no group, and no end of a window, lies between them.
+
+        Raises `InvalidTime`.
+        """
+        return group_window(time, self.group_duration), self._table.serving.count_until(time)
 
     def groups(self, *, include_deleted: bool = False) -> Iterator[ShardGroup]:
         """The shard groups in order of time."""

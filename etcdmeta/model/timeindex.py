@@ -5,10 +5,19 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 Entry = tuple[int, int, int]
 """start, end (exclusive), id."""
+
+
+class Span(NamedTuple):
+    """An entry with named fields."""
+
+    start: int
+    end: int
+    id: int
+
 
 _MAX_SINGLE_CHANGES: Final = 1000
 """More changes than this are not made one by one, because each of them moves all following entries."""
@@ -51,6 +60,17 @@ class TimeIndex:
         starts = self._columns[0]
         part = slice(max(0, bisect_right(starts, low) - 1), bisect_right(starts, high))
         return (entry for entry in zip(*(column[part] for column in self._columns), strict=True) if entry[1] > low)
+
+    def until(self, time: int) -> Iterator[Span]:
+        """The entries that start at or before ``time``, the latest first."""
+        starts, ends, ids = self._columns
+        for i in range(bisect_right(starts, time) - 1, -1, -1):
+            yield Span(starts[i], ends[i], ids[i])
+
+    def count_until(self, time: int) -> int:
+        """The number of entries that start at or before ``time``."""
+        starts, _, _ = self._columns
+        return bisect_right(starts, time)
 
     def update(self, removed: Collection[Entry], added: Collection[Entry]) -> TimeIndex:
         """A copy without the entries ``removed``, which must exist, and with the entries ``added``."""

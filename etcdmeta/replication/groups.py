@@ -92,5 +92,8 @@ def find_retention_start(snapshot: Snapshot, policy: PolicyView, now: int) -> in
     if clocks := peer_clocks(snapshot, 0):
         now = limit_by_peer_clocks(now, clocks)
     # A group is kept while its end, which is exclusive, is no older than the duration.
-    start, _ = group_window(max(MIN_TIME, now - policy.duration - 1), policy.group_duration)
-    return start
+    last_expired_end = max(MIN_TIME, now - policy.duration - 1)
+    window_start, _ = group_window(last_expired_end, policy.group_duration)
+    # A new group ends where the next one starts. So a time before any of these starts would get an expired one.
+    starts = (group.start for group in policy.groups_between(window_start, last_expired_end))
+    return max([window_start, *starts])

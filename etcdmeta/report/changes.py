@@ -175,6 +175,8 @@ def _format_value(name: str, value: Any) -> str:
         return value.influxql()
     if isinstance(value, int) and name.endswith("_at"):
         return format_time(value)
+    if isinstance(value, int) and name == "shard_size":
+        return format_size(value) if value else "off"
     if isinstance(value, tuple):
         return ",".join(map(mask_destination if name == "destinations" else str, value))
     return str(dict(value)) if hasattr(value, "items") else str(value)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from etcdmeta.model.entities import ContinuousQuery, Subscription
-from etcdmeta.model.names import format_policy, mask_destination, quote_name
+from etcdmeta.model.names import format_policy, format_size, mask_destination, quote_name
 from etcdmeta.model.persistentmap import EMPTY_MAP
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import Privilege
@@ -87,6 +87,7 @@ class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
     """``duration`` 0s: data is kept forever. ``shardGroups`` does not count deleted ones.
 
     ``shardsPerGroup``: the number of shards in new groups; null: as many as the nodes and their weights need.
+    ``shardSizeBytes``: the size that its shards should not exceed; null if it has none.
     """
 
     id: Id
@@ -101,11 +102,13 @@ class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
     shard_groups: int
     subscriptions: int
     shards_per_group: int | None = None
+    shard_size_bytes: int | None = None
 
 
 def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
     items = [make_policy_item(view) for view in views]
     are_all_automatic = not any(item.shards_per_group for item in items)
+    has_sizes = any(item.shard_size_bytes for item in items)
     return Listing(
         PolicyItem,
         items,
@@ -117,6 +120,9 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
             Column("REPLICAS", lambda item: item.replicas, right=True),
             Column("GROUPS", lambda item: item.shard_groups, right=True),
             Column("SHARDS/GROUP", lambda item: item.shards_per_group or "auto", right=True, wide=are_all_automatic),
+            Column(
+                "SHARD SIZE", lambda item: format_size(item.shard_size_bytes) or "off", right=True, wide=not has_sizes
+            ),
             Column("SUBSCRIPTIONS", lambda item: item.subscriptions, right=True, wide=True),
             Column("ID", lambda item: item.id, right=True, wide=True),
         ),
@@ -134,6 +140,7 @@ def make_policy_item(view: PolicyView) -> PolicyItem:
         shard_groups=view.group_count(),
         subscriptions=len(view.subscriptions()),
         shards_per_group=view.shards_per_group or None,
+        shard_size_bytes=view.shard_size or None,
     )
 
 

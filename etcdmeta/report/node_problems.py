@@ -91,6 +91,8 @@ class ReportedProblem:
                 return f"versions of points are ahead until {until}{self._name_databases()}: overwrites may not apply"
             case NodeProblemKind.NO_SERVICES:
                 return f"no agent runs these services, so old data is not deleted: {problem.detail}"
+            case NodeProblemKind.NO_ROLLOVER:
+                return f"shards can exceed the shard size of their policy: {problem.detail}"
         return f"{reporters}: {problem.kind}: {problem.detail}"
 
     def advise(self) -> Advice:
@@ -123,6 +125,8 @@ class ReportedProblem:
                 return self._describe_step_for_versions()
             case NodeProblemKind.NO_SERVICES:
                 return 'Start an agent with --services all, or in Python with services=("all",).'
+            case NodeProblemKind.NO_ROLLOVER:
+                return "Upgrade all agents that run services, and start at least one with --services all."
         return f"Read the log of {reporters}."
 
     def _describe_step_for_versions(self) -> str:

@@ -17,6 +17,7 @@ from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed
 from etcdmeta.records import keys
 from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.store import MetaStore
+from etcdmeta.version import __version__
 
 log = logging.getLogger(__name__)
 
@@ -29,11 +30,14 @@ _MIN_RENEWAL_PAUSE_SECONDS = 0.2
 class LeaderRecord(NamedTuple):
     """The value of ``lead/<service>``: the name of the leader, for people, and since when it leads (nanoseconds).
 
+    ``version`` is the leader's release. It is empty up to 0.6.0.
+
     Transactions never compare this value: they compare the key's create revision, which changes with every new leader.
     """
 
     name: str
     since: int
+    version: str = ""
 
 
 def decode_leader(value: bytes) -> LeaderRecord | None:
@@ -42,7 +46,7 @@ def decode_leader(value: bytes) -> LeaderRecord | None:
         message = pb.Leader.FromString(value)
     except DecodeError:
         return None
-    return LeaderRecord(message.who, message.since)
+    return LeaderRecord(message.who, message.since, message.version)
 
 
 def has_leader(store: MetaStore, service: str, timeout: float) -> bool:
@@ -126,10 +130,9 @@ class LeaderLock:
                     remedy="use the endpoints of etcd, or let an agent run the service",
                 )
             self._release()  # a lost lock, whose key may still exist
-            leader = LeaderRecord(self._holder, time.time_ns())
-            while (
-                found := self._key.acquire(pb.Leader(who=leader.name, since=leader.since).SerializeToString())
-            ) is not None:
+            leader = LeaderRecord(self._holder, time.time_ns(), __version__)
+            value = pb.Leader(who=leader.name, since=leader.since, version=leader.version).SerializeToString()
+            while (found := self._key.acquire(value)) is not None:
                 self.note_leader(decode_leader(found.kvs[0].value))
                 left = deadline - time.monotonic()
                 if left <= 0:

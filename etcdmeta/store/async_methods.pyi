@@ -11,6 +11,7 @@ from etcdmeta.consensus.base import MemberStatus
 from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.influxql.results import StatementResult
+from etcdmeta.model.byte_sizes import AnySize
 from etcdmeta.model.custom_records import CustomRecord
 from etcdmeta.model.entities import ClusterRecord, ContinuousQuery, Node, Shard, ShardGroup, Subscription, User
 from etcdmeta.model.epochs import ID_MARGIN
@@ -255,13 +256,14 @@ class AsyncMethods:
         group_duration: AnyDuration | None = None,
         policy: str | None = None,
         shards_per_group: int | None = None,
+        shard_size: AnySize | None = None,
         timeout: float | None = None,
     ) -> DatabaseView:
         """Create a database and its default retention policy.
 
         The policy is named ``autogen`` and keeps data forever, in one replica, unless the arguments say otherwise. If
         the database exists, it is returned, provided that the arguments match it. The name alone always does. Raises
-        `InvalidName`, `DatabaseExists`. For ``shards_per_group``, see `create_policy`.
+        `InvalidName`, `DatabaseExists`. For ``shards_per_group`` and ``shard_size``, see `create_policy`.
         """
 
     async def drop_database(self, name: str, *, timeout: float | None = None) -> Outcome:
@@ -277,13 +279,15 @@ class AsyncMethods:
         group_duration: AnyDuration | None = None,
         default: bool = False,
         shards_per_group: int | None = None,
+        shard_size: AnySize | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Create a retention policy, or return the existing one if the arguments match it.
 
         ``duration``: how long data is kept; 0 is forever. ``replicas``: copies of each shard. ``group_duration``: the
         time range of a shard group; by default it follows from the duration. ``shards_per_group``: the number of shards
-        in each new group; by default, or with 0, as many as the nodes and their weights need. Raises
+        in each new group; by default, or with 0, as many as the nodes and their weights need. ``shard_size``:
+        bytes, or text such as ``"1GiB"``; new groups are then short enough that their shards stay below it. Raises
         `DatabaseNotFound`, `PolicyExists`.
         """
 
@@ -298,11 +302,13 @@ class AsyncMethods:
         group_duration: AnyDuration | None = None,
         default: bool = False,
         shards_per_group: int | None = None,
+        shard_size: AnySize | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Change the given settings of a policy. Existing shard groups are not changed.
 
-        With ``shards_per_group=0``, new groups again have as many shards as the nodes and their weights need.
+        With ``shards_per_group=0``, new groups again have as many shards as the nodes and their weights need. With
+        ``shard_size=0``, they again last for the whole ``group_duration``.
         """
 
     async def drop_policy(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:

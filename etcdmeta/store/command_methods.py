@@ -28,6 +28,7 @@ from etcdmeta.errors import (
     ShardNotFound,
     UserExists,
 )
+from etcdmeta.model.byte_sizes import AnySize, to_size_setting
 from etcdmeta.model.entities import ClusterRecord, ContinuousQuery, Node, Record, Shard, ShardGroup, Subscription, User
 from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, Move, MovePlan, PlanLimits, PlanState
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
@@ -100,13 +101,14 @@ class CommandMethods(ABC):
         group_duration: AnyDuration | None = None,
         policy: str | None = None,
         shards_per_group: int | None = None,
+        shard_size: AnySize | None = None,
         timeout: float | None = None,
     ) -> DatabaseView:
         """Create a database and its default retention policy.
 
         The policy is named ``autogen`` and keeps data forever, in one replica, unless the arguments say otherwise. If
         the database exists, it is returned, provided that the arguments match it. The name alone always does. Raises
-        `InvalidName`, `DatabaseExists`. For ``shards_per_group``, see `create_policy`.
+        `InvalidName`, `DatabaseExists`. For ``shards_per_group`` and ``shard_size``, see `create_policy`.
         """
         outcome = self.execute(
             commands.CreateDatabase(
@@ -116,6 +118,7 @@ class CommandMethods(ABC):
                 replicas=replicas,
                 group_duration=to_optional_duration(group_duration),
                 shards_per_group=shards_per_group,
+                shard_size=to_size_setting(shard_size),
             ),
             timeout=timeout,
         )
@@ -135,13 +138,15 @@ class CommandMethods(ABC):
         group_duration: AnyDuration | None = None,
         default: bool = False,
         shards_per_group: int | None = None,
+        shard_size: AnySize | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Create a retention policy, or return the existing one if the arguments match it.
 
         ``duration``: how long data is kept; 0 is forever. ``replicas``: copies of each shard. ``group_duration``: the
         time range of a shard group; by default it follows from the duration. ``shards_per_group``: the number of shards
-        in each new group; by default, or with 0, as many as the nodes and their weights need. Raises
+        in each new group; by default, or with 0, as many as the nodes and their weights need. ``shard_size``:
+        bytes, or text such as ``"1GiB"``; new groups are then short enough that their shards stay below it. Raises
         `DatabaseNotFound`, `PolicyExists`.
         """
         outcome = self.execute(
@@ -153,6 +158,7 @@ class CommandMethods(ABC):
                 group_duration=to_optional_duration(group_duration),
                 default=default,
                 shards_per_group=shards_per_group,
+                shard_size=to_size_setting(shard_size),
             ),
             timeout=timeout,
         )
@@ -169,11 +175,13 @@ class CommandMethods(ABC):
         group_duration: AnyDuration | None = None,
         default: bool = False,
         shards_per_group: int | None = None,
+        shard_size: AnySize | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Change the given settings of a policy. Existing shard groups are not changed.
 
-        With ``shards_per_group=0``, new groups again have as many shards as the nodes and their weights need.
+        With ``shards_per_group=0``, new groups again have as many shards as the nodes and their weights need. With
+        ``shard_size=0``, they again last for the whole ``group_duration``.
         """
         outcome = self.execute(
             commands.AlterPolicy(
@@ -185,6 +193,7 @@ class CommandMethods(ABC):
                 group_duration=to_optional_duration(group_duration),
                 default=default,
                 shards_per_group=shards_per_group,
+                shard_size=to_size_setting(shard_size),
             ),
             timeout=timeout,
         )

@@ -84,7 +84,8 @@ NUMBERS = {
     "first_database", "first_group", "first_policy", "first_shard", "first_user", "floor", "generation", "grace",
     "group_id", "groups", "import_id", "lacking", "most", "node_id", "number", "page", "per_source", "per_target",
     "plan_id", "policies", "records", "replacement", "replicas", "request", "revision", "seen", "sent_rows", "shard_id",
-    "shards_per_group", "source", "starts", "target", "total", "undoes", "users", "version", "withheld_rows",
+    "shard_size", "shards_per_group", "source", "starts", "target", "total", "undoes", "users", "version",
+    "withheld_rows",
     "series", "shards", "values", "sent_tombstones", "times", "database_id",
 }  # fmt: skip
 

@@ -17,9 +17,9 @@ from typer.exceptions import TyperException
 from etcdmeta.cli.commands.health import AnyVersion, Lenient, Quota
 from etcdmeta.cli.display.text import escape_unprintable, to_ascii
 from etcdmeta.cli.runtime.app import Subcommand, single_command, subcommand
-from etcdmeta.cli.runtime.parse import parse_size
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.errors import EtcdMetaError, Unavailable
+from etcdmeta.model.byte_sizes import parse_size
 from etcdmeta.model.health import Health
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth
 from etcdmeta.report.etcd_warnings import QUOTA_WARNING_FRACTION

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from etcdmeta.cli.commands.rp import ShardsPerGroup
+from etcdmeta.cli.commands.rp import ShardSize, ShardsPerGroup
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
@@ -14,7 +14,8 @@ from etcdmeta.cli.runtime.parse import parse_shards_per_group
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
-from etcdmeta.model.names import pluralize, quote_name
+from etcdmeta.model.byte_sizes import to_size_setting
+from etcdmeta.model.names import format_size, pluralize, quote_name
 from etcdmeta.model.snapshot import DatabaseView
 from etcdmeta.report.databases import make_database_item, make_database_listing
 from etcdmeta.report.leftover_notices import describe_dropped_files
@@ -72,6 +73,7 @@ def create(
         typer.Option(metavar="DURATION", help="Time range of a shard group.  [default: derived from --duration]"),
     ] = None,
     shards_per_group: ShardsPerGroup = None,
+    shard_size: ShardSize = None,
 ) -> None:
     """Create a database with a default retention policy named autogen."""
     command = CreateDatabase(
@@ -80,6 +82,7 @@ def create(
         replicas=replicas,
         group_duration=to_optional_duration(shard_duration),
         shards_per_group=parse_shards_per_group(shards_per_group),
+        shard_size=to_size_setting(shard_size),
     )
     execute(session, command, show=lambda snap: make_database_listing([snap.database(name)]))
 
@@ -121,9 +124,11 @@ def format_details(view: DatabaseView) -> list[str]:
     for policy in view.policies():
         kept = "forever" if policy.duration == 0 else policy.duration.influxql()
         copies = pluralize(policy.replicas, "copy", "copies")
-        groups = f"shard groups of {policy.group_duration.influxql()}"
+        groups = f"shard groups of {'up to ' if policy.shard_size else ''}{policy.group_duration.influxql()}"
         if policy.shards_per_group:
             groups += f" with {pluralize(policy.shards_per_group, 'shard')}"
+        if policy.shard_size:
+            groups += f", shard size {format_size(policy.shard_size)}"
         pairs.append(("Policy", f"{quote_name(policy.name)}  keeps {kept}, {copies}, {groups}"))
         of_policy = snapshot.policy_size(view.name, policy.name)
         if len(item.policies) > 1 and of_policy.one_copy.min_bytes:

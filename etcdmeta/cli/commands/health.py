@@ -14,8 +14,8 @@ from etcdmeta.cli.display.table import verdict_lines
 from etcdmeta.cli.display.text import escape_unprintable, to_ascii
 from etcdmeta.cli.runtime.app import single_command, subcommand
 from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
-from etcdmeta.cli.runtime.parse import parse_size
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
+from etcdmeta.model.byte_sizes import parse_size
 from etcdmeta.model.names import pluralize
 from etcdmeta.report.cluster_health import ClusterHealth
 from etcdmeta.report.health_check import collect_health

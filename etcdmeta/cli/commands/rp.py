@@ -12,6 +12,7 @@ from etcdmeta.cli.runtime.parse import parse_full_policy, parse_shards_per_group
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.byte_sizes import to_size_setting
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import PolicyView
@@ -43,6 +44,13 @@ ShardsPerGroup = Annotated[
         help="Number of shards in each new group. A new policy has auto: as many as the nodes and their weights need.",
     ),
 ]
+ShardSize = Annotated[
+    str | None,
+    typer.Option(
+        metavar="SIZE|off",
+        help="Make new groups short enough that their shards stay below this size, such as 1GiB. A new policy has off.",
+    ),
+]
 Default = Annotated[bool, typer.Option("--default", help="Make it the default policy of the database.")]
 
 
@@ -72,6 +80,7 @@ def create(
     replicas: Annotated[int, typer.Option(metavar="N", help="Number of copies of each shard.")],
     shard_duration: ShardDuration = None,
     shards_per_group: ShardsPerGroup = None,
+    shard_size: ShardSize = None,
     default: Default = False,
 ) -> None:
     """Create a retention policy."""
@@ -84,6 +93,7 @@ def create(
         group_duration=to_optional_duration(shard_duration),
         default=default,
         shards_per_group=parse_shards_per_group(shards_per_group),
+        shard_size=to_size_setting(shard_size),
     )
     execute(session, command, show=lambda snap: make_policy_listing([snap.policy(database, name)]))
 
@@ -101,18 +111,21 @@ def alter(
         str | None, typer.Option("--shard-duration", metavar="DURATION", help="Time range of new shard groups.")
     ] = None,
     shards_per_group: ShardsPerGroup = None,
+    shard_size: ShardSize = None,
     default: Default = False,
 ) -> None:
     """Change a retention policy. Existing shard groups do not change.
 
     Asks for confirmation if a shorter duration lets shard groups expire. A shorter --shard-duration takes effect when
-    the existing groups end; `group truncate` ends them now.
+    the existing groups end; `group truncate` ends them now. With --shard-size, the current group ends early if one of
+    its shards is full: see `etcdmeta help lifecycle`.
     """
     database, name = parse_full_policy(policy)
-    if (new_name, duration, replicas, shard_duration, shards_per_group) == (None,) * 5 and not default:
+    if (new_name, duration, replicas, shard_duration, shards_per_group, shard_size) == (None,) * 6 and not default:
         raise InvalidInput(
             "there is nothing to change",
-            remedy="add --name, --duration, --replicas, --shard-duration, --shards-per-group or --default",
+            remedy="add --name, --duration, --replicas, --shard-duration, --shards-per-group, --shard-size "
+            "or --default",
         )
     command = AlterPolicy(
         database=database,
@@ -123,6 +136,7 @@ def alter(
         group_duration=to_optional_duration(shard_duration),
         default=default,
         shards_per_group=parse_shards_per_group(shards_per_group),
+        shard_size=to_size_setting(shard_size),
     )
     before = session.read_snapshot()[0].policy(database, name)
     question = _describe_expiry(before, command.duration)

@@ -84,21 +84,3 @@ def parse_patience(text: str) -> float:
 def new_random_id() -> int:
     """Return a random id for a new cluster or epoch. It has 63 bits, so that Go programs can read it as signed."""
     return secrets.randbelow(2**63 - 1) + 1
-
-
-_SIZE_PATTERN = re.compile(r"([0-9]{1,19}) ?(B|KiB|MiB|GiB|TiB)?", re.IGNORECASE)
-_SIZE_UNITS = {"": 1, "b": 1, "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40}
-
-
-def parse_size(text: str) -> int:
-    """Parse a number of bytes such as ``8589934592`` or ``8GiB``. Raises `InvalidInput`, also for 0."""
-    match = _SIZE_PATTERN.fullmatch(text.strip())
-    size = int(match[1]) * _SIZE_UNITS[(match[2] or "").lower()] if match else 0
-    if size < 1:
-        raise InvalidInput(
-            f"{text[:60]!r} is not a valid size",
-            value=text[:60],
-            rule="a size is a number of bytes, or a number with KiB, MiB, GiB or TiB",
-            remedy="write it as 8589934592 or 8GiB",
-        )
-    return size

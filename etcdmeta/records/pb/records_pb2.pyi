@@ -346,20 +346,22 @@ class Database(_message.Message):
     def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., default_policy_id: _Optional[int] = ...) -> None: ...
 
 class RetentionPolicy(_message.Message):
-    __slots__ = ("id", "name", "replicas", "duration", "group_duration", "shards_per_group")
+    __slots__ = ("id", "name", "replicas", "duration", "group_duration", "shards_per_group", "shard_size")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     DURATION_FIELD_NUMBER: _ClassVar[int]
     GROUP_DURATION_FIELD_NUMBER: _ClassVar[int]
     SHARDS_PER_GROUP_FIELD_NUMBER: _ClassVar[int]
+    SHARD_SIZE_FIELD_NUMBER: _ClassVar[int]
     id: int
     name: bytes
     replicas: int
     duration: int
     group_duration: int
     shards_per_group: int
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., replicas: _Optional[int] = ..., duration: _Optional[int] = ..., group_duration: _Optional[int] = ..., shards_per_group: _Optional[int] = ...) -> None: ...
+    shard_size: int
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., replicas: _Optional[int] = ..., duration: _Optional[int] = ..., group_duration: _Optional[int] = ..., shards_per_group: _Optional[int] = ..., shard_size: _Optional[int] = ...) -> None: ...
 
 class ShardGroup(_message.Message):
     __slots__ = ("id", "start", "end", "deleted_at", "truncated_at", "shards")
@@ -936,11 +938,13 @@ class RevisionsSeen(_message.Message):
     def __init__(self, marks: _Optional[_Iterable[_Union[RevisionsSeen.Mark, _Mapping]]] = ...) -> None: ...
 
 class Leader(_message.Message):
-    __slots__ = ("who", "nonce", "since")
+    __slots__ = ("who", "nonce", "since", "version")
     WHO_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     who: str
     nonce: int
     since: int
-    def __init__(self, who: _Optional[str] = ..., nonce: _Optional[int] = ..., since: _Optional[int] = ...) -> None: ...
+    version: str
+    def __init__(self, who: _Optional[str] = ..., nonce: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...

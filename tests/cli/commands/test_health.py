@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from etcdmeta.cache.state import FollowerState
-from etcdmeta.cli.runtime.parse import parse_size
 from etcdmeta.consensus.etcd.client import EtcdStrategy
 from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput, NotInitialised, Unavailable
+from etcdmeta.model.byte_sizes import parse_size
 from etcdmeta.model.entities import Liveness, Node
 from etcdmeta.model.outages import no_leader, timed_out
 from etcdmeta.model.times import format_time

@@ -1,0 +1,145 @@
+"""What a policy's shard size leads to, and why it cannot work, in sentences. Commands and `health` share them."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from etcdmeta.commands.group import choose_new_owners
+from etcdmeta.model import group_lengths
+from etcdmeta.model.durations import DAY, Duration
+from etcdmeta.model.entities import RetentionPolicy
+from etcdmeta.model.group_lengths import choose_length, find_growth
+from etcdmeta.model.job_nodes import list_liveness
+from etcdmeta.model.names import format_policy, format_size, name_nodes, pluralize
+from etcdmeta.model.shares import MAX_OWNERS_PER_GROUP, MAX_SHARDS_PER_GROUP
+from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.quoting import quote_arguments
+
+PRACTICAL_SHARDS: Final = 100_000
+"""Every process holds the metadata of all shards."""
+_YEAR: Final = 365 * DAY
+_FIRST_RELEASE: Final = (0, 7)
+"""The first that knows the shard size."""
+_MAX_WARNINGS: Final = 3
+
+
+def describe_shard_size(
+    snapshot: Snapshot, database: str, settings: RetentionPolicy, existing: PolicyView | None, now: int
+) -> list[str]:
+    """Returns the notices of a command that leaves a policy with these settings. ``existing``: None for a new one."""
+    if not settings.shard_size:
+        return []
+    name = format_policy(database, settings.name)
+    growth = None if existing is None else find_growth(existing, now)
+    notices = [_describe_forecast(name, settings, growth, _count_new_shards(snapshot, settings, now))]
+    if existing is not None:
+        notices += _find_obstacles(existing, settings, growth, now)
+    if older := _find_older_nodes(snapshot):
+        notices.append(_describe_older_nodes(older))
+    return notices
+
+
+def warn_of_shard_sizes(snapshot: Snapshot, now: int) -> list[str]:
+    """Returns a warning for each policy whose shard size cannot be kept, as far as the snapshot shows that."""
+    policies = list(snapshot.policies_with_shard_size())
+    warnings = [
+        warning
+        for policy in policies
+        for warning in _find_obstacles(policy, policy.record, find_growth(policy, now), now)
+    ]
+    if (more := len(warnings) - _MAX_WARNINGS) > 0:
+        others = pluralize(more, "other policy", "other policies")
+        warnings[_MAX_WARNINGS:] = [f"the shard size of {others} cannot be kept either"]
+    # A node of this release reports it if an older one leads the service.
+    older = _find_older_nodes(snapshot) if policies else []
+    if older and len(older) == len(snapshot.tables.live_node_ids):
+        warnings.append(_describe_older_nodes(older))
+    return warnings
+
+
+# --- How many shards there will be
+
+
+def _count_new_shards(snapshot: Snapshot, settings: RetentionPolicy, now: int) -> int:
+    if settings.shards_per_group or not any(node.takes_shards for node in snapshot.nodes()):
+        return settings.shards_per_group or 1
+    return len(choose_new_owners(snapshot, settings.replicas, 0, {}, now))
+
+
+def _count_kept_shards(settings: RetentionPolicy, length: int, shard_count: int) -> int:
+    """Returns the shards that a policy has with groups of this length. If it keeps data forever, those of a year."""
+    groups_per_window = math.ceil(settings.group_duration / length)
+    windows = (settings.duration or _YEAR) / settings.group_duration
+    return math.ceil(windows * groups_per_window) * shard_count
+
+
+def _describe_forecast(name: str, settings: RetentionPolicy, growth: float | None, shard_count: int) -> str:
+    if growth:
+        length = choose_length(settings, growth, shard_count)
+        forecast = f"at its recent growth, new shard groups of {name} last {Duration(length).influxql()}"
+    else:
+        length = group_lengths.LEAST_LENGTH
+        forecast = (
+            f"{name} has no known growth yet, so its next shard group lasts up to {settings.group_duration.influxql()}"
+            f"; later ones can be as short as {Duration(length).influxql()}"
+        )
+    shards = _count_kept_shards(settings, length, shard_count)
+    period = f"in {settings.duration.influxql()}" if settings.duration else "a year"
+    forecast += f", which makes about {pluralize(shards, 'shard')} {period}"
+    if shards > PRACTICAL_SHARDS:
+        forecast += f"; a cluster should have at most about {PRACTICAL_SHARDS:,}"
+    return forecast
+
+
+# --- Why the size is not kept
+
+
+def _find_obstacles(policy: PolicyView, settings: RetentionPolicy, growth: float | None, now: int) -> Iterator[str]:
+    name = format_policy(policy.database.name, settings.name)
+    if growth is None:
+        if next(policy.spans_until(now), None) is not None:
+            yield (
+                f"the shard size of {name} has no effect, because no node has reported the sizes of its recent shards; "
+                "`etcdmeta help lifecycle` says which nodes do"
+            )
+        return
+    shortest_group = growth * group_lengths.LEAST_LENGTH
+    if shortest_group <= settings.shard_size:  # This spares most policies the placement of a group.
+        return
+    shard_count = _count_new_shards(policy.snapshot, settings, now)
+    if shortest_group / shard_count > settings.shard_size:
+        yield _describe_fast_growth(name, settings, shortest_group, shard_count)
+
+
+def _describe_fast_growth(name: str, settings: RetentionPolicy, shortest_group: float, shard_count: int) -> str:
+    """``shortest_group``: the bytes that all shards of a group get together in the least length."""
+    least = Duration(group_lengths.LEAST_LENGTH)
+    problem = (
+        f"shards of {name} exceed its shard size of {format_size(settings.shard_size)}: they grow by "
+        f"{format_size(round(shortest_group / shard_count))} in {least.influxql()}, the least length of a group"
+    )
+    needed = math.ceil(shortest_group / group_lengths.PLANNED_FILL / settings.shard_size)
+    fits_group = needed <= MAX_SHARDS_PER_GROUP and needed * settings.replicas <= MAX_OWNERS_PER_GROUP
+    if not fits_group or _count_kept_shards(settings, least, needed) > PRACTICAL_SHARDS:
+        return f"{problem}; choose a larger size, because enough shards per group would be too many for a cluster"
+    command = f"etcdmeta rp alter {quote_arguments(name, options=f'--shards-per-group {needed}')}"
+    return f"{problem}; choose a larger size, or more shards per group: `{command}`"
+
+
+def _find_older_nodes(snapshot: Snapshot) -> list[int]:
+    def is_older(version: str) -> bool:
+        numbers = re.match(r"([0-9]{1,9})\.([0-9]{1,9})", version)
+        return numbers is not None and tuple(map(int, numbers.groups())) < _FIRST_RELEASE
+
+    return [liveness.node_id for liveness in list_liveness(snapshot) if is_older(liveness.version)]
+
+
+def _describe_older_nodes(node_ids: list[int]) -> str:
+    verb = "runs" if len(node_ids) == 1 else "run"
+    return (
+        f"{name_nodes(node_ids)} {verb} an earlier release, which ignores the shard size; shards can exceed it while "
+        "such a node leads the service precreation, so upgrade all nodes"
+    )
