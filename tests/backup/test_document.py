@@ -94,12 +94,12 @@ def test_only_a_damaged_owner_has_the_keys_of_damage(content: bytes) -> None:
     assert json.loads(write_document(metadata))["databases"] == document["databases"]
 
 
-def test_only_weights_and_shard_counts_that_are_set_have_keys(content: bytes) -> None:
-    assert not any(key in content for key in (b'"weight"', b'"agentWeight"', b'"shardsPerGroup"'))
+def test_only_weights_shard_counts_and_sizes_that_are_set_have_keys(content: bytes) -> None:
+    assert not any(key in content for key in (b'"weight"', b'"agentWeight"', b'"shardsPerGroup"', b'"shardSizeBytes"'))
     document = json.loads(content)
     document["nodes"][0] |= {"weight": 1.05, "agentWeight": 1}
     document["nodes"][1] |= {"labels": {"weight": "1.0", "agentWeight": "null"}}
-    document["databases"][0]["policies"][0] |= {"shardsPerGroup": 10}
+    document["databases"][0]["policies"][0] |= {"shardsPerGroup": 10, "shardSizeBytes": 1024}
     metadata, unknown_keys = read_document(json.dumps(document).encode())
     node, policy = metadata.snapshot.node(1), metadata.snapshot.databases()[0].policies()[0]
     assert (node.weight, node.agent_weight, policy.shards_per_group, unknown_keys) == (1.05, 1, 10, [])
@@ -232,7 +232,7 @@ def test_any_metadata_is_written_and_read_again(metadata: ClusterMetadata) -> No
     ("model", "in_document", "exceptions"),
     [
         (Database, cluster_document.DocumentDatabase, {"default_policy_id"}),
-        (RetentionPolicy, cluster_document.DocumentPolicy, {"group_duration"}),
+        (RetentionPolicy, cluster_document.DocumentPolicy, {"group_duration", "shard_size"}),
         (ContinuousQuery, cluster_document.DocumentQuery, set()),
         (Subscription, cluster_document.DocumentSubscription, set()),
         (ShardGroup, cluster_document.DocumentGroup, set()),

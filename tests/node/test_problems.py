@@ -257,6 +257,9 @@ def test_no_agent_runs_the_services(rig, tmp_path):
         for command in ("health", "shard status", "node show 1"):
             wait_for_screen(rig, command, 0, warning, "--services all")
         assert rig.run("check --any-version").code == 0
+        assert "precreation" not in rig.run("health").text
+        rig.store.create_database("sized", shard_size="1GiB")
+        wait_for_screen(rig, "health", 0, "shard size of their policy: no agent runs the service precreation")
         with Agent(replace(config, services=("all",))):  # It has no node, and so no liveness record.
             rig.wait_for(lambda snapshot: not snapshot.liveness(1).problems)
 

@@ -189,7 +189,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         duration=durations,
         group_duration=durations,
         shards_per_group=u32,
-        shard_size=u64,
+        shard_size=st.integers(0, 2**64 - 1),
     ),
     ShardGroup: groups,
     ContinuousQuery: st.builds(ContinuousQuery, database_id=ids, name=names, query=names, place=u32),

@@ -6,6 +6,8 @@ from collections import Counter
 import pytest
 
 from etcdmeta import errors
+from etcdmeta.commands.group import CreateShardGroup
+from etcdmeta.model.durations import HOUR
 from etcdmeta.store.ids import IdReserver
 from tests.replication.database import NOW, TIMEOUT, WEEK, Point, one_way
 
@@ -59,6 +61,24 @@ def test_write_ends_at_its_limit_and_a_repetition_continues(db, calls, monkeypat
     assert (calls.total(), error.points, error.is_retryable) == (2, points[6:], True)
     assert "has asked etcd 2 times" in str(error)
     db.router.write("metrics", "", error.points, timeout=TIMEOUT)
+    db.acknowledged += points
+    db.check()
+
+
+@pytest.mark.long
+@one_way
+def test_the_gaps_between_many_short_groups_are_filled_together(db, calls):
+    """Without precreation, a policy with a shard size has such gaps after each pause of its writers."""
+    db.create(nodes=1, replicas=1)
+    hours = [NOW - WEEK + hour * HOUR for hour in range(168)]
+    db.store.alter_policy("metrics", "autogen", group_duration="1h")
+    for first in range(0, 168, 42):
+        db.store.execute_all([CreateShardGroup(database="metrics", at=at) for at in hours[first : first + 42 : 2]])
+    db.store.alter_policy("metrics", "autogen", group_duration="1w", shard_size="1GiB")
+    calls.clear()
+    points = [Point(at, "m") for at in hours]
+    db.router.write("metrics", "", points, timeout=TIMEOUT)
+    assert calls == {"execute_all": 3}
     db.acknowledged += points
     db.check()
 

@@ -69,6 +69,7 @@ from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
 from etcdmeta.commands.replication import BeginCatchUp, MarkMissedWrites, SetGateUse
 from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore
 from etcdmeta.commands.retarget import RetargetMoves
+from etcdmeta.commands.rollover import RollOverShardGroup
 from etcdmeta.commands.shard import (
     AssignOwner,
     BeginCopy,
@@ -221,7 +222,11 @@ def create_base() -> Base:
             ),
         ),
     )
+    full = _create_full_group(cluster)
     requests = (
+        (RollOverShardGroup(group_id=full),),
+        (CreateShardGroup(database="sized", at=NOW + 2 * DAY),),
+        (AlterPolicy(database="sized", name="autogen", shard_size=0),),
         *((command,) for command in _commands(shard.id, other.id, source, target, another, leaving)),
         *((command,) for command in _commands_on_failed_copies(lost.id, degraded.id, degraded.owners[1].node_id)),
         *((AssignOwner(shard_id=ownerless.id, node_id=node_id),) for node_id in (IDLE_NODE, IMPORTED)),
@@ -243,6 +248,17 @@ def _execute(cluster: LocalCluster, commands: Sequence[Command]) -> None:
         submission = Submission(command)
         run_interleaved(cluster, list_snapshot(cluster), [submission])
         assert submission.outcome_name == "changed", submission
+
+
+def _create_full_group(cluster: LocalCluster) -> int:
+    """Returns the id of a group of the present whose shard has exceeded the shard size of its policy."""
+    create = CreateDatabase(name="sized", shards_per_group=1, shard_size=1000)
+    _execute(cluster, (create, CreateShardGroup(database="sized", at=NOW)))
+    (group,) = list_snapshot(cluster).policy("sized").groups()
+    (shard,) = group.shards
+    report = ReportSizes(node_id=shard.owners[0].node_id, epoch=1, pages=(0,), shards=(shard.id,), sizes=(10**6,))
+    _execute(cluster, (report,))
+    return group.id
 
 
 def _commands_on_failed_copies(lost: int, degraded: int, last: int) -> tuple[Command, ...]:

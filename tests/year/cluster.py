@@ -130,6 +130,9 @@ class SimulatedCluster:
     def report(self):
         """Each node that is up reports its clock, its leftovers and its disk."""
         self.disks.update_files(self.up, self.full, self.now())
+        self._report_liveness()
+
+    def _report_liveness(self):
         self._reported_at, absolute = self.seconds, self.store.keyspace.absolute
         revision = self.store.latest().revision
         reports = [

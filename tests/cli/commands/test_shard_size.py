@@ -1,0 +1,58 @@
+"""`--shard-size` on a real etcd."""
+
+import json
+
+import pytest
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def cli(etcd_cli):
+    etcd_cli("node", "join", "a:8088")
+    assert "shard size 1.0 GiB" in etcd_cli("db", "create", "d", "--shard-size", "1GiB").out
+    return etcd_cli
+
+
+def list_sizes(cli):
+    return [item["shardSizeBytes"] for item in cli("rp", "list", "-o", "json").items]
+
+
+def test_the_size_is_set_shown_and_turned_off(cli):
+    created = cli("rp", "create", "d.p", "--duration", "30d", "--replicas", "1", "--shard-size", "512mib")
+    assert "720 shards in 30d" in " ".join(created.err.split())
+    assert list_sizes(cli) == [2**30, 2**29]
+    assert "shard groups of up to 1w, shard size 1.0 GiB" in cli("db", "show", "d").out
+    assert "shard size: off" in cli("rp", "alter", "d.p", "--shard-size", "off").out
+    assert [line.split()[-1] for line in cli("rp", "list").out.splitlines()] == ["SIZE", "GiB", "off"]
+
+    assert "8,760 shards a year" in cli("rp", "alter", "d.autogen", "--shard-size", "1KiB", "--dry-run").out
+    for text in ("0", "-1", "1.5GiB", "1GB", "", "9999999999TiB"):
+        result = cli("rp", "alter", "d.autogen", "--shard-size", text)
+        assert (result.code, "off" in result.err) == (2, True), text
+    assert cli("db", "create", "d", "--shard-size", "off").code == 4
+    for statement in (
+        "CREATE DATABASE d WITH REPLICATION 1",
+        "CREATE RETENTION POLICY autogen ON d DURATION INF REPLICATION 1",
+        "ALTER RETENTION POLICY autogen ON d SHARD DURATION 1d",
+    ):
+        assert cli("query", statement).code == 0, statement
+    assert list_sizes(cli) == [2**30, None]
+
+
+def test_health_warns_of_a_size_that_cannot_work_without_changing_its_verdict(cli):
+    cli("group", "create", "d.autogen", "--at", "now")
+    result = cli("health")
+    assert (result.code, "d.autogen has no effect" in " ".join((result.out + result.err).split())) == (0, True)
+
+
+def test_exports_keep_the_size_or_say_that_they_lose_it(cli, tmp_path):
+    cli("export", str(tmp_path / "document"))
+    (database,) = json.loads((tmp_path / "document").read_text())["databases"]
+    assert database["policies"][0]["shardSizeBytes"] == 2**30
+    cli("db", "drop", "d", "--yes")
+    assert cli("import", str(tmp_path / "document"), "--yes").code == 0
+    assert list_sizes(cli) == [2**30]
+
+    result = cli("export", str(tmp_path / "out"), "--format", "influxdb", "--dialect", "0.10")
+    assert (result.code, "policy's shard size" in result.err) == (4, True)

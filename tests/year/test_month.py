@@ -1,0 +1,128 @@
+"""A month of a policy with a shard size. See "The simulated month" in tests/README.md."""
+
+import math
+from contextlib import closing
+from itertools import pairwise
+from statistics import mean
+
+import pytest
+
+from etcdmeta.errors import PointsRefused
+from etcdmeta.model.durations import SECOND
+from etcdmeta.model.expiry import count_overdue_groups
+from etcdmeta.model.retention import is_expired
+from etcdmeta.report.health_check import find_snapshot_warnings
+from tests.sizes import soak
+from tests.year.cluster import DAY, HOUR, MINUTE, Machine
+from tests.year.written_cluster import DATABASE, SERIES, Point, WrittenCluster
+
+pytestmark = pytest.mark.long
+
+SIZE = 2**30
+STEADY = SIZE / DAY
+"""In bytes a second: a shard would be full in a day."""
+
+
+def steady(_seconds):
+    return STEADY
+
+
+def daily_rhythm(seconds):
+    """From a fifth of the steady load at night, to 1.8 times as much at noon."""
+    return STEADY * (1 - 0.8 * math.cos(2 * math.pi * seconds / DAY))
+
+
+def tenfold(seconds):
+    return 10 * daily_rhythm(seconds)
+
+
+def pause(_seconds):
+    return 0
+
+
+def office_hours(seconds):
+    return 10 * STEADY if 8 * HOUR <= seconds % DAY < 18 * HOUR else 0
+
+
+def open_cluster(start_seconds=0, **settings):
+    return closing(WrittenCluster([Machine()] * 2, start_seconds, shard_size=SIZE, **settings))
+
+
+def list_truncated(cluster):
+    return [group for group in cluster.policy.groups() if group.truncated_at is not None]
+
+
+def backfill_a_year(cluster, end):
+    """One write with a point for each hour. The year had the steady load. Returns the number of new groups."""
+    before = cluster.policy.group_count()
+    times = range(end - 365 * DAY * SECOND, end, HOUR * SECOND)
+    cluster.write([Point(time, series, round(STEADY * HOUR)) for time in times for series in range(SERIES)])
+    return cluster.policy.group_count() - before
+
+
+# The simulation's clock begins on a Wednesday. The other cases move the start, and all changes, through the week.
+@pytest.mark.parametrize("start", [11 * HOUR, *(soak(step * (13 * HOUR + 7 * MINUTE)) for step in range(13))])
+def test_a_month(start):
+    with open_cluster(start) as cluster:
+        began = cluster.now()
+        cluster.run_with_load(10 * DAY, steady)
+        steady_mean, steady_truncated = mean(cluster.bytes.values()), len(list_truncated(cluster))
+        assert steady_mean >= SIZE / 5
+        assert steady_truncated <= 2
+
+        cluster.run_with_load(7 * DAY, daily_rhythm)
+        assert len(list_truncated(cluster)) == steady_truncated
+        cluster.run_with_load(4 * DAY, tenfold)
+        cluster.run_with_load(4 * DAY, pause)
+        cluster.run_with_load(2 * DAY, tenfold)
+
+        lengths = {group.id: group.end - group.start for group in cluster.policy.groups()}
+        assert backfill_a_year(cluster, began) <= 53
+        cluster.run_with_load(3 * DAY, steady)
+        assert cluster.policy.group_at(cluster.now()).id not in lengths
+
+        groups = list(cluster.policy.groups())
+        assert all(earlier.effective_end == later.start for earlier, later in pairwise(groups))
+        assert groups[-1].end - groups[-1].start >= 6 * HOUR * SECOND, "the groups have stayed short"
+        assert SIZE <= cluster.peak <= 1.25 * SIZE
+        assert len(list_truncated(cluster)) <= 8
+        assert not cluster.notes
+        assert not list(find_snapshot_warnings(cluster.store.latest(), cluster.now()))
+        print(
+            f"\nsteady: {steady_mean / SIZE:.2f} of the size on average, {steady_truncated} truncated; month: peak "
+            f"{cluster.peak / SIZE:.2f}, {len(list_truncated(cluster))} of {len(groups)} groups truncated"
+        )
+
+
+@pytest.mark.parametrize(
+    ("load", "ahead"), [(office_hours, 0), (tenfold, 2 * HOUR)], ids=["quiet nights", "a clock that is ahead"]
+)
+def test_groups_stay_short_without_being_truncated(load, ahead):
+    with open_cluster() as cluster:
+        cluster.run_with_load(DAY, load)
+        truncated = list_truncated(cluster)
+        cluster.run_with_load(DAY + 12 * HOUR, load, ahead)
+        assert list_truncated(cluster) == truncated
+        assert cluster.peak <= 1.25 * SIZE
+
+
+def test_short_groups_expire_one_by_one_and_take_no_late_points():
+    with open_cluster(duration="1d", group_duration="1d") as cluster:
+        cluster.run_with_load(2 * DAY + 12 * HOUR, tenfold)
+        now, policy = cluster.now(), cluster.policy
+        assert not cluster.notes
+        assert not count_overdue_groups(cluster.store.latest(), now)
+        assert now - next(policy.groups()).start <= 26 * HOUR * SECOND
+
+        refused = 0
+        for time in range(now - 2 * DAY * SECOND, now, 20 * MINUTE * SECOND):
+            had_group = policy.group_at(time) is not None
+            try:
+                cluster.write([Point(time, 0, 1)])
+            except PointsRefused:
+                refused += 1
+                assert time < now - policy.duration
+            else:
+                group = cluster.store.latest().policy(DATABASE).group_at(time)
+                assert had_group or not is_expired(group.end, policy.duration, now)
+        assert refused
