@@ -180,12 +180,12 @@ def add_group(
     time: int,
     load: Mapping[int, int],
     *,
-    is_precreated: bool = False,
+    is_successor: bool = False,
     truncated: ShardGroup | None = None,
 ) -> ShardGroup:
     """Adds a new group for ``time`` to a transaction, and returns it. ``load``: number of owners per node.
 
-    ``is_precreated``: the group continues the present, and no point has asked for it. For ``truncated``, see
+    ``is_successor``: the group is created in advance to follow another one, and not for a point. For ``truncated``, see
     `find_free_time_range`.
 
     Compares ``mod(rp/P/info)`` and the groups that could overlap, as explained above. The caller must also call
@@ -209,7 +209,7 @@ def add_group(
         )
     owners = choose_new_owners(snapshot, policy.replicas, policy.shards_per_group, load, context.now)
     gap = TimeRange(free.start, free.end)
-    chosen = choose_time_range(policy, gap, time, now=context.now, shard_count=len(owners), is_precreated=is_precreated)
+    chosen = choose_time_range(policy, gap, time, now=context.now, shard_count=len(owners), is_successor=is_successor)
     ids = context.ids.take(group=1, shard=len(owners))
     fields: dict[str, Any] = {
         "id": ids["group"][0],

@@ -80,18 +80,19 @@ class PrecreateShardGroups(Command):
                 rule=f"at most {MAX_PRECREATE_AHEAD // DAY} days ahead",
             )
         snapshot = context.snapshot
-        due = [
+        found = (
             (policy, starts)
             for policy in _select_policies(snapshot, self.database)
             if (starts := _starts_to_precreate(policy, self.until, context.now))
-        ]
+        )
+        due = list(islice(found, MAX_PRECREATED_PER_STEP + 1))
         builder, load = TransactionBuilder(), dict(snapshot.owner_counts())
         created: list[ShardGroup] = []
         notices: list[str] = []
         more = len(due) > MAX_PRECREATED_PER_STEP
         for policy, starts in due[:MAX_PRECREATED_PER_STEP]:
             try:
-                group = add_group(builder, context, policy, starts[0], load, is_precreated=True)
+                group = add_group(builder, context, policy, starts[0], load, is_successor=True)
             except RecordUnreadable as unreadable:
                 notices.append(str(unreadable))
                 continue
@@ -113,13 +114,15 @@ def _starts_to_precreate(policy: PolicyView, until: int, now: int) -> list[int]:
     That is the group's end, or ``now`` if it has passed. A short successor at an earlier time would end in the past.
     """
     earliest = max(now - policy.group_duration, MIN_TIME)  # successors of earlier groups have already ended
+    if latest := next(policy.spans_until(now), None):  # This spares the decoding of a whole window of short groups.
+        earliest = max(earliest, latest.start)
     times = {
         max(group.end, now)
         for group in policy.groups_between(earliest, until)
         if group.end < min(until, MAX_TIME)
         and not is_expired(group.end, policy.duration, now)
         and policy.group_id_at(group.end) is None
-        and find_free_time_range(policy, group.end).end > now
+        and (group.end > now or find_free_time_range(policy, group.end).end > now)
     }
     return sorted(times)
 

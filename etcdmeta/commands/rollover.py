@@ -19,7 +19,8 @@ class RollOverShardGroup(Command):
 
     Compares: ``mod(group)``, and those of `CreateShardGroup`.
     Writes: ``group`` of both.
-    Result: ``group_id``, and ``successor_id``, which is 0 if the group is not full, or not that of the present.
+    Result: ``group_id``, and ``successor_id``, which is 0 if nothing has changed: the group is not full, is not that
+    of the present, or ends by then anyway.
     Errors: `GroupNotFound`, `NodesRequired`, `RecordUnreadable`.
     Source: the rollover of Elasticsearch.
     """
@@ -40,7 +41,7 @@ class RollOverShardGroup(Command):
         builder = TransactionBuilder()
         update_group(builder, truncated)
         load = snapshot.owner_counts()
-        successor = add_group(builder, context, policy, rollover.at, load, is_precreated=True, truncated=truncated)
+        successor = add_group(builder, context, policy, rollover.at, load, is_successor=True, truncated=truncated)
         require_nodes_unchanged(builder, snapshot, owner_node_ids(successor))
         return builder.build(
             f"shard {rollover.largest.shard_id} of {format_policy(policy.database.name, policy.name)} is full "

@@ -22,7 +22,7 @@ PRACTICAL_SHARDS: Final = 100_000
 """Every process holds the metadata of all shards."""
 _YEAR: Final = 365 * DAY
 _FIRST_RELEASE: Final = (0, 7)
-"""The first that knows the shard size."""
+"""The first release that knows the shard size."""
 _MAX_WARNINGS: Final = 3
 
 
@@ -77,13 +77,16 @@ def _count_kept_shards(settings: RetentionPolicy, length: int, shard_count: int)
 
 
 def _describe_forecast(name: str, settings: RetentionPolicy, growth: float | None, shard_count: int) -> str:
-    if growth:
+    if settings.group_duration <= group_lengths.LEAST_LENGTH:
+        length = settings.group_duration
+        forecast = f"the shard groups of {name} already have the least length of {settings.group_duration.influxql()}"
+    elif growth:
         length = choose_length(settings, growth, shard_count)
         forecast = f"at its recent growth, new shard groups of {name} last {Duration(length).influxql()}"
     else:
         length = group_lengths.LEAST_LENGTH
         forecast = (
-            f"{name} has no known growth yet, so its next shard group lasts up to {settings.group_duration.influxql()}"
+            f"{name} has shown no growth yet, so its next shard group lasts up to {settings.group_duration.influxql()}"
             f"; later ones can be as short as {Duration(length).influxql()}"
         )
     shards = _count_kept_shards(settings, length, shard_count)
@@ -126,7 +129,7 @@ def _describe_fast_growth(name: str, settings: RetentionPolicy, shortest_group: 
     if not fits_group or _count_kept_shards(settings, least, needed) > PRACTICAL_SHARDS:
         return f"{problem}; choose a larger size, because enough shards per group would be too many for a cluster"
     command = f"etcdmeta rp alter {quote_arguments(name, options=f'--shards-per-group {needed}')}"
-    return f"{problem}; choose a larger size, or more shards per group: `{command}`"
+    return f"{problem}; choose a larger size, or give new groups more shards: `{command}`"
 
 
 def _find_older_nodes(snapshot: Snapshot) -> list[int]:

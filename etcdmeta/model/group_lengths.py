@@ -12,10 +12,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from etcdmeta.model import shard_growth
 from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.retention import MIN_DURATION, group_window
-from etcdmeta.model.shard_growth import LargestShard, find_largest_shard
+from etcdmeta.model.shard_growth import LargestShard, find_largest_shard, measure_growth
 from etcdmeta.model.snapshot import PolicyView
 
 LEAST_LENGTH = MIN_DURATION
@@ -46,7 +45,7 @@ class TimeRange(NamedTuple):
 
 def find_growth(policy: PolicyView, now: int) -> float | None:
     """Returns the growth of a whole group, in bytes per nanosecond. None if it is unknown."""
-    return shard_growth.find_growth(policy, now, LEAST_LENGTH)
+    return measure_growth(policy, now, LEAST_LENGTH)
 
 
 def choose_length(policy: RetentionPolicy, growth: float | None, shard_count: int) -> int:
@@ -62,14 +61,14 @@ def choose_length(policy: RetentionPolicy, growth: float | None, shard_count: in
 
 
 def choose_time_range(
-    policy: PolicyView, gap: TimeRange, time: int, *, now: int, shard_count: int, is_precreated: bool
+    policy: PolicyView, gap: TimeRange, time: int, *, now: int, shard_count: int, is_successor: bool
 ) -> TimeRange:
     """Returns the part of a gap that a new group for ``time`` gets. ``gap``: the free time around it in its window.
 
-    Only the groups of the present, of the next day, and precreated ones are short. An earlier or a later point gets all
+    Only the groups of the present, of the next day, and successors are short. An earlier or a later point gets all
     of the gap before or after those, because otherwise a single write with few points could need thousands of groups.
     """
-    present = time if is_precreated else now
+    present = time if is_successor else now
     horizon = present + _NEAR_FUTURE * LEAST_LENGTH
     if not policy.shard_size or gap.end <= present or horizon < gap.start:
         return gap
@@ -90,7 +89,7 @@ def choose_time_range(
 
 def _find_short_range(gap: TimeRange, round_start: int, length: int) -> TimeRange:
     """Fits a round range into a gap. The result has the least length if the gap has, and leaves no shorter rest."""
-    start = round_start
+    start = min(round_start, gap.end - LEAST_LENGTH)
     if start - gap.start < LEAST_LENGTH:
         start = gap.start
     end = max(round_start + length, start + LEAST_LENGTH)

@@ -43,7 +43,7 @@ def list_recent_groups(policy: PolicyView, now: int) -> Iterator[Span]:
         yield span
 
 
-def find_growth(policy: PolicyView, now: int, least_length: int) -> float | None:
+def measure_growth(policy: PolicyView, now: int, least_length: int) -> float | None:
     """Returns the bytes per nanosecond of the fastest recent group. None if none of them has a known size.
 
     A group counts as if all its shards were as large as its largest. So the result, divided by the number of shards in

@@ -1137,7 +1137,9 @@ class PolicyView:
 
         Raises `InvalidTime`.
         """
-        return group_window(time, self.group_duration), self._table.serving.count_until(time)
+        # A group that was truncated at its start accepts no points, but a new group still ends there.
+        earlier_starts = self._table.serving.count_until(time) + self._table.truncated.count_until(time)
+        return group_window(time, self.group_duration), earlier_starts
 
     def groups(self, *, include_deleted: bool = False) -> Iterator[ShardGroup]:
         """The shard groups in order of time."""

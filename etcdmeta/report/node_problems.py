@@ -126,7 +126,7 @@ class ReportedProblem:
             case NodeProblemKind.NO_SERVICES:
                 return 'Start an agent with --services all, or in Python with services=("all",).'
             case NodeProblemKind.NO_ROLLOVER:
-                return "Upgrade all agents that run services, and start at least one with --services all."
+                return "Let an agent run the service precreation, as with --services all. Upgrade it if it is older."
         return f"Read the log of {reporters}."
 
     def _describe_step_for_versions(self) -> str:

@@ -166,7 +166,8 @@ def prepare_request(request: CommitRequest, snapshot: Snapshot, now: int) -> Pre
     try:
         transactions = prepare_commands(snapshot, commands, now, ReservedIds(request.ids))
     except IdsNotReserved as missing:
-        if len(commands) == 1:
+        # Most commands ask for all their ids at once. One that creates several groups asks for those of each.
+        if len(commands) == 1 and not request.ids:
             raise
         needed = Counter(missing.needed) | Counter(_count_needed_ids(snapshot, commands, now))
         raise IdsNotReserved(needed) from None

@@ -1,6 +1,7 @@
 """The lengths of new groups in a policy with a shard size, the rollover of full ones, and what the setting says."""
 
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -18,6 +19,7 @@ from etcdmeta.errors import NodesRequired
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, SECOND, WEEK, Duration
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.retention import group_window, is_expired
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.replication.groups import find_retention_start
 from tests.commands.conftest import MONDAY, SimulatedCluster
@@ -155,6 +157,7 @@ def test_a_rest_of_less_than_an_hour_gets_no_group_of_its_own():
     start, end = group_window(NOON, Duration(150 * MINUTE))
     cluster.now = start
     assert span(cluster.add_group(start)) == (start, start + HOUR)
+    assert span(cluster.copy().add_group(end - 1)) == (start + HOUR, end)
     assert precreate(cluster, 2 * HOUR) == [(start + HOUR, end)]
 
 
@@ -187,6 +190,24 @@ def test_precreation_fills_no_gap_of_the_past():
     assert precreate(cluster) == []
     cluster.alter_policy(shard_size=0)
     assert precreate(cluster) == []
+
+
+def test_the_original_end_of_a_truncated_group_does_not_cut_its_successors_short():
+    cluster = make_cluster(hourly=41 * MIB, now=NOON + 9 * HOUR + 44 * MINUTE)
+    group = cluster.add_group(cluster.now)
+    report(cluster, group, 20 * SIZE)
+    at = roll_over(cluster, group).end
+    assert precreate(cluster, 150 * MINUTE) == [(at, at + HOUR), (at + HOUR, at + 2 * HOUR)]
+
+
+def test_precreation_decodes_no_group_of_the_past(monkeypatch):
+    cluster = make_cluster(hourly=SIZE, now=MONDAY)
+    cluster.add_group(MONDAY)
+    precreate(cluster, 2 * DAY)
+    cluster.now, decoded, decode = MONDAY + 47 * HOUR, [], Snapshot.decode_group
+    monkeypatch.setattr(Snapshot, "decode_group", lambda *given: decoded.append(given) or decode(*given))
+    assert precreate(cluster) == []
+    assert len(decoded) == 1
 
 
 def test_groups_that_are_precreated_for_days_are_all_short():
@@ -329,6 +350,17 @@ def test_a_late_point_before_the_oldest_short_group_is_refused():
     assert find_retention_start(cluster.snapshot, cluster.snapshot.policy("metrics"), cluster.now) == NOON
 
 
+def test_points_on_both_sides_of_an_emptied_group_lack_different_groups():
+    """Otherwise the expired one would decide for both."""
+    cluster = make_cluster(hourly=SIZE, duration=Duration(WEEK))
+    cluster.add_group(cluster.now)
+    precreate(cluster, HOUR)
+    cluster.run(TruncateShardGroups(at=NOON + 40 * MINUTE))
+    points = [SimpleNamespace(time=time) for time in (NOON + 50 * MINUTE, NOON + 2 * DAY, NOON + 3 * DAY)]
+    routed = cluster.snapshot.route_all("metrics", "", points, series=lambda _: 0)
+    assert [part for _, part in routed] == [points[:1], points[1:]]
+
+
 # --- What the setting and `health` say
 
 
@@ -357,6 +389,11 @@ def test_a_new_policy_is_told_the_most_shards_that_it_can_get():
     command = CreatePolicy(database="metrics", name="p", duration=Duration(30 * DAY), replicas=1, shard_size=SIZE)
     (notice,) = make_cluster().run(command).notices
     assert "lasts up to 1d; later ones can be as short as 1h, which makes about 1,440 shards in 30d" in notice
+
+
+def test_a_policy_with_hourly_windows_is_told_that_they_cannot_be_shorter():
+    (notice,) = alter(make_cluster(), group_duration=Duration(HOUR))
+    assert "already have the least length of 1h, which makes about 8,760 shards a year" in notice
 
 
 def test_nothing_is_said_of_a_size_that_is_off_or_of_a_new_name():

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from etcdmeta.commands.group_maintenance import PrecreateShardGroups
 from etcdmeta.commands.node import RecordDowntime
 from etcdmeta.commands.shard import BeginCopy
 from etcdmeta.commands.sizes import ReportSizes
@@ -77,6 +78,19 @@ def test_precreation(local: World, new_context: PassContexts) -> None:
     context = new_context(store, "precreation")
     assert PrecreationService(period=HOUR).run(context) == "created 1 shard group in advance"
     assert PrecreationService(period=HOUR).run(context) == ""
+
+
+def test_precreation_for_many_policies_is_not_prepared_again_for_each(local, new_context, monkeypatch):
+    store = local.open(clock=WrongClock())
+    store.add_node("n1:1")
+    for number in range(20):
+        store.create_database(f"d{number}", group_duration="1h")
+        store.create_shard_group(f"d{number}", "autogen", NOW)
+    prepared, prepare = [], PrecreateShardGroups.prepare
+    monkeypatch.setattr(PrecreateShardGroups, "prepare", lambda *given: prepared.append(given) or prepare(*given))
+    context = new_context(store, "precreation")
+    assert PrecreationService(period=HOUR).run(context) == "created 20 shard groups in advance"
+    assert len(prepared) <= 4
 
 
 def test_precreation_ends_the_full_groups_although_one_of_them_cannot_end(local, new_context):

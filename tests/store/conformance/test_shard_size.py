@@ -19,7 +19,7 @@ def test_shard_size(world):
     with pytest.raises(PolicyExists, match="shard size"):
         store.create_policy("d", "p", duration="1d", shard_size=1)
 
-    for size in (-1, 2**63, 1.5, True, "big", "0"):
+    for size in (-1, 2**63, 1.5, True, b"1", "big", "0"):
         with pytest.raises(InvalidInput, match="size"):
             store.alter_policy("d", "autogen", shard_size=size)
     altered = store.alter_policy("d", "autogen", replicas=2)
