@@ -78,7 +78,7 @@ def _count_kept_shards(settings: RetentionPolicy, length: int, shard_count: int)
 
 def _describe_forecast(name: str, settings: RetentionPolicy, growth: float | None, shard_count: int) -> str:
     if settings.group_duration <= group_lengths.LEAST_LENGTH:
-        length = settings.group_duration
+        length: int = settings.group_duration
         forecast = f"the shard groups of {name} already have the least length of {settings.group_duration.influxql()}"
     elif growth:
         length = choose_length(settings, growth, shard_count)
