@@ -21,7 +21,8 @@ _MAX_GROUPS_OF_KIND = 3
 class NodeProblemItem(Item):
     """Something that a live node cannot do. The report ends by itself when its cause has ended.
 
-    - ``kind``: writes-fail, reads-fail, unreachable, check-hangs, work-fails, versions-ahead, or no-services.
+    - ``kind``: writes-fail, reads-fail, unreachable, check-hangs, work-fails, versions-ahead, no-services, or
+      no-rollover.
     - ``text``: the problem with its cause. ``nextStep``: what to do.
     - ``failsClients``: whether it makes the verdict degraded.
     - ``nodeIds``, ``databases``: some of the other nodes, and of the databases, that it concerns.
