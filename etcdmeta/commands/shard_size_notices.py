@@ -117,18 +117,18 @@ def _find_obstacles(policy: PolicyView, settings: RetentionPolicy, growth: float
         yield _describe_fast_growth(name, settings, shortest_group, shard_count)
 
 
-def _describe_fast_growth(name: str, settings: RetentionPolicy, shortest_group: float, shard_count: int) -> str:
+def _describe_fast_growth(policy_name: str, settings: RetentionPolicy, shortest_group: float, shard_count: int) -> str:
     """``shortest_group``: the bytes that all shards of a group get together in the least length."""
     least = Duration(group_lengths.LEAST_LENGTH)
     problem = (
-        f"shards of {name} exceed its shard size of {format_size(settings.shard_size)}: they grow by "
+        f"shards of {policy_name} exceed its shard size of {format_size(settings.shard_size)}: they grow by "
         f"{format_size(round(shortest_group / shard_count))} in {least.influxql()}, the least length of a group"
     )
     needed = math.ceil(shortest_group / group_lengths.PLANNED_FILL / settings.shard_size)
     fits_group = needed <= MAX_SHARDS_PER_GROUP and needed * settings.replicas <= MAX_OWNERS_PER_GROUP
     if not fits_group or _count_kept_shards(settings, least, needed) > PRACTICAL_SHARDS:
         return f"{problem}; choose a larger size, because enough shards per group would be too many for a cluster"
-    command = f"etcdmeta rp alter {quote_arguments(name, options=f'--shards-per-group {needed}')}"
+    command = f"etcdmeta rp alter {quote_arguments(policy_name, options=f'--shards-per-group {needed}')}"
     return f"{problem}; choose a larger size, or give new groups more shards: `{command}`"
 
 

@@ -10,6 +10,7 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.size_record import to_size
 
 AnySize = str | int
+"""A number of bytes, or text such as ``"1GiB"``."""
 
 MAX_SIZE: Final = 2**63 - 1
 """The largest size that a setting can have. Programs in other languages can read it as a signed number."""
