@@ -25,7 +25,7 @@ NEEDED_SERVICES = ("retention", "ledger")
 
 
 class _Look(NamedTuple):
-    """``vacant``: the needed services without a leader."""
+    """The result of one read of the leaders. ``vacant``: the needed services without a leader."""
 
     vacant: Sequence[str] = ()
     rollover_obstacle: str = ""

@@ -8,9 +8,10 @@ from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction,
 from etcdmeta.commands.policy import describe_policy, new_policy
 from etcdmeta.commands.shard_size_notices import describe_shard_size
 from etcdmeta.errors import DatabaseExists
+from etcdmeta.model.byte_sizes import format_size_setting
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import Database
-from etcdmeta.model.names import check_name, format_size
+from etcdmeta.model.names import check_name
 from etcdmeta.model.retention import FOREVER, normalise_group_duration
 from etcdmeta.model.snapshot import DatabaseView, PolicyView
 from etcdmeta.records import keys
@@ -119,7 +120,7 @@ class CreateDatabase(Command):
         if self.shards_per_group is not None and self.shards_per_group != policy.shards_per_group:
             differences.append(f"shards per group {policy.shards_per_group or 'auto'}")
         if self.shard_size is not None and self.shard_size != policy.shard_size:
-            differences.append(f"shard size {format_size(policy.shard_size) if policy.shard_size else 'off'}")
+            differences.append(f"shard size {format_size_setting(policy.shard_size)}")
         return differences
 
 

@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Final
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.commands.shard_size_notices import describe_shard_size
 from etcdmeta.errors import InvalidInput, PolicyExists, ReplicationFactorTooLow
-from etcdmeta.model.byte_sizes import MAX_SIZE
+from etcdmeta.model.byte_sizes import MAX_SIZE, format_size_setting
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.names import check_name, format_policy, format_size, pluralize
@@ -418,5 +418,5 @@ def _format_value(field: str, value: object) -> str:
     if field == "shards_per_group" and value == 0:
         return "auto"
     if field == "shard_size" and isinstance(value, int):
-        return format_size(value) if value else "off"
+        return format_size_setting(value)
     return value.influxql() if isinstance(value, Duration) else repr(value)

@@ -19,7 +19,7 @@ from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.quoting import quote_arguments
 
 PRACTICAL_SHARDS: Final = 100_000
-"""Every process holds the metadata of all shards."""
+"""The most shards that a cluster should have, because every process holds the metadata of all of them."""
 _YEAR: Final = 365 * DAY
 _FIRST_RELEASE: Final = (0, 7)
 """The first release that knows the shard size."""
@@ -118,7 +118,10 @@ def _find_obstacles(policy: PolicyView, settings: RetentionPolicy, growth: float
 
 
 def _describe_fast_growth(policy_name: str, settings: RetentionPolicy, shortest_group: float, shard_count: int) -> str:
-    """``shortest_group``: the bytes that all shards of a group get together in the least length."""
+    """Returns the warning for shards that exceed the size even in the shortest groups, with its advice.
+
+    ``shortest_group``: the bytes that all shards of such a group get together.
+    """
     least = Duration(group_lengths.LEAST_LENGTH)
     problem = (
         f"shards of {policy_name} exceed its shard size of {format_size(settings.shard_size)}: they grow by "

@@ -7,6 +7,7 @@ from fractions import Fraction
 from typing import Final
 
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.names import format_size
 from etcdmeta.model.size_record import to_size
 
 AnySize = str | int
@@ -16,7 +17,7 @@ MAX_SIZE: Final = 2**63 - 1
 """The largest size that a setting can have. Programs in other languages can read it as a signed number."""
 
 _SIZE_PATTERN: Final = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,9}(?= ?[KMGT]))?) ?(B|KiB|MiB|GiB|TiB)?", re.IGNORECASE)
-"""A fraction needs a unit above bytes."""
+"""A number and an optional unit. A fraction needs a unit above bytes."""
 _SIZE_UNITS: Final = {"": 1, "b": 1, "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40}
 _SIZE_RULE: Final = "a size is above 0: a whole number of bytes, or a number with KiB, MiB, GiB or TiB"
 
@@ -32,7 +33,7 @@ def parse_size(text: str, *, remedy: str = "write it as 8589934592 or 8GiB") -> 
 
 def to_size_setting(value: AnySize | None) -> int | None:
     """Converts the argument for a size that can be turned off. ``off`` becomes 0. Raises `InvalidInput`."""
-    remedy = "write it as 1GiB or 500MiB, or turn it off with off"
+    remedy = "write it as 1GiB or 500MiB; off removes the setting"
     if value is None:
         return None
     if isinstance(value, str):
@@ -41,3 +42,8 @@ def to_size_setting(value: AnySize | None) -> int | None:
     if size is None:
         raise InvalidInput(f"{value!r} is not a valid size", value=value, rule=_SIZE_RULE, remedy=remedy)
     return size
+
+
+def format_size_setting(size: int | None) -> str:
+    """Formats a size that can be turned off: ``1.0 GiB``, or ``off`` for 0 and None."""
+    return format_size(size) if size else "off"

@@ -18,9 +18,10 @@ from etcdmeta.model.shard_growth import LargestShard, find_largest_shard, measur
 from etcdmeta.model.snapshot import PolicyView
 
 LEAST_LENGTH = MIN_DURATION
-"""It limits the number of shards if the size is tiny, or a report is wrong. Tests with real nodes replace it.
+"""The shortest length of a group.
 
-The other times of this module are multiples or fractions of it, and their comments assume an hour.
+It limits the number of shards if the size is tiny, or a report is wrong. Tests with real nodes replace it. The other
+times of this module are multiples or fractions of it, and their comments assume an hour.
 """
 
 _ROUND_LENGTHS: Final = (1, 2, 3, 6, 12, 24, 48, 72, 168, 336, 672)
@@ -88,7 +89,10 @@ def choose_time_range(
 
 
 def _find_short_range(gap: TimeRange, round_start: int, length: int) -> TimeRange:
-    """Fits a round range into a gap. The result has the least length if the gap has, and leaves no shorter rest."""
+    """Fits a round range into a gap. Neither the result nor a remainder of the gap is shorter than an hour.
+
+    A gap of less than an hour is returned whole.
+    """
     start = min(round_start, gap.end - LEAST_LENGTH)
     if start - gap.start < LEAST_LENGTH:
         start = gap.start

@@ -12,7 +12,10 @@ from etcdmeta.model.timeindex import Span
 
 _RECENT_GROUPS: Final = 3
 _RECENT_TIME: Final = DAY
-"""Without it, three short groups of a quiet night would be followed by a long one, which overflows in the morning."""
+"""The time for which a group counts as recent.
+
+Without it, three short groups of a quiet night would be followed by a long one, which overflows in the morning.
+"""
 
 
 class LargestShard(NamedTuple):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from etcdmeta.cache.changes import Change, display_name
+from etcdmeta.model.byte_sizes import format_size_setting
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import CopyProgress, Liveness, Node, Record, Shard, ShardGroup, ShardOwner
 from etcdmeta.model.jobs import JobRecord
@@ -176,7 +177,7 @@ def _format_value(name: str, value: Any) -> str:
     if isinstance(value, int) and name.endswith("_at"):
         return format_time(value)
     if isinstance(value, int) and name == "shard_size":
-        return format_size(value) if value else "off"
+        return format_size_setting(value)
     if isinstance(value, tuple):
         return ",".join(map(mask_destination if name == "destinations" else str, value))
     return str(dict(value)) if hasattr(value, "items") else str(value)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from etcdmeta.model.byte_sizes import format_size_setting
 from etcdmeta.model.entities import ContinuousQuery, Subscription
-from etcdmeta.model.names import format_policy, format_size, mask_destination, quote_name
+from etcdmeta.model.names import format_policy, mask_destination, quote_name
 from etcdmeta.model.persistentmap import EMPTY_MAP
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import Privilege
@@ -121,7 +122,7 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
             Column("GROUPS", lambda item: item.shard_groups, right=True),
             Column("SHARDS/GROUP", lambda item: item.shards_per_group or "auto", right=True, wide=are_all_automatic),
             Column(
-                "SHARD SIZE", lambda item: format_size(item.shard_size_bytes) or "off", right=True, wide=not has_sizes
+                "SHARD SIZE", lambda item: format_size_setting(item.shard_size_bytes), right=True, wide=not has_sizes
             ),
             Column("SUBSCRIPTIONS", lambda item: item.subscriptions, right=True, wide=True),
             Column("ID", lambda item: item.id, right=True, wide=True),

@@ -38,7 +38,7 @@ class PrecreationService(ClusterService):
         return "; ".join(done)
 
     def _precreate(self, context: PassContext) -> int:
-        """Returns the number of new groups."""
+        """Creates the groups that start within the period, and returns their number."""
         created = 0
         command: Command = PrecreateShardGroups(until=context.now() + self._period)
         while not context.stopping.is_set():
@@ -51,7 +51,7 @@ class PrecreationService(ClusterService):
 
 
 def _roll_over_full_groups(context: PassContext) -> int:
-    """Returns the number of groups that it has truncated. A problem of one policy does not stop the others."""
+    """Truncates the full groups, and returns their number. An unreadable record stops only its own policy."""
     rolled_over = 0
     for policy in context.store.latest().policies_with_shard_size():
         # The command goes by this clock, too. The agreed time can be minutes behind, and nothing is deleted here.

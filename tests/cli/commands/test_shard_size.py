@@ -44,6 +44,8 @@ def test_health_warns_of_a_size_that_cannot_work_without_changing_its_verdict(cl
     cli("group", "create", "d.autogen", "--at", "now")
     result = cli("health")
     assert (result.code, "d.autogen has no effect" in " ".join((result.out + result.err).split())) == (0, True)
+    checked = cli("check", "--any-version")
+    assert (checked.code, "d.autogen has no effect" in checked.out) == (1, True)
 
 
 def test_exports_keep_the_size_or_say_that_they_lose_it(cli, tmp_path):
