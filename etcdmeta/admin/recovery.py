@@ -211,7 +211,7 @@ def prepare_restore(
 ) -> Restore:
     """Check that a backup can be restored under the store's name, and ask agents for the ids in use. Changes nothing.
 
-    ``keep_expired``: policies with expired shard groups keep their data forever.
+    ``keep_expired``: policies with expired shard groups keep their data forever, and each max size is turned off.
     Raises `InvalidInput` if the file is damaged, and `PrefixNotEmpty` if there is a cluster.
     """
     operator = Operator(store, timeout)

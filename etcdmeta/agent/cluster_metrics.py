@@ -1,4 +1,4 @@
-"""The metrics about the whole cluster, which every agent exports. No label names a shard, a database or a plan."""
+"""The metrics about the whole cluster, which every agent exports. No label has a name, a shard or a plan."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.model.files_after_restore_rules import kept_files
 from etcdmeta.model.health import Health
+from etcdmeta.model.max_size import find_oldest_time, measure_usage
 from etcdmeta.model.node_problems import list_problems
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -25,6 +26,9 @@ from etcdmeta.report.shard_checks import count_blocked_hand_overs, count_repaire
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
 from etcdmeta.report.shard_status import StatusView
 from etcdmeta.report.shard_troubles import count_down_nodes, count_shard_troubles
+
+MAX_LABELLED_POLICIES = 100
+"""The most series of each metric with the label ``policy_id``."""
 
 _OBSTACLES_WITH_AN_ALERT = {
     ObstacleKind.TARGET_DOWN,  # The node is down.
@@ -62,6 +66,7 @@ def trouble_metrics(view: StatusView, node_id: int = 0) -> Iterator[Metric]:
         if not exports_all:
             metric.samples = [sample for sample in metric.samples if sample.labels.get("node", own) == own]
         yield metric
+    yield from _max_size_metrics(view.snapshot, view.now, has_samples=exports_all)
 
 
 def _trouble_metrics_of_all_nodes(view: StatusView) -> Iterator[Metric]:
@@ -89,7 +94,7 @@ def _trouble_metrics_of_all_nodes(view: StatusView) -> Iterator[Metric]:
     yield gauge("plans", "Plans that have started and not ended.", {str(s): found[s] for s in states}, "state")
     text = "Blocked plans, except those that only wait for a node or a copy with a trouble of its own."
     yield gauge("unexplained_blocked_plans", text, sum(map(_lacks_explanation, blocked.values())))
-    text = "Shard groups that expired more than two hours ago, and are not deleted."
+    text = "Shard groups that expired more than two hours ago, by age or by size, and are not deleted."
     yield gauge("overdue_groups", text, count_overdue_groups(snapshot, now))
     yield gauge("held", "1: plans, repair and retention wait after a restore.", snapshot.is_held)
     is_read_only = snapshot.cluster is not None and snapshot.cluster.is_read_only_by_operator
@@ -107,6 +112,22 @@ def _trouble_metrics_of_all_nodes(view: StatusView) -> Iterator[Metric]:
     yield gauge("verification_problems", text, count_verification_problems(snapshot), "cause")
     text = "Leftover copies of shards that stay, because their nodes cannot hand them over."
     yield gauge("blocked_hand_overs", text, count_blocked_hand_overs(snapshot))
+
+
+def _max_size_metrics(snapshot: Snapshot, now: int, *, has_samples: bool) -> Iterator[Metric]:
+    """Yields the use of each max size. The labels are ids, because the metrics need no password, and the names do."""
+    policies = sorted(snapshot.policies_with_max_size(), key=lambda policy: policy.id) if has_samples else []
+    by_id = {str(policy.id): policy for policy in policies[:MAX_LABELLED_POLICIES]}
+    sizes = {label: measure_usage(policy, now).size for label, policy in by_id.items()}
+    oldest = {label: find_oldest_time(policy) for label, policy in by_id.items()}
+    text = "The max size of each policy that has one, for the 100 lowest ids."
+    yield gauge("policy_max_size_bytes", text, {label: policy.max_size for label, policy in by_id.items()}, "policy_id")
+    known = {label: size.min_bytes for label, size in sizes.items() if size.min_bytes or not size.unknown}
+    yield gauge("policy_used_bytes", "What it uses of that size, as far as it is known.", known, "policy_id")
+    unknown = {label: size.unknown for label, size in sizes.items()}
+    yield gauge("policy_unmeasured_shards", "Its shards whose size is unknown.", unknown, "policy_id")
+    starts = {label: time / 1e9 for label, time in oldest.items() if time is not None}
+    yield gauge("policy_oldest_timestamp_seconds", "The start of its oldest shard group.", starts, "policy_id")
 
 
 def _problem_metric(snapshot: Snapshot) -> Metric:

@@ -17,6 +17,7 @@ from etcdmeta.model.entities import NodeProblem, NodeProblemKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.services.election import LeaderRecord, read_leaders
 from etcdmeta.services.precreation import PrecreationService
+from etcdmeta.services.retention import RetentionService
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import run_in_thread
 
@@ -29,6 +30,7 @@ class _Look(NamedTuple):
 
     vacant: Sequence[str] = ()
     rollover_obstacle: str = ""
+    max_size_obstacle: str = ""
 
 
 class MissingServices:
@@ -41,12 +43,15 @@ class MissingServices:
         self._times = times
         self._missing: list[str] = []
         self._rollover_obstacle = ""
+        self._max_size_obstacle = ""
 
     def find_problems(self) -> Iterator[NodeProblem]:
         if missing := self._missing:
             yield NodeProblem(kind=NodeProblemKind.NO_SERVICES, detail=", ".join(missing))
         if obstacle := self._rollover_obstacle:
             yield NodeProblem(kind=NodeProblemKind.NO_ROLLOVER, detail=obstacle)
+        if obstacle := self._max_size_obstacle:
+            yield NodeProblem(kind=NodeProblemKind.MAX_SIZE_IGNORED, detail=obstacle)
 
     async def run(self) -> None:
         """Runs until it is cancelled. One look without a leader may only have met an election."""
@@ -55,6 +60,7 @@ class MissingServices:
             look = await run_in_thread(self._look)
             self._missing = [name for name in look.vacant if name in before.vacant]
             self._rollover_obstacle = look.rollover_obstacle if before.rollover_obstacle else ""
+            self._max_size_obstacle = look.max_size_obstacle if before.max_size_obstacle else ""
             before = look
             await asyncio.sleep(self._times.lasting_problem)
 
@@ -66,17 +72,31 @@ class MissingServices:
             leaders = read_leaders(self._store, self._times.attempt)
         except EtcdMetaError:  # While etcd is away, no agent could lead.
             return _Look()
-        return _Look([name for name in self._names if name not in leaders], _find_rollover_obstacle(snapshot, leaders))
+        return _Look(
+            vacant=[name for name in self._names if name not in leaders],
+            rollover_obstacle=_find_rollover_obstacle(snapshot, leaders),
+            max_size_obstacle=_find_max_size_obstacle(snapshot, leaders),
+        )
 
 
 def _find_rollover_obstacle(snapshot: Snapshot, leaders: Mapping[str, LeaderRecord | None]) -> str:
-    """Returns why nobody would end a full shard group. Empty if somebody would, or no policy has a shard size."""
+    """Returns why nobody would end a full shard group. Empty if somebody would, or no policy needs that."""
     service = PrecreationService.name
+    obstacle = (
+        _describe_older_leader(service, leaders) if service in leaders else f"no agent runs the service {service}"
+    )
+    return obstacle if obstacle and any(snapshot.policies_with_short_groups()) else ""
+
+
+def _find_max_size_obstacle(snapshot: Snapshot, leaders: Mapping[str, LeaderRecord | None]) -> str:
+    """Returns why the leader of retention would ignore a max size. A missing leader is a problem of its own."""
+    obstacle = _describe_older_leader(RetentionService.name, leaders)
+    return obstacle if obstacle and any(snapshot.policies_with_max_size()) else ""
+
+
+def _describe_older_leader(service: str, leaders: Mapping[str, LeaderRecord | None]) -> str:
+    """Returns a sentence if an earlier release leads the service, and "" otherwise."""
     leader = leaders.get(service)
-    if service not in leaders:
-        obstacle = f"no agent runs the service {service}"
-    elif leader is not None and not leader.version:
-        obstacle = f"an earlier release leads the service {service}: {leader.name}"
-    else:
+    if leader is None or leader.version:
         return ""
-    return obstacle if any(snapshot.policies_with_shard_size()) else ""
+    return f"an earlier release leads the service {service}: {leader.name}"

@@ -190,7 +190,10 @@ class DocumentShard:
 
 @dataclass(slots=True, config=Item.model_config)
 class DocumentGroup:
-    """A shard group. It includes ``start`` and excludes ``end``."""
+    """A shard group. It includes ``start`` and excludes ``end``.
+
+    ``exceededMaxSizeBytes``: the max size of its policy, if the group was deleted for that; missing otherwise.
+    """
 
     id: Id
     start: _Time
@@ -198,6 +201,7 @@ class DocumentGroup:
     deleted_at: _EventTime | None = None
     truncated_at: _EventTime | None = None
     shards: _List[DocumentShard] = field(default_factory=list)
+    exceeded_max_size_bytes: _Size = 0
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -217,6 +221,7 @@ class DocumentPolicy:
     their weights need.
 
     ``shardSizeBytes``: the size that its shards should not exceed. If it is missing or 0, the policy has none.
+    ``maxSizeBytes``: likewise, the size above which retention deletes its oldest groups.
     """
 
     id: Id
@@ -230,6 +235,7 @@ class DocumentPolicy:
     groups: _List[DocumentGroup] = field(default_factory=list)
     shards_per_group: _ShardCount = 0
     shard_size_bytes: _Size = 0
+    max_size_bytes: _Size = 0
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -333,7 +339,7 @@ def _common_fields(*models: Any) -> Set[str]:
 
 _UNUSED_KEYS: Final = re.compile(
     r',\n +"(?:damage": "",\n +"damageAccepted": false|weight": 1\.0\b|agentWeight": null|shardsPerGroup": 0'
-    r'|shardSizeBytes": 0|dropAttempt": 0|customRecords": \[\])'
+    r'|shardSizeBytes": 0|maxSizeBytes": 0|exceededMaxSizeBytes": 0|dropAttempt": 0|customRecords": \[\])'
 )
 """These keys are left out, so that older releases find nothing unknown in the document of a cluster that does not use
 them. No value can match, because JSON escapes its line breaks. A serializer in Python would be called for each of
@@ -390,12 +396,15 @@ def _policy_to_document(view: PolicyView) -> DocumentPolicy:
         shard_group_duration_ns=int(view.group_duration),
         shards_per_group=min(view.shards_per_group, MAX_SHARDS_PER_GROUP),
         shard_size_bytes=min(view.shard_size, MAX_SIZE),
+        max_size_bytes=min(view.max_size, MAX_SIZE),
         subscriptions=[_convert(subscription, DocumentSubscription) for subscription in view.subscriptions()],
-        groups=[
-            _convert(group, DocumentGroup, shards=[_shard_to_document(shard) for shard in group.shards])
-            for group in view.groups(include_deleted=True)
-        ],
+        groups=[_group_to_document(group) for group in view.groups(include_deleted=True)],
     )
+
+
+def _group_to_document(group: ShardGroup) -> DocumentGroup:
+    shards = [_shard_to_document(shard) for shard in group.shards]
+    return _convert(group, DocumentGroup, shards=shards, exceeded_max_size_bytes=min(group.exceeded_max_size, MAX_SIZE))
 
 
 def _shard_to_document(shard: Shard) -> DocumentShard:
@@ -546,13 +555,17 @@ def _to_records(document: ClusterDocument) -> Iterator[KeyValue]:
                     database_id=database.id,
                     group_duration=policy.shard_group_duration,
                     shard_size=policy.shard_size_bytes,
+                    max_size=policy.max_size_bytes,
                 )
             )
             for place, subscription in enumerate(policy.subscriptions):
                 yield from _store(_convert(subscription, Subscription, **ids, place=place))
             _check_groups(policy, nodes, ids_seen)
             for group in policy.groups:
-                record = _convert(group, ShardGroup, **ids, shards=[_shard_from_document(s) for s in group.shards])
+                shards = [_shard_from_document(shard) for shard in group.shards]
+                record = _convert(
+                    group, ShardGroup, **ids, shards=shards, exceeded_max_size=group.exceeded_max_size_bytes
+                )
                 yield KeyValue(keys.group(database.id, policy.id, group.start, group.id), encode_record(record))
     database_ids = {database.name: database.id for database in document.databases}
     for user in document.users:

@@ -10,6 +10,7 @@ from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import PrecreateShardGroups, PruneShardGroups, TruncateShardGroups
 from etcdmeta.commands.hold import ReleaseCluster, ReleaseFiles
 from etcdmeta.commands.join import JoinNode
+from etcdmeta.commands.max_size_notices import explain_excess
 from etcdmeta.commands.node import (
     AddNode,
     BeginNodeRemoval,

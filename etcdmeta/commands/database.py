@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import ClassVar, Final
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
+from etcdmeta.commands.max_size_notices import describe_max_size
 from etcdmeta.commands.policy import describe_policy, new_policy
 from etcdmeta.commands.shard_size_notices import describe_shard_size
 from etcdmeta.errors import DatabaseExists
@@ -28,8 +29,8 @@ class CreateDatabase(Command):
     """Creates a database and its default retention policy.
 
     Options that are None have defaults: the policy is called ``autogen``, keeps data forever and has one replica, and
-    the length of its shard groups follows from its duration. For ``shards_per_group`` and ``shard_size``, see
-    `CreatePolicy`.
+    the length of its shard groups follows from its duration. For ``shards_per_group``, ``shard_size`` and
+    ``max_size``, see `CreatePolicy`.
 
     If the database exists, nothing changes. If an option differs from the existing default policy, the command fails.
 
@@ -37,7 +38,7 @@ class CreateDatabase(Command):
     Writes: ``name/db/E``, ``db/D/info``, ``rp/P/info``, ``db/D/name/E`` of the policy.
     Result: ``database_id``, ``policy_id``.
     Errors: `DatabaseExists`, `InvalidName`, `ReplicationFactorTooLow`, `DurationTooLow`, `IncompatibleDurations`,
-    `InvalidInput` (shards per group, shard size), `RecordUnreadable`.
+    `InvalidInput` (shards per group, shard size, max size), `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE DATABASE … WITH.
     """
 
@@ -50,6 +51,7 @@ class CreateDatabase(Command):
     group_duration: Duration | None = None
     shards_per_group: int | None = None
     shard_size: int | None = None
+    max_size: int | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_name(self.name, "database")
@@ -61,6 +63,7 @@ class CreateDatabase(Command):
             self.group_duration,
             self.shards_per_group or 0,
             self.shard_size or 0,
+            self.max_size or 0,
         )
         name_key = keys.database_name(self.name)
         existing = context.snapshot.find_database(self.name)
@@ -78,10 +81,12 @@ class CreateDatabase(Command):
         builder.put(keys.database_info(database_id), encode_record(database))
         builder.put(keys.policy_info(database_id, policy_id), encode_record(policy))
         builder.put(keys.policy_name(database_id, policy_name), encode_name_ref(policy_id))
+        notices = describe_shard_size(context.snapshot, self.name, policy, None, context.now)
+        notices += describe_max_size(context.snapshot, self.name, policy, None)
         return builder.build(
             f"created database {self.name!r} with policy {describe_policy(policy)}",
             {"database_id": database_id, "policy_id": policy_id},
-            notices=describe_shard_size(context.snapshot, self.name, policy, None, context.now),
+            notices=notices,
         )
 
     def _check_existing(self, database: DatabaseView) -> PreparedTransaction:
@@ -121,6 +126,8 @@ class CreateDatabase(Command):
             differences.append(f"shards per group {policy.shards_per_group or 'auto'}")
         if self.shard_size is not None and self.shard_size != policy.shard_size:
             differences.append(f"shard size {format_size_setting(policy.shard_size)}")
+        if self.max_size is not None and self.max_size != policy.max_size:
+            differences.append(f"max size {format_size_setting(policy.max_size)}")
         return differences
 
 

@@ -34,6 +34,7 @@ from etcdmeta.errors import InvalidInput, InvalidTime, RecordUnreadable, Refused
 from etcdmeta.model.durations import DAY
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.expiry import expired_groups
+from etcdmeta.model.max_size import find_boundary_group
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, check_time, format_time
@@ -172,7 +173,7 @@ class TruncateShardGroups(Command):
             if (self.as_of is None or group.create_revision <= self.as_of)
             and (time := _truncation_time(group, self.at)) is not None
         ]
-        step = _groups_of_next_step(due)
+        step = groups_of_next_step(due)
         result = {"group_ids": [group.id for group in step], "as_of": as_of}
         notices = _quarantine_notices(snapshot, policies)
         if not step:
@@ -324,7 +325,7 @@ class ExpireShardGroups(Command):
         if self.most < 1:
             raise InvalidInput(f"invalid maximum number of groups: {self.most}", value=self.most, rule="1 or more")
         due = self.find_expired(context.snapshot)
-        step = _groups_of_next_step([group for _, group in due], min(self.most, MAX_EXPIRED_PER_STEP))
+        step = groups_of_next_step([group for _, group in due], min(self.most, MAX_EXPIRED_PER_STEP))
         result = {"group_ids": [group.id for group in step], "left": len(due) - len(step)}
         if not step:
             return unchanged("no shard group has expired", result)
@@ -370,6 +371,9 @@ class PruneShardGroups(Command):
     Records that a range compare protects must not be deleted (I1). A group that is marked as deleted needs no such
     protection: commands that create groups ignore it. Commands that change this group compare ``mod(group)``, and fail.
 
+    In a policy with a max size, the record of the latest group that was deleted for it stays. Late points are refused
+    by its end.
+
     Compares: ``mod(group)`` of each group.
     Writes: deletes the groups.
     Result: ``group_ids``.
@@ -386,13 +390,13 @@ class PruneShardGroups(Command):
         found = (
             group
             for policy in _select_policies(context.snapshot, None)
-            for group in policy.deleted_groups()
+            for group in _list_prunable_groups(policy)
             if group.deleted_at is not None
             and group.deleted_at < self.deleted_before
             and (self.as_of is None or group.mod_revision <= self.as_of)
         )
         due = list(islice(found, MAX_GROUPS_PER_STEP + 1))
-        step = _groups_of_next_step(due)
+        step = groups_of_next_step(due)
         result = {"group_ids": [group.id for group in step]}
         if not step:
             return unchanged("no deleted shard group is old enough to prune", result)
@@ -402,6 +406,11 @@ class PruneShardGroups(Command):
             builder.require_mod_revision(group_key(group), group.mod_revision)
             builder.delete(group_key(group))
         return builder.build(f"pruned {_format_group_count(step)}", result, more=len(step) < len(due))
+
+
+def _list_prunable_groups(policy: PolicyView) -> Iterator[ShardGroup]:
+    boundary = find_boundary_group(policy)
+    return (group for group in policy.deleted_groups() if boundary is None or group.id != boundary.id)
 
 
 # --- Helpers
@@ -422,7 +431,7 @@ def _select_policies(snapshot: Snapshot, database: str | None, policy: str | Non
     return [snapshot.policy(database, policy)]
 
 
-def _groups_of_next_step(groups: Sequence[ShardGroup], max_groups: int = MAX_GROUPS_PER_STEP) -> list[ShardGroup]:
+def groups_of_next_step(groups: Sequence[ShardGroup], max_groups: int = MAX_GROUPS_PER_STEP) -> list[ShardGroup]:
     """Returns the first groups, as many as fit into one transaction, but at least one."""
     step: list[ShardGroup] = []
     size = 0

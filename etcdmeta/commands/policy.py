@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, ClassVar, Final
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
+from etcdmeta.commands.max_size_notices import describe_max_size
 from etcdmeta.commands.shard_size_notices import describe_shard_size
 from etcdmeta.errors import InvalidInput, PolicyExists, ReplicationFactorTooLow
 from etcdmeta.model.byte_sizes import MAX_SIZE, format_size_setting
@@ -35,11 +36,13 @@ class CreatePolicy(Command):
     ``shard_size``: the bytes that a shard should not exceed; 0 means off. None has the same meaning as above. A notice
     says how many shards the size leads to.
 
+    ``max_size``: the bytes above which retention deletes the oldest groups (`ExpireBySize`). 0 and None as above.
+
     Compares: ``create(db/D/name/E)=0``, ``create(db/D/info)``; for a default policy ``mod(db/D/info)`` instead.
     Writes: ``db/D/name/E``, ``rp/P/info``; for a default policy also ``db/D/info``.
     Result: ``database_id``, ``policy_id``. For the notice of a new default, see `SetDefaultPolicy`.
     Errors: `DatabaseNotFound`, `PolicyExists`, `InvalidName`, `ReplicationFactorTooLow`, `DurationTooLow`,
-    `IncompatibleDurations`, `InvalidInput` (shards per group, shard size), `RecordUnreadable`.
+    `IncompatibleDurations`, `InvalidInput` (shards per group, shard size, max size), `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE RETENTION POLICY.
     """
 
@@ -53,6 +56,7 @@ class CreatePolicy(Command):
     default: bool = False
     shards_per_group: int | None = None
     shard_size: int | None = None
+    max_size: int | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         policy = new_policy(
@@ -62,6 +66,7 @@ class CreatePolicy(Command):
             self.group_duration,
             self.shards_per_group or 0,
             self.shard_size or 0,
+            self.max_size or 0,
         )
         database = context.snapshot.database(self.database)
         name_key = keys.policy_name(database.id, self.name)
@@ -76,6 +81,7 @@ class CreatePolicy(Command):
         builder.put(name_key, encode_name_ref(policy_id))
         builder.put(keys.policy_info(database.id, policy_id), encode_record(policy))
         notices = describe_shard_size(context.snapshot, self.database, policy, None, context.now)
+        notices += describe_max_size(context.snapshot, self.database, policy, None)
         if self.default:
             notices += _change_default(builder, database, policy_id)
         else:
@@ -91,7 +97,8 @@ class CreatePolicy(Command):
         """Raises `PolicyExists` if the existing policy is not what this command asks for."""
         has_other_shards = self.shards_per_group not in (None, existing.shards_per_group)
         has_other_size = self.shard_size not in (None, existing.shard_size)
-        if has_other_shards or has_other_size or _settings(existing.record) != _settings(policy):
+        has_other_max_size = self.max_size not in (None, existing.max_size)
+        if has_other_shards or has_other_size or has_other_max_size or _settings(existing.record) != _settings(policy):
             raise PolicyExists(
                 f"policy {describe_policy(existing.record)} already exists in database {self.database!r}",
                 value=self.name,
@@ -116,15 +123,16 @@ class AlterPolicy(Command):
 
     Existing shard groups do not change. A default policy that is renamed stays the default. A new duration does not
     change the shard group duration: if the two would not fit together, give both. A ``shards_per_group`` of 0
-    leaves the number to placement again, and a ``shard_size`` of 0 turns that off.
+    leaves the number to placement again, and a ``shard_size`` or ``max_size`` of 0 turns that off. A new max size
+    deletes nothing by itself: `ExpireBySize` does.
 
     Compares: ``mod(rp/P/info)``; for a new name ``mod(name/E1)`` and ``create(name/E2)=0``; for a new default
     ``mod(db/D/info)``.
     Writes: ``rp/P/info``; for a new name it deletes ``name/E1`` and writes ``name/E2``; for a new default
     ``db/D/info``.
     Result: ``database_id``, ``policy_id``. A notice says if longer groups keep the new durations from taking effect.
-    Others say how many shards a shard size leads to, and why it cannot be kept. For that of a new default, see
-    `SetDefaultPolicy`.
+    Others say how many shards a shard size leads to, why it or the max size cannot be kept, and that the max size still
+    applies with a longer duration. For that of a new default, see `SetDefaultPolicy`.
     Errors: `DatabaseNotFound`, `PolicyNotFound`, `PolicyExists` (the new name is taken), and those of `CreatePolicy`.
     Source: InfluxDB 1.x, ALTER RETENTION POLICY, and the rename in its meta client.
     """
@@ -140,6 +148,7 @@ class AlterPolicy(Command):
     default: bool = False
     shards_per_group: int | None = None
     shard_size: int | None = None
+    max_size: int | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         database = context.snapshot.database(self.database)
@@ -163,8 +172,9 @@ class AlterPolicy(Command):
         altered = policy.record.model_copy(update=update)
         if "duration" in update or "group_duration" in update:
             notices += _describe_long_groups(policy, altered, context.now)
-        if update.keys() - {"name"}:  # Each of the other settings can change the number of shards.
+        if update.keys() - {"name", "max_size"}:  # Each of the other settings can change the number of shards.
             notices += describe_shard_size(context.snapshot, self.database, altered, policy, context.now)
+        notices += describe_max_size(context.snapshot, self.database, altered, policy)
         summary = f"altered policy {self.name!r} of database {self.database!r}: {', '.join(changed)}"
         return builder.build(summary, result, notices=notices)
 
@@ -184,7 +194,8 @@ class AlterPolicy(Command):
             "replicas": replicas,
             "group_duration": group_duration,
             "shards_per_group": shards,
-            "shard_size": record.shard_size if self.shard_size is None else check_shard_size(self.shard_size),
+            "shard_size": record.shard_size if self.shard_size is None else _check_size(self.shard_size, "shard size"),
+            "max_size": record.max_size if self.max_size is None else _check_size(self.max_size, "max size"),
         }
         return {field: value for field, value in settings.items() if value != getattr(record, field)}
 
@@ -304,6 +315,7 @@ def new_policy(
     group_duration: Duration | None,
     shards_per_group: int = 0,
     shard_size: int = 0,
+    max_size: int = 0,
 ) -> RetentionPolicy:
     """Returns a policy that follows InfluxDB's rules. It has no ids yet.
 
@@ -320,7 +332,8 @@ def new_policy(
         duration=duration,
         group_duration=group_duration,
         shards_per_group=check_shards_per_group(shards_per_group, replicas),
-        shard_size=check_shard_size(shard_size),
+        shard_size=_check_size(shard_size, "shard size"),
+        max_size=_check_size(max_size, "max size"),
     )
 
 
@@ -358,13 +371,13 @@ def check_shards_per_group(shards: int, replicas: int) -> int:
     return shards
 
 
-def check_shard_size(size: int) -> int:
-    """Returns the shard size in bytes, where 0 means off. Raises `InvalidInput` if it is out of range."""
+def _check_size(size: int, setting: str) -> int:
+    """Returns the value of a setting in bytes, where 0 means off. Raises `InvalidInput` if it is out of range."""
     if not 0 <= size <= MAX_SIZE:
         raise InvalidInput(
-            f"invalid shard size: {size} bytes",
+            f"invalid {setting}: {size} bytes",
             value=size,
-            rule=f"a shard size is 1 to {MAX_SIZE} bytes",
+            rule=f"a {setting} is 1 to {MAX_SIZE} bytes",
             remedy="choose a size such as 1GiB, or off (0 in a program)",
         )
     return size
@@ -374,9 +387,10 @@ def describe_policy(policy: RetentionPolicy) -> str:
     """Returns the name and the settings of a policy in one line."""
     shards = f" with {pluralize(policy.shards_per_group, 'shard')}" if policy.shards_per_group else ""
     size = f", shard size {format_size(policy.shard_size)}" if policy.shard_size else ""
+    limit = f", max size {format_size(policy.max_size)}" if policy.max_size else ""
     return (
         f"{policy.name!r} (duration {policy.duration.influxql()}, replication factor {policy.replicas}, "
-        f"shard groups of {policy.group_duration.influxql()}{shards}{size})"
+        f"shard groups of {policy.group_duration.influxql()}{shards}{size}{limit})"
     )
 
 
@@ -417,6 +431,6 @@ def _format_set_default(policy: PolicyView) -> str:
 def _format_value(field: str, value: object) -> str:
     if field == "shards_per_group" and value == 0:
         return "auto"
-    if field == "shard_size" and isinstance(value, int):
+    if field in ("shard_size", "max_size") and isinstance(value, int):
         return format_size_setting(value)
     return value.influxql() if isinstance(value, Duration) else repr(value)

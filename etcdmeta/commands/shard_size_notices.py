@@ -22,7 +22,7 @@ PRACTICAL_SHARDS: Final = 100_000
 """The most shards that a cluster should have, because every process holds the metadata of all of them."""
 _YEAR: Final = 365 * DAY
 _FIRST_RELEASE: Final = (0, 7)
-"""The first release that knows the shard size."""
+"""The first release that knows the shard size and the max size."""
 _MAX_WARNINGS: Final = 3
 
 
@@ -37,14 +37,14 @@ def describe_shard_size(
     notices = [_describe_forecast(name, settings, growth, _count_new_shards(snapshot, settings, now))]
     if existing is not None:
         notices += _find_obstacles(existing, settings, growth, now)
-    if older := _find_older_nodes(snapshot):
+    if older := find_older_nodes(snapshot):
         notices.append(_describe_older_nodes(older))
     return notices
 
 
 def warn_of_shard_sizes(snapshot: Snapshot, now: int) -> list[str]:
     """Returns a warning for each policy whose shard size cannot be kept, as far as the snapshot shows that."""
-    policies = list(snapshot.policies_with_shard_size())
+    policies = [policy for policy in snapshot.policies_with_short_groups() if policy.shard_size]
     warnings = [
         warning
         for policy in policies
@@ -54,7 +54,7 @@ def warn_of_shard_sizes(snapshot: Snapshot, now: int) -> list[str]:
         others = pluralize(more, "other policy", "other policies")
         warnings[_MAX_WARNINGS:] = [f"the shard size of {others} cannot be kept either"]
     # A node of this release reports it if an older one leads the service.
-    older = _find_older_nodes(snapshot) if policies else []
+    older = find_older_nodes(snapshot) if policies else []
     if older and len(older) == len(snapshot.tables.live_node_ids):
         warnings.append(_describe_older_nodes(older))
     return warnings
@@ -135,7 +135,9 @@ def _describe_fast_growth(policy_name: str, settings: RetentionPolicy, shortest_
     return f"{problem}; choose a larger size, or give new groups more shards: `{command}`"
 
 
-def _find_older_nodes(snapshot: Snapshot) -> list[int]:
+def find_older_nodes(snapshot: Snapshot) -> list[int]:
+    """Returns the live nodes whose agents know neither the shard size nor the max size."""
+
     def is_older(version: str) -> bool:
         numbers = re.match(r"([0-9]{1,9})\.([0-9]{1,9})", version)
         return numbers is not None and tuple(map(int, numbers.groups())) < _FIRST_RELEASE

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
@@ -20,11 +21,14 @@ from etcdmeta.copies.times import DEFAULT_TIMES, CopyTimes
 from etcdmeta.errors import Fenced, Refused, TooStale
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
-from etcdmeta.replication.gate import find_checks
+from etcdmeta.replication.expired_shards import ExpiredShards
+from etcdmeta.replication.gate import find_checks, find_expired_shards
 from etcdmeta.replication.stored_shards import StoredShards
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
 from etcdmeta.threads import Threads
+
+log = logging.getLogger(__name__)
 
 _MAX_THREADS = 32
 
@@ -65,6 +69,7 @@ class JobContext:
     - ``transfer``: the database's, as a `CheckedTransfer` if the gate has ``gate_checks``.
     - ``searched_shards``: None if nobody records which shards have data. A `DatabaseNode` passes its own.
     - ``damage_gate``: the gate, unless it is a stand-in that has only what deletions need.
+    - ``expired_shards``: None without a ``damage_gate``, or without a place for files.
     - ``sharing``: gives the owners of a shard this node's rows. None if the database cannot do that.
     - ``can_check_files``: whether the transfer has `ShardTransfer.check_files`, or gets it from the gate.
     - ``can_measure``: whether the transfer has `ShardTransfer.measure_shards`.
@@ -111,6 +116,9 @@ class JobContext:
         self.grace_file = grace_file
         if grace_file is None and self.gate_path is not None:
             self.grace_file = self.gate_path.with_name(f"{self.gate_path.name}.grace")
+        self.expired_shards = find_expired_shards(gate)
+        if self.expired_shards is None and self.damage_gate is not None and self.grace_file is not None:
+            self.expired_shards = ExpiredShards(self.grace_file)
         self.finished_copies = 0
         """How many copies and merges have brought rows to the node. Those do not pass its gate."""
         self.sharing: Sharing | None = None
@@ -135,14 +143,31 @@ class JobContext:
         return self.damaged_shards().get(shard_id, "")
 
     async def salvage(self, shard_id: int) -> None:
-        """`ShardTransfer.salvage`, if the transfer has it."""
+        """`ShardTransfer.salvage`, if the transfer has it. The shard then begins anew, even if it had expired."""
         if (salvage := getattr(self.transfer, "salvage", None)) is not None:
             await await_callback("salvage", salvage(shard_id))
+        if self.expired_shards is not None and self.expired_shards.has(shard_id):
+            await self.threads.run(self.expired_shards.remove, shard_id)
 
-    async def drop(self, shard_id: int) -> None:
-        """Deletes the files of a shard, which the caller has reserved."""
+    async def drop(self, shard_id: int, *, is_for_size: bool = False) -> None:
+        """Deletes the files of a shard, which the caller has reserved. ``is_for_size``: see `ExpiredShards`."""
         async with nullcontext() if self.gate is None else self.gate.drop(shard_id):
+            problem = await self._note_expired(shard_id) if is_for_size else ""
             await await_callback("drop", self.transfer.drop(shard_id))
+            # A full disk may take the note only now.
+            if problem and (problem := await self._note_expired(shard_id)):
+                log.warning(
+                    "cannot note that shard %d was deleted, so a restore may show it empty: %s", shard_id, problem
+                )
+
+    async def _note_expired(self, shard_id: int) -> str:
+        """Returns why the note could not be written, or "". That must not keep a full disk from getting its space."""
+        try:
+            if self.expired_shards is not None:
+                await self.threads.run(self.expired_shards.add, shard_id)
+        except OSError as error:
+            return str(error)
+        return ""
 
     def read_as_member(self) -> Snapshot:
         """A snapshot that is proven to be current, of a cluster that has this node and in which its fence holds.

@@ -1,6 +1,7 @@
 """Deletes the files of shards that a node no longer owns, unless `FileInventory` keeps them.
 
-If the database can share its rows, the files of a shard that still exists are handed over first.
+If the database can share its rows, the files of a shard that still exists are handed over first. Those of a group
+that was deleted for the max size of its policy have no grace period, unless that is endless.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from etcdmeta.errors import EtcdMetaError, StoreClosed
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.leftover_files_rules import Fate, Origin, find_leftovers, find_released
+from etcdmeta.model.max_size import find_deleted_for_size
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store.listeners import Publication
 from etcdmeta.throttle import Throttle
@@ -42,6 +44,7 @@ class _Decision(NamedTuple):
     - ``to_share``: those that need a hand-over, now or later. ``to_share_now``: see `HandOver.choose`.
     - ``to_discard``: those with dropped points that the node's record does not call discarded yet.
     - ``next_end``: when the next grace period ends, by the monotonic clock of the context.
+    - ``without_grace``: those that are due because their groups were deleted for size, with the time of that.
     """
 
     epoch: int = 0
@@ -51,6 +54,7 @@ class _Decision(NamedTuple):
     to_share_now: Mapping[int, Hashable] = {}
     to_discard: frozenset[int] = frozenset()
     next_end: float = math.inf
+    without_grace: Mapping[int, int] = {}
 
 
 class FileDeletion(NodeJob):
@@ -159,15 +163,25 @@ class FileDeletion(NodeJob):
             return _Decision()
         origins = find_leftovers(snapshot, node_id, [*findings.unowned, *findings.deleted])
         requests = self._list.read_requests(record, origins, news.gained)
-        due = requests.due.union(expired).intersection(origins)
+        without_grace = self._find_without_grace(snapshot, origins)
+        due = requests.due.union(expired, without_grace).intersection(origins)
         next_end = self._unowned.find_next_end(set(expired))
         moved = frozenset(shard_id for shard_id, origin in origins.items() if origin is Origin.MOVED)
         to_discard = moved.intersection(findings.dropped).difference(record.discarded if record else ())
+        decision = _Decision(
+            findings.epoch, origins, due, to_discard=to_discard, next_end=next_end, without_grace=without_grace
+        )
         if self._hand_over is None:
-            return _Decision(findings.epoch, origins, due, to_discard=to_discard, next_end=next_end)
+            return decision
         to_share = moved.difference(requests.discarded, findings.dropped, find_released(snapshot, node_id))
         to_share_now = self._hand_over.choose(snapshot, to_share, due)
-        return _Decision(findings.epoch, origins, due, to_share, to_share_now, to_discard, next_end)
+        return decision._replace(to_share=to_share, to_share_now=to_share_now)
+
+    def _find_without_grace(self, snapshot: Snapshot, origins: Mapping[int, Origin]) -> dict[int, int]:
+        """Returns the leftovers that are due at once, with the time at which their groups were deleted for size."""
+        if to_nanoseconds(self._unowned.grace) is None or _keeps_everything(snapshot):
+            return {}
+        return find_deleted_for_size(snapshot, (i for i, origin in origins.items() if origin is Origin.DELETED))
 
     async def _start_tasks(self) -> float:
         """Starts the work that is due. Returns the seconds until something that has failed may be tried again."""
@@ -187,7 +201,7 @@ class FileDeletion(NodeJob):
         self._list.store(self._decision.epoch, record, fates, self._decision.origins)
 
     def _find_fate(self, shard_id: int) -> Fate:
-        delete_at = self._unowned.delete_at(shard_id)
+        delete_at = self._decision.without_grace.get(shard_id, self._unowned.delete_at(shard_id))
         failure = None if self._hand_over is None else self._hand_over.failures.get(shard_id)
         return Fate(delete_at) if failure is None else Fate(delete_at, failure.problem, failure.gave_intact_rows)
 
@@ -226,7 +240,7 @@ class FileDeletion(NodeJob):
                 return
             if _may_delete(snapshot, context.node_id, shard_id, decision, handed_over):
                 log.info("deleting the files of shard %d, which node %d no longer owns", shard_id, context.node_id)
-                await context.drop(shard_id)
+                await context.drop(shard_id, is_for_size=bool(find_deleted_for_size(snapshot, [shard_id])))
 
 
 def _list_plain_deletions(decision: _Decision, left_out: Collection[int]) -> dict[int, None]:
@@ -234,9 +248,16 @@ def _list_plain_deletions(decision: _Decision, left_out: Collection[int]) -> dic
     return dict.fromkeys(sorted(decision.due.difference(decision.to_share, left_out)))
 
 
+def _keeps_everything(snapshot: Snapshot) -> bool:
+    """Whether the cluster is held or read-only, so that a max size deletes no files."""
+    return snapshot.is_held or (snapshot.cluster is not None and snapshot.cluster.read_only)
+
+
 def _may_delete(snapshot: Snapshot, node_id: int, shard_id: int, decision: _Decision, handed: Shard | None) -> bool:
     """The last check, on a snapshot that is proven to be current. ``handed``: the shard before its hand-over."""
     if snapshot.position.epoch != decision.epoch or snapshot.unreadable:
+        return False
+    if shard_id in decision.without_grace and _keeps_everything(snapshot):
         return False
     origin = find_leftovers(snapshot, node_id, [shard_id]).get(shard_id)
     if origin is Origin.MOVED and shard_id in decision.to_share:

@@ -15,6 +15,7 @@ from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copier import Copier
 from etcdmeta.copies.copy_requests import RequestedCopies
 from etcdmeta.copies.disk_check import DiskCheck
+from etcdmeta.copies.expired_shard_check import ExpiredShardCheck
 from etcdmeta.copies.file_checking import FileChecking
 from etcdmeta.copies.file_deletion import FileDeletion
 from etcdmeta.copies.file_inventory import FileInventory
@@ -113,6 +114,8 @@ def _make_jobs(
     if context.damage_gate is not None:
         jobs.append(Healing(context, context.damage_gate))
         jobs.append(StartCount(context, context.damage_gate))
+        if context.expired_shards is not None:
+            jobs.append(ExpiredShardCheck(context, context.damage_gate, context.expired_shards))
         if context.sharing is not None:
             jobs.append(Verifying(context, context.sharing, verify_every))
             if context.can_check_files:

@@ -94,7 +94,8 @@ class RetentionPolicy(Record):
     Data are grouped into shard groups of ``group_duration`` each. A ``duration`` of 0 keeps data forever. New groups
     have ``shards_per_group`` shards; with 0, as many as the nodes and their weights need.
 
-    With a ``shard_size`` in bytes, new groups are shorter if their shards would otherwise exceed it. 0 means off.
+    With a ``shard_size`` in bytes, new groups are shorter if their shards would otherwise exceed it. With a
+    ``max_size`` in bytes, retention deletes the oldest groups while the policy is larger. For both, 0 means off.
     """
 
     id: Id
@@ -105,6 +106,12 @@ class RetentionPolicy(Record):
     group_duration: Duration
     shards_per_group: int = 0
     shard_size: int = 0
+    max_size: int = 0
+
+    @property
+    def has_short_groups(self) -> bool:
+        """Whether the length of new groups follows the growth of the data, as it does with either of the sizes."""
+        return bool(self.shard_size or self.max_size)
 
 
 class ContinuousQuery(Record):
@@ -297,7 +304,8 @@ class ShardGroup(Record):
     """The shards that hold the data of one time span, from ``start`` (inclusive) to ``end`` (exclusive).
 
     A truncated group accepts no points from ``truncated_at`` on. A deleted group is marked with ``deleted_at`` first
-    and removed later.
+    and removed later. If it was deleted for the max size of its policy, ``exceeded_max_size`` has those bytes, and the
+    nodes delete its files without a grace period. Otherwise that is 0.
     """
 
     id: Id
@@ -308,6 +316,7 @@ class ShardGroup(Record):
     deleted_at: int | None = None
     truncated_at: int | None = None
     shards: tuple[Shard, ...] = ()
+    exceeded_max_size: int = 0
 
     @property
     def is_deleted(self) -> bool:
@@ -646,7 +655,9 @@ class NodeProblemKind(StrEnum):
     NO_SERVICES = "no-services"
     """Neither its own agent nor another one runs retention, or prunes the ledger."""
     NO_ROLLOVER = "no-rollover"
-    """A policy has a shard size, but the service precreation has no leader, or one of an earlier release."""
+    """A policy has a shard size or a max size, but the service precreation has no leader, or an older one."""
+    MAX_SIZE_IGNORED = "max-size-ignored"
+    """A policy has a max size, but an earlier release leads the service retention."""
 
 
 MAX_NAMED_IDS = 5

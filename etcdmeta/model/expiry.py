@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from etcdmeta.model.durations import DAY, HOUR
 from etcdmeta.model.entities import ShardGroup
+from etcdmeta.model.max_size import GroupSize, PolicyUsage, measure_usage
 from etcdmeta.model.retention import FOREVER, is_expired
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import MIN_TIME
@@ -44,8 +45,16 @@ def expired_groups(snapshot: Snapshot, now: int) -> Iterator[tuple[PolicyView, S
 
 
 def count_overdue_groups(snapshot: Snapshot, now: int) -> int:
-    """The number of live groups that expired more than two hours ago. It is 0 while retention keeps up."""
-    return sum(1 for _ in expired_groups(snapshot, now - OVERDUE_AFTER))
+    """The number of live groups that expired more than two hours ago, by age or by size. 0 while retention keeps up."""
+    overdue = {group.id for _, group in expired_groups(snapshot, now - OVERDUE_AFTER)}
+    for policy in snapshot.policies_with_max_size():
+        overdue.update(group.id for group in find_overdue_excess(measure_usage(policy, now), now))
+    return len(overdue)
+
+
+def find_overdue_excess(usage: PolicyUsage, now: int) -> list[GroupSize]:
+    """The groups that exceed the max size even without those that have taken the points of the last two hours."""
+    return usage.ended_by(now - OVERDUE_AFTER).find_excess()
 
 
 def classify_expired(snapshot: Snapshot, now: int) -> Expiry:

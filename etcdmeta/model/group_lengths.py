@@ -32,6 +32,8 @@ _NEAR_FUTURE: Final = 24
 """Points up to a day ahead get short groups. Otherwise one client with a wrong time zone would make all groups long."""
 _TRUNCATION_STEPS: Final = 60
 """A full group ends at the next whole minute, so most writers know of its successor before they need it."""
+GROUPS_IN_MAX_SIZE: Final = 10
+"""The number of full groups that make up the max size of a policy without a shard size."""
 
 
 class TimeRange(NamedTuple):
@@ -39,6 +41,16 @@ class TimeRange(NamedTuple):
 
     start: int
     end: int
+
+
+def find_shard_size(policy: RetentionPolicy, shard_count: int) -> int:
+    """Returns the bytes at which a shard is full, in a group with so many shards. 0 if it never is.
+
+    Retention by size deletes whole groups, so these must be small in comparison with the max size.
+    """
+    if policy.shard_size or not policy.max_size:
+        return policy.shard_size
+    return max(1, policy.max_size // GROUPS_IN_MAX_SIZE // shard_count)
 
 
 # --- A new group
@@ -51,10 +63,10 @@ def find_growth(policy: PolicyView, now: int) -> float | None:
 
 def choose_length(policy: RetentionPolicy, growth: float | None, shard_count: int) -> int:
     """Returns the longest round length that keeps the shards of a new group at half the size, or the whole window."""
-    window = policy.group_duration
-    if not (policy.shard_size and growth):
+    window, shard_size = policy.group_duration, find_shard_size(policy, shard_count)
+    if not (shard_size and growth):
         return window
-    longest = PLANNED_FILL * policy.shard_size * shard_count / growth
+    longest = PLANNED_FILL * shard_size * shard_count / growth
     if window <= longest:
         return window
     fitting = (factor * LEAST_LENGTH for factor in _ROUND_LENGTHS if factor * LEAST_LENGTH <= longest)
@@ -71,7 +83,7 @@ def choose_time_range(
     """
     present = time if is_successor else now
     horizon = present + _NEAR_FUTURE * LEAST_LENGTH
-    if not policy.shard_size or gap.end <= present or horizon < gap.start:
+    if not policy.record.has_short_groups or gap.end <= present or horizon < gap.start:
         return gap
     length = choose_length(policy.record, find_growth(policy, now), shard_count)
     window_start, _ = group_window(time, policy.group_duration)
@@ -115,7 +127,7 @@ class Rollover(NamedTuple):
 
 def find_rollover(policy: PolicyView, now: int) -> Rollover | None:
     """Returns where to truncate the group of the present. None if it is not full, or ends by that time anyway."""
-    span = next(policy.spans_until(now), None) if policy.shard_size else None
+    span = next(policy.spans_until(now), None) if policy.record.has_short_groups else None
     if span is None:
         return None
     step = LEAST_LENGTH // _TRUNCATION_STEPS
@@ -123,6 +135,6 @@ def find_rollover(policy: PolicyView, now: int) -> Rollover | None:
     if at >= span.end:
         return None
     largest = find_largest_shard(policy.snapshot, span.id)
-    if largest is None or largest.size < policy.shard_size:
+    if largest is None or largest.size < find_shard_size(policy.record, largest.shard_count):
         return None
     return Rollover(span.id, at, largest)

@@ -250,9 +250,14 @@ class Snapshot:
             )
         return default
 
-    def policies_with_shard_size(self) -> Iterator[PolicyView]:
-        """The policies of all databases that have a `PolicyView.shard_size`."""
-        return (policy for database in self.databases() for policy in database.policies() if policy.shard_size)
+    def policies_with_short_groups(self) -> Iterator[PolicyView]:
+        """The policies of all databases that have a `PolicyView.shard_size` or a `PolicyView.max_size`."""
+        policies = (policy for database in self.databases() for policy in database.policies())
+        return (policy for policy in policies if policy.record.has_short_groups)
+
+    def policies_with_max_size(self) -> Iterator[PolicyView]:
+        """The policies of all databases that have a `PolicyView.max_size`."""
+        return (policy for database in self.databases() for policy in database.policies() if policy.max_size)
 
     # --- Custom records
 
@@ -1108,6 +1113,11 @@ class PolicyView:
         return self.record.shard_size
 
     @property
+    def max_size(self) -> int:
+        """The bytes above which retention deletes the oldest groups, in one copy of each shard. 0 means off."""
+        return self.record.max_size
+
+    @property
     def is_default(self) -> bool:
         return self.database.record.default_policy_id == self.id
 
@@ -1124,6 +1134,13 @@ class PolicyView:
     def group_id_at(self, time: int) -> int | None:
         """The id of the group that `group_at` returns. This is faster, because nothing is decoded."""
         return self._table.serving.find(time)
+
+    def spans(self) -> list[Span]:
+        """The start, the effective end and the id of each live group, in no order. Nothing is decoded."""
+        # A group that was truncated at its start accepts no points, but may still have some.
+        by_id = {group_id: Span(start, start, group_id) for start, _, group_id in self._table.truncated}
+        by_id |= {group_id: Span(start, end, group_id) for start, end, group_id in self._table.serving}
+        return list(by_id.values())
 
     def spans_until(self, time: int) -> Iterator[Span]:
         """The start, the effective end and the id of each group that accepts points up to ``time``, the latest first.

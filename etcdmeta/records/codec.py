@@ -282,6 +282,7 @@ def _read_group(m: pb.ShardGroup, shards: Iterable[pb.Shard]) -> dict[str, Any]:
         "deleted_at": m.deleted_at if m.HasField("deleted_at") else None,
         "truncated_at": m.truncated_at if m.HasField("truncated_at") else None,
         "shards": tuple([_read_shard(s) for s in shards]),
+        "exceeded_max_size": m.exceeded_max_size,
     }
 
 

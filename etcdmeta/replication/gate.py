@@ -21,6 +21,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import find_start_count
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication.admission import Admission, CheckedAdmission, DiskChecks, Step
+from etcdmeta.replication.expired_shards import DELETED_FOR_SIZE, ExpiredShards
 from etcdmeta.replication.gate_checks import GateChecks, check_shard_exists
 from etcdmeta.replication.gate_damage import Damage, KnownDamage, make_refusal
 from etcdmeta.replication.gate_file import GateFile
@@ -100,6 +101,7 @@ class Gate:
         try:
             self._file.sync()
             self._damage = KnownDamage(Path(path), self._file.find_disk_problem)
+            self._expired = ExpiredShards(self.path)
             self._floor = load_floor(store, node_id, self._file, shard_files)
         except BaseException:
             self._file.close()
@@ -351,6 +353,8 @@ class Gate:
             raise make_refusal(self.node_id, shard_id, OLD_DISK)
         shard = snapshot.find_shard(shard_id) or Shard(id=shard_id)
         damage = self._damage.find(shard_id) or _find_recorded_damage(shard, self.node_id)
+        if damage is None and self._expired.has(shard_id):  # Only a restore lets a request for it get this far.
+            damage = Damage(DELETED_FOR_SIZE, is_partial=False)
         if damage is None:
             return
         if use is _Use.WRITE:
@@ -499,6 +503,11 @@ def find_note(gate: Gate) -> GateNote:
 def find_checks(gate: object) -> GateChecks | None:
     """Returns the checks of a gate with ``shard_exists``. As an attribute, they would be a public name."""
     return gate._checks if isinstance(gate, Gate) else None  # noqa: SLF001 - the class is in this module
+
+
+def find_expired_shards(gate: object) -> ExpiredShards | None:
+    """Returns those of a `Gate`, and None for a stand-in. As an attribute, they would be a public name."""
+    return gate._expired if isinstance(gate, Gate) else None  # noqa: SLF001 - the class is in this module
 
 
 def _check_owner(snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:

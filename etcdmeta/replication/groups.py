@@ -8,6 +8,8 @@ from collections.abc import Callable, Sequence
 from etcdmeta.commands.group import CreateShardGroup
 from etcdmeta.errors import CommandTooLarge, PointsRefused
 from etcdmeta.model.clocks import limit_by_peer_clocks, peer_clocks
+from etcdmeta.model.max_size import find_boundary_group
+from etcdmeta.model.names import format_size
 from etcdmeta.model.retention import FOREVER, group_window
 from etcdmeta.model.routing import MissingGroup
 from etcdmeta.model.snapshot import PolicyView, Snapshot
@@ -68,14 +70,21 @@ def _warn_of_other_unit(created: Sequence[MissingGroup]) -> None:
 def check_group_is_allowed(snapshot: Snapshot, missing: MissingGroup, now: int) -> None:
     """Raises `InvalidTime` and `PointsRefused`."""
     to_time(missing.at)  # it refuses seconds that were taken for nanoseconds
-    if is_beyond_retention(snapshot, missing, now):
-        policy = snapshot.policy(missing.database, missing.policy).name
-        raise PointsRefused(
-            f"points beyond retention policy {policy!r}, such as that of {format_time(missing.at)}",
-            value=missing.at,
-            rule="retention would delete them at once",
-            remedy="check the precision of the times, or use a policy that keeps data for longer",
-        )
+    policy = snapshot.policy(missing.database, missing.policy)
+    if missing.at < _find_start_by_age(snapshot, policy, now):
+        rule = "retention would delete them at once"
+        remedy = "check the precision of the times, or use a policy that keeps data for longer"
+    elif missing.at < (start := _find_start_by_size(policy)):
+        rule = f"its max size of {format_size(policy.max_size)} has deleted the points before {format_time(start)}"
+        remedy = "check the precision of the times, or raise the max size"
+    else:
+        return
+    raise PointsRefused(
+        f"points beyond retention policy {policy.name!r}, such as that of {format_time(missing.at)}",
+        value=missing.at,
+        rule=rule,
+        remedy=remedy,
+    )
 
 
 def is_beyond_retention(snapshot: Snapshot, missing: MissingGroup, now: int) -> bool:
@@ -83,6 +92,16 @@ def is_beyond_retention(snapshot: Snapshot, missing: MissingGroup, now: int) -> 
 
 
 def find_retention_start(snapshot: Snapshot, policy: PolicyView, now: int) -> int:
+    """The earliest time whose new group would be neither expired, nor the next to be deleted for the max size."""
+    return max(_find_start_by_age(snapshot, policy, now), _find_start_by_size(policy))
+
+
+def _find_start_by_size(policy: PolicyView) -> int:
+    boundary = find_boundary_group(policy)
+    return MIN_TIME if boundary is None else boundary.effective_end
+
+
+def _find_start_by_age(snapshot: Snapshot, policy: PolicyView, now: int) -> int:
     """The earliest time whose new group would not be expired.
 
     Like the service that deletes groups, this does not trust ``now`` if the clocks of the nodes are earlier.

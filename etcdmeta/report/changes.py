@@ -109,7 +109,8 @@ def _describe_storage_changes(before: object, after: Liveness) -> str:
 def _describe_group_changes(before: ShardGroup, after: ShardGroup) -> list[str]:
     parts = []
     if before.deleted_at != after.deleted_at:
-        parts.append(f"deleted {_format_value('deleted_at', after.deleted_at)}")
+        cause = " for the max size" if after.exceeded_max_size else ""
+        parts.append(f"deleted {_format_value('deleted_at', after.deleted_at)}{cause}")
     if before.truncated_at != after.truncated_at:
         parts.append(f"truncated at {_format_value('truncated_at', after.truncated_at)}")
     if (before.start, before.end) != (after.start, after.end):
@@ -176,7 +177,7 @@ def _format_value(name: str, value: Any) -> str:
         return value.influxql()
     if isinstance(value, int) and name.endswith("_at"):
         return format_time(value)
-    if isinstance(value, int) and name == "shard_size":
+    if isinstance(value, int) and name in ("shard_size", "max_size"):
         return format_size_setting(value)
     if isinstance(value, tuple):
         return ",".join(map(mask_destination if name == "destinations" else str, value))

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable
 
 from etcdmeta.model.byte_sizes import format_size_setting
 from etcdmeta.model.entities import ContinuousQuery, Subscription
+from etcdmeta.model.max_size import find_oldest_time, measure_usage
 from etcdmeta.model.names import format_policy, mask_destination, quote_name
 from etcdmeta.model.persistentmap import EMPTY_MAP
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import Privilege
-from etcdmeta.report.items import GoDuration, Id, Item
+from etcdmeta.report.items import GoDuration, Id, Item, Time
 from etcdmeta.report.listing import Column, Listing
 from etcdmeta.report.size_text import format_size_cell
+from etcdmeta.report.text import format_period_start
 
 
 class DatabaseItem(Item, kind="DatabaseList", plural="databases"):
@@ -89,6 +92,10 @@ class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
 
     ``shardsPerGroup``: the number of shards in new groups; null: as many as the nodes and their weights need.
     ``shardSizeBytes``: the size that its shards should not exceed; null if it has none.
+    ``maxSizeBytes``: the size above which retention deletes its oldest groups; null if it has none.
+    ``usedBytes``: what it uses of that max size; null without one, or if the size of any shard is unknown.
+    ``minUsedBytes``: the sum of the shards that are known; null without a max size.
+    ``oldestTime``: the start of its oldest shard group; null if it has none.
     """
 
     id: Id
@@ -104,12 +111,17 @@ class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
     subscriptions: int
     shards_per_group: int | None = None
     shard_size_bytes: int | None = None
+    max_size_bytes: int | None = None
+    used_bytes: int | None = None
+    min_used_bytes: int | None = None
+    oldest_time: Time | None = None
 
 
 def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
     items = [make_policy_item(view) for view in views]
     are_all_automatic = not any(item.shards_per_group for item in items)
     has_sizes = any(item.shard_size_bytes for item in items)
+    has_max_sizes = any(item.max_size_bytes for item in items)
     return Listing(
         PolicyItem,
         items,
@@ -117,20 +129,39 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
             Column("POLICY", lambda item: format_policy(item.database, item.name)),
             Column("DEFAULT", lambda item: "yes" if item.default else ""),
             Column("DURATION", lambda item: item.duration.influxql(), right=True),
-            Column("SHARD DURATION", lambda item: item.shard_group_duration.influxql(), right=True),
+            Column(
+                "SHARD DURATION",
+                lambda item: item.shard_group_duration.influxql(),
+                right=True,
+                wide=has_sizes and has_max_sizes,  # All three would not fit into 80 columns.
+            ),
             Column("REPLICAS", lambda item: item.replicas, right=True),
             Column("GROUPS", lambda item: item.shard_groups, right=True),
             Column("SHARDS/GROUP", lambda item: item.shards_per_group or "auto", right=True, wide=are_all_automatic),
             Column(
                 "SHARD SIZE", lambda item: format_size_setting(item.shard_size_bytes), right=True, wide=not has_sizes
             ),
+            Column("USED", _format_used, right=True, wide=True),
+            Column(
+                "MAX SIZE", lambda item: format_size_setting(item.max_size_bytes), right=True, wide=not has_max_sizes
+            ),
+            Column("OLDEST", _format_oldest, wide=True),
             Column("SUBSCRIPTIONS", lambda item: item.subscriptions, right=True, wide=True),
             Column("ID", lambda item: item.id, right=True, wide=True),
         ),
     )
 
 
+def _format_used(item: PolicyItem) -> str | None:
+    return None if item.min_used_bytes is None else format_size_cell(item.used_bytes, item.min_used_bytes)
+
+
+def _format_oldest(item: PolicyItem) -> str | None:
+    return None if item.oldest_time is None else format_period_start(item.oldest_time)
+
+
 def make_policy_item(view: PolicyView) -> PolicyItem:
+    used = measure_usage(view, time.time_ns()).size if view.max_size else None
     return PolicyItem.of(
         view,
         database=view.database.name,
@@ -142,6 +173,10 @@ def make_policy_item(view: PolicyView) -> PolicyItem:
         subscriptions=len(view.subscriptions()),
         shards_per_group=view.shards_per_group or None,
         shard_size_bytes=view.shard_size or None,
+        max_size_bytes=view.max_size or None,
+        used_bytes=None if used is None else used.bytes,
+        min_used_bytes=None if used is None else used.min_bytes,
+        oldest_time=find_oldest_time(view),
     )
 
 

@@ -14,7 +14,10 @@ from etcdmeta.report.listing import Column, Listing
 
 
 class GroupItem(Item, kind="ShardGroupList", plural="shard groups"):
-    """``expires``: when the retention policy allows the data to be deleted; null: never."""
+    """``expires``: when the retention policy allows the data to be deleted for its age; null: never.
+
+    ``exceededMaxSizeBytes``: the max size of its policy, if the group was deleted for that; null otherwise.
+    """
 
     id: Id
     database: str
@@ -26,6 +29,7 @@ class GroupItem(Item, kind="ShardGroupList", plural="shard groups"):
     deleted_at: Time | None
     shards: list[GroupShardItem]
     revision: int
+    exceeded_max_size_bytes: int | None = None
 
 
 class GroupOwnerItem(Item):
@@ -83,6 +87,7 @@ def make_group_item(snapshot: Snapshot, group: ShardGroup) -> GroupItem:
         expires=min(group.end + policy.duration, MAX_TIME) if policy.duration else None,
         shards=[_make_shard_item(snapshot, shard) for shard in group.shards],
         revision=group.mod_revision,
+        exceeded_max_size_bytes=group.exceeded_max_size or None,
     )
 
 
@@ -98,7 +103,8 @@ def _make_shard_item(snapshot: Snapshot, shard: Shard) -> GroupShardItem:
 
 def format_group_state(item: GroupItem) -> str:
     if item.deleted_at is not None:
-        return f"deleted {format_time(item.deleted_at)}"
+        cause = " for size" if item.exceeded_max_size_bytes else ""
+        return f"deleted {format_time(item.deleted_at)}{cause}"
     if item.truncated_at is not None:
         return f"truncated {format_time(item.truncated_at)}"
     return "live"

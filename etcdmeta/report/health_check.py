@@ -114,6 +114,7 @@ def _wait_for_cache(store: MetaStore, seconds: float) -> None:
 
 def find_snapshot_warnings(snapshot: Snapshot, now: int) -> Iterator[str]:
     """Yield warnings if the cluster is leaving this etcd or is read-only, and if a policy's rules are not kept."""
+    from etcdmeta.commands.max_size_notices import warn_of_max_sizes
     from etcdmeta.commands.shard_size_notices import warn_of_shard_sizes
     from etcdmeta.model.expiry import classify_expired
     from etcdmeta.services.retention import cap_reached_message, max_groups_per_pass
@@ -131,3 +132,4 @@ def find_snapshot_warnings(snapshot: Snapshot, now: int) -> Iterator[str]:
     if left and left > (most := max_groups_per_pass(snapshot)) and not snapshot.is_held:
         yield cap_reached_message(left, most)
     yield from warn_of_shard_sizes(snapshot, now)
+    yield from warn_of_max_sizes(snapshot, now)

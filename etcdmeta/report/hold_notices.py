@@ -92,6 +92,7 @@ def describe_removed_files(snapshot: Snapshot, node_ids: Collection[int]) -> lis
 def describe_release(snapshot: Snapshot) -> list[str]:
     """Return what the operator should know before the release."""
     from etcdmeta.model.expiry import expired_groups
+    from etcdmeta.model.max_size import measure_usage
 
     risks = list(find_file_warnings(snapshot))
     if not merge_status(snapshot).is_complete:
@@ -100,6 +101,10 @@ def describe_release(snapshot: Snapshot) -> list[str]:
         risks.append(f"{pluralize(len(plans), 'plan')} will continue: {list_some(plans)}")
     if expired := sum(1 for _ in expired_groups(snapshot, time.time_ns())):
         risks.append(f"retention will delete {pluralize(expired, 'shard group')}, by the restored policies")
+    usages = (measure_usage(policy, time.time_ns()) for policy in snapshot.policies_with_max_size())
+    if excess := sum(len(usage.find_excess()) for usage in usages if not usage.is_implausible):
+        groups = pluralize(excess, "shard group")
+        risks.append(f"retention will delete {groups} for a max size, and the nodes will delete their files at once")
     if any(node.uses_gate for node in snapshot.nodes()):
         risks.append(f"after the release, {_REPEAT_DELETIONS}")
     return risks

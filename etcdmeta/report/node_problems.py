@@ -21,8 +21,8 @@ _MAX_GROUPS_OF_KIND = 3
 class NodeProblemItem(Item):
     """Something that a live node cannot do. The report ends by itself when its cause has ended.
 
-    - ``kind``: writes-fail, reads-fail, unreachable, check-hangs, work-fails, versions-ahead, no-services, or
-      no-rollover.
+    - ``kind``: writes-fail, reads-fail, unreachable, check-hangs, work-fails, versions-ahead, no-services,
+      no-rollover, or max-size-ignored.
     - ``text``: the problem with its cause. ``nextStep``: what to do.
     - ``failsClients``: whether it makes the verdict degraded.
     - ``nodeIds``, ``databases``: some of the other nodes, and of the databases, that it concerns.
@@ -94,6 +94,8 @@ class ReportedProblem:
                 return f"no agent runs these services, so old data is not deleted: {problem.detail}"
             case NodeProblemKind.NO_ROLLOVER:
                 return f"shards can exceed the shard size of their policy: {problem.detail}"
+            case NodeProblemKind.MAX_SIZE_IGNORED:
+                return f"policies can exceed their max size: {problem.detail}"
         return f"{reporters}: {problem.kind}: {problem.detail}"
 
     def advise(self) -> Advice:
@@ -128,6 +130,8 @@ class ReportedProblem:
                 return 'Start an agent with --services all, or in Python with services=("all",).'
             case NodeProblemKind.NO_ROLLOVER:
                 return "Let an agent run the service precreation, as with --services all. Upgrade it if it is older."
+            case NodeProblemKind.MAX_SIZE_IGNORED:
+                return "Upgrade the agent that leads the service retention."
         return f"Read the log of {reporters}."
 
     def _describe_step_for_versions(self) -> str:

@@ -53,7 +53,7 @@ class PrecreationService(ClusterService):
 def _roll_over_full_groups(context: PassContext) -> int:
     """Truncates the full groups, and returns their number. An unreadable record stops only its own policy."""
     rolled_over = 0
-    for policy in context.store.latest().policies_with_shard_size():
+    for policy in context.store.latest().policies_with_short_groups():
         # The command goes by this clock, too. The agreed time can be minutes behind, and nothing is deleted here.
         rollover = find_rollover(policy, context.clock.now())
         if rollover is None or context.stopping.is_set():

@@ -4,7 +4,10 @@
 2. After one to two grace periods of 24 hours, its record is removed. The nodes delete its files after a grace period
    of their own.
 
-Two precautions limit the damage of a mistake:
+The same pass marks the oldest groups of each policy that is larger than its max size. The nodes delete their files at
+once. `etcdmeta.model.max_size` has the precautions for that.
+
+For the expiry by age, two precautions limit the damage of a mistake:
 
 - The time comes from several clocks (`etcdmeta.services.clock`).
 - Beyond the routine (`etcdmeta.model.expiry`), one pass marks at most 10 groups or 5 % of them, whichever is more. So
@@ -23,11 +26,14 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from etcdmeta.commands.group_maintenance import MAX_EXPIRED_PER_STEP, ExpireShardGroups, PruneShardGroups
+from etcdmeta.commands.max_size import ExpireBySize
+from etcdmeta.commands.max_size_notices import explain_excess
 from etcdmeta.consensus.base import Ambiguous
-from etcdmeta.errors import Unavailable
+from etcdmeta.errors import NotFound, RecordUnreadable, Unavailable
 from etcdmeta.model.expiry import classify_expired, expired_groups
+from etcdmeta.model.max_size import measure_usage
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Compare, Put, Transaction
@@ -64,8 +70,10 @@ class RetentionService(ClusterService):
         if context.waits_for_release():
             return ""
         marked = self._mark_expired(context)
+        too_large = _mark_excess(context)  # A group that has expired by age goes first, and keeps its grace periods.
         removed = self._remove_deleted(context)
         done = [f"marked {pluralize(marked, 'expired shard group')} as deleted"] if marked else []
+        done += [f"marked {pluralize(too_large, 'shard group')} as deleted for a max size"] if too_large else []
         done += [f"removed {pluralize(removed, 'shard group')} after the grace period"] if removed else []
         return "; ".join(done)
 
@@ -137,6 +145,58 @@ def max_groups_per_pass(snapshot: Snapshot) -> int:
 def _has_deleted_groups(snapshot: Snapshot) -> bool:
     policies = (policy for database in snapshot.databases() for policy in database.policies())
     return any(next(policy.deleted_groups(), None) is not None for policy in policies)
+
+
+# --- The max size
+
+
+def _mark_excess(context: PassContext) -> int:
+    """Mark the groups that exceed the max size of their policy as deleted. Returns their number."""
+    policies = list(context.store.latest().policies_with_max_size())
+    if not policies:
+        return 0
+    now, marked = context.now(), 0
+    for policy in policies:
+        usage = measure_usage(policy, now)
+        if not (excess := usage.find_excess()):
+            continue
+        if usage.is_implausible:
+            _note_doubt(context, policy, now, len(excess))
+        else:
+            marked += sum(_mark_excess_of(context, policy, now))
+    return marked
+
+
+def _mark_excess_of(context: PassContext, policy: PolicyView, now: int) -> Iterator[int]:
+    """Yields the number of groups that each commit has marked. An unreadable record stops only its own policy."""
+    command = ExpireBySize(now=now, database=policy.database.name, policy=policy.name)
+    while not context.stopping.is_set():
+        try:
+            outcome = context.store.execute(command, fence=context.require_fence())
+        except NotFound:  # The policy was dropped or renamed during this pass.
+            return
+        except RecordUnreadable as unreadable:
+            context.notes.append(ServiceNote(str(unreadable)))
+            return
+        yield len(outcome.result["group_ids"])
+        if not outcome.more:
+            return
+
+
+def _note_doubt(context: PassContext, policy: PolicyView, now: int, count: int) -> None:
+    """Asks the operator about a policy that has more than twice its max size, until that has ended."""
+    database_name, policy_name = policy.database.name, policy.name
+
+    def has_ended() -> bool:
+        try:
+            current = context.store.latest().policy(database_name, policy_name)
+        except NotFound:
+            return True
+        return not current.max_size or not measure_usage(current, now).is_implausible
+
+    text = "; ".join(explain_excess(policy, now))
+    context.notes.append(ServiceNote(text, count, has_ended))
+    log.warning("%s", text)
 
 
 # --- The grace period

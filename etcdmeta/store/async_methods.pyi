@@ -257,13 +257,14 @@ class AsyncMethods:
         policy: str | None = None,
         shards_per_group: int | None = None,
         shard_size: AnySize | None = None,
+        max_size: AnySize | None = None,
         timeout: float | None = None,
     ) -> DatabaseView:
         """Create a database and its default retention policy.
 
         The policy is named ``autogen`` and keeps data forever, in one replica, unless the arguments say otherwise. If
         the database exists, it is returned, provided that the arguments match it. The name alone always does. Raises
-        `InvalidName`, `DatabaseExists`. For ``shards_per_group`` and ``shard_size``, see `create_policy`.
+        `InvalidName`, `DatabaseExists`. For ``shards_per_group`` and the two sizes, see `create_policy`.
         """
 
     async def drop_database(self, name: str, *, timeout: float | None = None) -> Outcome:
@@ -280,6 +281,7 @@ class AsyncMethods:
         default: bool = False,
         shards_per_group: int | None = None,
         shard_size: AnySize | None = None,
+        max_size: AnySize | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Create a retention policy, or return the existing one if the arguments match it.
@@ -287,7 +289,8 @@ class AsyncMethods:
         ``duration``: how long data is kept; 0 is forever. ``replicas``: copies of each shard. ``group_duration``: the
         time range of a shard group; by default it follows from the duration. ``shards_per_group``: the number of shards
         in each new group; by default, or with 0, as many as the nodes and their weights need. ``shard_size``:
-        bytes, or text such as ``"1GiB"``; new groups are then short enough that their shards stay below it. Raises
+        bytes, or text such as ``"1GiB"``; new groups are then short enough that their shards stay below it.
+        ``max_size``: written likewise; retention deletes the oldest groups while the policy is larger. Raises
         `DatabaseNotFound`, `PolicyExists`.
         """
 
@@ -303,12 +306,17 @@ class AsyncMethods:
         default: bool = False,
         shards_per_group: int | None = None,
         shard_size: AnySize | None = None,
+        max_size: AnySize | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Change the given settings of a policy. Existing shard groups are not changed.
 
         With ``shards_per_group=0``, new groups again have as many shards as the nodes and their weights need. With
         ``shard_size=0``, they again last for the whole ``group_duration``.
+
+        With a ``max_size``, retention deletes the oldest groups from its next pass on, and the nodes delete their files
+        without a grace period. A policy with more than twice that size loses nothing until an operator confirms it; the
+        result's ``notices`` say so. 0 turns it off.
         """
 
     async def drop_policy(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import copy
 import secrets
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -102,13 +103,14 @@ class CommandMethods(ABC):
         policy: str | None = None,
         shards_per_group: int | None = None,
         shard_size: AnySize | None = None,
+        max_size: AnySize | None = None,
         timeout: float | None = None,
     ) -> DatabaseView:
         """Create a database and its default retention policy.
 
         The policy is named ``autogen`` and keeps data forever, in one replica, unless the arguments say otherwise. If
         the database exists, it is returned, provided that the arguments match it. The name alone always does. Raises
-        `InvalidName`, `DatabaseExists`. For ``shards_per_group`` and ``shard_size``, see `create_policy`.
+        `InvalidName`, `DatabaseExists`. For ``shards_per_group`` and the two sizes, see `create_policy`.
         """
         outcome = self.execute(
             commands.CreateDatabase(
@@ -119,6 +121,7 @@ class CommandMethods(ABC):
                 group_duration=to_optional_duration(group_duration),
                 shards_per_group=shards_per_group,
                 shard_size=to_size_setting(shard_size),
+                max_size=to_size_setting(max_size),
             ),
             timeout=timeout,
         )
@@ -139,6 +142,7 @@ class CommandMethods(ABC):
         default: bool = False,
         shards_per_group: int | None = None,
         shard_size: AnySize | None = None,
+        max_size: AnySize | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Create a retention policy, or return the existing one if the arguments match it.
@@ -146,7 +150,8 @@ class CommandMethods(ABC):
         ``duration``: how long data is kept; 0 is forever. ``replicas``: copies of each shard. ``group_duration``: the
         time range of a shard group; by default it follows from the duration. ``shards_per_group``: the number of shards
         in each new group; by default, or with 0, as many as the nodes and their weights need. ``shard_size``:
-        bytes, or text such as ``"1GiB"``; new groups are then short enough that their shards stay below it. Raises
+        bytes, or text such as ``"1GiB"``; new groups are then short enough that their shards stay below it.
+        ``max_size``: written likewise; retention deletes the oldest groups while the policy is larger. Raises
         `DatabaseNotFound`, `PolicyExists`.
         """
         outcome = self.execute(
@@ -159,6 +164,7 @@ class CommandMethods(ABC):
                 default=default,
                 shards_per_group=shards_per_group,
                 shard_size=to_size_setting(shard_size),
+                max_size=to_size_setting(max_size),
             ),
             timeout=timeout,
         )
@@ -176,12 +182,17 @@ class CommandMethods(ABC):
         default: bool = False,
         shards_per_group: int | None = None,
         shard_size: AnySize | None = None,
+        max_size: AnySize | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Change the given settings of a policy. Existing shard groups are not changed.
 
         With ``shards_per_group=0``, new groups again have as many shards as the nodes and their weights need. With
         ``shard_size=0``, they again last for the whole ``group_duration``.
+
+        With a ``max_size``, retention deletes the oldest groups from its next pass on, and the nodes delete their files
+        without a grace period. A policy with more than twice that size loses nothing until an operator confirms it; the
+        result's ``notices`` say so. 0 turns it off.
         """
         outcome = self.execute(
             commands.AlterPolicy(
@@ -194,10 +205,13 @@ class CommandMethods(ABC):
                 default=default,
                 shards_per_group=shards_per_group,
                 shard_size=to_size_setting(shard_size),
+                max_size=to_size_setting(max_size),
             ),
             timeout=timeout,
         )
-        return _with_notices(self.latest().policy(database, new_name or name), outcome)
+        policy = self.latest().policy(database, new_name or name)
+        of_size = [] if max_size is None else commands.explain_excess(policy, time.time_ns())
+        return _with_notices(policy, outcome, *of_size)
 
     def drop_policy(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:
         """Drop a retention policy with its shard groups and subscriptions. Raises `PolicyNotFound`."""
@@ -755,10 +769,10 @@ def check_same_password(verify_password: Callable[..., bool], name: str, passwor
         )
 
 
-def _with_notices(result: R, outcome: Outcome) -> R:
+def _with_notices(result: R, outcome: Outcome, *others: str) -> R:
     """A copy of a record or view with the notices of a command. The original is shared with all readers."""
     result = copy.copy(result)
-    object.__setattr__(result, "notices", outcome.notices)
+    object.__setattr__(result, "notices", (*outcome.notices, *others))
     return result
 
 

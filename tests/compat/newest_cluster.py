@@ -20,6 +20,7 @@ from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
 from etcdmeta.commands.hold import ReportFiles, ReportMerge
 from etcdmeta.commands.job import PauseJob, ResumeJob
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
+from etcdmeta.commands.max_size import ExpireBySize
 from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.problem import RecordProblem
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
@@ -57,13 +58,14 @@ def fill_newest_cluster(store):
     fill_cluster(store)
     store.join_node("member:8088", bytes(32), {"zone": "c"}, weight=2)
     store.set_node_weight("member:8088", 2.5)
-    store.create_database("sharded", shards_per_group=7, shard_size="1GiB")
+    store.create_database("sharded", shards_per_group=7, shard_size="1GiB", max_size="1TiB")
     source = read_source(str(FIXTURES / "v0.9.6" / "small.bin"), None, now=NOW, timeout=1)
     source.select_databases({source.metadata.snapshot.databases()[0].name: "imported"})
     run_import(store, ImportRequest(source.name, source.digest, source.metadata, {}))
     custom = CustomRecord(database_id=CLUSTER_SCOPE, name="imported", text="1", version=1)
     run_import(store, make_request(make_metadata(databases=0, users=0, nodes=(), more=(custom,))))
     _damage_shards(store)
+    _expire_by_size(store)
     store.query(f"DROP SHARD {store.create_shard_group('sharded', 'autogen', NOW).shards[0].id}")
     store.propose(plan_decommission(store.snapshot(), [3]))
     store.execute(SetGateUse(node_id=1, uses_gate=True))
@@ -94,6 +96,15 @@ def _damage_shards(store):
     store.execute(ReportDamage(shard_id=lost.id, node_id=lost.owners[0].node_id, reason="a row was changed"))
     store.execute(AcceptDamage(shard_id=lost.id, node_id=lost.owners[0].node_id))
     store.execute(ReportHealingProblem(shard_id=lost.id, node_id=lost.owners[0].node_id, problem="no room"))
+
+
+def _expire_by_size(store):
+    store.create_database("limited", group_duration="1d", shards_per_group=1, max_size=2)
+    shards = [store.create_shard_group("limited", "autogen", NOW - n * DAY).shards[0] for n in range(3)]
+    for node_id in {shard.owners[0].node_id for shard in shards}:
+        sizes = {shard.id: 1 for shard in shards if shard.owner(node_id)}
+        store.execute_all(list(ReportSizes.split(node_id, store.snapshot().position.epoch, [0], sizes)))
+    store.execute(ExpireBySize(now=NOW, database="limited", policy="autogen"))
 
 
 def _restore(store):

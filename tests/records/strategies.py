@@ -95,6 +95,7 @@ groups = st.builds(
     end=times,
     deleted_at=_optional(times),
     truncated_at=_optional(times),
+    exceeded_max_size=st.integers(0, 2**64 - 1),
     shards=st.lists(shards, max_size=3, unique_by=lambda shard: shard.id).map(tuple),
 )
 
@@ -190,6 +191,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         group_duration=durations,
         shards_per_group=u32,
         shard_size=st.integers(0, 2**64 - 1),
+        max_size=st.integers(0, 2**64 - 1),
     ),
     ShardGroup: groups,
     ContinuousQuery: st.builds(ContinuousQuery, database_id=ids, name=names, query=names, place=u32),

@@ -41,6 +41,7 @@ from etcdmeta.commands.leftovers import (
     ReportHandOver,
     ReportLeftovers,
 )
+from etcdmeta.commands.max_size import ExpireBySize
 from etcdmeta.commands.node import (
     AddNode,
     BeginNodeRemoval,
@@ -226,7 +227,9 @@ def create_base() -> Base:
     requests = (
         (RollOverShardGroup(group_id=full),),
         (CreateShardGroup(database="sized", at=NOW + 2 * DAY),),
-        (AlterPolicy(database="sized", name="autogen", shard_size=0),),
+        (AlterPolicy(database="sized", name="autogen", shard_size=0, max_size=15 * 10**5),),
+        (ExpireBySize(now=NOW, database="sized", policy="autogen"),),
+        (AlterPolicy(database="sized", name="autogen", max_size=0),),
         *((command,) for command in _commands(shard.id, other.id, source, target, another, leaving)),
         *((command,) for command in _commands_on_failed_copies(lost.id, degraded.id, degraded.owners[1].node_id)),
         *((AssignOwner(shard_id=ownerless.id, node_id=node_id),) for node_id in (IDLE_NODE, IMPORTED)),
@@ -251,14 +254,19 @@ def _execute(cluster: LocalCluster, commands: Sequence[Command]) -> None:
 
 
 def _create_full_group(cluster: LocalCluster) -> int:
-    """Returns the id of a group of the present whose shard has exceeded the shard size of its policy."""
-    create = CreateDatabase(name="sized", shards_per_group=1, shard_size=1000)
-    _execute(cluster, (create, CreateShardGroup(database="sized", at=NOW)))
-    (group,) = list_snapshot(cluster).policy("sized").groups()
-    (shard,) = group.shards
-    report = ReportSizes(node_id=shard.owners[0].node_id, epoch=1, pages=(0,), shards=(shard.id,), sizes=(10**6,))
-    _execute(cluster, (report,))
-    return group.id
+    """Returns the id of a group of the present whose shard has exceeded the shard size of its policy.
+
+    Two earlier groups are as large.
+    """
+    _execute(cluster, (CreateDatabase(name="sized", shards_per_group=1, shard_size=1000),))
+    for weeks_ago in range(3):
+        _execute(cluster, (CreateShardGroup(database="sized", at=NOW - weeks_ago * 7 * DAY),))
+    groups = list(list_snapshot(cluster).policy("sized").groups())
+    shards = [shard for group in groups for shard in group.shards]
+    for node_id in {shard.owners[0].node_id for shard in shards}:
+        sizes = {shard.id: 10**6 for shard in shards if shard.owner(node_id)}
+        _execute(cluster, tuple(ReportSizes.split(node_id, 1, [0], sizes)))
+    return groups[-1].id
 
 
 def _commands_on_failed_copies(lost: int, degraded: int, last: int) -> tuple[Command, ...]:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from typing import Annotated, Literal
 
 import typer
 
-from etcdmeta.cli.commands.rp import ShardSize, ShardsPerGroup
+from etcdmeta.cli.commands.rp import MaxSize, ShardSize, ShardsPerGroup
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
@@ -16,9 +17,10 @@ from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.model.byte_sizes import to_size_setting
 from etcdmeta.model.names import format_size, pluralize, quote_name
-from etcdmeta.model.snapshot import DatabaseView
+from etcdmeta.model.snapshot import DatabaseView, PolicyView
 from etcdmeta.report.databases import make_database_item, make_database_listing
 from etcdmeta.report.leftover_notices import describe_dropped_files
+from etcdmeta.report.max_size import describe_usage
 from etcdmeta.report.size_text import describe_total, format_data_size, rank_by_size
 from etcdmeta.store.arguments import to_optional_duration
 
@@ -74,6 +76,7 @@ def create(
     ] = None,
     shards_per_group: ShardsPerGroup = None,
     shard_size: ShardSize = None,
+    max_size: MaxSize = None,
 ) -> None:
     """Create a database with a default retention policy named autogen."""
     command = CreateDatabase(
@@ -83,6 +86,7 @@ def create(
         group_duration=to_optional_duration(shard_duration),
         shards_per_group=parse_shards_per_group(shards_per_group),
         shard_size=to_size_setting(shard_size),
+        max_size=to_size_setting(max_size),
     )
     execute(session, command, show=lambda snap: make_database_listing([snap.database(name)]))
 
@@ -122,17 +126,27 @@ def format_details(view: DatabaseView) -> list[str]:
     if item.custom_records:
         pairs.append(("Custom records", item.custom_records))
     for policy in view.policies():
-        kept = "forever" if policy.duration == 0 else policy.duration.influxql()
+        kept = _describe_kept(policy)
         copies = pluralize(policy.replicas, "copy", "copies")
-        groups = f"shard groups of {'up to ' if policy.shard_size else ''}{policy.group_duration.influxql()}"
+        groups = (
+            f"shard groups of {'up to ' if policy.record.has_short_groups else ''}{policy.group_duration.influxql()}"
+        )
         if policy.shards_per_group:
             groups += f" with {pluralize(policy.shards_per_group, 'shard')}"
         if policy.shard_size:
             groups += f", shard size {format_size(policy.shard_size)}"
         pairs.append(("Policy", f"{quote_name(policy.name)}  keeps {kept}, {copies}, {groups}"))
+        if policy.max_size:
+            pairs.append(("", describe_usage(policy, time.time_ns())))
         of_policy = snapshot.policy_size(view.name, policy.name)
         if len(item.policies) > 1 and of_policy.one_copy.min_bytes:
             pairs.append(("", format_data_size(of_policy)))
     pairs.extend(("Query", f"{query.name}  {query.query}") for query in view.queries())
     pairs.extend(("User", f"{users.get(grant.user_id, '?')}  {grant.privilege}") for grant in view.grants())
     return format_fields(pairs)
+
+
+def _describe_kept(policy: PolicyView) -> str:
+    if not policy.max_size:
+        return policy.duration.influxql() if policy.duration else "forever"
+    return f"up to {policy.duration.influxql()}" if policy.duration else "what fits"

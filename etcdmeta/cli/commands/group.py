@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Annotated
 
@@ -24,16 +24,19 @@ from etcdmeta.commands.group_maintenance import (
     TruncateShardGroups,
     UntruncateShardGroups,
 )
+from etcdmeta.commands.max_size import ExpireBySize
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import CATCHING_UP, DAMAGED
+from etcdmeta.model.max_size import measure_usage
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import format_time
 from etcdmeta.report.groups import GroupItem, GroupOwnerItem, format_group_state, make_group_listing
 from etcdmeta.report.leftover_notices import describe_deleted_files
 from etcdmeta.report.listing import Listing
+from etcdmeta.report.max_size import describe_excess
 from etcdmeta.report.parse import parse_id, parse_policy, parse_time_argument
 
 app = command_group("group")
@@ -103,7 +106,9 @@ def create(
     "at most 10 groups or 5 % (whichever is more) every 30 minutes. "
     "--expired deletes the rest at once. If the clock of this machine is ahead, the clocks of the nodes "
     "count. The record of a deleted group is removed after one to two days. Nodes that use Copying delete "
-    "its files after their grace period from then on; cluster delete-files frees the space at once.",
+    "its files after their grace period from then on; cluster delete-files frees the space at once. "
+    "--expired also deletes the groups that exceed the max size of their policy, even above twice that size. Their "
+    "files have no grace period.",
 )
 def delete(
     session: CliSession,
@@ -115,7 +120,10 @@ def delete(
         ),
     ] = None,
     expired: Annotated[
-        bool, typer.Option("--expired", help="Delete all groups that are older than their policy keeps data.")
+        bool,
+        typer.Option(
+            "--expired", help="Delete all groups that are older than their policy keeps data, or exceed its max size."
+        ),
     ] = False,
 ) -> None:
     """Delete shard groups. Asks for confirmation.
@@ -262,17 +270,34 @@ def _delete_expired(session: CliSession, policies: Sequence[str]) -> None:
     snapshot, _ = session.read_snapshot()
     now = agreed_time(session.store(), time.time_ns(), 0)
     due: dict[int, tuple[PolicyView, ShardGroup]] = {}
-    commands = []
+    commands: list[Command] = []
     for database, policy in dict.fromkeys(named or [(None, None)]):
         command = ExpireShardGroups(now=now, most=2**31, database=database, policy=policy or None)
         found = {group.id: (view, group) for view, group in command.find_expired(snapshot) if group.id not in due}
         due |= found
         commands.append(command.model_copy(update={"most": max(1, len(found))}))
-    question = _describe_expiry(list(due.values()))
-    if due and session.dry_run:
+    questions = [_describe_expiry(list(due.values()))] if due else []
+    by_size = list(_prepare_excess(select_policies(snapshot, policies), now, due))
+    if by_size and not due:
+        commands = []  # They would only say that no group has expired.
+    commands += [command for command, _ in by_size]
+    question = "; ".join([*questions, *(sentence for _, sentence in by_size)])
+    if question and session.dry_run:
         session.note(f"without --dry-run {question}")
-    _change_groups(session, commands, due, question)
+    group_ids = [*due, *(group_id for command, _ in by_size for group_id in command.group_ids)]
+    _change_groups(session, commands, group_ids, question)
     note_remaining_data(session, describe_deleted_files(snapshot, due))
+
+
+def _prepare_excess(
+    policies: Iterable[PolicyView], now: int, expired: Collection[int]
+) -> Iterator[tuple[ExpireBySize, str]]:
+    """Yield a command and its extent for each policy that exceeds its max size even without the ``expired`` groups."""
+    for policy in {policy.id: policy for policy in policies if policy.max_size}.values():
+        usage, database = measure_usage(policy, now).without(expired), policy.database.name
+        if group_ids := tuple(group.id for group in usage.find_excess()):
+            command = ExpireBySize(now=now, database=database, policy=policy.name, group_ids=group_ids, force=True)
+            yield command, describe_excess(format_policy(database, policy.name), usage)
 
 
 def _describe_expiry(due: Sequence[tuple[PolicyView, ShardGroup]]) -> str:

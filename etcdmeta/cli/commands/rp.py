@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Annotated
 
 import typer
@@ -9,11 +10,14 @@ import typer
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
 from etcdmeta.cli.runtime.parse import parse_full_policy, parse_shards_per_group
-from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.cli.runtime.session import CliSession, confirm
+from etcdmeta.commands.max_size import ExpireBySize
+from etcdmeta.commands.max_size_notices import explain_excess
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.byte_sizes import to_size_setting
 from etcdmeta.model.durations import Duration
+from etcdmeta.model.max_size import measure_usage
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.report.databases import PolicyItem, make_policy_listing
@@ -23,6 +27,7 @@ from etcdmeta.report.leftover_notices import (
     describe_surplus_copies,
     find_expiring_groups,
 )
+from etcdmeta.report.max_size import describe_new_max_size, needs_consent
 from etcdmeta.report.text import format_period
 from etcdmeta.store.arguments import to_optional_duration
 
@@ -49,6 +54,14 @@ ShardSize = Annotated[
     typer.Option(
         metavar="SIZE|off",
         help="Make new groups short enough that their shards stay below this size, such as 1GiB. A new policy has off.",
+    ),
+]
+MaxSize = Annotated[
+    str | None,
+    typer.Option(
+        metavar="SIZE|off",
+        help="Delete the oldest shard groups while one copy of the data is larger than this, such as 500GiB. A new "
+        "policy has off.",
     ),
 ]
 Default = Annotated[bool, typer.Option("--default", help="Make it the default policy of the database.")]
@@ -81,6 +94,7 @@ def create(
     shard_duration: ShardDuration = None,
     shards_per_group: ShardsPerGroup = None,
     shard_size: ShardSize = None,
+    max_size: MaxSize = None,
     default: Default = False,
 ) -> None:
     """Create a retention policy."""
@@ -94,6 +108,7 @@ def create(
         default=default,
         shards_per_group=parse_shards_per_group(shards_per_group),
         shard_size=to_size_setting(shard_size),
+        max_size=to_size_setting(max_size),
     )
     execute(session, command, show=lambda snap: make_policy_listing([snap.policy(database, name)]))
 
@@ -112,20 +127,23 @@ def alter(
     ] = None,
     shards_per_group: ShardsPerGroup = None,
     shard_size: ShardSize = None,
+    max_size: MaxSize = None,
     default: Default = False,
 ) -> None:
-    """Change a retention policy. Existing shard groups do not change.
+    """Change a retention policy. Existing shard groups keep their times and owners.
 
     Asks for confirmation if a shorter duration lets shard groups expire. A shorter --shard-duration takes effect when
     the existing groups end; `group truncate` ends them now. With --shard-size, the current group ends early if one of
-    its shards is full: see `etcdmeta help lifecycle`.
+    its shards is full. A new or lower --max-size shows the groups that exceed it, asks for confirmation, and deletes
+    them at once: see `etcdmeta help lifecycle`.
     """
     database, name = parse_full_policy(policy)
-    if (new_name, duration, replicas, shard_duration, shards_per_group, shard_size) == (None,) * 6 and not default:
+    settings = new_name, duration, replicas, shard_duration, shards_per_group, shard_size, max_size
+    if all(setting is None for setting in settings) and not default:
         raise InvalidInput(
             "there is nothing to change",
-            remedy="add --name, --duration, --replicas, --shard-duration, --shards-per-group, --shard-size "
-            "or --default",
+            remedy="add --name, --duration, --replicas, --shard-duration, --shards-per-group, --shard-size, "
+            "--max-size or --default",
         )
     command = AlterPolicy(
         database=database,
@@ -137,19 +155,41 @@ def alter(
         default=default,
         shards_per_group=parse_shards_per_group(shards_per_group),
         shard_size=to_size_setting(shard_size),
+        max_size=to_size_setting(max_size),
     )
     before = session.read_snapshot()[0].policy(database, name)
-    question = _describe_expiry(before, command.duration)
+    of_size, deletions = _prepare_max_size(session, before, command)
+    question = "; ".join(filter(None, [_describe_expiry(before, command.duration), of_size]))
     if question and session.dry_run:
         session.note(f"without --dry-run {question}")
+    elif question:
+        # Only the first command can be checked before the question, because the deletion depends on its result.
+        session.store().plan(command)
+        confirm(session, question)
     execute(
-        session,
-        command,
-        show=lambda snap: make_policy_listing([snap.policy(database, new_name or name)]),
-        question=question,
+        session, command, *deletions, show=lambda snap: make_policy_listing([snap.policy(database, new_name or name)])
     )
+    if command.max_size and not session.dry_run:
+        for warning in explain_excess(session.store().latest().policy(database, new_name or name), time.time_ns()):
+            session.note(warning, level="warning")
     note_remaining_data(session, describe_expiring_files(before, command.duration, new_name))
     note_remaining_data(session, describe_surplus_copies(before, replicas, new_name))
+
+
+def _prepare_max_size(session: CliSession, policy: PolicyView, change: AlterPolicy) -> tuple[str, list[ExpireBySize]]:
+    """Return a sentence for `confirm` if the max size is new or lower, and the command that deletes what it shows."""
+    if change.max_size is None or not needs_consent(policy, change.max_size):
+        return "", []
+    from etcdmeta.services.clock import agreed_time
+
+    now, is_held = agreed_time(session.store(), time.time_ns(), 0), policy.snapshot.is_held
+    usage = measure_usage(policy, now, change.max_size)
+    question = describe_new_max_size(format_policy(change.database, change.name), usage, is_held=is_held)
+    group_ids = tuple(group.id for group in usage.find_excess())
+    if not group_ids or is_held or session.dry_run:
+        return question, []
+    name = change.new_name or change.name
+    return question, [ExpireBySize(now=now, database=change.database, policy=name, group_ids=group_ids, force=True)]
 
 
 def _describe_expiry(policy: PolicyView, duration: Duration | None) -> str:

@@ -10,6 +10,7 @@ KeepExpired = Annotated[
     bool,
     typer.Option(
         "--keep-expired",
-        help="Keep shard groups that have expired: their policies keep data forever, until you set a duration again.",
+        help="Keep shard groups that have expired: their policies keep data forever, until you set a duration again. "
+        "It also turns each max size off.",
     ),
 ]

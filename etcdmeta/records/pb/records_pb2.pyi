@@ -346,7 +346,7 @@ class Database(_message.Message):
     def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., default_policy_id: _Optional[int] = ...) -> None: ...
 
 class RetentionPolicy(_message.Message):
-    __slots__ = ("id", "name", "replicas", "duration", "group_duration", "shards_per_group", "shard_size")
+    __slots__ = ("id", "name", "replicas", "duration", "group_duration", "shards_per_group", "shard_size", "max_size")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
@@ -354,6 +354,7 @@ class RetentionPolicy(_message.Message):
     GROUP_DURATION_FIELD_NUMBER: _ClassVar[int]
     SHARDS_PER_GROUP_FIELD_NUMBER: _ClassVar[int]
     SHARD_SIZE_FIELD_NUMBER: _ClassVar[int]
+    MAX_SIZE_FIELD_NUMBER: _ClassVar[int]
     id: int
     name: bytes
     replicas: int
@@ -361,23 +362,26 @@ class RetentionPolicy(_message.Message):
     group_duration: int
     shards_per_group: int
     shard_size: int
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., replicas: _Optional[int] = ..., duration: _Optional[int] = ..., group_duration: _Optional[int] = ..., shards_per_group: _Optional[int] = ..., shard_size: _Optional[int] = ...) -> None: ...
+    max_size: int
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., replicas: _Optional[int] = ..., duration: _Optional[int] = ..., group_duration: _Optional[int] = ..., shards_per_group: _Optional[int] = ..., shard_size: _Optional[int] = ..., max_size: _Optional[int] = ...) -> None: ...
 
 class ShardGroup(_message.Message):
-    __slots__ = ("id", "start", "end", "deleted_at", "truncated_at", "shards")
+    __slots__ = ("id", "start", "end", "deleted_at", "truncated_at", "shards", "exceeded_max_size")
     ID_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     DELETED_AT_FIELD_NUMBER: _ClassVar[int]
     TRUNCATED_AT_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    EXCEEDED_MAX_SIZE_FIELD_NUMBER: _ClassVar[int]
     id: int
     start: int
     end: int
     deleted_at: int
     truncated_at: int
     shards: _containers.RepeatedCompositeFieldContainer[Shard]
-    def __init__(self, id: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., deleted_at: _Optional[int] = ..., truncated_at: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ...) -> None: ...
+    exceeded_max_size: int
+    def __init__(self, id: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., deleted_at: _Optional[int] = ..., truncated_at: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., exceeded_max_size: _Optional[int] = ...) -> None: ...
 
 class Shard(_message.Message):
     __slots__ = ("id", "owners", "last_attempt", "data_losses", "drop_attempt")

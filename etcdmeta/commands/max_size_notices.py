@@ -1,0 +1,160 @@
+"""Why a policy stays above its max size, or frees no space, in sentences for commands, the service and `health`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from etcdmeta.commands.max_size import name_groups
+from etcdmeta.commands.shard_size_notices import find_older_nodes
+from etcdmeta.model.entities import RetentionPolicy
+from etcdmeta.model.expiry import find_overdue_excess
+from etcdmeta.model.group_lengths import GROUPS_IN_MAX_SIZE
+from etcdmeta.model.max_size import PolicyUsage, add_up, measure_usage
+from etcdmeta.model.names import format_policy, format_size, name_nodes, pluralize
+from etcdmeta.model.retention import FOREVER
+from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.quoting import quote_arguments, quote_word
+
+_MAX_WARNED_POLICIES: Final = 3
+
+
+def describe_max_size(
+    snapshot: Snapshot, database: str, settings: RetentionPolicy, existing: PolicyView | None
+) -> list[str]:
+    """Returns the notices of a command that leaves a policy with these settings. ``existing``: None for a new one."""
+    if not settings.max_size:
+        return []
+    name = format_policy(database, settings.name)
+    notices = []
+    if existing is not None and existing.max_size and _is_longer(settings.duration, existing.duration):
+        command = f"etcdmeta rp alter {quote_arguments(name, options='--max-size off')}"
+        notices.append(
+            f"retention still deletes the oldest shard groups of {name} while it is larger than its max size of "
+            f"{format_size(settings.max_size)}; to keep them for the whole duration: `{command}`"
+        )
+    if existing is None or existing.max_size != settings.max_size:
+        if existing is not None:
+            notices += _describe_silent_nodes(name, existing)
+        notices += _describe_waiting_nodes(snapshot, {node.id for node in snapshot.nodes()})
+    return notices
+
+
+def warn_of_max_sizes(snapshot: Snapshot, now: int) -> list[str]:
+    """Returns the warnings about all policies with a max size, as far as the snapshot shows their causes."""
+    policies = list(snapshot.policies_with_max_size())
+    found = ([*explain_excess(policy, now), *_describe_silent_nodes(_name(policy), policy)] for policy in policies)
+    by_policy = list(filter(None, found))
+    warnings = [warning for of_policy in by_policy[:_MAX_WARNED_POLICIES] for warning in of_policy]
+    if (more := len(by_policy) - _MAX_WARNED_POLICIES) > 0:
+        others = pluralize(more, "other policy", "other policies")
+        warnings.append(f"the max size of {others} is not kept either; `etcdmeta rp list -o wide` shows the sizes")
+    owners = {node_id for policy in policies for node_id in _find_owners(policy)}
+    return [*warnings, *_describe_waiting_nodes(snapshot, owners)]
+
+
+def _is_longer(duration: int, before: int) -> bool:
+    return before != FOREVER and (duration == FOREVER or duration > before)
+
+
+def _name(policy: PolicyView) -> str:
+    return format_policy(policy.database.name, policy.name)
+
+
+def _find_owners(policy: PolicyView) -> Collection[int]:
+    return policy.snapshot.owner_counts_by_policy().get((policy.database.id, policy.id), {}).keys()
+
+
+# --- The policy stays above its max size
+
+
+def explain_excess(policy: PolicyView, now: int) -> list[str]:
+    """Returns why a policy stays above its max size. Empty if it fits, or will after the next pass of retention."""
+    if not policy.max_size:
+        return []
+    usage = measure_usage(policy, now)
+    warnings = list(_describe_future(policy, usage))
+    if usage.size.min_bytes > usage.max_size:
+        above = f"{_name(policy)} has {format_size(usage.size.min_bytes)}, above its max size of "
+        warnings += [f"{above}{format_size(usage.max_size)}: {cause}" for cause in _find_causes(policy, usage, now)]
+    return warnings
+
+
+def _find_causes(policy: PolicyView, usage: PolicyUsage, now: int) -> Iterator[str]:
+    snapshot = policy.snapshot
+    if not usage.find_excess():
+        yield _describe_oversized(usage)
+    elif snapshot.is_held:
+        yield "retention waits, because the cluster is held after a restore; see `etcdmeta cluster files`"
+    elif snapshot.cluster is not None and snapshot.cluster.read_only:
+        yield "retention deletes nothing while the cluster is read-only"
+    elif usage.is_implausible:
+        yield _describe_doubt(policy, usage)
+    elif overdue := find_overdue_excess(usage, now):
+        yield (
+            f"retention has not deleted {name_groups(overdue)} yet; it looks every 30 min, and "
+            "`etcdmeta agent status` shows whether it runs"
+        )
+
+
+def _describe_doubt(policy: PolicyView, usage: PolicyUsage) -> str:
+    """Returns what an operator must do about a policy that has more than twice its max size."""
+    sizes = f"etcdmeta shard status --rp {quote_word(_name(policy))} --sort size"
+    delete = f"etcdmeta group delete --expired {quote_arguments(_name(policy))}"
+    return (
+        "retention deletes nothing above twice the max size, because the reported sizes may be wrong; if those in "
+        f"`{sizes}` are right, `{delete}` deletes the oldest {pluralize(len(usage.find_excess()), 'shard group')}"
+    )
+
+
+def _describe_oversized(usage: PolicyUsage) -> str:
+    groups = usage.find_oversized()
+    verb = "has" if len(groups) == 1 else "have"
+    return (
+        f"{name_groups(groups)} {verb} {format_size(add_up(groups).min_bytes)}, but a group counts with at most half "
+        "the max size, so that the newest points stay; if new groups get that large, too, raise the max size"
+    )
+
+
+def _describe_future(policy: PolicyView, usage: PolicyUsage) -> Iterator[str]:
+    """Yields a warning if groups of the future take the policy above its max size, by more than a usual group."""
+    groups = [group for group in usage.future if group.size.min_bytes]
+    ahead = add_up(groups).min_bytes
+    if ahead > usage.max_size // GROUPS_IN_MAX_SIZE and ahead + usage.size.min_bytes > usage.max_size:
+        command = f"etcdmeta group list {quote_arguments(_name(policy))}"
+        yield (
+            f"{_name(policy)} exceeds its max size of {format_size(usage.max_size)} with {format_size(ahead)} in the "
+            f"future ({name_groups(groups)}), which retention neither counts nor deletes; a client's clock may be "
+            f"ahead, see `{command}`"
+        )
+
+
+def _describe_silent_nodes(policy_name: str, policy: PolicyView) -> list[str]:
+    """Returns a warning if shards count as 0, because none of their owners reports any size."""
+    snapshot = policy.snapshot
+    silent = {node_id for node_id in _find_owners(policy) if node_id not in snapshot.tables.size_pages}
+    if not silent or not (unknown := snapshot.policy_size(policy.database.name, policy.name).one_copy.unknown):
+        return []
+    verb = "reports" if len(silent) == 1 else "report"
+    return [
+        f"the max size of {policy_name} does not count {pluralize(unknown, 'shard')}, because {name_nodes(silent)} "
+        f"{verb} no sizes; `etcdmeta help lifecycle` says which nodes do"
+    ]
+
+
+# --- The nodes do not free the space
+
+
+def _describe_waiting_nodes(snapshot: Snapshot, node_ids: Collection[int]) -> Iterator[str]:
+    """Yields a warning for those of the nodes that keep the files of groups that were deleted for size."""
+    records = filter(None, map(snapshot.leftovers, node_ids))
+    if endless := {record.node_id for record in records if record.grace is None}:
+        yield (
+            f"a max size frees no space on {name_nodes(endless)}, because the grace period is endless there; "
+            "`etcdmeta cluster delete-files` deletes the files"
+        )
+    if older := set(find_older_nodes(snapshot) if node_ids else ()).intersection(node_ids) - endless:
+        yield (
+            f"a max size frees the space on {name_nodes(older)} only days later, because an earlier release runs "
+            "there, which also ignores the max size while it leads the service retention; upgrade all nodes"
+        )

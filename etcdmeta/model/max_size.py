@@ -1,0 +1,156 @@
+"""Retention by size: how large a policy is, and which of its groups exceed its max size.
+
+Groups are deleted by reported numbers and without a person, so every doubt keeps them:
+
+- A shard counts with its smallest known serving copy. Another node may report too much, or be compacting. A shard of
+  unknown size counts as 0.
+- Groups of the future neither count nor are deleted, because the clock of a client may be years ahead.
+- A group counts with at most half the max size. Otherwise a large one would be deleted as soon as it has ended, with
+  points that are minutes old. The newest group, which is usually that of the present, is never deleted.
+- Above twice its max size, a policy loses nothing unless an operator confirms it. Real growth is gradual, so the only
+  copy of a shard, or every node, may report too much.
+
+Sizes are in bytes, and times in nanoseconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from etcdmeta.model.entities import ShardGroup
+from etcdmeta.model.size_totals import SizeTotal
+from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.states import SERVING_STATUSES
+from etcdmeta.model.timeindex import Span
+
+_PLAUSIBLE_FACTOR: Final = 2
+"""The multiple of the max size up to which the reports are believed."""
+
+
+class GroupSize(NamedTuple):
+    """A live group with one copy of each of its shards. ``end`` is its effective end."""
+
+    id: int
+    start: int
+    end: int
+    size: SizeTotal
+
+
+@dataclass(frozen=True, slots=True)
+class PolicyUsage:
+    """What a policy uses of a max size, which is not 0.
+
+    - ``groups``: those that have begun, in the order of their effective ends. That is the order of their deletion.
+    - ``future``: the others.
+    - ``newest_id``: the latest group that has begun, and accepts points. None if there is none.
+    """
+
+    max_size: int
+    groups: Sequence[GroupSize]
+    future: Sequence[GroupSize]
+    newest_id: int | None
+
+    @property
+    def size(self) -> SizeTotal:
+        """The sum of the groups that have begun."""
+        return add_up(self.groups)
+
+    @property
+    def is_implausible(self) -> bool:
+        """Whether the policy is so far above its max size that a deletion needs the consent of an operator."""
+        return self.size.min_bytes > _PLAUSIBLE_FACTOR * self.max_size
+
+    def find_excess(self) -> list[GroupSize]:
+        """Returns the oldest groups, without which the policy fits. The caller must also ask `is_implausible`."""
+        counted = sum(map(self._count, self.groups))
+        excess = []
+        for group in self.groups:
+            if counted <= self.max_size or group.id == self.newest_id:
+                break
+            excess.append(group)
+            counted -= self._count(group)
+        return excess
+
+    def find_oversized(self) -> list[GroupSize]:
+        """Returns the groups that count with less than their size."""
+        return [group for group in self.groups if group.size.min_bytes > self._count(group)]
+
+    def without(self, group_ids: Collection[int]) -> PolicyUsage:
+        """Returns the usage after the deletion of these groups."""
+        return replace(self, groups=[group for group in self.groups if group.id not in group_ids])
+
+    def ended_by(self, time: int) -> PolicyUsage:
+        """Returns the usage of only those groups that had ended by that time."""
+        return replace(self, groups=[group for group in self.groups if group.end <= time])
+
+    def _count(self, group: GroupSize) -> int:
+        return min(group.size.min_bytes, self.max_size // 2)
+
+
+def add_up(groups: Iterable[GroupSize]) -> SizeTotal:
+    """Returns the size of these groups together."""
+    return sum((group.size for group in groups), SizeTotal())
+
+
+def measure_usage(policy: PolicyView, now: int, max_size: int = 0) -> PolicyUsage:
+    """Measures all live groups of a policy, without building models. ``max_size``: one instead of its own."""
+    groups = [_measure_group(policy.snapshot, span) for span in policy.spans()]
+    groups.sort(key=lambda group: (group.end, group.start, group.id))
+    newest = next(policy.spans_until(now), None)
+    return PolicyUsage(
+        max_size=max_size or policy.max_size,
+        groups=[group for group in groups if group.start <= now],
+        future=[group for group in groups if group.start > now],
+        newest_id=None if newest is None else newest.id,
+    )
+
+
+def _measure_group(snapshot: Snapshot, span: Span) -> GroupSize:
+    value, *_ = snapshot.tables.groups[span.id]
+    sizes = [_find_smallest_copy(snapshot, *shard) for shard in snapshot.decoder.group_placements(value)]
+    total = SizeTotal(min_bytes=sum(filter(None, sizes)), unknown=sizes.count(None))
+    return GroupSize(span.id, span.start, span.end, total)
+
+
+def _find_smallest_copy(snapshot: Snapshot, shard_id: int, statuses: Mapping[int, str]) -> int | None:
+    sizes = (
+        snapshot.copy_size(shard_id, node_id) for node_id, status in statuses.items() if status in SERVING_STATUSES
+    )
+    return min((size for size in sizes if size is not None), default=None)
+
+
+def find_oldest_time(policy: PolicyView) -> int | None:
+    """Returns the start of the policy's oldest live group. None if it has no groups."""
+    return min((span.start for span in policy.spans()), default=None)
+
+
+# --- After a deletion
+
+
+def find_boundary_group(policy: PolicyView) -> ShardGroup | None:
+    """Returns the deleted group before whose effective end the policy takes no late points. None if there is none.
+
+    A new group before that time would be the next to be deleted. The boundary is not stored in the policy, because each
+    change of that record makes an expiry by age unusual (`etcdmeta.model.expiry`). Groups that have exceeded a lower
+    max size do not count, so the boundary is gone when the max size is raised.
+    """
+    if not policy.max_size:
+        return None
+    deleted = (group for group in policy.deleted_groups() if group.exceeded_max_size >= policy.max_size)
+    return max(deleted, key=lambda group: (group.effective_end, group.id), default=None)
+
+
+def is_before_boundary(policy: PolicyView, time: int) -> bool:
+    """Whether the policy has deleted the points of this time for its size. See `find_boundary_group`."""
+    boundary = find_boundary_group(policy)
+    return boundary is not None and time < boundary.effective_end
+
+
+def find_deleted_for_size(snapshot: Snapshot, shard_ids: Iterable[int]) -> dict[int, int]:
+    """Returns those of the shards whose group was deleted for its policy's size, with the time of the deletion."""
+    group_ids = {shard_id: snapshot.tables.shards.get(shard_id) for shard_id in shard_ids}
+    groups = (snapshot.part_of_group(group_id) for group_id in set(group_ids.values()) if group_id is not None)
+    times = {group.id: group.deleted_at for group in groups if group.exceeded_max_size and group.deleted_at is not None}
+    return {shard_id: times[group_id] for shard_id, group_id in group_ids.items() if group_id in times}
