@@ -25,17 +25,17 @@ def describe_max_size(
     """Returns the notices of a command that leaves a policy with these settings. ``existing``: None for a new one."""
     if not settings.max_size:
         return []
-    name = format_policy(database, settings.name)
+    policy_name = format_policy(database, settings.name)
     notices = []
     if existing is not None and existing.max_size and _is_longer(settings.duration, existing.duration):
-        command = f"etcdmeta rp alter {quote_arguments(name, options='--max-size off')}"
+        command = f"etcdmeta rp alter {quote_arguments(policy_name, options='--max-size off')}"
         notices.append(
-            f"retention still deletes the oldest shard groups of {name} while it is larger than its max size of "
+            f"retention still deletes the oldest shard groups of {policy_name} while it is larger than its max size of "
             f"{format_size(settings.max_size)}; to keep them for the whole duration: `{command}`"
         )
     if existing is None or existing.max_size != settings.max_size:
         if existing is not None:
-            notices += _describe_silent_nodes(name, existing)
+            notices += _describe_silent_nodes(policy_name, existing)
         notices += _describe_waiting_nodes(snapshot, {node.id for node in snapshot.nodes()})
     return notices
 

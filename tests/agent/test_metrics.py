@@ -19,6 +19,7 @@ from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.agent.metrics import AgentMetrics, outcome_label
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.commands.damage import CountStart
+from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.consensus.local import LocalStrategy
 from etcdmeta.dataplane.traffic.load_meter import LoadMeter
 from etcdmeta.errors import DatabaseNotFound, EtcdMetaError
@@ -129,6 +130,30 @@ def test_sizes_are_summed_for_a_bounded_number_of_databases(measured_store, monk
     found = samples(AgentMetrics(AgentInfo(store=store, node_id=1)))
     stored = {labels: size for (name, labels), size in found.items() if name == "etcdmeta_stored_bytes"}
     assert stored == {f"{first.id},1": 21, "other,1": 4300}
+
+
+def test_the_use_of_a_max_size_is_exported_and_an_unknown_one_has_no_sample(measured_store) -> None:
+    store, metrics = measured_store
+    store.add_node("db-9:8088")
+    store.create_database("unlimited")
+    label = str(
+        store.create_database("limited", group_duration="1d", shards_per_group=1, max_size=500).default_policy.id
+    )
+    first, _ = (store.create_shard_group("limited", "", days * 86_400 * 10**9) for days in (2, 3))
+
+    def read():
+        return {key: value for key, value in samples(metrics).items() if key[0].startswith("etcdmeta_policy_")}
+
+    expected = {
+        ("etcdmeta_policy_max_size_bytes", label): 500,
+        ("etcdmeta_policy_oldest_timestamp_seconds", label): 2 * 86_400,
+        ("etcdmeta_policy_unmeasured_shards", label): 2,
+    }
+    assert read() == expected
+    node_id, epoch = first.shards[0].owners[0].node_id, store.snapshot().position.epoch
+    store.execute_all(list(ReportSizes.split(node_id, epoch, [0], {first.shards[0].id: 70})))
+    measured = {("etcdmeta_policy_unmeasured_shards", label): 1, ("etcdmeta_policy_used_bytes", label): 70}
+    assert read() == expected | measured
 
 
 def error_classes() -> Iterator[type[EtcdMetaError]]:

@@ -1,0 +1,370 @@
+"""Retention by size: which groups exceed a max size, each doubt that keeps them, and what the warnings say."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from etcdmeta.commands.cluster import SetReadOnly
+from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
+from etcdmeta.commands.group_maintenance import MAX_EXPIRED_PER_STEP, PruneShardGroups, TruncateShardGroups
+from etcdmeta.commands.hold import HoldCluster
+from etcdmeta.commands.leftovers import ReportLeftovers
+from etcdmeta.commands.max_size import ExpireBySize
+from etcdmeta.commands.max_size_notices import warn_of_max_sizes
+from etcdmeta.commands.policy import AlterPolicy, CreatePolicy
+from etcdmeta.commands.rollover import RollOverShardGroup
+from etcdmeta.commands.shard import FailOwner
+from etcdmeta.errors import ClusterHeld, PointsRefused, RecordUnreadable
+from etcdmeta.model.durations import DAY, HOUR, MINUTE, WEEK, Duration
+from etcdmeta.model.entities import Liveness
+from etcdmeta.model.expiry import count_overdue_groups
+from etcdmeta.model.routing import MissingGroup
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.records import keys
+from etcdmeta.records.transaction import Put
+from etcdmeta.replication.groups import check_group_is_allowed, find_retention_start
+from etcdmeta.report.hold_notices import describe_release
+from etcdmeta.report.max_size import describe_usage
+from tests.commands.conftest import MONDAY, SimulatedCluster
+from tests.commands.test_shard_size import report, span
+
+LIMIT = 1000
+
+
+def make_cluster(*sizes, replicas=2, max_size=LIMIT):
+    """Has a daily group of one shard for each size, oldest first. The last is of the present. None is unreported."""
+    cluster = SimulatedCluster()
+    cluster.add_nodes(replicas)
+    cluster.add_database(replicas=replicas, group_duration="1d")
+    for day, size in enumerate(sizes):
+        add_group(cluster, MONDAY + day * DAY, size)
+    cluster.alter_policy(max_size=max_size)
+    cluster.now = MONDAY + (len(sizes) - 1) * DAY + HOUR
+    return cluster
+
+
+def add_group(cluster, at, size):
+    group = cluster.add_group(at)
+    for owner in range(len(group.shards[0].owners)) if size is not None else ():
+        report(cluster, group, size, owner=owner)
+    return group
+
+
+def make_command(cluster, **fields):
+    return ExpireBySize(now=cluster.now, database="metrics", policy="autogen", **fields)
+
+
+def expire(cluster, **fields):
+    """Returns the ids of the deleted groups. Those of `make_cluster` count from 1."""
+    steps = cluster.run_all_steps(make_command(cluster, **fields))
+    return [group_id for step in steps for group_id in step.result["group_ids"]]
+
+
+def warn(cluster):
+    return warn_of_max_sizes(cluster.snapshot, cluster.now)
+
+
+def alter(cluster, **settings):
+    return cluster.run(AlterPolicy(database="metrics", name="autogen", **settings)).notices
+
+
+# --- Which groups are deleted
+
+
+@pytest.mark.parametrize(
+    ("sizes", "deleted"),
+    [
+        ((250, 250, 250, 250), []),
+        ((250, 250, 250, 251), [1]),
+        ((100, 100, 400, 400, 200), [1, 2]),
+        ((0, None, 400, 400, 400), [1, 2, 3]),
+        ((None, None, 400, 400), []),
+        ((500, 500, 500, 500), [1, 2]),
+        ((500, 500, 500, 501), []),
+    ],
+    ids=["fits", "a byte more", "several", "empty and unknown", "unknown is 0", "twice", "above twice"],
+)
+def test_the_oldest_groups_are_deleted_until_the_policy_fits(sizes, deleted):
+    assert expire(make_cluster(*sizes)) == deleted
+
+
+def test_the_record_and_the_summary_say_why_a_group_was_deleted():
+    cluster = make_cluster(300, 400, 400)
+    assert cluster.run(make_command(cluster)).summary == (
+        "metrics.autogen has 1.1 KiB, above its max size of 1000 B: marked shard group 1 as deleted (300 B, until "
+        "2026-11-24T00:00:00Z)"
+    )
+    group = cluster.snapshot.group(1)
+    assert (group.deleted_at, group.exceeded_max_size) == (cluster.now, LIMIT)
+
+
+def test_many_groups_take_several_steps():
+    count = MAX_EXPIRED_PER_STEP + 5
+    assert expire(make_cluster(*[1] * count, 500, 500, replicas=1)) == list(range(1, count + 1))
+
+
+def test_without_a_max_size_nothing_is_deleted():
+    assert expire(make_cluster(400, 400, 400, max_size=0), force=True) == []
+
+
+@given(st.lists(st.none() | st.integers(0, 1500), min_size=1, max_size=6))
+def test_even_a_confirmed_deletion_keeps_the_newest_points_and_no_more_than_it_must(sizes):
+    deleted = expire(make_cluster(*sizes, replicas=1), force=True)
+    assert deleted == list(range(1, len(deleted) + 1))
+    kept = [size for size in sizes[len(deleted) :] if size]
+    assert sum(min(size, LIMIT // 2) for size in kept) <= LIMIT
+    if deleted:
+        assert len(kept) >= 2
+        assert sum(kept) + sizes[len(deleted) - 1] > LIMIT
+
+
+# --- Doubts about the sizes
+
+
+def test_a_shard_counts_with_its_smallest_known_copy_that_serves():
+    cluster = make_cluster(300, 300, 300)
+    newest = cluster.snapshot.group(3)
+    report(cluster, newest, 900, owner=0)
+    assert expire(cluster.copy()) == []
+    assert cluster.snapshot.policy_size("metrics").one_copy.bytes == 1500
+    assert "uses 900 B of its max size of 1000 B" in describe_usage(cluster.snapshot.policy("metrics"), cluster.now)
+    cluster.run(FailOwner(shard_id=newest.shards[0].id, node_id=newest.shards[0].owners[1].node_id, reason="disk"))
+    assert expire(cluster) == [1]
+
+
+@pytest.mark.parametrize(("sizes", "shown"), [((300, None), "≥300 B"), ((None, None), "?"), ((0, 0), "0 B")])
+def test_an_unknown_size_is_not_shown_as_0(sizes, shown):
+    cluster = make_cluster(*sizes)
+    usage = describe_usage(cluster.snapshot.policy("metrics"), cluster.now)
+    assert usage == f"uses {shown} of its max size of 1000 B, back to 2026-11-23"
+
+
+@pytest.mark.parametrize("count", [3, 4, 20])
+def test_a_thousand_times_the_sizes_delete_nothing_until_an_operator_confirms_it(count):
+    cluster = make_cluster(*[1000 * 900 // count] * count, replicas=1)
+    assert expire(cluster) == []
+    (warning,) = warn(cluster)
+    assert "deletes nothing above twice the max size" in warning
+    assert "`etcdmeta group delete --expired metrics.autogen`" in warning
+    assert expire(cluster, force=True) == list(range(1, count - 1))
+
+
+def test_a_confirmation_deletes_only_the_groups_that_it_has_shown_and_that_are_still_in_excess():
+    cluster = make_cluster(500, 500, 500, 500, 500)
+    assert expire(cluster, force=True, group_ids=(1, 2, 4)) == [1, 2]
+
+
+# --- Groups that do not count in full
+
+
+def test_groups_of_the_future_neither_count_nor_are_deleted():
+    cluster = make_cluster(300, 300, 300)
+    ahead = [add_group(cluster, cluster.now + years * 365 * DAY, 20) for years in (2, 3, 4)]
+    assert warn(cluster) == []
+    for group in ahead:
+        add_group(cluster, group.start, 5000)
+    assert expire(cluster.copy(), force=True) == []
+    (warning,) = warn(cluster)
+    assert "in the future (shard groups 4, 5, 6)" in warning
+    add_group(cluster, cluster.now, 500)
+    assert expire(cluster) == [1]
+
+
+def test_a_large_group_counts_with_half_the_max_size_and_a_warning_names_it():
+    cluster = make_cluster(1200, 10)
+    assert expire(cluster) == []
+    (warning,) = warn(cluster)
+    assert "shard group 1 has 1.2 KiB, but a group counts with at most half" in warning
+    cluster.now += DAY
+    add_group(cluster, cluster.now, 490)
+    assert expire(cluster) == []
+    add_group(cluster, cluster.now, 491)
+    assert expire(cluster) == [1]
+    assert warn(cluster) == []
+
+
+def test_the_newest_group_stays_even_behind_emptied_groups_with_points():
+    cluster = make_cluster(400, 400)
+    for days in (1, 2):
+        add_group(cluster, cluster.now + days * DAY, 500)
+    cluster.run_all_steps(TruncateShardGroups(at=MONDAY + 2 * DAY))
+    cluster.now += 3 * DAY
+    assert expire(cluster) == [1]
+
+
+def test_a_truncated_group_is_deleted_in_the_order_of_its_effective_end():
+    cluster = make_cluster(400, max_size=0)
+    for hours in (1, 2, 3):
+        cluster.run(TruncateShardGroups(at=MONDAY + hours * HOUR))
+        cluster.alter_policy(group_duration=Duration(HOUR))
+        add_group(cluster, MONDAY + hours * HOUR, 300)
+    cluster.alter_policy(max_size=LIMIT)
+    cluster.now = MONDAY + 3 * HOUR
+    assert cluster.snapshot.group(1).end > cluster.now
+    assert expire(cluster) == [1]
+    assert find_retention_start(cluster.snapshot, cluster.snapshot.policy("metrics"), cluster.now) == MONDAY + HOUR
+
+
+# --- Changes during a pass
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        AlterPolicy(database="metrics", name="autogen", max_size=2 * LIMIT),
+        AlterPolicy(database="metrics", name="autogen", max_size=0),
+        DeleteShardGroup(group_id=2),
+    ],
+    ids=["raised", "off", "room was made"],
+)
+def test_a_prepared_deletion_fails_if_its_reason_has_ended(other):
+    cluster = make_cluster(400, 400, 400)
+    prepared = cluster.prepare(make_command(cluster))
+    assert prepared.changed
+    cluster.run(other)
+    assert not cluster.commit(prepared)
+    assert expire(cluster) == []
+
+
+def test_nothing_is_deleted_during_a_hold_and_the_release_says_what_follows():
+    cluster = make_cluster(400, 400, 400)
+    cluster.run(HoldCluster(epoch=cluster.snapshot.position.epoch))
+    with pytest.raises(ClusterHeld):
+        expire(cluster, force=True)
+    (warning,) = warn(cluster)
+    assert "retention waits, because the cluster is held" in warning
+    assert any("will delete 1 shard group for a max size" in risk for risk in describe_release(cluster.snapshot))
+
+
+def test_nothing_is_deleted_while_a_group_of_the_policy_is_unreadable():
+    cluster = make_cluster(400, 400, 400)
+    cluster.write([Put(keys.group(1, 1, MONDAY - DAY, 99), b"\xff")])
+    with pytest.raises(RecordUnreadable):
+        expire(cluster)
+
+
+# --- Late points
+
+
+def is_refused(cluster, at):
+    try:
+        check_group_is_allowed(cluster.snapshot, MissingGroup("metrics", "autogen", at), cluster.now)
+    except PointsRefused:
+        return True
+    return False
+
+
+def test_late_points_for_a_deleted_time_are_refused_until_the_max_size_is_raised():
+    cluster = make_cluster(100, 400, 400, 400)
+    assert not is_refused(cluster, MONDAY - DAY)
+    revision, boundary = cluster.snapshot.policy("metrics").mod_revision, MONDAY + 2 * DAY
+    assert expire(cluster) == [1, 2]
+    assert cluster.snapshot.policy("metrics").mod_revision == revision
+    assert [is_refused(cluster, at) for at in (MONDAY - DAY, boundary - 1, boundary)] == [True, True, False]
+    with pytest.raises(PointsRefused, match="max size of 1000 B has deleted the points before 2026-11-25"):
+        check_group_is_allowed(cluster.snapshot, MissingGroup("metrics", "autogen", MONDAY), cluster.now)
+    (notice,) = cluster.prepare(CreateShardGroup(database="metrics", at=MONDAY)).notices
+    assert "retention will delete the group" in notice
+
+    for max_size, refuses in ((LIMIT - 1, True), (LIMIT + 1, False), (0, False)):
+        alter(cluster, max_size=max_size)
+        assert is_refused(cluster, MONDAY) == refuses
+
+
+def test_the_boundary_outlasts_the_pruning_and_a_group_of_an_older_writer():
+    cluster = make_cluster(100, 400, 400, 400)
+    expire(cluster)
+    before_boundary = add_group(cluster, MONDAY - DAY, 400)
+    assert expire(cluster) == [before_boundary.id]
+    prune = PruneShardGroups(deleted_before=MAX_TIME)
+    assert cluster.run(prune).result["group_ids"] == [before_boundary.id, 1]
+    assert is_refused(cluster, MONDAY + DAY)
+    alter(cluster, max_size=0)
+    assert cluster.run(prune).result["group_ids"] == [2]
+
+
+def test_a_group_that_an_operator_has_deleted_sets_no_boundary():
+    cluster = make_cluster(400, 400, 400)
+    cluster.run(DeleteShardGroup(group_id=1))
+    assert not is_refused(cluster, MONDAY)
+
+
+# --- The length of new groups
+
+
+@pytest.mark.parametrize(("shard_size", "hours"), [(0, 6), (2400, 12)])
+def test_without_a_shard_size_a_group_is_planned_for_half_of_a_tenth_of_the_max_size(shard_size, hours):
+    cluster = make_cluster(24 * 100, max_size=12_000)
+    cluster.alter_policy(shard_size=shard_size)
+    cluster.now = MONDAY + DAY
+    assert span(cluster.add_group(cluster.now)) == (cluster.now, cluster.now + hours * HOUR)
+
+
+@pytest.mark.parametrize(("size", "is_full"), [(24, False), (25, True)])
+def test_a_group_ends_when_a_shard_has_its_part_of_a_tenth(size, is_full):
+    cluster = make_cluster()
+    cluster.alter_policy(shards_per_group=4)
+    cluster.now = MONDAY + 2 * HOUR + MINUTE
+    group = add_group(cluster, cluster.now, size)
+    assert cluster.run(RollOverShardGroup(group_id=group.id)).changed == is_full
+
+
+# --- Notices and warnings
+
+
+@pytest.mark.parametrize(("duration", "is_told"), [(2 * WEEK, True), (0, True), (DAY, False)])
+def test_a_longer_duration_is_told_that_the_max_size_still_deletes(duration, is_told):
+    cluster = make_cluster(1)
+    cluster.alter_policy(duration=Duration(WEEK))
+    notices = alter(cluster, duration=Duration(duration))
+    assert ["still deletes" in notice and "--max-size off`" in notice for notice in notices] == [True] * is_told
+
+
+def test_a_policy_that_waits_for_the_next_pass_has_no_warning_but_one_that_stays_above_has():
+    cluster = make_cluster(400, 400, 400, 10)
+    assert (warn(cluster), count_overdue_groups(cluster.snapshot, cluster.now)) == ([], 0)
+    cluster.now += HOUR
+    (warning,) = warn(cluster)
+    assert warning.startswith("metrics.autogen has 1.2 KiB, above its max size of 1000 B: retention has not deleted")
+    assert count_overdue_groups(cluster.snapshot, cluster.now) == 1
+
+
+def test_a_read_only_cluster_is_named_as_the_cause():
+    cluster = make_cluster(400, 400, 400)
+    cluster.run(SetReadOnly(read_only=True))
+    (warning,) = warn(cluster)
+    assert warning.endswith("while the cluster is read-only")
+
+
+def test_nodes_that_report_no_sizes_are_named_unless_others_report_their_shards():
+    cluster = make_cluster(None, None, max_size=0)
+    (notice,) = alter(cluster, max_size=LIMIT)
+    assert "does not count 2 shards, because n1, n2 report no sizes" in notice
+    assert warn(cluster) == [notice]
+    for group in cluster.snapshot.groups():
+        (shard,) = group.shards
+        report(cluster, group, 1, owner=[owner.node_id for owner in shard.owners].index(1))
+    assert warn(cluster) == []
+
+
+def test_nodes_that_keep_the_files_are_named():
+    cluster = make_cluster(1, replicas=3)
+    for node_id, version, grace in ((1, "0.7.0", None), (2, "0.6.0", DAY), (3, "0.7.0", DAY)):
+        cluster.put(keys.liveness(node_id), Liveness(node_id=node_id, instance=1, since=1, version=version))
+        batch = {"shards": ((99,),), "delete_at": (None,), "problems": ("",)}
+        cluster.run(ReportLeftovers(node_id=node_id, epoch=cluster.snapshot.position.epoch, grace=grace, **batch))
+    endless, older = warn(cluster)
+    assert "no space on n1, because the grace period is endless" in endless
+    assert "on n2 only days later" in older
+    assert alter(cluster, max_size=2 * LIMIT) == (endless, older)
+    alter(cluster, max_size=0)
+    assert warn(cluster) == []
+
+
+def test_the_warnings_of_many_policies_are_counted():
+    cluster = make_cluster()
+    for name in "abcde":
+        cluster.run(CreatePolicy(database="metrics", name=name, duration=Duration(0), replicas=1, max_size=LIMIT))
+        cluster.add_group(cluster.now, policy=name)
+    *named, rest = warn(cluster)
+    assert (len(named), rest.partition(";")[0]) == (3, "the max size of 2 other policies is not kept either")
