@@ -15,15 +15,13 @@ Sizes are in bytes, and times in nanoseconds.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.size_totals import SizeTotal
 from etcdmeta.model.snapshot import PolicyView, Snapshot
-from etcdmeta.model.states import SERVING_STATUSES
-from etcdmeta.model.timeindex import Span
 
 _PLAUSIBLE_FACTOR: Final = 2
 """The multiple of the max size up to which the reports are believed."""
@@ -96,7 +94,8 @@ def add_up(groups: Iterable[GroupSize]) -> SizeTotal:
 
 def measure_usage(policy: PolicyView, now: int, max_size: int = 0) -> PolicyUsage:
     """Measures all live groups of a policy, without building models. ``max_size``: one instead of its own."""
-    groups = [_measure_group(policy.snapshot, span) for span in policy.spans()]
+    measure = policy.snapshot.least_group_size
+    groups = [GroupSize(span.id, span.start, span.end, measure(span.id)) for span in policy.spans()]
     groups.sort(key=lambda group: (group.end, group.start, group.id))
     newest = next(policy.spans_until(now), None)
     return PolicyUsage(
@@ -105,20 +104,6 @@ def measure_usage(policy: PolicyView, now: int, max_size: int = 0) -> PolicyUsag
         future=[group for group in groups if group.start > now],
         newest_id=None if newest is None else newest.id,
     )
-
-
-def _measure_group(snapshot: Snapshot, span: Span) -> GroupSize:
-    value, *_ = snapshot.tables.groups[span.id]
-    sizes = [_find_smallest_copy(snapshot, *shard) for shard in snapshot.decoder.group_placements(value)]
-    total = SizeTotal(min_bytes=sum(filter(None, sizes)), unknown=sizes.count(None))
-    return GroupSize(span.id, span.start, span.end, total)
-
-
-def _find_smallest_copy(snapshot: Snapshot, shard_id: int, statuses: Mapping[int, str]) -> int | None:
-    sizes = (
-        snapshot.copy_size(shard_id, node_id) for node_id, status in statuses.items() if status in SERVING_STATUSES
-    )
-    return min((size for size in sizes if size is not None), default=None)
 
 
 def find_oldest_time(policy: PolicyView) -> int | None:

@@ -76,7 +76,7 @@ from etcdmeta.model.size_page import SizePage
 from etcdmeta.model.size_record import page_of
 from etcdmeta.model.size_totals import DataSize, SizeSums, SizeTotal, add_up_sizes
 from etcdmeta.model.starts_record import NodeStarts
-from etcdmeta.model.states import AnyOwnerStatus, NodeState, OwnerStatus, Privilege
+from etcdmeta.model.states import SERVING_STATUSES, AnyOwnerStatus, NodeState, OwnerStatus, Privilege
 from etcdmeta.model.tables import (
     DatabaseTable,
     DecodedRecordCache,
@@ -116,6 +116,7 @@ class Snapshot:
         "_cache",
         "_capabilities",
         "_cluster",
+        "_least_group_sizes",
         "_live",
         "_size_sums",
         "cached_owner_counts",
@@ -144,6 +145,8 @@ class Snapshot:
         self._live: dict[int, bool | None] = {}
         self._capabilities: dict[int, NodeCapabilities] = {}
         self._size_sums: SizeSums | None = None
+        self._least_group_sizes: dict[bytes, SizeTotal] = {}
+        """By the stored value of the group, which contains its id."""
         self.cached_owner_counts: Mapping[int, int] | None = None
         """The result of `owner_counts` if it is already known."""
 
@@ -157,6 +160,9 @@ class Snapshot:
         old = self.tables
         if tables.groups is old.groups and tables.sizes is old.sizes and tables.databases is old.databases:
             new._size_sums = self._size_sums
+        # Each change of a group leaves an outdated entry, so the entries are given up when they outnumber the groups.
+        if tables.sizes is old.sizes and len(self._least_group_sizes) <= 2 * len(tables.groups):
+            new._least_group_sizes = self._least_group_sizes
         return new
 
     # --- The cluster
@@ -804,6 +810,22 @@ class Snapshot:
         """The bytes of the largest copy among the owners that serve. None if unknown. Raises `ShardNotFound`."""
         sizes = (self.copy_size(shard_id, owner.node_id) for owner in self.shard(shard_id).serving_owners())
         return max((size for size in sizes if size is not None), default=None)
+
+    def least_group_size(self, group_id: int) -> SizeTotal:
+        """The sum of a live group's shards, each with its smallest known copy that serves. A max size counts this.
+
+        It builds no models. Following snapshots keep the result until that group or any size changes.
+        """
+        value, *_ = self.tables.groups[group_id]
+        if (total := self._least_group_sizes.get(value)) is None:
+            sizes = [self._find_smallest_copy(*shard) for shard in self.decoder.group_placements(value)]
+            total = self._least_group_sizes[value] = SizeTotal(sum(filter(None, sizes)), unknown=sizes.count(None))
+        return total
+
+    def _find_smallest_copy(self, shard_id: int, statuses: Mapping[int, str]) -> int | None:
+        serving = (node_id for node_id, status in statuses.items() if status in SERVING_STATUSES)
+        sizes = (self.copy_size(shard_id, node_id) for node_id in serving)
+        return min((size for size in sizes if size is not None), default=None)
 
     def node_size(self, node_id: int) -> SizeTotal:
         """The sum of the copies that a node owns, with any status. Deleted groups and leftover files do not count."""
