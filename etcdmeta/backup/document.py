@@ -563,9 +563,9 @@ def _to_records(document: ClusterDocument) -> Iterator[KeyValue]:
             _check_groups(policy, nodes, ids_seen)
             for group in policy.groups:
                 shards = [_shard_from_document(shard) for shard in group.shards]
-                record = _convert(
-                    group, ShardGroup, **ids, shards=shards, exceeded_max_size=group.exceeded_max_size_bytes
-                )
+                # A live group with this mark would lose its grace period when it is deleted for another reason.
+                exceeded = 0 if group.deleted_at is None else group.exceeded_max_size_bytes
+                record = _convert(group, ShardGroup, **ids, shards=shards, exceeded_max_size=exceeded)
                 yield KeyValue(keys.group(database.id, policy.id, group.start, group.id), encode_record(record))
     database_ids = {database.name: database.id for database in document.databases}
     for user in document.users:

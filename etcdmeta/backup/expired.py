@@ -32,7 +32,7 @@ def find_expired(snapshot: Snapshot, *, keep: bool) -> tuple[str, list[Retention
 
 
 def _describe_expired(policies: Sequence[PolicyView], *, keep: bool) -> str:
-    """``policies``: that of each expired group."""
+    """Returns the sentence about the expired groups. ``policies`` has that of each group."""
     if not policies:
         return ""
     count = pluralize(len(policies), "expired shard group")
@@ -45,7 +45,7 @@ def _describe_expired(policies: Sequence[PolicyView], *, keep: bool) -> str:
 
 
 def _describe_max_sizes(policies: Sequence[PolicyView], *, keep: bool) -> str:
-    """Names all of them, because only the nodes know which ones are exceeded."""
+    """Returns a sentence that names each max size, because only the nodes know which ones are exceeded."""
     if not policies:
         return ""
     listed = ", ".join(

@@ -82,7 +82,7 @@ class CreateDatabase(Command):
         builder.put(keys.policy_info(database_id, policy_id), encode_record(policy))
         builder.put(keys.policy_name(database_id, policy_name), encode_name_ref(policy_id))
         notices = describe_shard_size(context.snapshot, self.name, policy, None, context.now)
-        notices += describe_max_size(context.snapshot, self.name, policy, None)
+        notices += describe_max_size(context.snapshot, self.name, policy, None, context.now)
         return builder.build(
             f"created database {self.name!r} with policy {describe_policy(policy)}",
             {"database_id": database_id, "policy_id": policy_id},

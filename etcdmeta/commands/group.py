@@ -20,7 +20,7 @@ from etcdmeta.commands.base import (
 from etcdmeta.errors import NodesRequired
 from etcdmeta.model.entities import Node, ShardGroup
 from etcdmeta.model.group_lengths import TimeRange, choose_time_range
-from etcdmeta.model.max_size import is_before_boundary
+from etcdmeta.model.max_size import find_start_by_size
 from etcdmeta.model.retention import group_window, is_expired
 from etcdmeta.model.returning import find_returning_nodes
 from etcdmeta.model.shares import weight_of
@@ -76,7 +76,7 @@ class CreateShardGroup(Command):
         group = add_group(builder, context, policy, self.at, snapshot.owner_counts())
         require_nodes_unchanged(builder, snapshot, owner_node_ids(group))
         notices = []
-        if is_expired(group.end, policy.duration, context.now) or is_before_boundary(policy, self.at):
+        if is_expired(group.end, policy.duration, context.now) or self.at < find_start_by_size(policy, context.now):
             notices.append(f"{_policy_name(policy)} does not keep data of that age: retention will delete the group")
         return builder.build(_describe_new_group(policy, group), {"group_id": group.id}, notices=notices)
 

@@ -7,7 +7,8 @@ from typing import Final
 
 from etcdmeta.commands.max_size import name_groups
 from etcdmeta.commands.shard_size_notices import find_older_nodes
-from etcdmeta.model.entities import RetentionPolicy
+from etcdmeta.model.durations import HOUR
+from etcdmeta.model.entities import RetentionPolicy, Shard
 from etcdmeta.model.expiry import find_overdue_excess
 from etcdmeta.model.group_lengths import GROUPS_IN_MAX_SIZE
 from etcdmeta.model.max_size import PolicyUsage, add_up, measure_usage
@@ -17,10 +18,12 @@ from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.quoting import quote_arguments, quote_word
 
 _MAX_WARNED_POLICIES: Final = 3
+_LONGEST_REPORT_PERIOD: Final = 4 * HOUR
+"""The time within which each node reports a new shard, even among 1,000 nodes."""
 
 
 def describe_max_size(
-    snapshot: Snapshot, database: str, settings: RetentionPolicy, existing: PolicyView | None
+    snapshot: Snapshot, database: str, settings: RetentionPolicy, existing: PolicyView | None, now: int
 ) -> list[str]:
     """Returns the notices of a command that leaves a policy with these settings. ``existing``: None for a new one."""
     if not settings.max_size:
@@ -35,7 +38,7 @@ def describe_max_size(
         )
     if existing is None or existing.max_size != settings.max_size:
         if existing is not None:
-            notices += _describe_silent_nodes(policy_name, existing)
+            notices += _describe_unmeasured(policy_name, existing, now)
         notices += _describe_waiting_nodes(snapshot, {node.id for node in snapshot.nodes()})
     return notices
 
@@ -43,7 +46,7 @@ def describe_max_size(
 def warn_of_max_sizes(snapshot: Snapshot, now: int) -> list[str]:
     """Returns the warnings about all policies with a max size, as far as the snapshot shows their causes."""
     policies = list(snapshot.policies_with_max_size())
-    found = ([*explain_excess(policy, now), *_describe_silent_nodes(_name(policy), policy)] for policy in policies)
+    found = ([*explain_excess(policy, now), *_describe_unmeasured(_name(policy), policy, now)] for policy in policies)
     by_policy = list(filter(None, found))
     warnings = [warning for of_policy in by_policy[:_MAX_WARNED_POLICIES] for warning in of_policy]
     if (more := len(by_policy) - _MAX_WARNED_POLICIES) > 0:
@@ -73,7 +76,7 @@ def explain_excess(policy: PolicyView, now: int) -> list[str]:
     if not policy.max_size:
         return []
     usage = measure_usage(policy, now)
-    warnings = list(_describe_future(policy, usage))
+    warnings = [*_describe_future(policy, usage), *_describe_unequal_copies(policy, usage)]
     if usage.size.min_bytes > usage.max_size:
         above = f"{_name(policy)} has {format_size(usage.size.min_bytes)}, above its max size of "
         warnings += [f"{above}{format_size(usage.max_size)}: {cause}" for cause in _find_causes(policy, usage, now)]
@@ -108,7 +111,8 @@ def _describe_doubt(policy: PolicyView, usage: PolicyUsage) -> str:
 
 
 def _describe_oversized(usage: PolicyUsage) -> str:
-    groups = usage.find_oversized()
+    if not (groups := usage.find_oversized()):
+        return f"shard group {usage.newest_id} is the newest that takes points, and stays until a newer one has begun"
     verb = "has" if len(groups) == 1 else "have"
     return (
         f"{name_groups(groups)} {verb} {format_size(add_up(groups).min_bytes)}, but a group counts with at most half "
@@ -129,17 +133,43 @@ def _describe_future(policy: PolicyView, usage: PolicyUsage) -> Iterator[str]:
         )
 
 
-def _describe_silent_nodes(policy_name: str, policy: PolicyView) -> list[str]:
-    """Returns a warning if shards count as 0, because none of their owners reports any size."""
+# --- The sum lacks bytes
+
+
+def _describe_unmeasured(policy_name: str, policy: PolicyView, now: int) -> list[str]:
+    """Returns a warning if shards count as 0, because their owners should have reported their sizes, but have not."""
     snapshot = policy.snapshot
-    silent = {node_id for node_id in _find_owners(policy) if node_id not in snapshot.tables.size_pages}
-    if not silent or not (unknown := snapshot.policy_size(policy.database.name, policy.name).one_copy.unknown):
+    groups = (snapshot.group(span.id) for span in policy.spans() if snapshot.least_group_size(span.id).unknown)
+    shards = [shard for group in groups for shard in group.shards if _lacks_reports(snapshot, shard, now)]
+    if not shards:
         return []
+    silent = {owner.node_id for shard in shards for owner in shard.serving_owners()}
     verb = "reports" if len(silent) == 1 else "report"
     return [
-        f"the max size of {policy_name} does not count {pluralize(unknown, 'shard')}, because {name_nodes(silent)} "
-        f"{verb} no sizes; `etcdmeta help lifecycle` says which nodes do"
+        f"the max size of {policy_name} does not count {pluralize(len(shards), 'shard')}, for which "
+        f"{name_nodes(silent)} {verb} no sizes; `etcdmeta help lifecycle` says which nodes do"
     ]
+
+
+def _lacks_reports(snapshot: Snapshot, shard: Shard, now: int) -> bool:
+    """Whether the shard's size is unknown, and not only because its owners wait for their next reports."""
+    owners = list(shard.serving_owners())
+    if not owners or any(snapshot.copy_size(shard.id, owner.node_id) is not None for owner in owners):
+        return False
+    reporters = (owner for owner in owners if owner.node_id in snapshot.tables.size_pages)
+    return all(owner.since is None or owner.since < now - _LONGEST_REPORT_PERIOD for owner in reporters)
+
+
+def _describe_unequal_copies(policy: PolicyView, usage: PolicyUsage) -> Iterator[str]:
+    """Yields a warning if the largest copies exceed the max size, and have half of it more than those that count."""
+    least = usage.size.min_bytes + add_up(usage.future).min_bytes
+    largest = policy.snapshot.policy_size(policy.database.name, policy.name).one_copy.min_bytes
+    if largest > usage.max_size and largest - least > usage.max_size // 2:
+        yield (
+            f"the copies of {_name(policy)} differ in size: the smallest, which its max size of "
+            f"{format_size(usage.max_size)} counts, have {format_size(least)}, and the largest {format_size(largest)}; "
+            "compare the sizes in `etcdmeta node list` with the disks"
+        )
 
 
 # --- The nodes do not free the space

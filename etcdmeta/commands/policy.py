@@ -81,7 +81,7 @@ class CreatePolicy(Command):
         builder.put(name_key, encode_name_ref(policy_id))
         builder.put(keys.policy_info(database.id, policy_id), encode_record(policy))
         notices = describe_shard_size(context.snapshot, self.database, policy, None, context.now)
-        notices += describe_max_size(context.snapshot, self.database, policy, None)
+        notices += describe_max_size(context.snapshot, self.database, policy, None, context.now)
         if self.default:
             notices += _change_default(builder, database, policy_id)
         else:
@@ -174,7 +174,7 @@ class AlterPolicy(Command):
             notices += _describe_long_groups(policy, altered, context.now)
         if update.keys() - {"name", "max_size"}:  # Each of the other settings can change the number of shards.
             notices += describe_shard_size(context.snapshot, self.database, altered, policy, context.now)
-        notices += describe_max_size(context.snapshot, self.database, altered, policy)
+        notices += describe_max_size(context.snapshot, self.database, altered, policy, context.now)
         summary = f"altered policy {self.name!r} of database {self.database!r}: {', '.join(changed)}"
         return builder.build(summary, result, notices=notices)
 

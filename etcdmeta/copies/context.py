@@ -161,7 +161,7 @@ class JobContext:
                 )
 
     async def _note_expired(self, shard_id: int) -> str:
-        """Returns why the note could not be written, or "". That must not keep a full disk from getting its space."""
+        """Adds the shard to the expired ones. Returns the error, or "", because a full disk must still get space."""
         try:
             if self.expired_shards is not None:
                 await self.threads.run(self.expired_shards.add, shard_id)

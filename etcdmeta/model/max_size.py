@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.size_totals import SizeTotal
 from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.times import MIN_TIME
 
 _PLAUSIBLE_FACTOR: Final = 2
 """The multiple of the max size up to which the reports are believed."""
@@ -127,10 +128,17 @@ def find_boundary_group(policy: PolicyView) -> ShardGroup | None:
     return max(deleted, key=lambda group: (group.effective_end, group.id), default=None)
 
 
-def is_before_boundary(policy: PolicyView, time: int) -> bool:
-    """Whether the policy has deleted the points of this time for its size. See `find_boundary_group`."""
+def find_start_by_size(policy: PolicyView, now: int) -> int:
+    """Returns the earliest time for which the policy takes a new group, as far as its max size decides that.
+
+    That is the start of the first live group after the `find_boundary_group`. A group for a gap before it would be the
+    next to be deleted, too, and could reach back into the deleted time.
+    """
     boundary = find_boundary_group(policy)
-    return boundary is not None and time < boundary.effective_end
+    if boundary is None or boundary.effective_end > now:  # The clocks may have been ahead during the deletion.
+        return MIN_TIME
+    starts = (span.start for span in policy.spans() if boundary.effective_end <= span.start <= now)
+    return min(starts, default=boundary.effective_end)
 
 
 def find_deleted_for_size(snapshot: Snapshot, shard_ids: Iterable[int]) -> dict[int, int]:

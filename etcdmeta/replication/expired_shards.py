@@ -46,7 +46,7 @@ class ExpiredShards:
         return self._ids.copy()
 
     def add(self, shard_id: int) -> None:
-        """Remembers a shard, in memory even if this fails. Forgets the oldest one if there are too many."""
+        """Remembers a shard, in memory even if this fails. Forgets the lowest id if there are too many."""
         self._ids.add(shard_id)
         self._markers.add(shard_id)
         if len(self._ids) > MAX_EXPIRED_SHARDS:

@@ -506,7 +506,7 @@ def find_checks(gate: object) -> GateChecks | None:
 
 
 def find_expired_shards(gate: object) -> ExpiredShards | None:
-    """Returns those of a `Gate`, and None for a stand-in. As an attribute, they would be a public name."""
+    """Returns the expired shards of a `Gate`, None for a stand-in. As an attribute, they would be a public name."""
     return gate._expired if isinstance(gate, Gate) else None  # noqa: SLF001 - the class is in this module
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from etcdmeta.commands.group import CreateShardGroup
 from etcdmeta.errors import CommandTooLarge, PointsRefused
 from etcdmeta.model.clocks import limit_by_peer_clocks, peer_clocks
-from etcdmeta.model.max_size import find_boundary_group
+from etcdmeta.model.max_size import find_start_by_size
 from etcdmeta.model.names import format_size
 from etcdmeta.model.retention import FOREVER, group_window
 from etcdmeta.model.routing import MissingGroup
@@ -74,8 +74,8 @@ def check_group_is_allowed(snapshot: Snapshot, missing: MissingGroup, now: int) 
     if missing.at < _find_start_by_age(snapshot, policy, now):
         rule = "retention would delete them at once"
         remedy = "check the precision of the times, or use a policy that keeps data for longer"
-    elif missing.at < (start := _find_start_by_size(policy)):
-        rule = f"its max size of {format_size(policy.max_size)} has deleted the points before {format_time(start)}"
+    elif missing.at < (start := find_start_by_size(policy, now)):
+        rule = f"its max size of {format_size(policy.max_size)} keeps no points before {format_time(start)}"
         remedy = "check the precision of the times, or raise the max size"
     else:
         return
@@ -93,12 +93,7 @@ def is_beyond_retention(snapshot: Snapshot, missing: MissingGroup, now: int) -> 
 
 def find_retention_start(snapshot: Snapshot, policy: PolicyView, now: int) -> int:
     """The earliest time whose new group would be neither expired, nor the next to be deleted for the max size."""
-    return max(_find_start_by_age(snapshot, policy, now), _find_start_by_size(policy))
-
-
-def _find_start_by_size(policy: PolicyView) -> int:
-    boundary = find_boundary_group(policy)
-    return MIN_TIME if boundary is None else boundary.effective_end
+    return max(_find_start_by_age(snapshot, policy, now), find_start_by_size(policy, now))
 
 
 def _find_start_by_age(snapshot: Snapshot, policy: PolicyView, now: int) -> int:

@@ -50,10 +50,12 @@ def describe_deleted_files(snapshot: Snapshot, group_ids: Iterable[int]) -> str:
     return _describe(snapshot, files, _describe_wait_for_pruning, f"`{DELETE_FILES}`")
 
 
-def describe_expiring_files(policy: PolicyView, duration: Duration | None, new_name: str | None = None) -> str:
-    """For a shorter duration of the policy, by which more of its groups expire."""
+def describe_expiring_files(
+    policy: PolicyView, duration: Duration | None, new_name: str | None = None, *, without: Collection[int] = ()
+) -> str:
+    """For a shorter duration of the policy, by which more of its groups expire. ``without``: those deleted for size."""
     snapshot = policy.snapshot
-    files = _find_files_of_groups(snapshot, [group.id for group in find_expiring_groups(policy, duration)])
+    files = _find_files_of_groups(snapshot, {group.id for group in find_expiring_groups(policy, duration)} - {*without})
     name = quote_arguments(format_policy(policy.database.name, new_name or policy.name))
     steps = f"`etcdmeta group delete --expired {name}`, then `{DELETE_FILES}`"
     text = _describe(snapshot, files, _describe_wait_for_pruning, steps)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from etcdmeta.model.max_size import PolicyUsage, add_up, find_oldest_time, measure_usage
-from etcdmeta.model.names import format_size, pluralize
+from etcdmeta.model.names import format_policy, format_size, pluralize
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.report.size_text import describe_total, format_size_cell
 from etcdmeta.report.text import format_period, format_period_start
@@ -26,36 +26,42 @@ def needs_consent(policy: PolicyView, max_size: int | None) -> bool:
     return not policy.max_size or max_size < policy.max_size
 
 
-def describe_new_max_size(policy_name: str, usage: PolicyUsage, *, is_held: bool) -> str:
+def describe_new_max_size(policy: PolicyView, usage: PolicyUsage) -> str:
     """Returns what an operator consents to with a new or lower max size."""
+    setting = f"with a max size of {format_size(usage.max_size)}"
     if not usage.find_excess():
+        name = format_policy(policy.database.name, policy.name)
         return (
-            f"with a max size of {format_size(usage.max_size)}, no shard group of {policy_name} is deleted now "
-            f"({_describe_size(usage)}); while it is larger, retention deletes the oldest ones, and {_NO_GRACE}"
+            f"{setting}, no shard group of {name} is deleted now; {_describe_size(usage)}; while it is larger than "
+            f"the max size, retention deletes the oldest groups, and {_NO_GRACE}"
         )
-    when = "after the release of the cluster" if is_held else "now"
+    when = "now"
+    if policy.snapshot.is_held:
+        when = "after the release of the cluster" + (", if you confirm it then" if usage.is_implausible else "")
     return (
-        f"with a max size of {format_size(usage.max_size)}, {_describe_groups(policy_name, usage)} {when} "
-        f"({_describe_size(usage)}); retention then keeps deleting the oldest ones, and {_NO_GRACE}"
+        f"{setting}, {_describe_groups(policy, usage, when)}; {_describe_size(usage)}; retention then keeps deleting "
+        f"the oldest groups, and {_NO_GRACE}"
     )
 
 
-def describe_excess(policy_name: str, usage: PolicyUsage) -> str:
+def describe_excess(policy: PolicyView, usage: PolicyUsage) -> str:
     """Returns what an operator consents to by deleting the groups that exceed the max size."""
-    return (
-        f"for its max size of {format_size(usage.max_size)}, {_describe_groups(policy_name, usage)} "
-        f"({_describe_size(usage)}), and {_NO_GRACE}"
-    )
+    groups = _describe_groups(policy, usage, "now")
+    return f"for its max size of {format_size(usage.max_size)}, {groups}, and {_NO_GRACE}; {_describe_size(usage)}"
 
 
-def _describe_groups(policy_name: str, usage: PolicyUsage) -> str:
+def _describe_groups(policy: PolicyView, usage: PolicyUsage, when: str) -> str:
     excess = usage.find_excess()
     period = format_period(min(group.start for group in excess), excess[-1].end)
-    size = describe_total(add_up(excess), "shard", "shards")
+    latest_end = max(policy.snapshot.part_of_group(group.id).end for group in excess)
+    if latest_end > excess[-1].end:
+        period += f", and any points until {format_period_start(latest_end)} that were written before a truncation"
+    name, size = format_policy(policy.database.name, policy.name), describe_total(add_up(excess), "shard", "shards")
     return (
-        f"{policy_name} loses {len(excess):,} of its {pluralize(len(usage.groups), 'shard group')} ({period}, {size})"
+        f"{name} loses {len(excess):,} of its {pluralize(len(usage.groups), 'shard group')} {when} ({size}, {period})"
     )
 
 
 def _describe_size(usage: PolicyUsage) -> str:
-    return f"its reported size is {describe_total(usage.size, 'shard', 'shards')}"
+    doubt = ", more than twice the max size, so make sure that this is right" if usage.is_implausible else ""
+    return f"its reported size is {describe_total(usage.size, 'shard', 'shards')}{doubt}"

@@ -280,7 +280,7 @@ def _describe_shard(status: ShardStatus) -> str:
         f"{format_period(status.start, status.end)}, {status.heat}"
     )
     if status.is_deleted:
-        return f"Shard {status.shard_id} ({facts}) is deleted. Its record will be removed after the grace period."
+        return f"Shard {status.shard_id} ({facts}) is deleted. Retention will remove its record."
     return f"Shard {status.shard_id} ({facts}) is {status.health}."
 
 

@@ -70,7 +70,7 @@ class RetentionService(ClusterService):
         if context.waits_for_release():
             return ""
         marked = self._mark_expired(context)
-        too_large = _mark_excess(context)  # A group that has expired by age goes first, and keeps its grace periods.
+        too_large = _mark_excess(context)  # This comes second, so that an expiry by age keeps its grace periods.
         removed = self._remove_deleted(context)
         done = [f"marked {pluralize(marked, 'expired shard group')} as deleted"] if marked else []
         done += [f"marked {pluralize(too_large, 'shard group')} as deleted for a max size"] if too_large else []

@@ -18,13 +18,14 @@ from etcdmeta.errors import ClusterHeld, PointsRefused, RecordUnreadable
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, WEEK, Duration
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.expiry import count_overdue_groups
+from etcdmeta.model.max_size import measure_usage
 from etcdmeta.model.routing import MissingGroup
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Put
 from etcdmeta.replication.groups import check_group_is_allowed, find_retention_start
 from etcdmeta.report.hold_notices import describe_release
-from etcdmeta.report.max_size import describe_usage
+from etcdmeta.report.max_size import describe_new_max_size, describe_usage
 from tests.commands.conftest import MONDAY, SimulatedCluster
 from tests.commands.test_shard_size import report, span
 
@@ -190,6 +191,8 @@ def test_the_newest_group_stays_even_behind_emptied_groups_with_points():
     cluster.run_all_steps(TruncateShardGroups(at=MONDAY + 2 * DAY))
     cluster.now += 3 * DAY
     assert expire(cluster) == [1]
+    (warning,) = warn(cluster)
+    assert "shard group 2 is the newest that takes points" in warning
 
 
 def test_a_truncated_group_is_deleted_in_the_order_of_its_effective_end():
@@ -200,7 +203,9 @@ def test_a_truncated_group_is_deleted_in_the_order_of_its_effective_end():
         add_group(cluster, MONDAY + hours * HOUR, 300)
     cluster.alter_policy(max_size=LIMIT)
     cluster.now = MONDAY + 3 * HOUR
-    assert cluster.snapshot.group(1).end > cluster.now
+    policy = cluster.snapshot.policy("metrics")
+    question = describe_new_max_size(policy, measure_usage(policy, cluster.now))
+    assert "(400 B, 2026-11-23 00:00 – 01:00, and any points until 2026-11-24 that were written" in question
     assert expire(cluster) == [1]
     assert find_retention_start(cluster.snapshot, cluster.snapshot.policy("metrics"), cluster.now) == MONDAY + HOUR
 
@@ -261,7 +266,7 @@ def test_late_points_for_a_deleted_time_are_refused_until_the_max_size_is_raised
     assert expire(cluster) == [1, 2]
     assert cluster.snapshot.policy("metrics").mod_revision == revision
     assert [is_refused(cluster, at) for at in (MONDAY - DAY, boundary - 1, boundary)] == [True, True, False]
-    with pytest.raises(PointsRefused, match="max size of 1000 B has deleted the points before 2026-11-25"):
+    with pytest.raises(PointsRefused, match="max size of 1000 B keeps no points before 2026-11-25"):
         check_group_is_allowed(cluster.snapshot, MissingGroup("metrics", "autogen", MONDAY), cluster.now)
     (notice,) = cluster.prepare(CreateShardGroup(database="metrics", at=MONDAY)).notices
     assert "retention will delete the group" in notice
@@ -281,6 +286,20 @@ def test_the_boundary_outlasts_the_pruning_and_a_group_of_an_older_writer():
     assert is_refused(cluster, MONDAY + DAY)
     alter(cluster, max_size=0)
     assert cluster.run(prune).result["group_ids"] == [2]
+
+
+def test_a_gap_after_the_deleted_time_gets_no_group_that_could_reach_back_into_it():
+    cluster = make_cluster(400, None, 400, 400)
+    cluster.run(DeleteShardGroup(group_id=2))
+    assert expire(cluster) == [1]
+    assert [is_refused(cluster, MONDAY + 2 * DAY + offset) for offset in (-1, 0)] == [True, False]
+
+
+def test_the_present_is_not_refused_after_a_deletion_by_clocks_that_were_ahead():
+    cluster = make_cluster(400, 400, 400, 400)
+    assert expire(cluster) == [1, 2]
+    cluster.now = MONDAY + HOUR
+    assert not is_refused(cluster, cluster.now)
 
 
 def test_a_group_that_an_operator_has_deleted_sets_no_boundary():
@@ -339,12 +358,33 @@ def test_a_read_only_cluster_is_named_as_the_cause():
 def test_nodes_that_report_no_sizes_are_named_unless_others_report_their_shards():
     cluster = make_cluster(None, None, max_size=0)
     (notice,) = alter(cluster, max_size=LIMIT)
-    assert "does not count 2 shards, because n1, n2 report no sizes" in notice
+    assert "does not count 2 shards, for which n1, n2 report no sizes" in notice
     assert warn(cluster) == [notice]
     for group in cluster.snapshot.groups():
         (shard,) = group.shards
         report(cluster, group, 1, owner=[owner.node_id for owner in shard.owners].index(1))
     assert warn(cluster) == []
+
+
+def test_a_node_that_has_stopped_reporting_is_named_after_the_longest_period():
+    cluster = make_cluster(1, replicas=1)
+    cluster.now += DAY
+    cluster.add_group(cluster.now)
+    assert warn(cluster) == []
+    cluster.now += 4 * HOUR + 1
+    (warning,) = warn(cluster)
+    assert "does not count 1 shard, for which n1 reports no sizes" in warning
+
+
+@pytest.mark.parametrize(("smaller", "is_warned"), [(0, True), (250, False)])
+def test_a_node_that_reports_far_too_little_does_not_end_the_limit_in_silence(smaller, is_warned):
+    cluster = make_cluster(400, 400, 400)
+    for group in cluster.snapshot.groups():
+        report(cluster, group, smaller)
+    assert expire(cluster) == []
+    assert ["the copies of metrics.autogen differ in size" in warning for warning in warn(cluster)] == [
+        True
+    ] * is_warned
 
 
 def test_nodes_that_keep_the_files_are_named():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from typing import Annotated
 
@@ -33,6 +33,7 @@ from etcdmeta.model.max_size import measure_usage
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import format_time
+from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.groups import GroupItem, GroupOwnerItem, format_group_state, make_group_listing
 from etcdmeta.report.leftover_notices import describe_deleted_files
 from etcdmeta.report.listing import Listing
@@ -107,8 +108,8 @@ def create(
     "--expired deletes the rest at once. If the clock of this machine is ahead, the clocks of the nodes "
     "count. The record of a deleted group is removed after one to two days. Nodes that use Copying delete "
     "its files after their grace period from then on; cluster delete-files frees the space at once. "
-    "--expired also deletes the groups that exceed the max size of their policy, even above twice that size. Their "
-    "files have no grace period.",
+    "--expired also deletes the groups that exceed the max size of their policy; above twice that size, only if "
+    "you name it as DB.POLICY. Their files have no grace period.",
 )
 def delete(
     session: CliSession,
@@ -277,7 +278,7 @@ def _delete_expired(session: CliSession, policies: Sequence[str]) -> None:
         due |= found
         commands.append(command.model_copy(update={"most": max(1, len(found))}))
     questions = [_describe_expiry(list(due.values()))] if due else []
-    by_size = list(_prepare_excess(select_policies(snapshot, policies), now, due))
+    by_size = list(_prepare_excess(session, snapshot, policies, now, due))
     if by_size and not due:
         commands = []  # They would only say that no group has expired.
     commands += [command for command, _ in by_size]
@@ -290,14 +291,27 @@ def _delete_expired(session: CliSession, policies: Sequence[str]) -> None:
 
 
 def _prepare_excess(
-    policies: Iterable[PolicyView], now: int, expired: Collection[int]
+    session: CliSession, snapshot: Snapshot, texts: Sequence[str], now: int, expired: Collection[int]
 ) -> Iterator[tuple[ExpireBySize, str]]:
-    """Yield a command and its extent for each policy that exceeds its max size even without the ``expired`` groups."""
-    for policy in {policy.id: policy for policy in policies if policy.max_size}.values():
+    """Yield a command and its extent for each policy that exceeds its max size even without the ``expired`` groups.
+
+    A policy with implausible sizes must be named, because the operator may have come for the groups of another one.
+    """
+    named = set(map(parse_policy, texts))
+    for policy in {policy.id: policy for policy in select_policies(snapshot, texts) if policy.max_size}.values():
         usage, database = measure_usage(policy, now).without(expired), policy.database.name
-        if group_ids := tuple(group.id for group in usage.find_excess()):
-            command = ExpireBySize(now=now, database=database, policy=policy.name, group_ids=group_ids, force=True)
-            yield command, describe_excess(format_policy(database, policy.name), usage)
+        command = ExpireBySize.of_shown(database, policy.name, usage, now)
+        if command is None:
+            continue
+        if usage.is_implausible and (database, policy.name) not in named:
+            policy_argument = quote_arguments(format_policy(database, policy.name))
+            session.note(
+                f"nothing is deleted for the max size of {format_policy(database, policy.name)}, because it has more "
+                f"than twice that size; if that is right, name it: `etcdmeta group delete --expired {policy_argument}`",
+                level="warning",
+            )
+        else:
+            yield command, describe_excess(policy, usage)
 
 
 def _describe_expiry(due: Sequence[tuple[PolicyView, ShardGroup]]) -> str:

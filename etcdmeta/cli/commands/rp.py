@@ -158,7 +158,7 @@ def alter(
         max_size=to_size_setting(max_size),
     )
     before = session.read_snapshot()[0].policy(database, name)
-    of_size, deletions = _prepare_max_size(session, before, command)
+    of_size, deletion = _prepare_max_size(session, before, command)
     question = "; ".join(filter(None, [_describe_expiry(before, command.duration), of_size]))
     if question and session.dry_run:
         session.note(f"without --dry-run {question}")
@@ -166,30 +166,28 @@ def alter(
         # Only the first command can be checked before the question, because the deletion depends on its result.
         session.store().plan(command)
         confirm(session, question)
-    execute(
-        session, command, *deletions, show=lambda snap: make_policy_listing([snap.policy(database, new_name or name)])
-    )
+    commands = [command] if deletion is None or session.dry_run else [command, deletion]
+    execute(session, *commands, show=lambda snap: make_policy_listing([snap.policy(database, new_name or name)]))
     if command.max_size and not session.dry_run:
         for warning in explain_excess(session.store().latest().policy(database, new_name or name), time.time_ns()):
             session.note(warning, level="warning")
-    note_remaining_data(session, describe_expiring_files(before, command.duration, new_name))
+    deleted = () if deletion is None else deletion.group_ids
+    note_remaining_data(session, describe_expiring_files(before, command.duration, new_name, without=deleted))
     note_remaining_data(session, describe_surplus_copies(before, replicas, new_name))
 
 
-def _prepare_max_size(session: CliSession, policy: PolicyView, change: AlterPolicy) -> tuple[str, list[ExpireBySize]]:
+def _prepare_max_size(session: CliSession, policy: PolicyView, change: AlterPolicy) -> tuple[str, ExpireBySize | None]:
     """Return a sentence for `confirm` if the max size is new or lower, and the command that deletes what it shows."""
     if change.max_size is None or not needs_consent(policy, change.max_size):
-        return "", []
+        return "", None
     from etcdmeta.services.clock import agreed_time
 
-    now, is_held = agreed_time(session.store(), time.time_ns(), 0), policy.snapshot.is_held
+    now = agreed_time(session.store(), time.time_ns(), 0)
     usage = measure_usage(policy, now, change.max_size)
-    question = describe_new_max_size(format_policy(change.database, change.name), usage, is_held=is_held)
-    group_ids = tuple(group.id for group in usage.find_excess())
-    if not group_ids or is_held or session.dry_run:
-        return question, []
-    name = change.new_name or change.name
-    return question, [ExpireBySize(now=now, database=change.database, policy=name, group_ids=group_ids, force=True)]
+    question = describe_new_max_size(policy, usage)
+    if policy.snapshot.is_held:
+        return question, None
+    return question, ExpireBySize.of_shown(change.database, change.new_name or change.name, usage, now)
 
 
 def _describe_expiry(policy: PolicyView, duration: Duration | None) -> str:

@@ -69,6 +69,24 @@ def test_a_policy_without_groups_needs_no_consent(etcd_cli, store):
     assert [item["maxSizeBytes"] for item in etcd_cli("rp", "list", "-o", "json").items] == [None, 2**30, MIB]
 
 
+def test_groups_that_it_deletes_are_not_said_to_wait_for_a_shorter_duration(etcd_cli, store):
+    alter = "rp", "alter", "d.autogen", "--duration", "5d", "--dry-run"
+    assert "are served until" in read_words(etcd_cli(*alter))
+    assert "are served until" not in read_words(etcd_cli(*alter, "--max-size", "250MiB"))
+
+
+def test_a_group_that_is_made_live_in_a_document_loses_its_mark(etcd_cli, store, tmp_path):
+    etcd_cli("rp", "alter", "d.autogen", "--max-size", "500MiB", "--yes")
+    path = tmp_path / "document"
+    etcd_cli("export", str(path))
+    document = json.loads(path.read_text())
+    document["databases"][0]["policies"][0]["groups"][0]["deletedAt"] = None
+    path.write_text(json.dumps(document))
+    etcd_cli("db", "drop", "d", "--yes")
+    assert etcd_cli("import", str(path), "--yes").code == 0
+    assert [group.exceeded_max_size for group in store.read_consistent().groups()] == [0] * 6
+
+
 def test_during_a_hold_it_is_set_and_deletes_nothing(etcd_cli, store):
     store.execute(HoldCluster(epoch=store.snapshot().position.epoch))
     result = etcd_cli("rp", "alter", "d.autogen", "--max-size", "400MiB", "--yes")
@@ -87,18 +105,22 @@ def test_the_screens_show_its_use(etcd_cli, store):
 
 
 def test_above_twice_the_max_size_health_asks_for_a_confirmation(etcd_cli, store):
-    store.alter_policy("d", "autogen", max_size="1GiB", duration="5d")
+    store.alter_policy("d", "autogen", max_size="1GiB", duration="6d")
     report_sizes(store, 500 * MIB)
     health = etcd_cli("health")
     assert (health.code, "etcdmeta group delete --expired d.autogen" in read_words(health)) == (0, True)
     assert etcd_cli("check", "--any-version").code == 1
 
+    for texts in ((), ("d",)):
+        unnamed = read_words(etcd_cli("group", "delete", "--expired", *texts, "--dry-run"))
+        assert ("nothing is deleted for the max size of d.autogen" in unnamed, "loses" in unnamed) == (True, False)
     question = read_words(etcd_cli("group", "delete", "--expired", "d.autogen"))
-    assert "this deletes 2 expired shard groups" in question
-    assert "d.autogen loses 2 of its 4 shard groups" in question
+    assert "this deletes 1 expired shard group" in question
+    assert "d.autogen loses 3 of its 5 shard groups" in question
+    assert "more than twice the max size" in question
     assert etcd_cli("group", "delete", "--expired", "d.autogen", "--yes").code == 0
     deleted = store.read_consistent().policy("d").deleted_groups()
-    assert [group.exceeded_max_size for group in deleted] == [0, 0, 2**30, 2**30]
+    assert [group.exceeded_max_size for group in deleted] == [0, *[2**30] * 3]
     assert etcd_cli("check", "--any-version").code == 0
 
 
