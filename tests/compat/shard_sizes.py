@@ -1,4 +1,4 @@
-"""Nodes pass through the groups of a policy with a shard size, beside release 0.6.0. ``scripts/compat`` runs this."""
+"""Policies with a shard size and with a max size, on nodes beside release 0.6.0. ``scripts/compat`` runs this."""
 
 import re
 import time
@@ -8,7 +8,9 @@ from itertools import pairwise
 import pytest
 
 from etcdmeta import MetaStore
+from etcdmeta.agent.disk_space import measure_file
 from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.demo.shard_files import find_shard_paths
 from etcdmeta.demo.writer import ask_node
 from etcdmeta.model.durations import DAY, HOUR, SECOND, Duration
 from etcdmeta.model.retention import group_window
@@ -20,6 +22,7 @@ from tests.store.worlds import wait_until
 WEEK = 7 * DAY
 SHORT_GROUPS = 3
 NO_ROLLOVER = "shards can exceed the shard size of their policy"
+MAX_SIZE_IGNORED = "policies can exceed their max size"
 
 
 @pytest.mark.parametrize("release", [V0_6])
@@ -32,7 +35,10 @@ def test_nodes_pass_through_short_groups_beside_a_release(old, new):
         steps = Steps(old, new, store, nodes)
         steps.start_with_the_release_as_leader()
         steps.set_the_size()
+        steps.set_a_max_size()
+        steps.exceed_the_max_size()
         steps.let_todays_node_lead()
+        steps.check_the_deletion_for_size()
         steps.fill_the_whole_window()
         steps.pass_through_short_groups()
         steps.fill_a_long_group_of_the_release()
@@ -60,6 +66,9 @@ class Steps:
         self.window_start, self.window_end = group_window(time.time_ns(), self.group_duration)
         self.written = {node: [] for node in nodes}
         """The times of the points of the present that each node has acknowledged."""
+        now = time.time_ns()
+        self.limited_times = range(now - 4 * HOUR, now - HOUR, HOUR)
+        """The times of the points in the database with a max size. Each has a group of its own."""
 
     def start(self, services):
         """``services``: the option's value for each node to start."""
@@ -123,6 +132,35 @@ class Steps:
         policy = self.policy()
         assert (policy.replicas, policy.duration, policy.shard_size) == (2, 52 * WEEK, 2**30)
 
+    def set_a_max_size(self):
+        """On a second database, so that the first one keeps its points."""
+        self.store.create_database("limited", replicas=2, group_duration="1h")
+        client = replace(self.new, endpoints=(f"agent://{self.older.agent}",))
+        (refused,) = client.run("rp alter limited.autogen --max-size 1GiB --yes", check=False)
+        assert refused.code != 0
+        assert re.search(r"caller (is )?newer than the agent", refused.err)
+        assert self.store.read_consistent().policy("limited").max_size == 0
+
+        (altered,) = self.new.run("rp alter limited.autogen --max-size 1GiB --yes")
+        assert self.describe_late_node() in altered.err
+        self.old.run("rp alter limited.autogen --duration 52w --yes")
+        policy = self.store.read_consistent().policy("limited")
+        assert (policy.duration, policy.max_size) == (52 * WEEK, 2**30)
+
+    def describe_late_node(self):
+        return f"a max size frees the space on n{self.older.id} only days later"
+
+    def exceed_the_max_size(self):
+        """Both nodes own the only shard of each of three groups. The max size has room for two and a half."""
+        MixedNodes(self.store, "limited", self.nodes).write(self.newer, make_lines(self.limited_times, "limited"))
+        groups = self.store.read_consistent().policy("limited").groups()
+        files = (file for group in groups for file in self.newer.shards.glob(f"{group.shards[0].id}/*"))
+        size = sum(measure_file(file.stat()) for file in files)
+        self.store.alter_policy("limited", "autogen", max_size=size * 5 // 6)
+        problem = f"{MAX_SIZE_IGNORED}: an earlier release leads the service retention"
+        wait_until(lambda: problem in self.health(), "health names the leader of retention", SECONDS, max_pause=0.2)
+        assert "max-size-ignored" in self.new.run("node list")[0].out
+
     def let_todays_node_lead(self):
         self.write_the_present([self.older, self.newer])
         problem = f"{NO_ROLLOVER}: an earlier release leads the service precreation"
@@ -130,6 +168,28 @@ class Steps:
         self.older.stop()
         self.start({self.older: "none", self.leader: "all"})
         wait_until(lambda: NO_ROLLOVER not in self.health(), "the problem ends", SECONDS, max_pause=0.2)
+
+    def check_the_deletion_for_size(self):
+        """Today's node deletes its files at once. The release waits for its grace period, and reads what is left."""
+        self.store.wait_for(lambda snapshot: any(snapshot.policy("limited").deleted_groups()), SECONDS)
+        (deleted,) = self.store.read_consistent().policy("limited").deleted_groups()
+        (shard,) = deleted.shards
+        wait_until(lambda: shard.id not in find_shard_paths(self.newer.shards), "the files are deleted", SECONDS)
+
+        def has_release_noticed(snapshot):
+            leftovers = snapshot.leftovers(self.older.id)
+            return leftovers is not None and shard.id in leftovers.shard_ids
+
+        self.store.wait_for(has_release_noticed, SECONDS)
+        assert shard.id in find_shard_paths(self.older.shards)
+        wait_until(lambda: MAX_SIZE_IGNORED not in self.health(), "the problem ends", SECONDS, max_pause=0.2)
+        assert self.describe_late_node() in self.health()
+
+        (listed,) = self.old.run("group list limited.autogen --all")
+        assert [group["deletedAt"] is not None for group in listed.json["items"]] == [True, False, False]
+        limited = MixedNodes(self.store, "limited", self.nodes)
+        limited.expect(make_lines(self.limited_times[1:], "limited"))
+        limited.check_reads()
 
     def fill_the_whole_window(self):
         """The group keeps its points of the time after the truncation, and some of them get a newer value elsewhere."""

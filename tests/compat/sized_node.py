@@ -1,4 +1,4 @@
-"""Today's reference node, whose shard groups can be as short as a second. It reports sizes and ends groups at once."""
+"""Today's reference node, whose shard groups can be as short as a second. It acts on their sizes at once."""
 
 from dataclasses import replace
 from functools import partial
@@ -10,6 +10,7 @@ from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.reference import main
 from etcdmeta.services.precreation import PrecreationService
+from etcdmeta.services.retention import RetentionService
 
 SIZED_PROGRAM = ("-m", __name__)
 LEAST_LENGTH = SECOND
@@ -21,13 +22,22 @@ def look_often(store, node_id, names, times):
     return MissingServices(store, node_id, names, replace(times, lasting_problem=PAUSE))
 
 
-if __name__ == "__main__":
-    group_lengths.LEAST_LENGTH = LEAST_LENGTH
+def shorten_times(least_length, pause):
+    """``least_length`` is in nanoseconds. ``pause``: the seconds between two reports of sizes, and two passes."""
+    group_lengths.LEAST_LENGTH = least_length
     # Peers report their clocks only every five minutes, so a period of a second would soon end in the past.
     clocks.MAX_AHEAD_OF_PEERS = HOUR
-    precreation = partial(PrecreationService, interval=PAUSE, period=LEAST_LENGTH)
-    agent.SERVICE_CLASSES = {**agent.SERVICE_CLASSES, "precreation": precreation}
+    agent.SERVICE_CLASSES = {
+        **agent.SERVICE_CLASSES,
+        "precreation": partial(PrecreationService, interval=pause, period=least_length),
+        "retention": partial(RetentionService, interval=pause),
+    }
+    for name in ("measure", "size_period"):
+        object.__setattr__(DEFAULT_TIMES, name, pause)
+
+
+if __name__ == "__main__":
+    shorten_times(LEAST_LENGTH, PAUSE)
     agent.MissingServices = look_often
-    for name in ("measure", "size_period", "problem_look"):
-        object.__setattr__(DEFAULT_TIMES, name, PAUSE)
+    object.__setattr__(DEFAULT_TIMES, "problem_look", PAUSE)
     main()
