@@ -93,9 +93,9 @@ def _find_causes(policy: PolicyView, usage: PolicyUsage, now: int) -> Iterator[s
         yield "retention deletes nothing while the cluster is read-only"
     elif usage.is_implausible:
         yield _describe_doubt(policy, usage)
-    elif overdue := find_overdue_excess(usage, now):
+    elif find_overdue_excess(usage, now):
         yield (
-            f"retention has not deleted {name_groups(overdue)} yet; it looks every 30 min, and "
+            f"retention has not deleted {name_groups(usage.find_excess())} yet; it looks every 30 min, and "
             "`etcdmeta agent status` shows whether it runs"
         )
 

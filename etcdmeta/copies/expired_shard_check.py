@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from etcdmeta.copies.context import DamageGate, JobContext
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
+from etcdmeta.model.damage import DELETED_FOR_SIZE
 from etcdmeta.model.leftover_files_rules import find_leftovers
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind
-from etcdmeta.replication.expired_shards import DELETED_FOR_SIZE, ExpiredShards
+from etcdmeta.replication.expired_shards import ExpiredShards
 from etcdmeta.store.listeners import Publication
 
 

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from etcdmeta.model.entities import LivenessLookup, Shard, ShardOwner
+
+DELETED_FOR_SIZE: Final = "its files were deleted for the max size of its policy"
+"""The reason for the damage of a copy that restored metadata lists, although the node has deleted it for size."""
 
 
 def has_other_intact_copy(shard: Shard, node_id: int, liveness: LivenessLookup | None = None) -> bool:

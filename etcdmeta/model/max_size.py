@@ -84,8 +84,8 @@ class PolicyUsage:
         """Returns the usage of only those groups that had ended by that time."""
         return replace(self, groups=[group for group in self.groups if group.end <= time])
 
-    def _count(self, group: GroupSize) -> int:
-        return min(group.size.min_bytes, self.max_size // 2)
+    def _count(self, group: GroupSize) -> float:
+        return min(group.size.min_bytes, self.max_size / 2)
 
 
 def add_up(groups: Iterable[GroupSize]) -> SizeTotal:
@@ -119,13 +119,16 @@ def find_boundary_group(policy: PolicyView) -> ShardGroup | None:
     """Returns the deleted group before whose effective end the policy takes no late points. None if there is none.
 
     A new group before that time would be the next to be deleted. The boundary is not stored in the policy, because each
-    change of that record makes an expiry by age unusual (`etcdmeta.model.expiry`). Groups that have exceeded a lower
-    max size do not count, so the boundary is gone when the max size is raised.
+    change of that record makes an expiry by age unusual (`etcdmeta.model.expiry`). It is gone when the max size is
+    higher than at the last deletion.
     """
-    if not policy.max_size:
+    deleted = [group for group in policy.deleted_groups() if group.exceeded_max_size] if policy.max_size else []
+    last = max(deleted, key=lambda group: (group.deleted_at, group.effective_end), default=None)
+    if last is None or last.exceeded_max_size < policy.max_size:
         return None
-    deleted = (group for group in policy.deleted_groups() if group.exceeded_max_size >= policy.max_size)
-    return max(deleted, key=lambda group: (group.effective_end, group.id), default=None)
+    # The last deletion may have been that of an older group, which an earlier release or an operator had created.
+    applicable = (group for group in deleted if group.exceeded_max_size >= policy.max_size)
+    return max(applicable, key=lambda group: (group.effective_end, group.id))
 
 
 def find_start_by_size(policy: PolicyView, now: int) -> int:

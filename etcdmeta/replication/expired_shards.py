@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Final
 
 from etcdmeta.errors import ConfigurationInvalid
 from etcdmeta.replication.markers import MarkerFolder
-
-DELETED_FOR_SIZE: Final = "its files were deleted for the max size of its policy"
-"""The reason for the damage of such a shard, if the node owns it again."""
 
 MAX_EXPIRED_SHARDS = 10_000
 """The most shards that a node remembers. Each takes an inode."""

@@ -14,14 +14,14 @@ from weakref import WeakValueDictionary
 
 from etcdmeta import clock
 from etcdmeta.errors import ConfigurationInvalid, StaleRoute, StoreClosed, TooStale, WaitTimedOut
-from etcdmeta.model.damage import has_other_intact_copy, may_confirm_writes
+from etcdmeta.model.damage import DELETED_FOR_SIZE, has_other_intact_copy, may_confirm_writes
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import find_start_count
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication.admission import Admission, CheckedAdmission, DiskChecks, Step
-from etcdmeta.replication.expired_shards import DELETED_FOR_SIZE, ExpiredShards
+from etcdmeta.replication.expired_shards import ExpiredShards
 from etcdmeta.replication.gate_checks import GateChecks, check_shard_exists
 from etcdmeta.replication.gate_damage import Damage, KnownDamage, make_refusal
 from etcdmeta.replication.gate_file import GateFile

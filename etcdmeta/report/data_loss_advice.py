@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from etcdmeta.model.damage import DELETED_FOR_SIZE
 from etcdmeta.model.health import (
     NodeAvailability,
     OwnerDetails,
@@ -18,6 +19,18 @@ from etcdmeta.report.copy_advice import cancel_copy, list_serving_owners
 
 _ABSENT = (NodeAvailability.DOWN, NodeAvailability.GONE)
 _INCOMPLETE = (OwnerStatus.FAILED, OwnerStatus.COPYING)
+
+
+def was_deleted_for_size(status: ShardStatus) -> bool:
+    """Whether a restore has brought the shard back, after all its owners had deleted their files for a max size."""
+    return bool(status.owners) and all(owner.record.damage == DELETED_FOR_SIZE for owner in status.owners)
+
+
+def delete_group_again(status: ShardStatus) -> list[Advice]:
+    """The way out for a shard that `was_deleted_for_size`."""
+    remark = "The restored metadata lists a group that retention had deleted."
+    lost = "with any points written since the restore"
+    return [Advice(remark=remark), Advice(f"etcdmeta group delete {status.group_id}", lost)]
 
 
 def has_only_incomplete_copies(status: ShardStatus) -> bool:

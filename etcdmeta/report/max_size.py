@@ -19,15 +19,21 @@ def describe_usage(policy: PolicyView, now: int) -> str:
     return text if oldest is None else f"{text}, back to {format_period_start(oldest)}"
 
 
-def needs_consent(policy: PolicyView, max_size: int | None) -> bool:
-    """Whether a new max size, which may be 0 or None, lets retention delete groups that it would keep otherwise."""
+def needs_consent(policy: PolicyView, max_size: int, now: int) -> bool:
+    """Whether a new max size, which may be 0, lets retention delete groups that it would keep otherwise.
+
+    A higher one does so if the policy is still too large, but no longer has more than twice that size.
+    """
     if not max_size or not policy.group_count():
         return False
-    return not policy.max_size or max_size < policy.max_size
+    if not policy.max_size or max_size < policy.max_size:
+        return True
+    before, after = measure_usage(policy, now), measure_usage(policy, now, max_size)
+    return before.is_implausible and not after.is_implausible and bool(after.find_excess())
 
 
 def describe_new_max_size(policy: PolicyView, usage: PolicyUsage) -> str:
-    """Returns what an operator consents to with a new or lower max size."""
+    """Returns what an operator consents to with a max size that `needs_consent`."""
     setting = f"with a max size of {format_size(usage.max_size)}"
     if not usage.find_excess():
         name = format_policy(policy.database.name, policy.name)
@@ -63,5 +69,9 @@ def _describe_groups(policy: PolicyView, usage: PolicyUsage, when: str) -> str:
 
 
 def _describe_size(usage: PolicyUsage) -> str:
-    doubt = ", more than twice the max size, so make sure that this is right" if usage.is_implausible else ""
-    return f"its reported size is {describe_total(usage.size, 'shard', 'shards')}{doubt}"
+    text = f"one copy of it is reported as {describe_total(usage.size, 'shard', 'shards')}"
+    if usage.is_implausible:
+        text += ", more than twice the max size, so make sure that this is right"
+    if usage.size.unknown:
+        text += "; more groups can be deleted when all sizes are known"
+    return text

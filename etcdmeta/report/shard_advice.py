@@ -27,9 +27,11 @@ from etcdmeta.report.copy_advice import (
 from etcdmeta.report.data_loss_advice import (
     advise_on_last_damaged_copy,
     advise_on_unreachable_intact_copies,
+    delete_group_again,
     give_up_data,
     has_only_incomplete_copies,
     is_served_only_damaged,
+    was_deleted_for_size,
 )
 from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
 from etcdmeta.report.node_advice import advise_on_down_nodes
@@ -45,6 +47,8 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         return []
     if status.health is Health.UNKNOWN:
         return [CHECK_ETCD]
+    if was_deleted_for_size(status):
+        return delete_group_again(status)
     targets = find_target_nodes(snapshot)
 
     # First come the steps that lose no points.

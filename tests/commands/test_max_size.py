@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from etcdmeta.commands.cluster import SetReadOnly
+from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import MAX_EXPIRED_PER_STEP, PruneShardGroups, TruncateShardGroups
 from etcdmeta.commands.hold import HoldCluster
@@ -15,9 +16,11 @@ from etcdmeta.commands.policy import AlterPolicy, CreatePolicy
 from etcdmeta.commands.rollover import RollOverShardGroup
 from etcdmeta.commands.shard import FailOwner
 from etcdmeta.errors import ClusterHeld, PointsRefused, RecordUnreadable
+from etcdmeta.model.damage import DELETED_FOR_SIZE
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, WEEK, Duration
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.expiry import count_overdue_groups
+from etcdmeta.model.health import ShardStatusBuilder
 from etcdmeta.model.max_size import measure_usage
 from etcdmeta.model.routing import MissingGroup
 from etcdmeta.model.times import MAX_TIME
@@ -26,6 +29,7 @@ from etcdmeta.records.transaction import Put
 from etcdmeta.replication.groups import check_group_is_allowed, find_retention_start
 from etcdmeta.report.hold_notices import describe_release
 from etcdmeta.report.max_size import describe_new_max_size, describe_usage
+from etcdmeta.report.shard_advice import advise_on_shard
 from tests.commands.conftest import MONDAY, SimulatedCluster
 from tests.commands.test_shard_size import report, span
 
@@ -241,6 +245,21 @@ def test_nothing_is_deleted_during_a_hold_and_the_release_says_what_follows():
     assert any("will delete 1 shard group for a max size" in risk for risk in describe_release(cluster.snapshot))
 
 
+def test_a_shard_whose_owners_have_all_deleted_it_for_size_is_advised_to_delete_its_group():
+    cluster = make_cluster(1, 1)
+    (shard,) = cluster.snapshot.group(1).shards
+
+    def advise():
+        builder = ShardStatusBuilder.of(cluster.snapshot, cluster.now)
+        (status,) = builder.build("metrics", cluster.snapshot.policy("metrics").record, cluster.snapshot.group(1))
+        return [advice.command for advice in advise_on_shard(cluster.snapshot, status, (), cluster.now)]
+
+    for owner in shard.owners:
+        assert "etcdmeta group delete 1" not in advise()
+        cluster.run(ReportDamage(shard_id=shard.id, node_id=owner.node_id, reason=DELETED_FOR_SIZE))
+    assert "etcdmeta group delete 1" in advise()
+
+
 def test_nothing_is_deleted_while_a_group_of_the_policy_is_unreadable():
     cluster = make_cluster(400, 400, 400)
     cluster.write([Put(keys.group(1, 1, MONDAY - DAY, 99), b"\xff")])
@@ -276,9 +295,19 @@ def test_late_points_for_a_deleted_time_are_refused_until_the_max_size_is_raised
         assert is_refused(cluster, MONDAY) == refuses
 
 
+def test_a_raise_does_not_bring_back_the_boundary_of_an_earlier_max_size():
+    cluster = make_cluster(300, 300, 300, 300)
+    assert expire(cluster) == [1]
+    alter(cluster, max_size=800)
+    assert expire(cluster) == [2]
+    alter(cluster, max_size=801)
+    assert not is_refused(cluster, MONDAY)
+
+
 def test_the_boundary_outlasts_the_pruning_and_a_group_of_an_older_writer():
     cluster = make_cluster(100, 400, 400, 400)
     expire(cluster)
+    cluster.now += HOUR
     before_boundary = add_group(cluster, MONDAY - DAY, 400)
     assert expire(cluster) == [before_boundary.id]
     prune = PruneShardGroups(deleted_before=MAX_TIME)

@@ -160,11 +160,11 @@ def alter(
     before = session.read_snapshot()[0].policy(database, name)
     of_size, deletion = _prepare_max_size(session, before, command)
     question = "; ".join(filter(None, [_describe_expiry(before, command.duration), of_size]))
-    if question and session.dry_run:
-        session.note(f"without --dry-run {question}")
-    elif question:
+    if question:
         # Only the first command can be checked before the question, because the deletion depends on its result.
         session.store().plan(command)
+        if session.dry_run:
+            session.note(f"without --dry-run {question}")
         confirm(session, question)
     commands = [command] if deletion is None or session.dry_run else [command, deletion]
     execute(session, *commands, show=lambda snap: make_policy_listing([snap.policy(database, new_name or name)]))
@@ -177,8 +177,8 @@ def alter(
 
 
 def _prepare_max_size(session: CliSession, policy: PolicyView, change: AlterPolicy) -> tuple[str, ExpireBySize | None]:
-    """Return a sentence for `confirm` if the max size is new or lower, and the command that deletes what it shows."""
-    if change.max_size is None or not needs_consent(policy, change.max_size):
+    """Return a sentence for `confirm` if the max size needs consent, and the command that deletes what it shows."""
+    if change.max_size is None or not needs_consent(policy, change.max_size, time.time_ns()):
         return "", None
     from etcdmeta.services.clock import agreed_time
 

@@ -62,6 +62,16 @@ def test_setting_or_lowering_it_needs_consent_and_deletes_what_it_has_shown(etcd
     assert etcd_cli("rp", "alter", "d.p", "--max-size", "off").code == 0
 
 
+def test_a_raise_needs_consent_only_if_it_lets_retention_resume(etcd_cli, store):
+    store.alter_policy("d", "autogen", max_size="100MiB")
+    alter = "rp", "alter", "d.autogen", "--max-size"
+    assert etcd_cli(*alter, "200MiB").code == 0
+    refused = etcd_cli(*alter, "400MiB")
+    assert (refused.code, "loses 2 of its 6 shard groups" in read_words(refused)) == (2, True)
+    assert etcd_cli(*alter, "600MiB").code == 0
+    assert len(list_groups(store)) == 6
+
+
 def test_a_policy_without_groups_needs_no_consent(etcd_cli, store):
     assert etcd_cli("db", "create", "e", "--max-size", "1GiB").code == 0
     assert etcd_cli("rp", "create", "e.p", "--duration", "1d", "--replicas", "1", "--max-size", "2GiB").code == 0
