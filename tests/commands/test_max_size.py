@@ -109,7 +109,9 @@ def test_many_groups_take_several_steps():
 
 
 def test_without_a_max_size_nothing_is_deleted():
-    assert expire(make_cluster(400, 400, 400, max_size=0), force=True) == []
+    cluster = make_cluster(400, 400, 400, max_size=0)
+    outcome = cluster.run(make_command(cluster, force=True))
+    assert (outcome.changed, outcome.summary) == (False, "metrics.autogen has no max size")
 
 
 @given(st.lists(st.none() | st.integers(0, 1500), min_size=1, max_size=6))
@@ -392,6 +394,7 @@ def test_nodes_that_report_no_sizes_are_named_unless_others_report_their_shards(
     for group in cluster.snapshot.groups():
         (shard,) = group.shards
         report(cluster, group, 1, owner=[owner.node_id for owner in shard.owners].index(1))
+    cluster.now += DAY
     assert warn(cluster) == []
 
 
