@@ -1,4 +1,4 @@
-"""A month of a policy with a shard size. See "The simulated month" in tests/README.md."""
+"""A month of a policy with a shard size and a max size. See "The simulated month" in tests/README.md."""
 
 import math
 from contextlib import closing
@@ -14,13 +14,18 @@ from etcdmeta.model.retention import is_expired
 from etcdmeta.report.health_check import find_snapshot_warnings
 from tests.sizes import soak
 from tests.year.cluster import DAY, HOUR, MINUTE, Machine
-from tests.year.written_cluster import DATABASE, SERIES, Point, WrittenCluster
+from tests.year.written_cluster import DATABASE, SERIES, LimitedCluster, Point, WrittenCluster
 
 pytestmark = pytest.mark.long
 
 SIZE = 2**30
 STEADY = SIZE / DAY
 """In bytes a second: a shard would be full in a day."""
+MAX_SIZE = 50 * SIZE
+"""The month reaches it on its 18th day."""
+YEAR_BYTES = 365 * 24 * SERIES * round(STEADY * HOUR)
+OTHER_STARTS = [soak(step * (13 * HOUR + 7 * MINUTE)) for step in range(13)]
+"""The simulation's clock begins on a Wednesday. These cases move the start, and all changes, through the week."""
 
 
 def steady(_seconds):
@@ -48,8 +53,17 @@ def open_cluster(start_seconds=0, **settings):
     return closing(WrittenCluster([Machine()] * 2, start_seconds, shard_size=SIZE, **settings))
 
 
+def open_limited_cluster(start_seconds, **settings):
+    """To search for warnings at every step would almost double the cost, so only the cases that start at 0 do that.
+
+    Retention runs at every sixth step, so every 25th step still meets each time between two passes.
+    """
+    warning_steps = 25 if start_seconds else 1
+    return closing(LimitedCluster([Machine()] * 2, start_seconds, warning_steps=warning_steps, **settings))
+
+
 def list_truncated(cluster):
-    return [group for group in cluster.policy.groups() if group.truncated_at is not None]
+    return [group for group in cluster.list_all_groups() if group.truncated_at is not None]
 
 
 def backfill_a_year(cluster, end):
@@ -60,11 +74,13 @@ def backfill_a_year(cluster, end):
     return cluster.policy.group_count() - before
 
 
-# The simulation's clock begins on a Wednesday. The other cases move the start, and all changes, through the week.
-@pytest.mark.parametrize("start", [11 * HOUR, *(soak(step * (13 * HOUR + 7 * MINUTE)) for step in range(13))])
+def describe_extremes(cluster):
+    return f"{cluster.least:.3f} to {cluster.most:.3f} of the max size, {len(cluster.deleted)} groups deleted"
+
+
+@pytest.mark.parametrize("start", [11 * HOUR, *OTHER_STARTS])
 def test_a_month(start):
-    with open_cluster(start) as cluster:
-        began = cluster.now()
+    with open_limited_cluster(start, shard_size=SIZE, max_size=MAX_SIZE) as cluster:
         cluster.run_with_load(10 * DAY, steady)
         steady_mean, steady_truncated = mean(cluster.bytes.values()), len(list_truncated(cluster))
         assert steady_mean >= SIZE / 5
@@ -72,16 +88,23 @@ def test_a_month(start):
 
         cluster.run_with_load(7 * DAY, daily_rhythm)
         assert len(list_truncated(cluster)) == steady_truncated
+        assert not cluster.deleted
         cluster.run_with_load(4 * DAY, tenfold)
         cluster.run_with_load(4 * DAY, pause)
         cluster.run_with_load(2 * DAY, tenfold)
 
+        # The year would be deleted at once, so the operator must make room for it first.
+        began = cluster.deleted[0].start
+        with pytest.raises(PointsRefused, match="beyond retention policy"):
+            backfill_a_year(cluster, began)
+        cluster.store.alter_policy(DATABASE, "autogen", max_size=MAX_SIZE + YEAR_BYTES)
         lengths = {group.id: group.end - group.start for group in cluster.policy.groups()}
         assert backfill_a_year(cluster, began) <= 53
         cluster.run_with_load(3 * DAY, steady)
         assert cluster.policy.group_at(cluster.now()).id not in lengths
+        assert cluster.deleted[-1].end < began, "the oldest groups were created last, and must be deleted first"
 
-        groups = list(cluster.policy.groups())
+        groups = cluster.list_all_groups()
         assert all(earlier.effective_end == later.start for earlier, later in pairwise(groups))
         assert groups[-1].end - groups[-1].start >= 6 * HOUR * SECOND, "the groups have stayed short"
         assert SIZE <= cluster.peak <= 1.25 * SIZE
@@ -90,8 +113,32 @@ def test_a_month(start):
         assert not list(find_snapshot_warnings(cluster.store.latest(), cluster.now()))
         print(
             f"\nsteady: {steady_mean / SIZE:.2f} of the size on average, {steady_truncated} truncated; month: peak "
-            f"{cluster.peak / SIZE:.2f}, {len(list_truncated(cluster))} of {len(groups)} groups truncated"
+            f"{cluster.peak / SIZE:.2f}, {len(list_truncated(cluster))} of {len(groups)} groups truncated; "
+            f"{describe_extremes(cluster)}"
         )
+
+
+def check_tenths(start, max_size, *phases):
+    """``phases``: pairs of seconds and a load."""
+    with open_limited_cluster(start, max_size=max_size) as cluster:
+        for seconds, load in phases:
+            cluster.run_with_load(seconds, load)
+            if load is steady and not cluster.deleted:
+                assert cluster.size / cluster.policy.group_count() >= max_size / 10 / 5, "the groups are too short"
+        sizes = [cluster.count_bytes(group) / max_size for group in cluster.list_all_groups()]
+        assert cluster.deleted
+        assert max(sizes) <= 1.25 / 10
+        print(f"\ngroups: {mean(sizes):.3f} on average, at most {max(sizes):.3f}; {describe_extremes(cluster)}")
+
+
+def test_without_a_shard_size_a_group_has_a_tenth_of_the_max_size():
+    check_tenths(0, 25 * SIZE, (2 * DAY, tenfold))
+
+
+@pytest.mark.parametrize("start", [soak(11 * HOUR), *OTHER_STARTS])
+def test_a_month_without_a_shard_size(start):
+    days = [(10, steady), (7, daily_rhythm), (4, tenfold), (4, pause), (2, tenfold), (3, steady)]
+    check_tenths(start, MAX_SIZE, *((count * DAY, load) for count, load in days))
 
 
 @pytest.mark.parametrize(

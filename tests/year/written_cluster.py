@@ -1,6 +1,7 @@
 """A simulated cluster that takes points. Its nodes report their sizes, and its services keep an agent's intervals."""
 
-from collections import Counter
+import math
+from collections import Counter, deque
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -10,11 +11,14 @@ from etcdmeta.model.durations import SECOND
 from etcdmeta.model.routing import MissingGroup
 from etcdmeta.model.size_record import page_of
 from etcdmeta.replication.groups import check_group_is_allowed, create_groups
+from etcdmeta.report.health_check import find_snapshot_warnings
 from tests.year.cluster import MINUTE, TIMEOUT, SimulatedCluster
 
 DATABASE = "metrics"
 SERIES = 2
 REPORT_SECONDS = int(DEFAULT_TIMES.size_period)
+OVERSHOOT_SECONDS = 35 * MINUTE
+"""A policy may exceed its max size by the writes of this time: the interval of retention, and the age of a report."""
 
 
 class Point(NamedTuple):
@@ -27,6 +31,7 @@ class WrittenCluster(SimulatedCluster):
     """Has one database with two replicas, and a shard for each series.
 
     ``bytes``: by shard id. ``peak``: the most bytes that a shard has had while it took the points of the present.
+    ``deleted``: the groups that retention has deleted, in that order. Their records may be gone.
     """
 
     def __init__(self, machines, start_seconds=0, **settings):
@@ -36,12 +41,20 @@ class WrittenCluster(SimulatedCluster):
         self._work()
         self.store.create_database(DATABASE, replicas=2, shards_per_group=SERIES, **settings)
         self.bytes, self.peak = Counter(), 0
+        self.deleted = []
         self._copy_sizes = {node: {} for node in self.up}
         self._changed_pages = {node: set() for node in self.up}
 
     @property
     def policy(self):
         return self.store.latest().policy(DATABASE)
+
+    def list_all_groups(self):
+        """Returns the live and the deleted groups, in the order of time."""
+        return sorted([*self.deleted, *self.policy.groups()], key=attrgetter("start", "id"))
+
+    def count_bytes(self, group):
+        return sum(self.bytes[shard.id] for shard in group.shards)
 
     def run_with_load(self, seconds, load, ahead=0):
         """``load(seconds)``: the bytes a second of each series. ``ahead``: the seconds by which one host's clock is.
@@ -52,7 +65,7 @@ class WrittenCluster(SimulatedCluster):
             minutes = range(self.seconds, self.seconds + REPORT_SECONDS, MINUTE)
             sizes = {self.now() + (at - self.seconds) * SECOND: round(load(at) * MINUTE) for at in minutes}
             points = [Point(time, series, size) for time, size in sizes.items() if size for series in range(SERIES)]
-            self.peak = max([self.peak, *(self.bytes[shard_id] for shard_id in self.write(points))])
+            self._write_present(points)
             if ahead:
                 self.write([Point(self.now() + ahead * SECOND, 0, 1)])
             self.seconds += REPORT_SECONDS
@@ -77,6 +90,24 @@ class WrittenCluster(SimulatedCluster):
             points = [point for part in missing.values() for point in part]
         return shard_ids
 
+    def _write_present(self, points):
+        self.peak = max([self.peak, *(self.bytes[shard_id] for shard_id in self.write(points))])
+
+    def _run_services(self):
+        before = self.policy.group_ids()
+        super()._run_services()
+        gone = map(self.store.latest().group, before - self.policy.group_ids())
+        for group in sorted(gone, key=attrgetter("start")):
+            self._note_deletion(group)
+
+    def _note_deletion(self, group):
+        """The nodes no longer report the shards of the group."""
+        self.deleted.append(group)
+        for shard in group.shards:
+            for node, sizes in self._copy_sizes.items():
+                if sizes.pop(shard.id, None) is not None:
+                    self._changed_pages[node].add(page_of(shard.id))
+
     def _store_bytes(self, shard, count):
         self.bytes[shard.id] += count
         for owner in shard.serving_owners():
@@ -94,3 +125,56 @@ class WrittenCluster(SimulatedCluster):
             commands += ReportSizes.split(node, epoch, self._changed_pages[node], self._copy_sizes[node])
             self._changed_pages[node] = set()
         self.store.execute_all(commands)
+
+
+class LimitedCluster(WrittenCluster):
+    """Its policy has a max size, and each step checks what that promises.
+
+    ``size``: the true bytes of the live groups, with one copy of each shard. ``most``, ``least``: its extremes as
+    multiples of the max size, the latter since the first deletion. ``warning_steps``: the steps from one search for
+    warnings to the next. A search costs more than half as much as the rest of a step.
+    """
+
+    def __init__(self, machines, start_seconds=0, *, max_size, warning_steps, **settings):
+        super().__init__(machines, start_seconds, max_size=max_size, **settings)
+        self.size, self.most, self.least = 0, 0, math.inf
+        self._recent_bytes = deque([0], maxlen=OVERSHOOT_SECONDS // REPORT_SECONDS)
+        """What each of the last steps has written, with backfills."""
+        self._newest_time = None
+        self._steps, self._warning_steps = 0, warning_steps
+
+    def _write_present(self, points):
+        super()._write_present(points)
+        self._newest_time = points[-1].time if points else self._newest_time
+
+    def _store_bytes(self, shard, count):
+        super()._store_bytes(shard, count)
+        self.size += count
+        self._recent_bytes[-1] += count
+
+    def _note_deletion(self, group):
+        super()._note_deletion(group)
+        self.size -= self.count_bytes(group)
+        is_oldest = all(group.effective_end <= span.start for span in self.policy.spans())
+        assert is_oldest, f"group {group.id} was deleted before an older one"
+
+    def _run_services(self):
+        """The policy is largest just before the services run, and smallest just after."""
+        limit = self.policy.max_size
+        self.most = max(self.most, self.size / limit)
+        assert self.size <= limit + sum(self._recent_bytes), f"the policy has {self.size / limit:.3f} of its max size"
+        # In the first step, a warning rightly says that no node has reported yet.
+        if self._steps and self._steps % self._warning_steps == 0:
+            warnings = list(find_snapshot_warnings(self.store.latest(), self.now()))
+            assert not warnings, warnings
+
+        super()._run_services()
+
+        self._steps += 1
+        self._recent_bytes.append(0)
+        assert not self.notes, self.notes
+        if self.deleted:
+            self.least = min(self.least, self.size / limit)
+            last = self.deleted[-1]
+            assert self.size + self.count_bytes(last) > limit, f"the policy had room for group {last.id}"
+            assert self.policy.group_at(self._newest_time), "the newest points are deleted"
