@@ -69,7 +69,7 @@ class JobContext:
     - ``transfer``: the database's, as a `CheckedTransfer` if the gate has ``gate_checks``.
     - ``searched_shards``: None if nobody records which shards have data. A `DatabaseNode` passes its own.
     - ``damage_gate``: the gate, unless it is a stand-in that has only what deletions need.
-    - ``expired_shards``: None without a ``damage_gate``, or without a place for files.
+    - ``expired_shards``: None if there is neither a `Gate` nor a ``grace_file`` beside which to keep them.
     - ``sharing``: gives the owners of a shard this node's rows. None if the database cannot do that.
     - ``can_check_files``: whether the transfer has `ShardTransfer.check_files`, or gets it from the gate.
     - ``can_measure``: whether the transfer has `ShardTransfer.measure_shards`.
@@ -117,7 +117,7 @@ class JobContext:
         if grace_file is None and self.gate_path is not None:
             self.grace_file = self.gate_path.with_name(f"{self.gate_path.name}.grace")
         self.expired_shards = find_expired_shards(gate)
-        if self.expired_shards is None and self.damage_gate is not None and self.grace_file is not None:
+        if self.expired_shards is None and self.grace_file is not None:
             self.expired_shards = ExpiredShards(self.grace_file)
         self.finished_copies = 0
         """How many copies and merges have brought rows to the node. Those do not pass its gate."""

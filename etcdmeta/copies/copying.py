@@ -67,7 +67,8 @@ class Copying:
     - ``grace``: seconds until the files of a shard are deleted that the node no longer owns. None keeps them until an
       operator deletes them. After a restore, files that the metadata does not explain are kept until they are released.
     - ``grace_file``: where the node saves how much of each grace period has passed, so that a restart does not begin it
-      again. By default it is beside the gate's file. Without both, nothing is saved.
+      again. By default it is beside the gate's file. Without both, nothing is saved. Without a gate, the shards that
+      were deleted for a max size are noted beside this file.
     - ``look_every``: seconds between two checks for such files.
     - ``verify_every``: if the transfer can `ShardTransfer.share`, all shards are verified within so many seconds. None
       turns off all verification in the background.

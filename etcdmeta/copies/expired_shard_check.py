@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from etcdmeta.copies.context import DamageGate, JobContext
+from etcdmeta.commands.damage import ReportDamage
+from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.model.damage import DELETED_FOR_SIZE
 from etcdmeta.model.leftover_files_rules import find_leftovers
@@ -13,13 +14,12 @@ from etcdmeta.store.listeners import Publication
 
 
 class ExpiredShardCheck(NodeJob):
-    """Tells the gate that such a shard is damaged, before a request needs it. `Healing` then reports the damage."""
+    """Reports that such a shard is damaged, before a request needs it."""
 
     NAME = "looking for shards that were deleted for size"
 
-    def __init__(self, context: JobContext, gate: DamageGate, expired: ExpiredShards) -> None:
+    def __init__(self, context: JobContext, expired: ExpiredShards) -> None:
         super().__init__(context)
-        self._gate = gate
         self._expired = expired
 
     def notice(self, publication: Publication) -> Urgency:
@@ -39,11 +39,21 @@ class ExpiredShardCheck(NodeJob):
             return
         # An old cache can still show the groups as live.
         for shard_id in self._find_owned(self._context.read_as_member()):
-            self._gate.report_damage(shard_id, DELETED_FOR_SIZE)
+            self._report_shard(shard_id)
+
+    def _report_shard(self, shard_id: int) -> None:
+        """Tells the gate, which `Healing` then asks. A node that cannot heal tells the cluster itself."""
+        context = self._context
+        if context.damage_gate is not None:
+            context.damage_gate.report_damage(shard_id, DELETED_FOR_SIZE)
+            return
+        context.commits.execute(ReportDamage(shard_id=shard_id, node_id=context.node_id, reason=DELETED_FOR_SIZE))
+        # No salvage will forget the shard, and a later copy of it must not be called damaged.
+        self._expired.remove(shard_id)
 
     def _find_owned(self, snapshot: Snapshot) -> set[int]:
         """Returns the expired shards that the node owns in live groups, unless the gate knows of their damage."""
         # The damage is read first, because a salvage forgets the expired shard before it ends the damage.
-        damaged = self._gate.damaged_shards()
+        damaged = self._context.damaged_shards()
         shard_ids = self._expired.list_ids().difference(damaged)
         return shard_ids.difference(find_leftovers(snapshot, self._context.node_id, shard_ids))

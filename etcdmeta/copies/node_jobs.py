@@ -114,12 +114,12 @@ def _make_jobs(
     if context.damage_gate is not None:
         jobs.append(Healing(context, context.damage_gate))
         jobs.append(StartCount(context, context.damage_gate))
-        if context.expired_shards is not None:
-            jobs.append(ExpiredShardCheck(context, context.damage_gate, context.expired_shards))
         if context.sharing is not None:
             jobs.append(Verifying(context, context.sharing, verify_every))
             if context.can_check_files:
                 jobs.append(FileChecking(context, context.damage_gate))
+    if context.expired_shards is not None:
+        jobs.append(ExpiredShardCheck(context, context.expired_shards))
     if context.searched_shards is not None:
         jobs.append(LostShardSearch(context, context.searched_shards))
     if context.gate_checks is not None:

@@ -399,13 +399,14 @@ def test_nodes_that_report_no_sizes_are_named_unless_others_report_their_shards(
 
 
 def test_a_node_that_has_stopped_reporting_is_named_after_the_longest_period():
-    cluster = make_cluster(1, replicas=1)
+    cluster = make_cluster(1)
+    cluster.alter_policy(shards_per_group=2)
     cluster.now += DAY
-    cluster.add_group(cluster.now)
+    report(cluster, cluster.add_group(cluster.now), 1)
     assert warn(cluster) == []
     cluster.now += 4 * HOUR + 1
     (warning,) = warn(cluster)
-    assert "does not count 1 shard, for which n1 reports no sizes" in warning
+    assert "does not count 1 shard, for which n1, n2 report no sizes" in warning
 
 
 @pytest.mark.parametrize(("smaller", "is_warned"), [(0, True), (250, False)])

@@ -284,10 +284,12 @@ class ForeignNode(CheckedNode, NodeWithGrace):
         return SHARD_BYTES
 
 
-@pytest.mark.long
-def test_the_agent_remembers_the_shards_of_a_node_in_another_language(rig, stack, start_agent, start_node):
-    agent = start_agent()
-    node = start_node(agent, ForeignNode)
+class NodeWithoutHealing(NodeWithGrace):
+    """It reports sizes, but cannot report or salvage damage."""
+
+
+def restore_after_deletion(rig, node, agent):
+    """Stops the node in another language and its agent before the restore."""
     rig.store.create_database("d", group_duration="1h")
     for time in TIMES:
         node.write(b"d", foreign.Point(time, "cpu", {}))
@@ -297,6 +299,12 @@ def test_the_agent_remembers_the_shards_of_a_node_in_another_language(rig, stack
     node.close()
     agent.stop()
     rig.restore(rig.folder / "backup")
+
+
+@pytest.mark.long
+def test_the_agent_remembers_the_shards_of_a_node_in_another_language(rig, stack, start_agent, start_node):
+    agent = start_agent()
+    restore_after_deletion(rig, start_node(agent, ForeignNode), agent)
     node = start_node(stack.enter_context(Agent(agent.config)), ForeignNode)
 
     rig.wait_for(lambda now: now.shard(1).owner(1).damage)
@@ -304,3 +312,13 @@ def test_the_agent_remembers_the_shards_of_a_node_in_another_language(rig, stack
         node.read(b"d")
     rig.do("group delete 1 --yes")
     assert [time for time, *_ in node.read(b"d")] == TIMES[1:]
+
+
+@pytest.mark.long
+def test_a_node_that_cannot_heal_reports_the_restored_shard_as_damaged(rig, stack, start_agent, start_node):
+    agent = start_agent()
+    node = start_node(agent, NodeWithoutHealing)
+    restore_after_deletion(rig, node, agent)
+    start_node(stack.enter_context(Agent(agent.config)), NodeWithoutHealing)
+    rig.wait_for(lambda now: now.shard(1).owner(1).damage)
+    assert "etcdmeta group delete 1" in rig.run("shard explain 1").text
