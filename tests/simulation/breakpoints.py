@@ -94,11 +94,11 @@ class Breakpoints:
             self._block(name, find_shard(*arguments))
             return original(*arguments)
 
-        async def call_async(*arguments):
+        async def call_async(*arguments, **options):
             hold = self._reach(name, find_shard(*arguments))
             while hold in self._holds:
                 await asyncio.sleep(_POLL_SECONDS)
-            return await original(*arguments)
+            return await original(*arguments, **options)
 
         patch.object(owner, method, call_async if inspect.iscoroutinefunction(original) else call).start()
 
