@@ -47,16 +47,6 @@ class ExpireBySize(Command):
     group_ids: tuple[int, ...] = ()
     force: bool = False
 
-    @classmethod
-    def of_shown(cls, database: str, policy: str, usage: PolicyUsage, now: int) -> ExpireBySize | None:
-        """Returns the command for the excess that an operator is asked about. None if there is none.
-
-        It overrides the doubt about the sizes only if the operator has seen that doubt.
-        """
-        if not (group_ids := tuple(group.id for group in usage.find_excess())):
-            return None
-        return cls(now=now, database=database, policy=policy, group_ids=group_ids, force=usage.is_implausible)
-
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_time(self.now)
         snapshot = context.snapshot
@@ -90,6 +80,16 @@ class ExpireBySize(Command):
     def _find_due(self, usage: PolicyUsage) -> list[GroupSize]:
         named = set(self.group_ids)
         return [group for group in usage.find_excess() if not named or group.id in named]
+
+
+def expire_shown_groups(database: str, policy: str, usage: PolicyUsage, now: int) -> ExpireBySize | None:
+    """Returns the command for the excess that an operator is asked about. None if there is none.
+
+    It overrides the doubt about the sizes only if the operator has seen that doubt.
+    """
+    if not (group_ids := tuple(group.id for group in usage.find_excess())):
+        return None
+    return ExpireBySize(now=now, database=database, policy=policy, group_ids=group_ids, force=usage.is_implausible)
 
 
 def name_groups(groups: Sequence[GroupSize]) -> str:

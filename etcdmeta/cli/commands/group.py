@@ -24,7 +24,7 @@ from etcdmeta.commands.group_maintenance import (
     TruncateShardGroups,
     UntruncateShardGroups,
 )
-from etcdmeta.commands.max_size import ExpireBySize
+from etcdmeta.commands.max_size import ExpireBySize, expire_shown_groups
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import ShardGroup
@@ -300,7 +300,7 @@ def _prepare_excess(
     named = set(map(parse_policy, texts))
     for policy in {policy.id: policy for policy in select_policies(snapshot, texts) if policy.max_size}.values():
         usage, database = measure_usage(policy, now).without(expired), policy.database.name
-        command = ExpireBySize.of_shown(database, policy.name, usage, now)
+        command = expire_shown_groups(database, policy.name, usage, now)
         if command is None:
             continue
         if usage.is_implausible and (database, policy.name) not in named:

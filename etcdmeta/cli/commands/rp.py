@@ -11,7 +11,7 @@ from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
 from etcdmeta.cli.runtime.parse import parse_full_policy, parse_shards_per_group
 from etcdmeta.cli.runtime.session import CliSession, confirm
-from etcdmeta.commands.max_size import ExpireBySize
+from etcdmeta.commands.max_size import ExpireBySize, expire_shown_groups
 from etcdmeta.commands.max_size_notices import explain_excess
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.errors import InvalidInput
@@ -187,7 +187,7 @@ def _prepare_max_size(session: CliSession, policy: PolicyView, change: AlterPoli
     question = describe_new_max_size(policy, usage)
     if policy.snapshot.is_held:
         return question, None
-    return question, ExpireBySize.of_shown(change.database, change.new_name or change.name, usage, now)
+    return question, expire_shown_groups(change.database, change.new_name or change.name, usage, now)
 
 
 def _describe_expiry(policy: PolicyView, duration: Duration | None) -> str:
