@@ -542,31 +542,7 @@ def _to_records(document: ClusterDocument) -> Iterator[KeyValue]:
         for place, query in enumerate(database.queries):
             yield from _store(_convert(query, ContinuousQuery, database_id=database.id, place=place))
         for policy in database.policies:
-            if (policy.duration, policy.shard_group_duration) != (policy.duration_ns, policy.shard_group_duration_ns):
-                raise _invalid_error(f"the durations of policy {policy.name!r} differ from those in nanoseconds")
-            if ("policy", policy.id) in ids_seen:
-                raise _invalid_error(f"the policy {policy.id} is not unique")
-            ids_seen.add(("policy", policy.id))
-            ids = {"database_id": database.id, "policy_id": policy.id}
-            yield from _store(
-                _convert(
-                    policy,
-                    RetentionPolicy,
-                    database_id=database.id,
-                    group_duration=policy.shard_group_duration,
-                    shard_size=policy.shard_size_bytes,
-                    max_size=policy.max_size_bytes,
-                )
-            )
-            for place, subscription in enumerate(policy.subscriptions):
-                yield from _store(_convert(subscription, Subscription, **ids, place=place))
-            _check_groups(policy, nodes, ids_seen)
-            for group in policy.groups:
-                shards = [_shard_from_document(shard) for shard in group.shards]
-                # A live group with this mark would lose its grace period when it is deleted for another reason.
-                exceeded = 0 if group.deleted_at is None else group.exceeded_max_size_bytes
-                record = _convert(group, ShardGroup, **ids, shards=shards, exceeded_max_size=exceeded)
-                yield KeyValue(keys.group(database.id, policy.id, group.start, group.id), encode_record(record))
+            yield from _store_policy(policy, database.id, nodes, ids_seen)
     database_ids = {database.name: database.id for database in document.databases}
     for user in document.users:
         yield from _store(_convert(user, User))
@@ -575,6 +551,44 @@ def _to_records(document: ClusterDocument) -> Iterator[KeyValue]:
             if grant.database not in database_ids:
                 raise _invalid_error(f"user {user.name!r} has a privilege on {grant.database!r}, which does not exist")
             yield from _store(_convert(grant, Grant, database_id=database_ids[grant.database], user_id=user.id))
+
+
+def _store_policy(
+    policy: DocumentPolicy, database_id: int, nodes: set[int], ids_seen: set[tuple[str, int]]
+) -> Iterator[KeyValue]:
+    """Yields the records of a policy, its subscriptions and its groups. For the two sets, see `_check_groups`."""
+    if (policy.duration, policy.shard_group_duration) != (policy.duration_ns, policy.shard_group_duration_ns):
+        raise _invalid_error(f"the durations of policy {policy.name!r} differ from those in nanoseconds")
+    if ("policy", policy.id) in ids_seen:
+        raise _invalid_error(f"the policy {policy.id} is not unique")
+    ids_seen.add(("policy", policy.id))
+    yield from _store(
+        _convert(
+            policy,
+            RetentionPolicy,
+            database_id=database_id,
+            group_duration=policy.shard_group_duration,
+            shard_size=policy.shard_size_bytes,
+            max_size=policy.max_size_bytes,
+        )
+    )
+    for place, subscription in enumerate(policy.subscriptions):
+        yield from _store(
+            _convert(subscription, Subscription, database_id=database_id, policy_id=policy.id, place=place)
+        )
+    _check_groups(policy, nodes, ids_seen)
+    for group in policy.groups:
+        record = _group_from_document(group, database_id, policy.id)
+        yield KeyValue(keys.group(database_id, policy.id, group.start, group.id), encode_record(record))
+
+
+def _group_from_document(group: DocumentGroup, database_id: int, policy_id: int) -> ShardGroup:
+    # A live group with this mark would lose its grace period when it is deleted for another reason.
+    exceeded = 0 if group.deleted_at is None else group.exceeded_max_size_bytes
+    shards = [_shard_from_document(shard) for shard in group.shards]
+    return _convert(
+        group, ShardGroup, database_id=database_id, policy_id=policy_id, shards=shards, exceeded_max_size=exceeded
+    )
 
 
 def _store_custom_records(records: Iterable[DocumentCustomRecord], database_id: int, path: str) -> Iterator[KeyValue]:

@@ -77,27 +77,29 @@ def explain_excess(policy: PolicyView, now: int) -> list[str]:
         return []
     usage = measure_usage(policy, now)
     warnings = [*_describe_future(policy, usage), *_describe_unequal_copies(policy, usage)]
-    if usage.size.min_bytes > usage.max_size:
-        above = f"{_name(policy)} has {format_size(usage.size.min_bytes)}, above its max size of "
-        warnings += [f"{above}{format_size(usage.max_size)}: {cause}" for cause in _find_causes(policy, usage, now)]
+    if usage.size.min_bytes > usage.max_size and (cause := _find_cause(policy, usage, now)):
+        size, max_size = format_size(usage.size.min_bytes), format_size(usage.max_size)
+        warnings.append(f"{_name(policy)} has {size}, above its max size of {max_size}: {cause}")
     return warnings
 
 
-def _find_causes(policy: PolicyView, usage: PolicyUsage, now: int) -> Iterator[str]:
-    snapshot = policy.snapshot
-    if not usage.find_excess():
-        yield _describe_oversized(usage)
-    elif snapshot.is_held:
-        yield "retention waits, because the cluster is held after a restore; see `etcdmeta cluster files`"
-    elif snapshot.cluster is not None and snapshot.cluster.read_only:
-        yield "retention deletes nothing while the cluster is read-only"
-    elif usage.is_implausible:
-        yield _describe_doubt(policy, usage)
-    elif find_overdue_excess(usage, now):
-        yield (
-            f"retention has not deleted {name_groups(usage.find_excess())} yet; it looks every 30 min, and "
+def _find_cause(policy: PolicyView, usage: PolicyUsage, now: int) -> str:
+    """Returns why retention does not make a policy fit that is too large. Empty if its next pass will."""
+    snapshot, excess = policy.snapshot, usage.find_excess()
+    if not excess:
+        return _describe_oversized(usage)
+    if snapshot.is_held:
+        return "retention waits, because the cluster is held after a restore; see `etcdmeta cluster files`"
+    if snapshot.cluster is not None and snapshot.cluster.read_only:
+        return "retention deletes nothing while the cluster is read-only"
+    if usage.is_implausible:
+        return _describe_doubt(policy, usage)
+    if find_overdue_excess(usage, now):
+        return (
+            f"retention has not deleted {name_groups(excess)} yet; it looks every 30 min, and "
             "`etcdmeta agent status` shows whether it runs"
         )
+    return ""
 
 
 def _describe_doubt(policy: PolicyView, usage: PolicyUsage) -> str:

@@ -150,7 +150,7 @@ class JobContext:
             await self.threads.run(self.expired_shards.remove, shard_id)
 
     async def drop(self, shard_id: int, *, is_for_size: bool = False) -> None:
-        """Deletes the files of a shard, which the caller has reserved. ``is_for_size``: see `ExpiredShards`."""
+        """Deletes the files of a shard, which the caller has reserved. With ``is_for_size``, it notes the shard."""
         async with nullcontext() if self.gate is None else self.gate.drop(shard_id):
             problem = await self._note_expired(shard_id) if is_for_size else ""
             await await_callback("drop", self.transfer.drop(shard_id))

@@ -14,7 +14,7 @@ from etcdmeta.store.listeners import Publication
 
 
 class ExpiredShardCheck(NodeJob):
-    """Reports that such a shard is damaged, before a request needs it."""
+    """Reports a shard as damaged if the node has deleted it for size, and owns it again after a restore."""
 
     NAME = "looking for shards that were deleted for size"
 
@@ -42,7 +42,7 @@ class ExpiredShardCheck(NodeJob):
             self._report_shard(shard_id)
 
     def _report_shard(self, shard_id: int) -> None:
-        """Tells the gate, which `Healing` then asks. A node that cannot heal tells the cluster itself."""
+        """Reports the damage to the gate, where `Healing` finds it. Without such a gate, it commits the damage."""
         context = self._context
         if context.damage_gate is not None:
             context.damage_gate.report_damage(shard_id, DELETED_FOR_SIZE)

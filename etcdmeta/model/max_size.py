@@ -39,7 +39,7 @@ class GroupSize(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PolicyUsage:
-    """What a policy uses of a max size, which is not 0.
+    """The sizes of a policy's live groups, in comparison with a max size that is not 0.
 
     - ``groups``: those that have begun, in the order of their effective ends. That is the order of their deletion.
     - ``future``: the others.
@@ -94,7 +94,7 @@ def add_up(groups: Iterable[GroupSize]) -> SizeTotal:
 
 
 def measure_usage(policy: PolicyView, now: int, max_size: int = 0) -> PolicyUsage:
-    """Measures all live groups of a policy, without building models. ``max_size``: one instead of its own."""
+    """Measures all live groups of a policy. A ``max_size`` other than 0 replaces that of the policy."""
     measure = policy.snapshot.least_group_size
     groups = [GroupSize(span.id, span.start, span.end, measure(span.id)) for span in policy.spans()]
     groups.sort(key=lambda group: (group.end, group.start, group.id))

@@ -12,7 +12,7 @@ MAX_EXPIRED_SHARDS = 10_000
 
 
 class ExpiredShards:
-    """Remembers these shards in a folder beside ``path``, and in memory.
+    """The ids of the shards that a node has deleted for size. They are in memory, and in a folder beside ``path``.
 
     Even a backup of the last hour can list them as live. After its restore, they would look empty and intact.
 
