@@ -222,6 +222,7 @@ class DocumentPolicy:
 
     ``shardSizeBytes``: the size that its shards should not exceed. If it is missing or 0, the policy has none.
     ``maxSizeBytes``: likewise, the size above which retention deletes its oldest groups.
+    ``nodeSelector``: the labels of the nodes that its copies prefer. If it is missing or empty, it uses all nodes.
     """
 
     id: Id
@@ -236,6 +237,7 @@ class DocumentPolicy:
     shards_per_group: _ShardCount = 0
     shard_size_bytes: _Size = 0
     max_size_bytes: _Size = 0
+    node_selector: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -339,7 +341,8 @@ def _common_fields(*models: Any) -> Set[str]:
 
 _UNUSED_KEYS: Final = re.compile(
     r',\n +"(?:damage": "",\n +"damageAccepted": false|weight": 1\.0\b|agentWeight": null|shardsPerGroup": 0'
-    r'|shardSizeBytes": 0|maxSizeBytes": 0|exceededMaxSizeBytes": 0|dropAttempt": 0|customRecords": \[\])'
+    r'|shardSizeBytes": 0|maxSizeBytes": 0|exceededMaxSizeBytes": 0|dropAttempt": 0|customRecords": \[\]'
+    r'|nodeSelector": \{\})'
 )
 """These keys are left out, so that older releases find nothing unknown in the document of a cluster that does not use
 them. No value can match, because JSON escapes its line breaks. A serializer in Python would be called for each of
@@ -397,6 +400,7 @@ def _policy_to_document(view: PolicyView) -> DocumentPolicy:
         shards_per_group=min(view.shards_per_group, MAX_SHARDS_PER_GROUP),
         shard_size_bytes=min(view.shard_size, MAX_SIZE),
         max_size_bytes=min(view.max_size, MAX_SIZE),
+        node_selector=dict(view.node_selector),
         subscriptions=[_convert(subscription, DocumentSubscription) for subscription in view.subscriptions()],
         groups=[_group_to_document(group) for group in view.groups(include_deleted=True)],
     )

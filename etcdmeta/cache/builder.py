@@ -36,6 +36,7 @@ from etcdmeta.records.codec import (
     check_value,
     decode_group_summary,
     decode_reach,
+    has_node_selector,
     parse_group,
     summarise_group,
 )
@@ -252,11 +253,19 @@ class TablesBuilder:
             if kind is RecordKind.POLICY:
                 before, policy.info = policy.info, row
                 self._changed_policies.add((ids[0], ids[1]))
+                self._index_node_selector((int(ids[0]), int(ids[1])), row)
             else:
                 before, policy.subscriptions = _with_row(policy.subscriptions, ids[2], row)
             self._replace_policy(database, ids[1], policy)
         self._replace_database(ids[0], database)
         return before
+
+    def _index_node_selector(self, policy: PolicyKey, row: Row | None) -> None:
+        selecting = self._tables.selecting_policies
+        if row is not None and has_node_selector(row[0]):
+            self._tables.selecting_policies = selecting.set(policy, True)
+        elif policy in selecting:
+            self._tables.selecting_policies = selecting.remove(policy)
 
     def _set_in_table(self, table: str, key: Any, row: Any) -> Any:
         rows: PersistentMap[Any, Any] = getattr(self._tables, table)

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import ClassVar, Final
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
-from etcdmeta.commands.max_size_notices import describe_max_size
-from etcdmeta.commands.policy import describe_policy, new_policy
-from etcdmeta.commands.shard_size_notices import describe_shard_size
+from etcdmeta.commands.policy import describe_new_policy, describe_policy, new_policy
 from etcdmeta.errors import DatabaseExists
 from etcdmeta.model.byte_sizes import format_size_setting
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import Database
+from etcdmeta.model.labels import show_node_selector
 from etcdmeta.model.names import check_name
 from etcdmeta.model.retention import FOREVER, normalise_group_duration
 from etcdmeta.model.snapshot import DatabaseView, PolicyView
@@ -29,8 +29,8 @@ class CreateDatabase(Command):
     """Creates a database and its default retention policy.
 
     Options that are None have defaults: the policy is called ``autogen``, keeps data forever and has one replica, and
-    the length of its shard groups follows from its duration. For ``shards_per_group``, ``shard_size`` and
-    ``max_size``, see `CreatePolicy`.
+    the length of its shard groups follows from its duration. For ``shards_per_group``, ``shard_size``, ``max_size``
+    and ``node_selector``, see `CreatePolicy`.
 
     If the database exists, nothing changes. If an option differs from the existing default policy, the command fails.
 
@@ -38,7 +38,7 @@ class CreateDatabase(Command):
     Writes: ``name/db/E``, ``db/D/info``, ``rp/P/info``, ``db/D/name/E`` of the policy.
     Result: ``database_id``, ``policy_id``.
     Errors: `DatabaseExists`, `InvalidName`, `ReplicationFactorTooLow`, `DurationTooLow`, `IncompatibleDurations`,
-    `InvalidInput` (shards per group, shard size, max size), `RecordUnreadable`.
+    `InvalidInput` (shards per group, the sizes, node selector), `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE DATABASE … WITH.
     """
 
@@ -52,6 +52,7 @@ class CreateDatabase(Command):
     shards_per_group: int | None = None
     shard_size: int | None = None
     max_size: int | None = None
+    node_selector: Mapping[str, str] | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_name(self.name, "database")
@@ -64,6 +65,7 @@ class CreateDatabase(Command):
             self.shards_per_group or 0,
             self.shard_size or 0,
             self.max_size or 0,
+            self.node_selector,
         )
         name_key = keys.database_name(self.name)
         existing = context.snapshot.find_database(self.name)
@@ -81,12 +83,10 @@ class CreateDatabase(Command):
         builder.put(keys.database_info(database_id), encode_record(database))
         builder.put(keys.policy_info(database_id, policy_id), encode_record(policy))
         builder.put(keys.policy_name(database_id, policy_name), encode_name_ref(policy_id))
-        notices = describe_shard_size(context.snapshot, self.name, policy, None, context.now)
-        notices += describe_max_size(context.snapshot, self.name, policy, None, context.now)
         return builder.build(
             f"created database {self.name!r} with policy {describe_policy(policy)}",
             {"database_id": database_id, "policy_id": policy_id},
-            notices=notices,
+            notices=describe_new_policy(context, self.name, policy),
         )
 
     def _check_existing(self, database: DatabaseView) -> PreparedTransaction:
@@ -128,6 +128,8 @@ class CreateDatabase(Command):
             differences.append(f"shard size {format_size_setting(policy.shard_size)}")
         if self.max_size is not None and self.max_size != policy.max_size:
             differences.append(f"max size {format_size_setting(policy.max_size)}")
+        if self.node_selector is not None and self.node_selector != policy.node_selector:
+            differences.append(f"node selector {show_node_selector(policy.node_selector)}")
         return differences
 
 

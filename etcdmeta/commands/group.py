@@ -18,16 +18,24 @@ from etcdmeta.commands.base import (
     unchanged,
 )
 from etcdmeta.errors import NodesRequired
-from etcdmeta.model.entities import Node, ShardGroup
+from etcdmeta.model.disks import level_of
+from etcdmeta.model.entities import Node, RetentionPolicy, ShardGroup
 from etcdmeta.model.group_lengths import TimeRange, choose_time_range
 from etcdmeta.model.max_size import find_start_by_size
+from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched, count_owners_by_pool
 from etcdmeta.model.retention import group_window, is_expired
 from etcdmeta.model.returning import find_returning_nodes
 from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import MIN_TIME, check_time, format_time
-from etcdmeta.placement.new_groups import choose_group_owners, nodes_with_room, usable_nodes, without_failing_nodes
+from etcdmeta.placement.new_groups import (
+    choose_group_owners,
+    nodes_with_room,
+    usable_nodes,
+    without_failing_nodes,
+    without_full_nodes,
+)
 from etcdmeta.quoting import quote_text
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -73,7 +81,7 @@ class CreateShardGroup(Command):
         builder = TransactionBuilder()
         if not self.policy:
             builder.require_mod_revision(keys.database_info(policy.database.id), policy.database.mod_revision)
-        group = add_group(builder, context, policy, self.at, snapshot.owner_counts())
+        group = add_group(builder, context, policy, self.at, OwnerChooser(snapshot, context.now))
         require_nodes_unchanged(builder, snapshot, owner_node_ids(group))
         notices = []
         if is_expired(group.end, policy.duration, context.now) or self.at < find_start_by_size(policy, context.now):
@@ -179,12 +187,12 @@ def add_group(
     context: CommandContext,
     policy: PolicyView,
     time: int,
-    load: Mapping[int, int],
+    chooser: OwnerChooser,
     *,
     is_successor: bool = False,
     truncated: ShardGroup | None = None,
 ) -> ShardGroup:
-    """Adds a new group for ``time`` to a transaction, and returns it. ``load``: number of owners per node.
+    """Adds a new group for ``time`` to a transaction, and returns it.
 
     ``is_successor``: the group is created in advance to follow another one, and not for a point. For ``truncated``, see
     `find_free_time_range`.
@@ -208,7 +216,7 @@ def add_group(
             rule="a shard group needs at least one node that is joined and not draining",
             remedy="add a node; `etcdmeta node join --help` shows how",
         )
-    owners = choose_new_owners(snapshot, policy.replicas, policy.shards_per_group, load, context.now)
+    owners = chooser.add_group(policy.record)
     gap = TimeRange(free.start, free.end)
     chosen = choose_time_range(policy, gap, time, now=context.now, shard_count=len(owners), is_successor=is_successor)
     ids = context.ids.take(group=1, shard=len(owners))
@@ -236,12 +244,36 @@ def add_group(
     return group
 
 
+class OwnerChooser:
+    """Chooses the owners of the new groups of one transaction. Each group adds to the load that the next one sees."""
+
+    def __init__(self, snapshot: Snapshot, now: int) -> None:
+        self._snapshot, self._now = snapshot, now
+        self._preferences = NodePreferences(snapshot.nodes())
+        self._loads = count_owners_by_pool(snapshot, self._preferences)
+
+    def add_group(self, policy: RetentionPolicy) -> tuple[tuple[int, ...], ...]:
+        """Returns the owners of each shard of the policy's next group."""
+        unmatched = self._preferences.find_unmatched(policy)
+        load = self._loads[unmatched]
+        shards = choose_new_owners(self._snapshot, policy.replicas, policy.shards_per_group, load, self._now, unmatched)
+        for owners in shards:
+            load.update(owners)
+        return shards
+
+
 def choose_new_owners(
-    snapshot: Snapshot, replicas: int, shards_per_group: int, load: Mapping[int, int], now: int
+    snapshot: Snapshot,
+    replicas: int,
+    shards_per_group: int,
+    load: Mapping[int, int],
+    now: int,
+    unmatched: Unmatched = ALL_MATCH,
 ) -> tuple[tuple[int, ...], ...]:
     """Returns the owners of each shard of a new group. At least one node must take shards.
 
-    Liveness and disks are only preferences, so they are not compared (I3).
+    ``load``: the owners per node in the policy's pool. Liveness and disks are only preferences, so they are not
+    compared (I3). Neither are the labels of the nodes that get no shard.
     """
     nodes = [node for node in snapshot.nodes() if node.takes_shards]
     zones = {node.id: node.zone() for node in nodes}
@@ -250,11 +282,14 @@ def choose_new_owners(
     down = {node for node, can in capabilities.items() if not can.is_up} - find_returning_nodes(snapshot, now)
     impaired = {node for node, can in capabilities.items() if can.is_up and not can.takes_new_shards}
     disks = {node: disk for node in zones if (disk := snapshot.disk_usage(node))}
+    above_low = {node for node, disk in disks.items() if level_of(disk)}
     failing = {node.id for node in nodes if node.copies_failed_at}
 
     relative_load = {node: load.get(node, 0) / weights[node] for node in zones}
-    zones = usable_nodes(zones, down, replicas, relative_load)
-    zones = usable_nodes(zones, impaired, replicas, relative_load)
+    zones = usable_nodes(zones, down, replicas, relative_load, unmatched=unmatched)
+    zones = usable_nodes(zones, impaired, replicas, relative_load, unmatched=unmatched)
+    zones = without_full_nodes(zones, disks, replicas)
+    zones = usable_nodes(zones, unmatched, replicas, relative_load, above_low=above_low)
     zones = nodes_with_room(zones, disks, replicas)
     zones = without_failing_nodes(zones, failing, replicas)
     return choose_group_owners(zones, replicas, snapshot.generation, load, weights, shards_per_group)

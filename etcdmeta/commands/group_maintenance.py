@@ -21,6 +21,7 @@ from etcdmeta.commands.base import (
     unchanged,
 )
 from etcdmeta.commands.group import (
+    OwnerChooser,
     add_group,
     delete_copy_progress,
     find_free_time_range,
@@ -87,21 +88,18 @@ class PrecreateShardGroups(Command):
             if (starts := _starts_to_precreate(policy, self.until, context.now))
         )
         due = list(islice(found, MAX_PRECREATED_PER_STEP + 1))
-        builder, load = TransactionBuilder(), dict(snapshot.owner_counts())
+        builder, chooser = TransactionBuilder(), OwnerChooser(snapshot, context.now)
         created: list[ShardGroup] = []
         notices: list[str] = []
         more = len(due) > MAX_PRECREATED_PER_STEP
         for policy, starts in due[:MAX_PRECREATED_PER_STEP]:
             try:
-                group = add_group(builder, context, policy, starts[0], load, is_successor=True)
+                group = add_group(builder, context, policy, starts[0], chooser, is_successor=True)
             except RecordUnreadable as unreadable:
                 notices.append(str(unreadable))
                 continue
             created.append(group)
             more = more or len(starts) > 1 or group.end < self.until
-            for shard in group.shards:
-                for owner in shard.owners:
-                    load[owner.node_id] = load.get(owner.node_id, 0) + 1
         result = {"group_ids": [group.id for group in created]}
         if not created:
             return unchanged("no shard group is due", result, notices)

@@ -36,7 +36,6 @@ from etcdmeta.commands.node import (
     Weight,
     add_node,
     change_host,
-    check_labels,
     claim_identity,
     exclude_other_spellings,
     find_node_by_identity,
@@ -45,6 +44,7 @@ from etcdmeta.commands.node import (
 )
 from etcdmeta.errors import InvalidInput, NodeAlreadyRunning, NodeExists, NodeIdentityRefused, NodeRemoved, WrongCluster
 from etcdmeta.model.entities import Node
+from etcdmeta.model.labels import check_labels
 from etcdmeta.model.names import check_node_address, is_same_address
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState

@@ -23,11 +23,12 @@ from etcdmeta.commands.base import (
     unchanged,
 )
 from etcdmeta.commands.cluster import init_cluster
+from etcdmeta.commands.node_selector_notices import describe_new_labels
 from etcdmeta.errors import InvalidInput, NodeExists, NodeNotFound, NodeOwnsShards, PlanConflict, TransitionRefused
 from etcdmeta.model.durations import HOUR
 from etcdmeta.model.entities import Node
 from etcdmeta.model.health import NodeCondition, condition_of
-from etcdmeta.model.labels import format_label_change, show_label
+from etcdmeta.model.labels import check_labels, format_label_change, show_label
 from etcdmeta.model.names import canonical_address, check_node_address, is_same_address, list_some
 from etcdmeta.model.plans import PlanState, name_kind
 from etcdmeta.model.shares import MAX_WEIGHT, MIN_WEIGHT
@@ -36,10 +37,6 @@ from etcdmeta.model.states import NodeState
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_name_ref
-
-MAX_LABELS = 64
-MAX_LABEL_BYTES = 255
-"""For the key of a label and for its value, each in UTF-8."""
 
 MAX_SHARDS_LISTED = 10
 MAX_LABELS_LISTED = 8
@@ -197,7 +194,8 @@ class UpdateNode(Command):
         if not update:
             return unchanged(f"node {node.id} already has these settings", result)
         builder.update(keys.node(node.id), node, **update)
-        return builder.build(f"changed {', '.join(sorted(update))} of node {node.id}", result)
+        notices = describe_new_labels(snapshot, node, update.get("labels", node.labels))
+        return builder.build(f"changed {', '.join(sorted(update))} of node {node.id}", result, notices=notices)
 
 
 # --- Downtime
@@ -265,7 +263,7 @@ class LabelNode(Command):
 
     Compares: ``mod(node/N)``.
     Writes: ``node/N``.
-    Result: ``node_id``.
+    Result: ``node_id``. A notice names the policies whose node selector the node starts or stops matching.
     Errors: `NodeNotFound` (also for a removed node), `InvalidInput` (an invalid label, too many labels, or one that is
     both set and removed).
     """
@@ -295,22 +293,8 @@ class LabelNode(Command):
         changes += [format_label_change(key, None) for key in dict.fromkeys(self.without) if key in before]
         listed = " ".join(changes[:MAX_LABELS_LISTED])
         more = f" and {len(changes) - MAX_LABELS_LISTED} more" if len(changes) > MAX_LABELS_LISTED else ""
-        return builder.build(f"labelled node {node.id} ({node.host}): {listed}{more}", result)
-
-
-def check_labels(labels: Mapping[str, str]) -> None:
-    """Raises `InvalidInput`."""
-    if len(labels) > MAX_LABELS:
-        raise InvalidInput(f"{len(labels)} labels are too many", value=len(labels), rule=f"at most {MAX_LABELS} labels")
-    for label in labels.items():
-        for text, part in zip(label, ("name", "value"), strict=True):
-            size = len(text.encode("utf-8", "surrogatepass"))
-            if not text.isprintable() or size > MAX_LABEL_BYTES or (part == "name" and (not text or "=" in text)):
-                raise InvalidInput(
-                    f"invalid {part} of a label: {text[:60]!r}",
-                    value=text,
-                    rule=f"printable, at most {MAX_LABEL_BYTES} bytes; a name is not empty and does not contain =",
-                )
+        notices = describe_new_labels(context.snapshot, node, after)
+        return builder.build(f"labelled node {node.id} ({node.host}): {listed}{more}", result, notices=notices)
 
 
 # --- Weights

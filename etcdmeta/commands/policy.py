@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, ClassVar, Final
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.commands.max_size_notices import describe_max_size
+from etcdmeta.commands.node_selector_notices import describe_node_selector
 from etcdmeta.commands.shard_size_notices import describe_shard_size
 from etcdmeta.errors import InvalidInput, PolicyExists, ReplicationFactorTooLow
 from etcdmeta.model.byte_sizes import MAX_SIZE, format_size_setting
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import RetentionPolicy
+from etcdmeta.model.labels import check_labels, show_node_selector
 from etcdmeta.model.names import check_name, format_policy, format_size, pluralize
+from etcdmeta.model.node_selector import NodeSelector
 from etcdmeta.model.retention import FOREVER, check_durations, normalise_group_duration
 from etcdmeta.model.shares import MAX_OWNERS_PER_GROUP, MAX_SHARDS_PER_GROUP
 from etcdmeta.model.snapshot import DatabaseView, PolicyView
@@ -38,11 +42,14 @@ class CreatePolicy(Command):
 
     ``max_size``: the bytes above which retention deletes the oldest groups (`ExpireBySize`). 0 and None as above.
 
+    ``node_selector``: the labels of the nodes that its copies prefer; empty means all nodes, and None is as above.
+    Notices say how many nodes match, and if they are too few or in one zone.
+
     Compares: ``create(db/D/name/E)=0``, ``create(db/D/info)``; for a default policy ``mod(db/D/info)`` instead.
     Writes: ``db/D/name/E``, ``rp/P/info``; for a default policy also ``db/D/info``.
     Result: ``database_id``, ``policy_id``. For the notice of a new default, see `SetDefaultPolicy`.
     Errors: `DatabaseNotFound`, `PolicyExists`, `InvalidName`, `ReplicationFactorTooLow`, `DurationTooLow`,
-    `IncompatibleDurations`, `InvalidInput` (shards per group, shard size, max size), `RecordUnreadable`.
+    `IncompatibleDurations`, `InvalidInput` (shards per group, the sizes, node selector), `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE RETENTION POLICY.
     """
 
@@ -57,6 +64,7 @@ class CreatePolicy(Command):
     shards_per_group: int | None = None
     shard_size: int | None = None
     max_size: int | None = None
+    node_selector: Mapping[str, str] | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         policy = new_policy(
@@ -67,6 +75,7 @@ class CreatePolicy(Command):
             self.shards_per_group or 0,
             self.shard_size or 0,
             self.max_size or 0,
+            self.node_selector,
         )
         database = context.snapshot.database(self.database)
         name_key = keys.policy_name(database.id, self.name)
@@ -80,8 +89,7 @@ class CreatePolicy(Command):
         builder.require_absent(name_key)
         builder.put(name_key, encode_name_ref(policy_id))
         builder.put(keys.policy_info(database.id, policy_id), encode_record(policy))
-        notices = describe_shard_size(context.snapshot, self.database, policy, None, context.now)
-        notices += describe_max_size(context.snapshot, self.database, policy, None, context.now)
+        notices = describe_new_policy(context, self.database, policy)
         if self.default:
             notices += _change_default(builder, database, policy_id)
         else:
@@ -95,10 +103,13 @@ class CreatePolicy(Command):
 
     def _check_existing(self, existing: PolicyView, policy: RetentionPolicy) -> PreparedTransaction:
         """Raises `PolicyExists` if the existing policy is not what this command asks for."""
-        has_other_shards = self.shards_per_group not in (None, existing.shards_per_group)
-        has_other_size = self.shard_size not in (None, existing.shard_size)
-        has_other_max_size = self.max_size not in (None, existing.max_size)
-        if has_other_shards or has_other_size or has_other_max_size or _settings(existing.record) != _settings(policy):
+        has_other_options = (
+            self.shards_per_group not in (None, existing.shards_per_group)
+            or self.shard_size not in (None, existing.shard_size)
+            or self.max_size not in (None, existing.max_size)
+            or self.node_selector not in (None, existing.node_selector)
+        )
+        if has_other_options or _settings(existing.record) != _settings(policy):
             raise PolicyExists(
                 f"policy {describe_policy(existing.record)} already exists in database {self.database!r}",
                 value=self.name,
@@ -124,7 +135,8 @@ class AlterPolicy(Command):
     Existing shard groups do not change. A default policy that is renamed stays the default. A new duration does not
     change the shard group duration: if the two would not fit together, give both. A ``shards_per_group`` of 0
     leaves the number to placement again, and a ``shard_size`` or ``max_size`` of 0 turns that off. A new max size
-    deletes nothing by itself: `ExpireBySize` does.
+    deletes nothing by itself: `ExpireBySize` does. A ``node_selector`` replaces the old one, and an empty one turns it
+    off. It moves no shard.
 
     Compares: ``mod(rp/P/info)``; for a new name ``mod(name/E1)`` and ``create(name/E2)=0``; for a new default
     ``mod(db/D/info)``.
@@ -132,7 +144,8 @@ class AlterPolicy(Command):
     ``db/D/info``.
     Result: ``database_id``, ``policy_id``. A notice says if longer groups keep the new durations from taking effect.
     Others say how many shards a shard size leads to, why it or the max size cannot be kept, and that the max size still
-    applies with a longer duration. For that of a new default, see `SetDefaultPolicy`.
+    applies with a longer duration. Those of a node selector also say how much is misplaced. For that of a new default,
+    see `SetDefaultPolicy`.
     Errors: `DatabaseNotFound`, `PolicyNotFound`, `PolicyExists` (the new name is taken), and those of `CreatePolicy`.
     Source: InfluxDB 1.x, ALTER RETENTION POLICY, and the rename in its meta client.
     """
@@ -149,6 +162,7 @@ class AlterPolicy(Command):
     shards_per_group: int | None = None
     shard_size: int | None = None
     max_size: int | None = None
+    node_selector: Mapping[str, str] | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         database = context.snapshot.database(self.database)
@@ -169,12 +183,7 @@ class AlterPolicy(Command):
             return unchanged(f"policy {self.name!r} already has these settings", result)
         if update:
             builder.update(keys.policy_info(database.id, policy.id), policy.record, **update)
-        altered = policy.record.model_copy(update=update)
-        if "duration" in update or "group_duration" in update:
-            notices += _describe_long_groups(policy, altered, context.now)
-        if update.keys() - {"name", "max_size"}:  # Each of the other settings can change the number of shards.
-            notices += describe_shard_size(context.snapshot, self.database, altered, policy, context.now)
-        notices += describe_max_size(context.snapshot, self.database, altered, policy, context.now)
+        notices += _describe_effects(context, policy, update)
         summary = f"altered policy {self.name!r} of database {self.database!r}: {', '.join(changed)}"
         return builder.build(summary, result, notices=notices)
 
@@ -196,6 +205,9 @@ class AlterPolicy(Command):
             "shards_per_group": shards,
             "shard_size": record.shard_size if self.shard_size is None else _check_size(self.shard_size, "shard size"),
             "max_size": record.max_size if self.max_size is None else _check_size(self.max_size, "max size"),
+            "node_selector": record.node_selector
+            if self.node_selector is None
+            else _check_selector(self.node_selector),
         }
         return {field: value for field, value in settings.items() if value != getattr(record, field)}
 
@@ -214,6 +226,30 @@ class AlterPolicy(Command):
         builder.require_absent(new_key)
         builder.delete(old_key)
         builder.put(new_key, encode_name_ref(policy.id))
+
+
+def describe_new_policy(context: CommandContext, database: str, policy: RetentionPolicy) -> list[str]:
+    """Returns the notices of a command that creates this policy."""
+    return [
+        *describe_shard_size(context.snapshot, database, policy, None, context.now),
+        *describe_max_size(context.snapshot, database, policy, None, context.now),
+        *describe_node_selector(context.snapshot, database, policy, None),
+    ]
+
+
+def _describe_effects(context: CommandContext, policy: PolicyView, update: Mapping[str, Any]) -> list[str]:
+    """Returns the notices of a command that changes these fields of a policy."""
+    snapshot, database = context.snapshot, policy.database.name
+    altered = policy.record.model_copy(update=update)
+    notices = []
+    if "duration" in update or "group_duration" in update:
+        notices += _describe_long_groups(policy, altered, context.now)
+    if update.keys() - {"name", "max_size"}:  # Each of the other settings can change the number of shards.
+        notices += describe_shard_size(snapshot, database, altered, policy, context.now)
+    notices += describe_max_size(snapshot, database, altered, policy, context.now)
+    if "node_selector" in update or "replicas" in update:
+        notices += describe_node_selector(snapshot, database, altered, policy)
+    return notices
 
 
 def _describe_long_groups(policy: PolicyView, altered: RetentionPolicy, now: int) -> list[str]:
@@ -316,6 +352,7 @@ def new_policy(
     shards_per_group: int = 0,
     shard_size: int = 0,
     max_size: int = 0,
+    node_selector: Mapping[str, str] | None = None,
 ) -> RetentionPolicy:
     """Returns a policy that follows InfluxDB's rules. It has no ids yet.
 
@@ -334,6 +371,7 @@ def new_policy(
         shards_per_group=check_shards_per_group(shards_per_group, replicas),
         shard_size=_check_size(shard_size, "shard size"),
         max_size=_check_size(max_size, "max size"),
+        node_selector=_check_selector(node_selector or {}),
     )
 
 
@@ -383,14 +421,21 @@ def _check_size(size: int, setting: str) -> int:
     return size
 
 
+def _check_selector(labels: Mapping[str, str]) -> NodeSelector:
+    """Returns the node selector with these labels. Raises `InvalidInput` if no node could have them."""
+    check_labels(labels)
+    return NodeSelector(labels)
+
+
 def describe_policy(policy: RetentionPolicy) -> str:
     """Returns the name and the settings of a policy in one line."""
     shards = f" with {pluralize(policy.shards_per_group, 'shard')}" if policy.shards_per_group else ""
     size = f", shard size {format_size(policy.shard_size)}" if policy.shard_size else ""
     limit = f", max size {format_size(policy.max_size)}" if policy.max_size else ""
+    nodes = f", node selector {show_node_selector(policy.node_selector)}" if policy.node_selector else ""
     return (
         f"{policy.name!r} (duration {policy.duration.influxql()}, replication factor {policy.replicas}, "
-        f"shard groups of {policy.group_duration.influxql()}{shards}{size}{limit})"
+        f"shard groups of {policy.group_duration.influxql()}{shards}{size}{limit}{nodes})"
     )
 
 
@@ -433,4 +478,6 @@ def _format_value(field: str, value: object) -> str:
         return "auto"
     if field in ("shard_size", "max_size") and isinstance(value, int):
         return format_size_setting(value)
+    if isinstance(value, NodeSelector):
+        return show_node_selector(value)
     return value.influxql() if isinstance(value, Duration) else repr(value)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
-from etcdmeta.commands.group import add_group, owner_node_ids, require_nodes_unchanged, update_group
+from etcdmeta.commands.group import OwnerChooser, add_group, owner_node_ids, require_nodes_unchanged, update_group
 from etcdmeta.model.group_lengths import find_rollover
 from etcdmeta.model.names import format_policy, format_size
 from etcdmeta.model.times import format_time
@@ -40,8 +40,8 @@ class RollOverShardGroup(Command):
         truncated = group.model_copy(update={"truncated_at": rollover.at})
         builder = TransactionBuilder()
         update_group(builder, truncated)
-        load = snapshot.owner_counts()
-        successor = add_group(builder, context, policy, rollover.at, load, is_successor=True, truncated=truncated)
+        chooser = OwnerChooser(snapshot, context.now)
+        successor = add_group(builder, context, policy, rollover.at, chooser, is_successor=True, truncated=truncated)
         require_nodes_unchanged(builder, snapshot, owner_node_ids(successor))
         return builder.build(
             f"shard {rollover.largest.shard_id} of {format_policy(policy.database.name, policy.name)} is full "

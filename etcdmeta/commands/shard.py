@@ -20,6 +20,7 @@ from etcdmeta.commands.base import (
     unchanged,
 )
 from etcdmeta.commands.group import require_node_unchanged
+from etcdmeta.commands.node_selector_notices import describe_misplacing_moves
 from etcdmeta.errors import (
     InvalidInput,
     NodeUnavailable,
@@ -32,6 +33,7 @@ from etcdmeta.errors import (
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress, ShardOwner
 from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
+from etcdmeta.model.plans import Move
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.start_counts import can_push
 from etcdmeta.model.states import SERVING_STATUSES, NodeState, OwnerStatus, check_owner_transition
@@ -58,7 +60,7 @@ class BeginCopy(Command):
     Compares: ``mod(group)``; ``mod(node/N)`` of both nodes, because the target may begin to drain;
     ``create(progress/…)=0``.
     Writes: ``group``, ``progress/…``.
-    Result: ``shard_id``, ``node_id``, ``attempt``.
+    Result: ``shard_id``, ``node_id``, ``attempt``. A notice says if a new owner does not match the node selector.
     Errors: `ShardNotFound`, `NodeNotFound`, `OwnerNotFound` (the source), `OwnerExists`, `NodeUnavailable`,
     `TransitionRefused` (the source does not serve or is damaged, or the group is deleted), `InvalidInput` (source and
     target are equal).
@@ -71,7 +73,9 @@ class BeginCopy(Command):
     target: int
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
-        return begin_copy(ShardEdit(context, self.shard_id), self.source, self.target)
+        edit = ShardEdit(context, self.shard_id)
+        _note_if_misplaced(edit, self.target)
+        return begin_copy(edit, self.source, self.target)
 
 
 class FinishCopy(Command):
@@ -236,6 +240,12 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
     return edit.build(summary, owner)
 
 
+def _note_if_misplaced(edit: ShardEdit, node_id: int) -> None:
+    """Adds a notice if the caller names a new owner that does not match the policy's node selector."""
+    if edit.find_owner(node_id) is None:
+        edit.notices += describe_misplacing_moves(edit.context.snapshot, [Move(edit.shard.id, to_node=node_id)])
+
+
 def _count_retries(edit: ShardEdit, owner: ShardOwner) -> int:
     """The failures of the owner so far. If their source is gone, they say nothing about the next one."""
     source = edit.find_owner(owner.source or 0)
@@ -349,6 +359,7 @@ class SetOwnerStatus(Command):
             )
         edit = ShardEdit(context, self.shard_id)
         if self.source is not None:
+            _note_if_misplaced(edit, self.node_id)
             return begin_copy(edit, self.source, self.node_id)
         owner = edit.owner(self.node_id)
         if owner.status == status:
@@ -569,6 +580,7 @@ class AssignOwner(Command):
             )
         _require_takes_shards(edit, self.node_id, "only a joined node takes shards")
         _require_no_discarded_files(edit, self.node_id)
+        _note_if_misplaced(edit, self.node_id)
         edit.shard.last_attempt += 1  # the write set gains an owner
         edit.put_owner(self.node_id, since=context.now, attempt=edit.shard.last_attempt)
         edit.record_data_loss(self.node_id, "became the owner without a copy")

@@ -14,6 +14,7 @@ from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.group_lengths import choose_length, find_growth
 from etcdmeta.model.job_nodes import list_liveness
 from etcdmeta.model.names import format_policy, format_size, name_nodes, pluralize
+from etcdmeta.model.node_preferences import NodePreferences
 from etcdmeta.model.shares import MAX_OWNERS_PER_GROUP, MAX_SHARDS_PER_GROUP
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.quoting import quote_arguments
@@ -22,7 +23,7 @@ PRACTICAL_SHARDS: Final = 100_000
 """The most shards that a cluster should have, because every process holds the metadata of all of them."""
 _YEAR: Final = 365 * DAY
 _FIRST_RELEASE: Final = (0, 7)
-"""The first release that knows the shard size and the max size."""
+"""The first release that knows the shard size, the max size and the node selector."""
 _MAX_WARNINGS: Final = 3
 
 
@@ -66,7 +67,8 @@ def warn_of_shard_sizes(snapshot: Snapshot, now: int) -> list[str]:
 def _count_new_shards(snapshot: Snapshot, settings: RetentionPolicy, now: int) -> int:
     if settings.shards_per_group or not any(node.takes_shards for node in snapshot.nodes()):
         return settings.shards_per_group or 1
-    return len(choose_new_owners(snapshot, settings.replicas, 0, {}, now))
+    unmatched = NodePreferences(snapshot.nodes()).find_unmatched(settings)
+    return len(choose_new_owners(snapshot, settings.replicas, 0, {}, now, unmatched))
 
 
 def _count_kept_shards(settings: RetentionPolicy, length: int, shard_count: int) -> int:
@@ -136,7 +138,7 @@ def _describe_fast_growth(policy_name: str, settings: RetentionPolicy, shortest_
 
 
 def find_older_nodes(snapshot: Snapshot) -> list[int]:
-    """Returns the live nodes whose agents know neither the shard size nor the max size."""
+    """Returns the live nodes whose agents know none of the shard size, the max size and the node selector."""
 
     def is_older(version: str) -> bool:
         numbers = re.match(r"([0-9]{1,9})\.([0-9]{1,9})", version)

@@ -155,6 +155,8 @@ class _Exporter:
             self._lose("policy's shard size", f"{view.database.name}.{view.name}")
         if view.max_size:
             self._lose("policy's max size", f"{view.database.name}.{view.name}")
+        if view.node_selector:
+            self._lose("policy's node selector", f"{view.database.name}.{view.name}")
         if self.dialect is Dialect.V0_9_4:
             groups = sorted(groups, key=lambda group: group.id)
             for subscription in subscriptions:

@@ -17,6 +17,7 @@ from typing import Annotated, Any, Protocol, TypeVar
 from pydantic import VERSION, AfterValidator, BaseModel, ConfigDict, Field, PlainSerializer
 
 from etcdmeta.model.durations import MINUTE, Duration
+from etcdmeta.model.node_selector import NodeSelector
 from etcdmeta.model.states import (
     OWNER_STATUSES,
     REPLICA_STATUSES,
@@ -96,6 +97,8 @@ class RetentionPolicy(Record):
 
     With a ``shard_size`` in bytes, new groups are shorter if their shards would otherwise exceed it. With a
     ``max_size`` in bytes, retention deletes the oldest groups while the policy is larger. For both, 0 means off.
+
+    The copies of its shards prefer the nodes that have all labels of the ``node_selector``. If it is empty, all do.
     """
 
     id: Id
@@ -107,6 +110,7 @@ class RetentionPolicy(Record):
     shards_per_group: int = 0
     shard_size: int = 0
     max_size: int = 0
+    node_selector: Annotated[Mapping[str, str], AfterValidator(NodeSelector), PlainSerializer(dict)] = NodeSelector()
 
     @property
     def has_short_groups(self) -> bool:

@@ -37,8 +37,10 @@ from etcdmeta.model.entities import (
     ShardGroup,
     ShardOwner,
     StorageProblem,
+    Zone,
 )
-from etcdmeta.model.names import format_size
+from etcdmeta.model.names import format_size, pluralize
+from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
 from etcdmeta.model.times import MAX_TIME
@@ -127,7 +129,7 @@ class OwnerDetails(NamedTuple):
     `COPY_STALL_TIMEOUT` although its node is not down, and does not wait for disk space. ``catching_up``: see
     `can_catch_up`; false also for a first copy to a node that is being emptied. ``database_problem``: set if its node
     is down because of its database. ``storage_problem``: the worst one that its node reports, unless the node is down.
-    ``capabilities``: what its node can do now.
+    ``capabilities``: what its node can do now. ``misplaced``: its node does not match the policy's node selector.
     """
 
     record: ShardOwner
@@ -140,6 +142,7 @@ class OwnerDetails(NamedTuple):
     database_problem: str = ""
     storage_problem: StorageProblem | None = None
     capabilities: NodeCapabilities = NodeCapabilities()
+    misplaced: bool = False
 
     @property
     def impairment(self) -> Impairment | None:
@@ -284,6 +287,11 @@ class ShardStatus(NamedTuple):
         """Whether the shard's group is marked as deleted. It is removed later."""
         return self.deleted_at is not None
 
+    @property
+    def misplaced(self) -> int:
+        """The number of its owners whose nodes do not match the policy's node selector."""
+        return sum(owner.misplaced for owner in self.owners)
+
 
 class CountedStatuses(Sequence[ShardStatus]):
     """A sequence that knows which of its shards are alike. `etcdmeta.model.shard_statuses` implements it."""
@@ -347,7 +355,8 @@ class ShardStatusBuilder:
         self._storage_problems = {node: found[0] for node, found in storage_problems.items() if reports.is_live(node)}
         self._zones = {node_id: node.zone() for node_id, node in nodes.items()}
         self._joined = {node.id for node in nodes.values() if node.takes_shards}
-        self._target_zones = {node.zone() for node in nodes.values() if node.takes_shards}
+        self._preferences = NodePreferences(nodes.values())
+        self._target_zones: dict[Unmatched, set[Zone]] = {}
         self.availability = {node_id: self._find_availability(node) for node_id, node in nodes.items()}
         self._capabilities_of = capabilities or self._derive_capabilities
 
@@ -368,22 +377,26 @@ class ShardStatusBuilder:
     def ordinary_nodes(self) -> set[int]:
         """The nodes that may be up, accept shards and have no impairment.
 
-        The status of a shard depends only on the `availability` and the zone of such a node, not on which one it is.
+        The status of a shard depends only on the `availability`, the zone and the labels of such a node, not on its id.
         """
         working = {node_id for node_id in self._joined if not self._capabilities_of(node_id).impairments}
         return working - self._down_since.keys()
+
+    def find_unmatched(self, policy: RetentionPolicy) -> Unmatched:
+        """The nodes on which a copy of the policy's shards is misplaced."""
+        return self._preferences.find_unmatched(policy)
 
     def build(self, database: str, policy: RetentionPolicy, group: ShardGroup) -> Iterator[ShardStatus]:
         """The status of each shard of a group. ``database`` is the database's name."""
         place = self._describe_group(database, policy, group)
         wanted = 0 if group.is_deleted else policy.replicas
+        unmatched = ALL_MATCH if group.is_deleted else self.find_unmatched(policy)
         for shard in group.shards:
-            owners = tuple([self._build_owner(shard, owner) for owner in shard.owners])
+            owners = tuple([self._build_owner(shard, owner, unmatched) for owner in shard.owners])
             ready = sum([owner.serves for owner in owners])
             health, reason = self._evaluate(group, owners, ready, wanted)
-            shared_zone = "" if group.is_deleted else self._find_shared_zone(owners)
-            if shared_zone and not reason:
-                reason = f"several owners are in zone {shared_zone}"
+            shared_zone = "" if group.is_deleted else self._find_shared_zone(owners, unmatched)
+            reason = reason or _describe_placement(owners, shared_zone)
             missing = self._count_missing_nodes(owners, wanted)
             yield ShardStatus(
                 shard.id,
@@ -448,7 +461,7 @@ class ShardStatusBuilder:
             impairments.append(impairment_of(problem))
         return derive_capabilities(impairments, is_joined=node_id in self._joined)
 
-    def _build_owner(self, shard: Shard, owner: ShardOwner) -> OwnerDetails:
+    def _build_owner(self, shard: Shard, owner: ShardOwner, unmatched: Unmatched) -> OwnerDetails:
         availability = self.availability.get(owner.node_id, NodeAvailability.GONE)
         capabilities = self._capabilities_of(owner.node_id)
         serves = owner.has_intact_copy and capabilities.serves_reads
@@ -474,6 +487,7 @@ class ShardStatusBuilder:
             self._database_problems.get(owner.node_id, ""),
             self._storage_problems.get(owner.node_id),
             capabilities,
+            misplaced=owner.node_id in unmatched,
         )
 
     def _count_missing_nodes(self, owners: Iterable[OwnerDetails], wanted: int) -> int:
@@ -483,8 +497,8 @@ class ShardStatusBuilder:
         holders = {o.node_id for o in owners if o.record.serves and o.availability is not NodeAvailability.GONE}
         return max(0, wanted - len(self._joined | holders))
 
-    def _find_shared_zone(self, owners: Iterable[OwnerDetails]) -> str:
-        """The zone with at least two more owners than another zone that accepts shards, or an empty text."""
+    def _find_shared_zone(self, owners: Sequence[OwnerDetails], unmatched: Unmatched) -> str:
+        """The zone with at least two more owners than another zone to which one could move, or an empty text."""
         zones = [
             self._zones[owner.node_id]
             for owner in owners
@@ -493,7 +507,16 @@ class ShardStatusBuilder:
         if len(set(zones)) == len(zones):
             return ""
         zone, count = Counter(zones).most_common(1)[0]
-        return str(zone) if any(zones.count(other) <= count - 2 for other in self._target_zones) else ""
+        # A rebalance takes no copy from a matching node to another one, but a misplaced copy may go anywhere.
+        has_misplaced = any(owner.misplaced and self._zones[owner.node_id] == zone for owner in owners)
+        target_zones = self._find_target_zones(ALL_MATCH if has_misplaced else unmatched)
+        return str(zone) if any(zones.count(other) <= count - 2 for other in target_zones) else ""
+
+    def _find_target_zones(self, unmatched: Unmatched) -> set[Zone]:
+        """The zones of the matching nodes that accept shards."""
+        if unmatched not in self._target_zones:
+            self._target_zones[unmatched] = {self._zones[node_id] for node_id in self._joined - unmatched}
+        return self._target_zones[unmatched]
 
     def _evaluate(
         self, group: ShardGroup, owners: tuple[OwnerDetails, ...], ready: int, wanted: int
@@ -581,6 +604,14 @@ class ShardStatusBuilder:
 
     def _format_time_since(self, since: int | None) -> str:
         return "" if since is None else f" for {format_seconds((self._now - since) / SECOND)}"
+
+
+def _describe_placement(owners: Iterable[OwnerDetails], shared_zone: str) -> str:
+    """What a rebalance could improve. It names no node, because shards of one kind share their reason."""
+    if shared_zone:
+        return f"several owners are in zone {shared_zone}"
+    misplaced = sum(owner.misplaced for owner in owners)
+    return f"{pluralize(misplaced, 'copy', 'copies')} misplaced" if misplaced else ""
 
 
 def is_copy_advancing(reports: NodeReports, shard: Shard, owner: ShardOwner, now: int) -> bool:
@@ -679,6 +710,7 @@ class HealthSummary(NamedTuple):
     - ``copying``: the number of running copies, ``copies``: their progress.
     - ``down``, ``unreported``: ids of nodes that are down, and of those that never reported their liveness.
     - ``databases_down``: those of ``down`` whose agent runs.
+    - ``misplaced``: the number of copies on nodes that their policy does not prefer. They do not affect the verdict.
     """
 
     verdict: Health
@@ -691,6 +723,7 @@ class HealthSummary(NamedTuple):
     down: tuple[int, ...]
     unreported: tuple[int, ...]
     databases_down: tuple[int, ...] = ()
+    misplaced: int = 0
 
 
 def summarise_health(
@@ -705,13 +738,14 @@ def summarise_health(
     The verdict is at best `unknown` if the snapshot is ``stale``, also without any shard.
     """
     counts = dict.fromkeys(Health, 0)
-    deleted = 0
+    deleted = misplaced = 0
     copies: list[OwnerDetails] = []
     for status, number in count_kinds(statuses):
         if status.is_deleted:
             deleted += number
             continue
         counts[status.health] += number
+        misplaced += number * status.misplaced
         copies += [owner for owner in status.owners if owner.status == OwnerStatus.COPYING]
     best = Health.UNKNOWN if stale else Health.OK
     return HealthSummary(
@@ -725,6 +759,7 @@ def summarise_health(
         down=_nodes_with(NodeAvailability.DOWN, availability),
         unreported=_nodes_with(NodeAvailability.UNREPORTED, availability),
         databases_down=tuple(report.node_id for report in down_databases),
+        misplaced=misplaced,
     )
 
 

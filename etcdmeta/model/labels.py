@@ -7,9 +7,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from itertools import starmap
+from typing import Final
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import ZONE_LABEL
+
+MAX_LABELS: Final = 64
+MAX_LABEL_BYTES: Final = 255
+"""For the key of a label and for its value, each in UTF-8."""
 
 _SEPARATOR = re.compile(r"(?<!\\),(?=[^,=]*=|[^,=]+-\s*(?:,|$)|\s*(?:,|$))")
 _HIDDEN_LABEL = re.compile(r"[;\s][^=;\s]+\s*=")
@@ -50,6 +56,65 @@ def parse_label_changes(changes: Iterable[str]) -> tuple[dict[str, str], tuple[s
             remedy="write zone=a,rack=1",
         )
     return values, tuple(removed)
+
+
+def to_node_selector(value: Mapping[str, str] | str | None) -> dict[str, str] | None:
+    """Converts the argument for a node selector: labels, text such as ``disk=ssd,rack=1``, or ``off``.
+
+    Raises `InvalidInput`.
+    """
+    if value is None:
+        return None
+    if isinstance(value, str):
+        return {} if value.lower() == "off" else _parse_node_selector(value)
+    if not _are_labels(value):
+        raise _invalid_node_selector(repr(value), "the names and the values of labels are strings")
+    return dict(value)
+
+
+def _are_labels(value: object) -> bool:
+    return isinstance(value, Mapping) and all(isinstance(text, str) for label in value.items() for text in label)
+
+
+def _parse_node_selector(text: str) -> dict[str, str]:
+    selector: dict[str, str] = {}
+    for name, value in _split(text):
+        # Kubernetes also has != and ==. Here they would be read as a part of the name or of the value.
+        if not name or value is None or name.endswith("!") or value.startswith("="):
+            raise _invalid_node_selector(text, "it lists labels as NAME=VALUE, and has no other operator")
+        if name in selector:
+            raise _invalid_node_selector(text, "a node must have all of its labels, so each name can be given once")
+        selector[name] = value
+    return selector
+
+
+def _invalid_node_selector(text: str, rule: str) -> InvalidInput:
+    return InvalidInput(
+        f"invalid node selector: {text[:60]!r}",
+        value=text[:60],
+        rule=rule,
+        remedy="write it as disk=ssd or disk=ssd,rack=1; off removes the setting",
+    )
+
+
+def show_node_selector(selector: Mapping[str, str]) -> str:
+    """Formats a node selector for screens and summaries: ``disk=ssd,rack=1``, or ``off`` if it is empty."""
+    return ",".join(starmap(show_label, selector.items())) or "off"
+
+
+def check_labels(labels: Mapping[str, str]) -> None:
+    """Raises `InvalidInput`."""
+    if len(labels) > MAX_LABELS:
+        raise InvalidInput(f"{len(labels)} labels are too many", value=len(labels), rule=f"at most {MAX_LABELS} labels")
+    for label in labels.items():
+        for text, part in zip(label, ("name", "value"), strict=True):
+            size = len(text.encode("utf-8", "surrogatepass"))
+            if not text.isprintable() or size > MAX_LABEL_BYTES or (part == "name" and (not text or "=" in text)):
+                raise InvalidInput(
+                    f"invalid {part} of a label: {text[:60]!r}",
+                    value=text,
+                    rule=f"printable, at most {MAX_LABEL_BYTES} bytes; a name is not empty and does not contain =",
+                )
 
 
 def format_label_change(key: str, value: str | None) -> str:

@@ -15,9 +15,19 @@ from etcdmeta.model.snapshot import Snapshot
 
 
 class ShardKinds:
-    """The kinds of one snapshot. The nodes in ``distinct`` are told apart, even if they are ordinary."""
+    """The kinds of one snapshot. The nodes in ``distinct`` are told apart, even if they are ordinary.
 
-    def __init__(self, snapshot: Snapshot, builder: ShardStatusBuilder, *, distinct: Collection[int] = ()) -> None:
+    They hold for the policies with these ``unmatched`` nodes.
+    """
+
+    def __init__(
+        self,
+        snapshot: Snapshot,
+        builder: ShardStatusBuilder,
+        *,
+        distinct: Collection[int] = (),
+        unmatched: Collection[int] = (),
+    ) -> None:
         zones = {node.id: node.zone() for node in snapshot.nodes(include_removed=True)}
         nodes_in_zone = Counter(zones.values())
         self._zones: dict[Hashable, Hashable] = dict(zones.items())
@@ -28,11 +38,12 @@ class ShardKinds:
         self._with_zone = dict(self._without_zone)
         for node_id in builder.ordinary_nodes().intersection(zones).difference(distinct):
             availability, zone = builder.availability[node_id], zones[node_id]
-            self._without_zone[node_id] = availability
-            self._with_zone[node_id] = (availability, zone) if nodes_in_zone[zone] > 1 else availability
+            stand_in: Hashable = f"{availability}, misplaced" if node_id in unmatched else availability
+            self._without_zone[node_id] = stand_in
+            self._with_zone[node_id] = (stand_in, zone) if nodes_in_zone[zone] > 1 else stand_in
         live = NodeAvailability.LIVE
         self._interchangeable = frozenset(node for node, stand_in in self._with_zone.items() if stand_in is live)
-        """Ordinary nodes that are live and alone in their zone."""
+        """Ordinary nodes that are live, match, and are alone in their zone."""
         self._kinds: dict[OwnerPattern, Hashable] = {}
 
     def split(self, patterns: ShardsByPattern) -> Mapping[Hashable, ShardsByPattern]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cache, cached_property
 from heapq import merge, nlargest, nsmallest
 from itertools import chain, filterfalse, groupby, islice, repeat
 from operator import itemgetter
@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, overload
 
 from etcdmeta.model.entities import RetentionPolicy, ShardOwner
 from etcdmeta.model.health import CountedStatuses, OwnerDetails, ShardStatus, ShardStatusBuilder, rank_by_health
+from etcdmeta.model.node_preferences import Unmatched
 from etcdmeta.model.persistentmap import PersistentMap
 from etcdmeta.model.shard_index import OwnerPattern, ShardIndex, ShardRef, ShardsByPattern, nodes_of
 from etcdmeta.model.shard_kinds import ShardKinds
@@ -109,14 +110,15 @@ class ShardStatuses(CountedStatuses):
 
         Shards that are alike share their tuple of owners.
         """
-        ordinary: dict[int, OwnerDetails] = {}
+        ordinary: dict[tuple[int, bool], OwnerDetails] = {}
 
         def on_node(owner: OwnerDetails, node_id: int) -> OwnerDetails:
             if owner.node_id == node_id:
                 return owner
-            if node_id not in ordinary:
-                ordinary[node_id] = owner._replace(record=ShardOwner(node_id=node_id))
-            return ordinary[node_id]
+            key = node_id, owner.misplaced
+            if key not in ordinary:
+                ordinary[key] = owner._replace(record=ShardOwner(node_id=node_id))
+            return ordinary[key]
 
         def with_owners(first: ShardStatus, pattern: OwnerPattern) -> ShardStatus:
             return first._replace(owners=tuple(map(on_node, first.owners, nodes_of(pattern))))
@@ -290,7 +292,11 @@ def evaluate_statuses(
     else:
         groups = PersistentMap.from_dict({group_id: snapshot.tables.groups[group_id] for group_id in group_ids})
         index = ShardIndex().updated(groups, snapshot.decoder.group_patterns)
-    shard_kinds = ShardKinds(snapshot, builder, distinct=node_ids)
+
+    @cache
+    def kinds_with(unmatched: Unmatched) -> ShardKinds:
+        return ShardKinds(snapshot, builder, distinct=node_ids, unmatched=unmatched)
+
     policies = {}
     members: defaultdict[Hashable, dict[PolicyName, ShardsByPattern]] = defaultdict(dict)
     for (database_id, policy_id, is_deleted), patterns in index.sections.items():
@@ -302,8 +308,9 @@ def evaluate_statuses(
         selected = _with_ids(patterns, shard_ids) if shard_ids else patterns
         if node_ids:
             selected = _on_nodes(snapshot, selected, frozenset(node_ids))
-        for kind, of_kind in shard_kinds.split(selected).items():
-            members[policy.replicas, is_deleted, kind][database.name, policy.name] = of_kind
+        unmatched = builder.find_unmatched(policy)
+        for kind, of_kind in kinds_with(unmatched).split(selected).items():
+            members[policy.replicas, is_deleted, unmatched, kind][database.name, policy.name] = of_kind
     kinds = _evaluate_kinds(snapshot, builder, policies, members.values())
     is_whole = group_ids is None and not (shard_ids or node_ids or include_deleted)
     return ShardStatuses(snapshot, builder, policies, kinds, is_whole=is_whole)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import Final, TypeVar
 
 from etcdmeta.model.entities import ZONE_LABEL, Node, Zone
+from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched
 from etcdmeta.model.snapshot import Snapshot
 
 K = TypeVar("K")
@@ -43,41 +44,59 @@ def find_shares(snapshot: Snapshot, zone_label: str = ZONE_LABEL) -> dict[int, f
     nodes = [node for node in snapshot.nodes() if node.takes_shards]
     weights = {node.id: weight_of(node) for node in nodes}
     zones = {node.id: node.zone(zone_label) for node in nodes}
-    owners_by_replicas: defaultdict[int, int] = defaultdict(int)
+    preferences = NodePreferences(snapshot.nodes())
+    owner_counts: defaultdict[tuple[int, Unmatched], int] = defaultdict(int)
     for (database_id, policy_id), owners in snapshot.owner_counts_by_policy().items():
-        policy = snapshot.database_by_id(database_id).policy_by_id(policy_id)
-        owners_by_replicas[max(1, policy.replicas)] += sum(owners.values())
+        policy = snapshot.database_by_id(database_id).policy_by_id(policy_id).record
+        owner_counts[max(1, policy.replicas), preferences.find_unmatched(policy)] += sum(owners.values())
     shares = dict.fromkeys(weights, 0.0)
-    for replicas, count in owners_by_replicas.items():
-        for node_id, share in shares_of_a_shard(weights, zones, replicas).items():
+    for (replicas, unmatched), count in owner_counts.items():
+        for node_id, share in shares_of_a_shard(weights, zones, replicas, unmatched).items():
             shares[node_id] += share * count / min(replicas, len(nodes))
     return shares
 
 
-def shares_of_a_shard(weights: Mapping[int, float], zones: Mapping[int, Zone], replicas: int) -> dict[int, float]:
+def shares_of_a_shard(
+    weights: Mapping[int, float], zones: Mapping[int, Zone], replicas: int, unmatched: Unmatched = ALL_MATCH
+) -> dict[int, float]:
     """Returns for each node of ``weights`` the part of a policy's shards that it should own, from 0 to 1.
 
-    The shares follow the weights, as far as two rules allow: a node has at most one copy of a shard, and the copies of
-    a shard are spread evenly over the zones. Their sum is the number of copies.
+    The shares follow the weights, as far as three rules allow: a node has at most one copy of a shard, the
+    ``unmatched`` nodes get only the copies for which the others are too few, and the copies of a shard are spread
+    evenly over the zones. Their sum is the number of copies.
     """
+    matching = {node: weight for node, weight in weights.items() if node not in unmatched}
+    others = {node: weight for node, weight in weights.items() if node in unmatched}
+    shares = dict.fromkeys(weights, 0.0)
+    shares |= _share_copies(replicas, matching, zones, taken=Counter())
+    if replicas > len(matching):
+        shares |= _share_copies(replicas - len(matching), others, zones, Counter(zones[node] for node in matching))
+    return shares
+
+
+def _share_copies(
+    wanted: int, weights: Mapping[int, float], zones: Mapping[int, Zone], taken: Counter[Zone]
+) -> dict[int, float]:
+    """Divides copies of a shard among these nodes. ``taken``: the copies that other nodes have in each zone."""
     members: defaultdict[Zone, dict[int, float]] = defaultdict(dict)
     for node, weight in weights.items():
         members[zones[node]][node] = weight
-    copies = min(replicas, len(weights))
+    copies = min(wanted, len(weights))
+
+    def count_after(rounds: int) -> dict[Zone, int]:
+        return {zone: min(max(0, rounds - taken[zone]), len(nodes)) for zone, nodes in members.items()}
 
     # Each zone has ``rounds`` copies of a shard, or as many as it has nodes. Some zones have one more.
     rounds = 0
-    while sum(min(rounds + 1, len(nodes)) for nodes in members.values()) < copies:
+    while sum(count_after(rounds + 1).values()) < copies:
         rounds += 1
-    least = {zone: min(rounds, len(nodes)) for zone, nodes in members.items()}
-    most = {zone: min(rounds + 1, len(nodes)) for zone, nodes in members.items()}
     zone_weights = {zone: sum(nodes.values()) for zone, nodes in members.items()}
 
     shares: dict[int, float] = {}
-    for zone, amount in _divide(copies, zone_weights, least, most).items():
+    for zone, amount in _divide(copies, zone_weights, count_after(rounds), count_after(rounds + 1)).items():
         nodes = members[zone]
         shares |= _divide(amount, nodes, dict.fromkeys(nodes, 0), dict.fromkeys(nodes, 1))
-    return {node: shares[node] for node in weights}
+    return shares
 
 
 def _divide(amount: float, weights: Mapping[K, float], least: Mapping[K, int], most: Mapping[K, int]) -> dict[K, float]:

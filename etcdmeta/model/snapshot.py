@@ -265,6 +265,12 @@ class Snapshot:
         """The policies of all databases that have a `PolicyView.max_size`."""
         return (policy for database in self.databases() for policy in database.policies() if policy.max_size)
 
+    def policies_with_node_selector(self) -> Iterator[PolicyView]:
+        """The policies of all databases that have a `PolicyView.node_selector`."""
+        for database_id, policy_id in sorted(self.tables.selecting_policies):
+            if self.tables.policy(database_id, policy_id) is not None:
+                yield self.database_by_id(database_id).policy_by_id(policy_id)
+
     # --- Custom records
 
     def records(self, database: str = "") -> tuple[CustomRecord, ...]:
@@ -1138,6 +1144,11 @@ class PolicyView:
     def max_size(self) -> int:
         """The bytes above which retention deletes the oldest groups, in one copy of each shard. 0 means off."""
         return self.record.max_size
+
+    @property
+    def node_selector(self) -> Mapping[str, str]:
+        """The labels of the nodes that the copies of its shards prefer. If it is empty, they use all nodes."""
+        return self.record.node_selector
 
     @property
     def is_default(self) -> bool:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence, Set
 from typing import Final, NamedTuple
 
 from etcdmeta.model.disks import HIGH_WATERMARK, DiskLevel, level_of
-from etcdmeta.model.entities import DiskUsage
+from etcdmeta.model.entities import DiskUsage, Node
+from etcdmeta.model.node_preferences import NodePreferences, count_owners_by_pool
 from etcdmeta.model.shares import find_shares, has_too_many, weight_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.disk_forecast import count_leftover_shards, has_room_for_mean_shard, is_measuring
@@ -91,22 +93,29 @@ def find_underused_nodes(snapshot: Snapshot, now: int) -> tuple[UnderusedNode, .
         return ()
     owners, shares = snapshot.owner_counts(), find_shares(snapshot)
     nodes = [node for node in snapshot.nodes() if node.takes_shards and snapshot.capabilities(node.id).is_up]
-    if not nodes:
-        return ()
-    fullest = max(nodes, key=lambda node: (owners.get(node.id, 0) - 1) / weight_of(node))
-    most = owners.get(fullest.id, 0)
     found = []
     for node in nodes:
         count, share = owners.get(node.id, 0), shares[node.id]
         if count >= UNDERUSED_PART * share or share - count < _MIN_MISSING_SHARDS:
             continue
-        if not snapshot.capabilities(node.id).takes_new_shards or node.is_in_maintenance(now):
-            continue
-        if not has_too_many(most, weight_of(fullest), count, weight_of(node)):
-            continue
-        if has_room_for_mean_shard(snapshot, node.id, fullest.id, most):
+        if snapshot.capabilities(node.id).takes_new_shards and not node.is_in_maintenance(now):
             found.append(UnderusedNode(node.id, count, share))
     if not found:
         return ()
-    relieved = find_relieved_nodes(snapshot)
-    return tuple(node for node in found if node.node_id not in relieved)
+    takers = _find_takers(snapshot, nodes, {node.node_id for node in found}) - find_relieved_nodes(snapshot)
+    return tuple(node for node in found if node.node_id in takers)
+
+
+def _find_takers(snapshot: Snapshot, nodes: Sequence[Node], candidates: Set[int]) -> set[int]:
+    """Returns the candidates that could take a shard from the fullest of the nodes with which a pool levels them."""
+    weights = {node.id: weight_of(node) for node in nodes}
+    takers = set()
+    for unmatched, owners in count_owners_by_pool(snapshot, NodePreferences(snapshot.nodes())).items():
+        for peers in (weights.keys() - unmatched, weights.keys() & unmatched):
+            fullest = max(sorted(peers), key=lambda node: (owners[node] - 1) / weights[node], default=0)
+            for node in peers & candidates:
+                if not has_too_many(owners[fullest], weights[fullest], owners[node], weights[node]):
+                    continue
+                if has_room_for_mean_shard(snapshot, node, fullest, snapshot.owner_counts()[fullest]):
+                    takers.add(node)
+    return takers

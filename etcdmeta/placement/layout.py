@@ -22,16 +22,18 @@ from typing import Final, NamedTuple
 from etcdmeta.model.catch_up import is_unwanted_copy
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
 from etcdmeta.model.disks import DiskLevel
-from etcdmeta.model.entities import ZONE_LABEL, Zone
+from etcdmeta.model.entities import ZONE_LABEL, RetentionPolicy, Zone
 from etcdmeta.model.leftover_files_rules import find_discarded
 from etcdmeta.model.moves import SETTLED_MOVE_STATES, MoveState, MoveStep, assess_move, needs_new_target
+from etcdmeta.model.node_preferences import NodePreferences, Unmatched, count_owners_by_pool
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
-from etcdmeta.model.shares import ROUNDING_ERROR, are_equal, shares_of_a_shard, weight_of
+from etcdmeta.model.shares import ROUNDING_ERROR, weight_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, REPLICA_STATUSES, SERVING_STATUSES, OwnerStatus, StoredOwnerStatus
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.placement.disk_forecast import DiskForecast
 from etcdmeta.placement.past_reliefs import find_relieved_nodes
+from etcdmeta.placement.pools import Pool
 from etcdmeta.placement.ranking import NodeLoads, Rank, Trouble
 
 NO_TARGET: Final = "no other node can take over"
@@ -85,17 +87,24 @@ class ShardPlacement:
     - ``catching_up``: the live nodes that missed writes. ``owners`` has the status that they return to.
     - ``planned_nodes``: the nodes that own the shard after all active plans and all moves of this draft.
     - ``group``: the id of the shard group; ``policy``: the ids of database and policy.
+    - ``unmatched``: the nodes on which a copy is misplaced.
     """
 
-    __slots__ = ("catching_up", "group", "owners", "planned_nodes", "policy", "shard_id")
+    __slots__ = ("catching_up", "group", "owners", "planned_nodes", "policy", "shard_id", "unmatched")
 
     def __init__(
-        self, shard_id: int, group: int, policy: tuple[int, int], owners: dict[int, StoredOwnerStatus]
+        self,
+        shard_id: int,
+        group: int,
+        policy: tuple[int, int],
+        owners: dict[int, StoredOwnerStatus],
+        unmatched: Unmatched,
     ) -> None:
         self.shard_id = shard_id
         self.group = group
         self.policy = policy
         self.owners = owners
+        self.unmatched = unmatched
         self.catching_up = _NO_NODES
         self.planned_nodes = {node for node, status in owners.items() if status != OwnerStatus.LEAVING}
 
@@ -130,10 +139,10 @@ class ClusterLayout:
     - ``relieved_nodes``: ids of the nodes whose full disk a rebalance has relieved. Other targets are preferred.
     - ``gated_nodes``: ids of the nodes whose database uses the gate.
     - ``nodes_with_discarded``: by shard id, the nodes that cannot get the shard until they have deleted its files.
-    - ``load``: owners per node; ``initial_load``: the same before the first move.
+    - ``pools``: the loads of the nodes, by `ShardPlacement.unmatched`.
+    - ``initial_load``: owners per node before the first move.
     - ``hot_groups``, ``precreated_groups``: ids of the groups that take points of the time ``now``, or of a later one.
       Both are empty without that time.
-    - ``has_shares``: whether weights or a policy's number of shards can give a node several shards of a group.
     """
 
     def __init__(
@@ -174,46 +183,41 @@ class ClusterLayout:
             for database in snapshot.databases()
             for policy in database.policies()
         }
-        self._shares_by_policy = self._find_shares()
-        self.has_shares = bool(self._shares_by_policy)
+        preferences = NodePreferences(nodes)
+        self._unmatched = {key: preferences.find_unmatched(policy) for key, policy in self._policies.items()}
         self.active_plans = ActivePlanChanges(snapshot)
-        self.loads = NodeLoads(self._read(), self.target_nodes, self.weights, self.zones)
-        self.load = self.loads.owners
+        self.pools = self._make_pools(self._read(preferences))
         self.disks = DiskForecast(
             snapshot, self.placements.values(), self._read_written_groups(), now, is_repair=is_repair
         )
         self.initial_load = self.owners_per_node()
 
-    def _find_shares(self) -> dict[tuple[int, int], dict[int, float]]:
-        """The part of a group that each target should own, for the policies for which that need not be one shard."""
-        weights = {node: self.weights[node] for node in self.target_nodes}
-        has_weights = not are_equal(weights)
-        replicas = {
-            key: policy.replicas for key, policy in self._policies.items() if has_weights or policy.shards_per_group
+    def _make_pools(self, owners: Mapping[Unmatched, Counter[int]]) -> dict[Unmatched, Pool]:
+        policies = defaultdict[Unmatched, list[RetentionPolicy]](list)
+        for key, policy in self._policies.items():
+            policies[self._unmatched[key]].append(policy)
+        return {
+            unmatched: Pool(unmatched, policies[unmatched], of_pool, self.target_nodes, self.weights, self.zones)
+            for unmatched, of_pool in owners.items()
         }
-        shares = {count: shares_of_a_shard(weights, self.zones, count) for count in set(replicas.values())}
-        return {key: shares[count] for key, count in replicas.items()}
 
-    def _read(self) -> Counter[int]:
+    def _read(self, preferences: NodePreferences) -> Mapping[Unmatched, Counter[int]]:
         """Reads the owners from the stored bytes, which is much faster than building a model of each group.
 
-        Returns the load: `Snapshot.owner_counts` without leaving owners, and with the effect of active plans.
+        Returns the load of each pool: its owners without the leaving ones, and with the effect of active plans.
         """
         tables, decode_owners = self.snapshot.tables, self.snapshot.decoder.group_placements
-        load = Counter(self.snapshot.owner_counts())
+        loads = count_owners_by_pool(self.snapshot, preferences)
         changes = self.active_plans.changes
         damaged = find_shards_served_damaged(self.snapshot)
-        policy_exists: dict[tuple[int, int], bool] = {}
         for group, row in sorted(tables.groups.items()):
             policy = row[3], row[4]
-            if policy not in policy_exists:
-                policy_exists[policy] = tables.policy(*policy) is not None
-            if not policy_exists[policy]:
-                continue
+            if (unmatched := self._unmatched.get(policy)) is None:
+                continue  # The policy was dropped.
             shards = decode_owners(row[0])
             self._shards_in_group[group] = len(shards)
             for shard_id, owners in shards:
-                placement = self.placements[shard_id] = ShardPlacement(shard_id, group, policy, owners)
+                placement = self.placements[shard_id] = ShardPlacement(shard_id, group, policy, owners, unmatched)
                 if not SERVING_STATUSES.issuperset(owners.values()):
                     self._read_catching_up(placement)
                 if shard_id in damaged:
@@ -222,11 +226,11 @@ class ClusterLayout:
                     placement.planned_nodes.discard(removed)
                     placement.planned_nodes |= {added} - {0}
                 if placement.planned_nodes != owners.keys():
-                    load.subtract(owners.keys())
-                    load.update(placement.planned_nodes)
+                    loads[unmatched].subtract(owners.keys())
+                    loads[unmatched].update(placement.planned_nodes)
                 for node in placement.planned_nodes if len(shards) > 1 else ():
                     self._owners_in_group[group, node] += 1
-        return +load  # without the nodes that have no owner left
+        return loads
 
     def _read_written_groups(self) -> dict[int, float]:
         """Finds the hot and the precreated groups. Returns the part of its time that has passed for each."""
@@ -297,34 +301,38 @@ class ClusterLayout:
 
     def wanted_owners(self, placement: ShardPlacement) -> int:
         """Returns the number of copies that the shard's policy wants."""
-        if placement.policy in self._policies:
-            return self._policies[placement.policy].replicas
-        database, policy = placement.policy
-        return self.snapshot.database_by_id(database).policy_by_id(policy).replicas
+        return self._policies[placement.policy].replicas
+
+    def pool_of(self, placement: ShardPlacement) -> Pool:
+        return self.pools[placement.unmatched]
 
     def choose_target(self, placement: ShardPlacement, removed: int = 0, excluded: Collection[int] = ()) -> int | None:
         """Chooses the node for another copy of a shard. ``removed``: the node that the copy replaces, or 0.
 
         This is the node with the best `Rank`. Returns None if no node is free, apart from the ``excluded`` ones.
         """
-        best = self.rank_best_target(placement, removed, excluded)
+        pool = self.pool_of(placement)
+        best = self.rank_best_target(placement, pool.matching, removed, excluded)
+        if best is None or best.trouble:  # Otherwise it ranks before all other nodes.
+            other = self.rank_best_target(placement, pool.others, removed, excluded)
+            best = min(filter(None, [best, other]), default=None)
         return None if best is None else best.node
 
     def rank_best_target(
         self,
         placement: ShardPlacement,
+        loads: NodeLoads,
         removed: int = 0,
         excluded: Collection[int] = (),
         *,
-        loads: NodeLoads | None = None,
         has_part: Callable[[ShardPlacement, int], bool] | None = None,
     ) -> Rank | None:
-        """The rank of the node that `choose_target` chooses. The last two replace `loads` and `has_part_of_group`."""
+        """Returns the rank of the best free target in ``loads``. ``has_part`` replaces `has_part_of_group`."""
         owners_per_zone = self.owners_per_zone(placement, removed)
         has_part = has_part or self.has_part_of_group
         size = self.disks.size_of(placement)
         best: Rank | None = None
-        for zone, targets in (loads or self.loads).targets_by_zone.items():
+        for zone, targets in loads.targets_by_zone.items():
             has_sound_node = False
             for load, node in targets:
                 has_part_of_group = has_part(placement, node)
@@ -335,6 +343,7 @@ class ClusterLayout:
                 level = self.disks.level_with(node, size)
                 rank = Rank(
                     trouble=self._find_trouble(placement, node, level),
+                    is_unmatched=node in placement.unmatched,
                     owners_in_zone=owners_per_zone.get(zone, 0),
                     is_above_low_watermark=level is not DiskLevel.BELOW_LOW,
                     was_relieved=node in self.relieved_nodes,
@@ -377,11 +386,17 @@ class ClusterLayout:
         )
 
     def choose_owner_to_remove(self, placement: ShardPlacement, candidates: Iterable[int]) -> int:
-        """Chooses the node in the zone with the most owners of the shard. Of several, the fullest one."""
-        zones = self.owners_per_zone(placement)
+        """Chooses a misplaced owner first, then one in the zone with the most owners. Of several, the fullest one."""
+        zones, pool = self.owners_per_zone(placement), self.pool_of(placement)
         return max(
             candidates,
-            key=lambda node: (zones[self.zone_of(node)], self.disks.level_with(node, 0), self.loads.load(node), node),
+            key=lambda node: (
+                node in placement.unmatched,
+                zones[self.zone_of(node)],
+                self.disks.level_with(node, 0),
+                pool.loads_of(node).load(node),
+                node,
+            ),
         )
 
     def zone_of(self, node: int) -> Zone:
@@ -395,9 +410,11 @@ class ClusterLayout:
     def has_part_of_group(self, placement: ShardPlacement, node: int) -> bool:
         """Whether a target owns as many other shards of the same group as it should."""
         owned = self._owners_in_group.get((placement.group, node), 0)
-        shares = self._shares_by_policy.get(placement.policy)
-        if shares is None or owned <= 0:
-            return owned > 0
+        if owned <= 0:
+            return False
+        shares = self.pool_of(placement).shares.get(placement.policy)
+        if shares is None:
+            return True
         return owned + ROUNDING_ERROR >= shares[node] * self._shards_in_group[placement.group]
 
     def lacks_space(self) -> bool:
@@ -407,7 +424,11 @@ class ClusterLayout:
 
     def owners_per_node(self) -> dict[int, int]:
         """Returns the load of all nodes that own shards or could get some."""
-        return {node: self.load[node] for node in sorted({*self.load, *self.target_nodes})}
+        load = Counter(dict.fromkeys(self.target_nodes, 0))
+        for pool in self.pools.values():
+            load.update(pool.matching.owners)
+            load.update(pool.others.owners)
+        return dict(sorted(load.items()))
 
     # --- What planners change
 
@@ -431,7 +452,7 @@ class ClusterLayout:
             self._change_load(placement, added, 1)
 
     def _change_load(self, placement: ShardPlacement, node: int, change: int) -> None:
-        self.loads.change(node, change)
+        self.pool_of(placement).loads_of(node).change(node, change)
         self.disks.change_owner(placement, node, change)
         self._owners_in_group[placement.group, node] += change
 

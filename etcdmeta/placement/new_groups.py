@@ -27,20 +27,33 @@ memory. A node that is too light for one shard in each group gets one in some gr
 
 
 def usable_nodes(
-    zones: Mapping[int, Zone], down: Collection[int], replicas: int, load: Mapping[int, float]
+    zones: Mapping[int, Zone],
+    down: Collection[int],
+    replicas: int,
+    load: Mapping[int, float],
+    *,
+    unmatched: Collection[int] = (),
+    above_low: Collection[int] = (),
 ) -> dict[int, Zone]:
     """Returns the part of ``zones`` that a new group uses: the nodes that are not down.
 
     If they are fewer than ``replicas``, just enough others are added, so that each shard has an owner on each node that
     is up. If all nodes are down, none is preferred.
 
-    Nodes with another impairment are avoided in the same way, by passing them as ``down``.
+    Other nodes are avoided in the same way, by passing them as ``down``: impaired, full and unmatched ones.
+    ``unmatched``, ``above_low``: the nodes that `Rank` puts behind others for their labels or their disks.
     """
     usable = {node: zone for node, zone in zones.items() if node not in down} or dict(zones)
     while len(usable) < min(replicas, len(zones)):
         per_zone = Counter(usable.values())
         best = min(
-            Rank(owners_in_zone=per_zone[zone], load=load.get(node, 0), node=node)
+            Rank(
+                is_unmatched=node in unmatched,
+                owners_in_zone=per_zone[zone],
+                is_above_low_watermark=node in above_low,
+                load=load.get(node, 0),
+                node=node,
+            )
             for node, zone in zones.items()
             if node not in usable
         )
@@ -48,17 +61,21 @@ def usable_nodes(
     return dict(sorted(usable.items()))
 
 
-def nodes_with_room(zones: Mapping[int, Zone], disks: Mapping[int, DiskUsage], replicas: int) -> dict[int, Zone]:
-    """Leaves out the nodes above a watermark, unless the copies of a shard need them. Then the emptiest ones stay.
+def without_full_nodes(zones: Mapping[int, Zone], disks: Mapping[int, DiskUsage], replicas: int) -> dict[int, Zone]:
+    """Leaves out the nodes above the high watermark, unless a shard's copies need them. Then the emptiest ones stay.
 
     ``disks`` lacks the nodes whose usage is unknown. They take part.
     """
-    fractions = {node: disk.fraction for node, disk in disks.items()}
     above_high = {node for node, disk in disks.items() if level_of(disk) is DiskLevel.ABOVE_HIGH}
-    zones = usable_nodes(zones, above_high, replicas, fractions)
+    return usable_nodes(zones, above_high, replicas, {node: disk.fraction for node, disk in disks.items()})
+
+
+def nodes_with_room(zones: Mapping[int, Zone], disks: Mapping[int, DiskUsage], replicas: int) -> dict[int, Zone]:
+    """Leaves out the nodes above the low watermark, unless the copies of a shard or their zones need them."""
+    fractions = {node: disk.fraction for node, disk in disks.items()}
     above_low = {node for node in zones if level_of(disks.get(node))}
     if not above_low or len(above_low) == len(zones):
-        return zones
+        return dict(zones)
 
     # Choosing the owners of one shard shows which of these nodes are needed.
     owners: set[int] = set()

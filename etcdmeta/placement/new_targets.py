@@ -15,15 +15,15 @@ from etcdmeta.model.retargeting import (
     find_retargeting,
 )
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.placement.layout import ClusterLayout
+from etcdmeta.placement.layout import ClusterLayout, ShardPlacement
 
 
 def choose_new_targets(snapshot: Snapshot, plan_id: int, lost: Collection[int] = ()) -> dict[int, int]:
     """Chooses other targets for the moves of a plan that need them, by number of the move.
 
     ``lost``: nodes that are down or unreachable, and for which the plan no longer waits. The target is 0 if the move
-    has lost its purpose: the shard has enough owners without it, or its old owner may stay and is needed, or is in a
-    better zone than any free node. Moves for which no node is free are left out.
+    has lost its purpose: the shard has enough owners without it, or its old owner may stay and is needed, or is a
+    better place than any free node, by its labels or its zone. Moves for which no node is free are left out.
     """
     plan = snapshot.find_plan(plan_id)
     return {} if plan is None else choose_targets_for(snapshot, plan, find_retargetings(snapshot, plan, lost))
@@ -70,17 +70,27 @@ def choose_targets_for(snapshot: Snapshot, plan: MovePlan, changes: Mapping[int,
         target = layout.choose_working_target(placement, old, excluded)
         if cause is RetargetCause.TARGET_FULL and target and not layout.disks.fits(placement, target):
             target = None
-        zones = layout.owners_per_zone(placement, old)
         old_owner = snapshot.shard(move.shard_id).owner(old)
         may_stay = old in layout.target_nodes and old_owner is not None and old_owner.has_intact_copy
         is_surplus = not from_node and len(placement.planned_nodes) >= layout.wanted_owners(placement)
-        is_worse = target and zones[layout.zone_of(target)] > zones[layout.zone_of(old)]
+        is_worse = target and _is_worse_than_staying(layout, placement, move, target)
         if is_surplus or (may_stay and (is_worse or cause is RetargetCause.OWNER_NEEDED)):
             targets[number] = 0
         elif target:
             targets[number] = target
             layout.change_owners(placement, old, target)
     return targets
+
+
+def _is_worse_than_staying(layout: ClusterLayout, placement: ShardPlacement, move: Move, target: int) -> bool:
+    """Whether the copy should rather stay on its old owner than go to this new target."""
+    old, unmatched = move.from_node, placement.unmatched
+    if target in unmatched and move.to_node not in unmatched:
+        return True  # The move was meant to leave the copy on a matching node.
+    if old in unmatched and target not in unmatched:
+        return False
+    zones = layout.owners_per_zone(placement, old)
+    return zones[layout.zone_of(target)] > zones[layout.zone_of(old)]
 
 
 def _find_against_purpose(layout: ClusterLayout, plan: MovePlan, move: Move) -> set[int]:

@@ -215,9 +215,9 @@ def plan_repair(
 ) -> PlanDraft:
     """Replaces lost copies: those that have failed, and those on nodes that are down, unreachable or removed.
 
-    A failed copy on a live node is copied to the same node again, unless it keeps failing. Other lost copies go to
-    other nodes. If a shard has fewer owners than its policy wants, more are added. An owner that catches up on a live
-    node is only lost if it keeps failing, or if the node takes no writes.
+    A failed copy on a live node is copied to the same node again, unless it keeps failing, or is misplaced and has a
+    better place. Other lost copies go to other nodes. If a shard has fewer owners than its policy wants, more are
+    added. An owner that catches up on a live node is only lost if it keeps failing, or if the node takes no writes.
 
     ``shards``: only these. ``is_due``: gets the ids of shard and node for each lost copy, with node 0 for missing
     owners. If it returns False, that is not repaired. ``now``: nodes that are in maintenance then keep their copies.
@@ -305,6 +305,8 @@ def _restore_owner(
         layout.add_move(placement, node, 0)
         return set()
     has_other_room = target is not None and layout.disks.fits(placement, target)
+    if has_other_room and target is not None and _is_better_place(layout, placement, node, target):
+        owner = None  # The copy must be made anew, and on this node it would be misplaced.
     if owner is not None and not (owner.keeps_failing_by_itself and (target or owner.is_catching_up)):
         has_room = not bytes_missing(layout.snapshot, Move(placement.shard_id, to_node=node))
         if has_room or not (has_other_room or only_what_fits):
@@ -318,6 +320,12 @@ def _restore_owner(
         return set()
     layout.add_move(placement, node, target)
     return {target}
+
+
+def _is_better_place(layout: ClusterLayout, placement: ShardPlacement, node: int, target: int) -> bool:
+    """Whether the node's copy is misplaced, and the target is a matching node to which a copy can succeed."""
+    is_sound = target not in layout.troubled_nodes and target not in layout.failing_nodes
+    return is_sound and node in placement.unmatched and target not in placement.unmatched
 
 
 def _add_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int, only_what_fits: bool = False) -> None:
@@ -336,7 +344,7 @@ def _add_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int, o
 
 
 def _remove_surplus_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int) -> None:
-    """Removes owners beyond the wanted number. First those that do not serve, then those with an impairment."""
+    """Removes owners beyond the wanted number. First those that do not serve, then impaired, then misplaced ones."""
     while len(placement.planned_nodes) > wanted:
         if placement.catching_up:
             layout.leave_out(placement, f"node {min(placement.catching_up)} is catching up; try again afterwards")

@@ -13,7 +13,7 @@ from etcdmeta.model.shares import has_too_many
 
 
 class Trouble(IntEnum):
-    """Why a node gets a copy only if no other node can take it, even at the cost of the spread over the zones."""
+    """Why a node gets a copy only if no other node can take it, even at the cost of the node selector and the zones."""
 
     NONE = 0
     ABOVE_HIGH_WATERMARK = 1
@@ -24,6 +24,7 @@ class Trouble(IntEnum):
 class Rank(NamedTuple):
     """How well a node suits another copy of a shard. The lowest rank wins, so an earlier field counts more.
 
+    - ``is_unmatched``: the node lacks a label of the policy's node selector, so the copy would be misplaced.
     - ``owners_in_zone``: how many owners of the shard are in the node's zone already.
     - ``is_above_low_watermark``: this counts less than the zones, because such a disk still has room, while two copies
       in one zone can fail together.
@@ -37,6 +38,7 @@ class Rank(NamedTuple):
     """
 
     trouble: Trouble = Trouble.NONE
+    is_unmatched: bool = False
     owners_in_zone: int = 0
     is_above_low_watermark: bool = False
     was_relieved: bool = False

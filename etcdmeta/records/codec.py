@@ -229,6 +229,11 @@ def decode_record(model: type[R], row: Row | PolicyChildRow, ids: Iterable[int |
     return model(stored=row[0], mod_revision=row[1], create_revision=row[2], **fields)
 
 
+def has_node_selector(value: bytes) -> bool:
+    """Whether a stored retention policy has a node selector. This builds no model."""
+    return bool(pb.RetentionPolicy.FromString(value).node_selector)
+
+
 _PARTS: dict[type[Message], type[FrozenModel]] = {
     pb.ClockReport: ClockReport,
     pb.DiskUsage: DiskUsage,

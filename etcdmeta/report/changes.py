@@ -9,6 +9,7 @@ from etcdmeta.model.byte_sizes import format_size_setting
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import CopyProgress, Liveness, Node, Record, Shard, ShardGroup, ShardOwner
 from etcdmeta.model.jobs import JobRecord
+from etcdmeta.model.labels import show_node_selector
 from etcdmeta.model.liveness_reports import has_other_problems
 from etcdmeta.model.names import format_size, mask_destination
 from etcdmeta.model.times import format_time
@@ -179,6 +180,8 @@ def _format_value(name: str, value: Any) -> str:
         return format_time(value)
     if isinstance(value, int) and name in ("shard_size", "max_size"):
         return format_size_setting(value)
+    if name == "node_selector":
+        return show_node_selector(value)
     if isinstance(value, tuple):
         return ",".join(map(mask_destination if name == "destinations" else str, value))
     return str(dict(value)) if hasattr(value, "items") else str(value)

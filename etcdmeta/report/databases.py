@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from etcdmeta.model.byte_sizes import format_size_setting
 from etcdmeta.model.entities import ContinuousQuery, Subscription
+from etcdmeta.model.labels import show_node_selector
 from etcdmeta.model.max_size import find_oldest_time, measure_usage
 from etcdmeta.model.names import format_policy, mask_destination, quote_name
 from etcdmeta.model.persistentmap import EMPTY_MAP
@@ -96,6 +97,7 @@ class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
     ``usedBytes``: what it uses of that max size; null without one, or if the size of any shard is unknown.
     ``minUsedBytes``: the sum of the shards that are known; null without a max size.
     ``oldestTime``: the start of its oldest shard group; null if it has none.
+    ``nodeSelector``: the labels of the nodes that its copies prefer; empty if it uses all nodes.
     """
 
     id: Id
@@ -115,6 +117,7 @@ class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
     used_bytes: int | None = None
     min_used_bytes: int | None = None
     oldest_time: Time | None = None
+    node_selector: Mapping[str, str] = {}
 
 
 def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
@@ -122,6 +125,7 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
     are_all_automatic = not any(item.shards_per_group for item in items)
     has_sizes = any(item.shard_size_bytes for item in items)
     has_max_sizes = any(item.max_size_bytes for item in items)
+    has_selectors = any(item.node_selector for item in items)
     return Listing(
         PolicyItem,
         items,
@@ -133,7 +137,7 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
                 "SHARD DURATION",
                 lambda item: item.shard_group_duration.influxql(),
                 right=True,
-                wide=has_sizes and has_max_sizes,  # All three would not fit into 80 columns.
+                wide=has_sizes + has_max_sizes + has_selectors > 1,  # Otherwise they would not fit into 80 columns.
             ),
             Column("REPLICAS", lambda item: item.replicas, right=True),
             Column("GROUPS", lambda item: item.shard_groups, right=True),
@@ -145,6 +149,7 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
             Column(
                 "MAX SIZE", lambda item: format_size_setting(item.max_size_bytes), right=True, wide=not has_max_sizes
             ),
+            Column("NODES", _format_nodes, can_shorten=True, wide=not has_selectors),
             Column("OLDEST", _format_oldest, wide=True),
             Column("SUBSCRIPTIONS", lambda item: item.subscriptions, right=True, wide=True),
             Column("ID", lambda item: item.id, right=True, wide=True),
@@ -154,6 +159,10 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
 
 def _format_used(item: PolicyItem) -> str | None:
     return None if item.min_used_bytes is None else format_size_cell(item.used_bytes, item.min_used_bytes)
+
+
+def _format_nodes(item: PolicyItem) -> str:
+    return show_node_selector(item.node_selector) if item.node_selector else "all"
 
 
 def _format_oldest(item: PolicyItem) -> str | None:
@@ -177,6 +186,7 @@ def make_policy_item(view: PolicyView) -> PolicyItem:
         used_bytes=None if used is None else used.bytes,
         min_used_bytes=None if used is None else used.min_bytes,
         oldest_time=find_oldest_time(view),
+        node_selector=dict(view.node_selector),
     )
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import cache
 from typing import NamedTuple
 
 from etcdmeta.commands.group import choose_new_owners
 from etcdmeta.model.names import format_policy, name_nodes, pluralize
+from etcdmeta.model.node_preferences import NodePreferences, Unmatched, count_owners_by_pool
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import Advice, find_target_nodes
@@ -17,7 +18,7 @@ _MAX_POLICIES_NAMED = 3
 
 
 class IdleNodes(NamedTuple):
-    """These nodes own no shard of the policy's group that ends at ``until``. A new group would use more nodes."""
+    """These nodes own no shard of the policy's group that ends at ``until``. A new one would use more that match."""
 
     policy: str
     node_ids: tuple[int, ...]
@@ -32,21 +33,28 @@ def find_idle_nodes(snapshot: Snapshot, now: int) -> list[IdleNodes]:
     if not _can_create_groups(snapshot) or any(plan.is_active for plan in snapshot.plans()):
         return []
     targets = set(filter(snapshot.is_live, find_target_nodes(snapshot)))
+    preferences = NodePreferences(snapshot.nodes())
 
     @cache
-    def place(replicas: int, shards_per_group: int, *, with_load: bool) -> set[int]:
-        load = snapshot.owner_counts() if with_load else {}
-        return set[int]().union(*choose_new_owners(snapshot, replicas, shards_per_group, load, now))
+    def count_loads() -> Mapping[Unmatched, Mapping[int, int]]:
+        return count_owners_by_pool(snapshot, preferences)
+
+    @cache
+    def place(replicas: int, shards_per_group: int, unmatched: Unmatched, *, with_load: bool) -> set[int]:
+        load = count_loads()[unmatched] if with_load else {}
+        shards = choose_new_owners(snapshot, replicas, shards_per_group, load, now, unmatched)
+        return set[int]().union(*shards) - unmatched
 
     def check(policy: PolicyView, group_id: int) -> IdleNodes | None:
         stored = snapshot.tables.groups[group_id][0]
-        current = snapshot.decoder.count_owners([stored]).keys()
-        idle = targets - current
+        unmatched = preferences.find_unmatched(policy.record)
+        current = snapshot.decoder.count_owners([stored]).keys() - unmatched
+        idle = targets - unmatched - current
         if not idle:
             return None
-        if len(place(policy.replicas, policy.shards_per_group, with_load=False)) <= len(current):
+        if len(place(policy.replicas, policy.shards_per_group, unmatched, with_load=False)) <= len(current):
             return None  # Only the loads could add a node: a light one, which by design gets a shard in some groups.
-        new = place(policy.replicas, policy.shards_per_group, with_load=True)
+        new = place(policy.replicas, policy.shards_per_group, unmatched, with_load=True)
         if idle.isdisjoint(new):
             return None
         shards = snapshot.decoder.group_placements(stored)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
+from etcdmeta.model.node_preferences import make_unmatched_lookup
 from etcdmeta.model.plans import Move, MovePlan
 from etcdmeta.model.shares import find_shares, weight_of
 from etcdmeta.model.snapshot import Snapshot
@@ -19,8 +20,8 @@ class NodeBalanceItem(Item):
     """Number of owners on one node, before and after the plan.
 
     - ``host``, ``weight``: null if the node has no record.
-    - ``share``: how many owners it should have, by the weights, zones and replicas. Null if it takes no shards,
-      and before the start of a plan that drains a node.
+    - ``share``: how many owners it should have, by the weights, zones, replicas and node selectors. Null if it takes
+      no shards, and before the start of a plan that drains a node.
     - ``hotChange``: how many copies of hot shards it gains; negative if it loses them.
     - ``diskUsedPercent``, ``diskLevel``: as in `node list`.
     - ``wasRelieved``: a rebalance took shards off its full disk, so later ones do not fill it up to its share.
@@ -53,6 +54,8 @@ class BalanceItem(Item):
     """Number of owners per node and zone, before and after the plan.
 
     ``least…`` and ``most…``: the smallest and the largest number on a node that takes shards.
+    ``misplacedMoved``: how many misplaced copies the plan moves to matching nodes. Null if the plan has ended, or if no
+    policy has a node selector.
     """
 
     nodes: list[NodeBalanceItem]
@@ -61,13 +64,15 @@ class BalanceItem(Item):
     most_before: int
     least_after: int
     most_after: int
+    misplaced_moved: int | None = None
 
 
-def describe_balance(snapshot: Snapshot, plan: MovePlan, moves: Iterable[Move], zone_label: str) -> BalanceItem:
+def describe_balance(snapshot: Snapshot, plan: MovePlan, moves: Collection[Move], zone_label: str) -> BalanceItem:
     """``moves``: those of the plan. They are not read if it has ended."""
     nodes = [_describe_node(snapshot, plan, node_id, zone_label) for node_id in sorted({*plan.before, *plan.after})]
     if not plan.has_ended:
         nodes = _add_outlook(snapshot, nodes, _scale_shares(snapshot, plan, zone_label), moves)
+    has_selectors = not plan.has_ended and any(snapshot.policies_with_node_selector())
     before = measure_balance(snapshot, plan.before, zone_label=zone_label)
     after = measure_balance(snapshot, plan.after, zone_label=zone_label)
     return BalanceItem(
@@ -82,6 +87,7 @@ def describe_balance(snapshot: Snapshot, plan: MovePlan, moves: Iterable[Move], 
         most_before=before.max_owners,
         least_after=after.min_owners,
         most_after=after.max_owners,
+        misplaced_moved=count_corrections(snapshot, moves) if has_selectors else None,
     )
 
 
@@ -124,6 +130,13 @@ def _scale_shares(snapshot: Snapshot, plan: MovePlan, zone_label: str) -> dict[i
         return {}  # the shares change when the plan starts, because its subjects then stop taking shards
     planned_owners, present_owners = sum(plan.after[node_id] for node_id in shares), sum(shares.values())
     return {node_id: share * planned_owners / (present_owners or 1) for node_id, share in shares.items()}
+
+
+def count_corrections(snapshot: Snapshot, moves: Iterable[Move]) -> int:
+    """How many of these moves take a misplaced copy to a matching node."""
+    unmatched_of = make_unmatched_lookup(snapshot)
+    pairs = ((move, unmatched_of(move.shard_id)) for move in moves if move.to_node)
+    return sum(move.from_node in unmatched and move.to_node not in unmatched for move, unmatched in pairs)
 
 
 def count_hot_changes(snapshot: Snapshot, moves: Iterable[Move]) -> Counter[int]:

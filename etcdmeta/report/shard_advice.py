@@ -34,6 +34,7 @@ from etcdmeta.report.data_loss_advice import (
     was_deleted_for_size,
 )
 from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
+from etcdmeta.report.misplaced import advise_rebalance
 from etcdmeta.report.node_advice import advise_on_down_nodes
 from etcdmeta.report.repair_advice import advise_on_space_for_repair
 
@@ -75,6 +76,8 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         advice += _correct_owners(snapshot, status, targets, now)
         advice += wait_for_copies(status)
         advice += _advise_on_draining_owners(snapshot, status, targets)
+        if status.health is Health.OK:
+            advice += advise_rebalance(snapshot, [status])
 
     if advice or status.health is Health.OK:
         return advice
@@ -100,9 +103,7 @@ def _correct_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int], 
     """For a shard that no plan moves: remove a surplus owner, or else repair, or else copy to the failed owners."""
     shard, sources = status.shard_id, list_serving_owners(status)
     if status.health is Health.SURPLUS:
-        # An owner with an impairment goes first. Otherwise the one added last is the least likely to be in use.
-        unwanted = next((node for node in sources if snapshot.capabilities(node).impairment), sources[-1])
-        return [Advice(f"etcdmeta shard remove-owner {shard} {unwanted}")]
+        return [Advice(f"etcdmeta shard remove-owner {shard} {_choose_surplus_owner(snapshot, status)}")]
     if is_repairable(status, targets):
         if lack_of_space := advise_on_space_for_repair(snapshot, now, {shard}):
             return lack_of_space
@@ -111,6 +112,14 @@ def _correct_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int], 
         return []
     failed = [owner.node_id for owner in status.owners if owner.has_failed and owner.node_id in targets]
     return [Advice(f"etcdmeta shard copy {shard} --from {sources[0]} --to {node}") for node in failed]
+
+
+def _choose_surplus_owner(snapshot: Snapshot, status: ShardStatus) -> int:
+    """An impaired owner goes first, then a misplaced one. Otherwise the one added last is least likely to be in use."""
+    serving = list_serving_owners(status)
+    impaired = [node for node in serving if snapshot.capabilities(node).impairment]
+    misplaced = [owner.node_id for owner in status.owners if owner.misplaced and owner.node_id in serving]
+    return next(iter(impaired or misplaced), serving[-1])
 
 
 def _describe_when_to_repair(status: ShardStatus) -> str:

@@ -47,6 +47,7 @@ from etcdmeta.report.advice import Advice, without_repeats
 from etcdmeta.report.data_loss_advice import is_served_only_damaged
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.listing import Listing
+from etcdmeta.report.misplaced import explain_misplaced
 from etcdmeta.report.node_problems import ReportedProblem, find_problems_of_shard
 from etcdmeta.report.plan_troubles import find_plan_troubles
 from etcdmeta.report.printed_commands import add_connection_flags
@@ -218,6 +219,7 @@ def explain_shard(
             _describe_shard(status),
             *_explain_health(status),
             *_explain_damage(status),
+            *explain_misplaced(snapshot, status),
             *(f"Problem: {reported.describe()}." for reported in problems),
             *map(_describe_data_loss, losses),
         ],

@@ -53,6 +53,7 @@ class ShardOwnerItem(Item):
       last two may ``serves`` be true.
     - ``sizeBytes``: what this copy takes on its node's disk; null if that is unknown.
     - ``impairment``: null, or why its node only half works: unreachable, or the kind of a storage problem.
+    - ``misplaced``: its node does not match the node selector of the policy.
     """
 
     node_id: Id
@@ -70,6 +71,7 @@ class ShardOwnerItem(Item):
     storage_problem: str | None = Field(default=None, validation_alias=AliasPath("storage_problem", "kind"))
     size_bytes: int | None = None
     impairment: str | None = None
+    misplaced: bool = False
 
 
 class ShardStatusItem(Item, kind="ShardStatusList", plural="shards"):
@@ -207,6 +209,7 @@ def summary_json(summary: HealthSummary) -> dict[str, Any]:
         "byHealth": {str(health): summary.by_health.get(health, 0) for health in reversed(Health)},
         "deleted": summary.deleted,
         "copying": summary.copying,
+        "misplaced": summary.misplaced,
         "copyFraction": _round(summary.copies.fraction),
         "copyBytesPerSecond": summary.copies.bytes_per_second,
         "copySecondsLeft": _round(summary.copies.seconds_left),

@@ -48,11 +48,12 @@ PROBLEM_NAMES = {
     "copying": "copy in progress",
     "surplus": "more owners than wanted",
     "zone": "several owners in the same zone",
+    "misplaced": "a copy is misplaced",
 }
 """Kinds of problems, as they are shown. The keys are also in the JSON."""
 
 _HALTED_COPIES = frozenset({"stalled", "no space"})
-_MINOR_PROBLEMS = frozenset({"copying", "zone"})
+_MINOR_PROBLEMS = frozenset({"copying", "zone", "misplaced"})
 _OWNER_PROBLEMS = frozenset({"down", "gone", "failed", "unknown", CATCHING_UP, DAMAGED})
 _MAX_NAMES = 4
 _MAX_BRIEF_LINES = 3
@@ -101,6 +102,8 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
     """Return (kind, node id or 0, reason or "") for each problem. Problems of owners hide those of the whole shard."""
     if status.shared_zone:
         yield "zone", 0, ""
+    if status.misplaced:
+        yield "misplaced", 0, ""
     for owner in status.owners:
         if owner.stalled and not status.is_deleted:
             yield "stalled", owner.node_id, ""

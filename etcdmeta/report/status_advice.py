@@ -20,6 +20,7 @@ from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import CHECK_ETCD, WATCH_COPIES, Advice, find_target_nodes
 from etcdmeta.report.copy_advice import advise_on_catching_up, advise_on_missing_space, cancel_copy
 from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
+from etcdmeta.report.misplaced import advise_on_misplaced
 from etcdmeta.report.node_advice import advise_on_down_nodes
 from etcdmeta.report.repair_advice import advise_on_space_for_repair, is_repair_left_to_plans
 from etcdmeta.report.shard_advice import (
@@ -61,7 +62,7 @@ def advise_on_shards(
     advice += _cancel_first_stalled_copy(snapshot, samples)
     advice += _advise_on_first_lack_of_nodes(unhealthy)
     advice += advise_on_catching_up(snapshot, unhealthy, max_nodes)
-    advice += _choose_next_screen(samples)
+    advice += _choose_next_screen(samples) or advise_on_misplaced(snapshot, samples)
     is_any_absent = bool(down) or any(map(list_unreachable_owners, samples))
     advice += _advise_on_repair(snapshot, unhealthy, now, is_any_absent=is_any_absent)
     if advice and not filtered:

@@ -12,6 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from etcdmeta.cache.builder import SnapshotLoader
+from etcdmeta.commands.node_selector_notices import warn_of_node_selectors
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored
 from etcdmeta.model.health import Health, NodeCondition, ShardStatus, condition_of
 from etcdmeta.model.names import name_nodes, pluralize
@@ -275,6 +276,12 @@ def _idle_nodes(facts: Facts) -> Iterator[Trouble]:
         yield Trouble(TroubleKind.PLACEMENT, Health.OK, "", truncate, Screen.SHARD_STATUS)
 
 
+def _node_selectors(facts: Facts) -> Iterator[Trouble]:
+    """Names the selectors that cannot be kept. Only a warning, because other nodes take the copies."""
+    for words in warn_of_node_selectors(facts.snapshot) if facts.health else ():
+        yield Trouble(TroubleKind.PLACEMENT, Health.OK, words)
+
+
 def _underused_nodes(facts: Facts) -> Iterator[Trouble]:
     """Only if nothing else counts. Shards that are not ok need the copies first, and the lines of the screen."""
 
@@ -394,6 +401,7 @@ _FINDERS = (
     _copies,
     _plans,
     _jobs,
+    _node_selectors,
     _idle_nodes,
     _underused_nodes,
     _warnings,

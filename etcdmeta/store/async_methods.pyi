@@ -258,13 +258,14 @@ class AsyncMethods:
         shards_per_group: int | None = None,
         shard_size: AnySize | None = None,
         max_size: AnySize | None = None,
+        node_selector: Mapping[str, str] | str | None = None,
         timeout: float | None = None,
     ) -> DatabaseView:
         """Create a database and its default retention policy.
 
         The policy is named ``autogen`` and keeps data forever, in one replica, unless the arguments say otherwise. If
         the database exists, it is returned, provided that the arguments match it. The name alone always does. Raises
-        `InvalidName`, `DatabaseExists`. For ``shards_per_group`` and the two sizes, see `create_policy`.
+        `InvalidName`, `DatabaseExists`. For the other settings of the policy, see `create_policy`.
         """
 
     async def drop_database(self, name: str, *, timeout: float | None = None) -> Outcome:
@@ -282,6 +283,7 @@ class AsyncMethods:
         shards_per_group: int | None = None,
         shard_size: AnySize | None = None,
         max_size: AnySize | None = None,
+        node_selector: Mapping[str, str] | str | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Create a retention policy, or return the existing one if the arguments match it.
@@ -290,8 +292,9 @@ class AsyncMethods:
         time range of a shard group; by default it follows from the duration. ``shards_per_group``: the number of shards
         in each new group; by default, or with 0, as many as the nodes and their weights need. ``shard_size``:
         bytes, or text such as ``"1GiB"``; new groups are then short enough that their shards stay below it.
-        ``max_size``: written likewise; retention deletes the oldest groups while the policy is larger. Raises
-        `DatabaseNotFound`, `PolicyExists`.
+        ``max_size``: written likewise; retention deletes the oldest groups while the policy is larger.
+        ``node_selector``: labels, or text such as ``"disk=ssd"``; the copies prefer the nodes that have all of them.
+        Raises `DatabaseNotFound`, `PolicyExists`.
         """
 
     async def alter_policy(
@@ -307,6 +310,7 @@ class AsyncMethods:
         shards_per_group: int | None = None,
         shard_size: AnySize | None = None,
         max_size: AnySize | None = None,
+        node_selector: Mapping[str, str] | str | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Change the given settings of a policy. Existing shard groups are not changed.
@@ -317,6 +321,9 @@ class AsyncMethods:
         With a ``max_size``, retention deletes the oldest groups from its next pass on, and the nodes delete their files
         without a grace period. A policy with more than twice that size loses nothing until an operator confirms it; the
         result's ``notices`` say so. 0 turns it off.
+
+        A ``node_selector`` replaces the old one, and ``{}`` or ``"off"`` turns it off. The ``notices`` say how many
+        nodes match, and how much is misplaced. `etcdmeta.placement.plan_rebalance` plans the moves of those copies.
         """
 
     async def drop_policy(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:

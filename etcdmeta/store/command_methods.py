@@ -31,6 +31,7 @@ from etcdmeta.errors import (
 )
 from etcdmeta.model.byte_sizes import AnySize, to_size_setting
 from etcdmeta.model.entities import ClusterRecord, ContinuousQuery, Node, Record, Shard, ShardGroup, Subscription, User
+from etcdmeta.model.labels import to_node_selector
 from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, Move, MovePlan, PlanLimits, PlanState
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import (
@@ -104,13 +105,14 @@ class CommandMethods(ABC):
         shards_per_group: int | None = None,
         shard_size: AnySize | None = None,
         max_size: AnySize | None = None,
+        node_selector: Mapping[str, str] | str | None = None,
         timeout: float | None = None,
     ) -> DatabaseView:
         """Create a database and its default retention policy.
 
         The policy is named ``autogen`` and keeps data forever, in one replica, unless the arguments say otherwise. If
         the database exists, it is returned, provided that the arguments match it. The name alone always does. Raises
-        `InvalidName`, `DatabaseExists`. For ``shards_per_group`` and the two sizes, see `create_policy`.
+        `InvalidName`, `DatabaseExists`. For the other settings of the policy, see `create_policy`.
         """
         outcome = self.execute(
             commands.CreateDatabase(
@@ -122,6 +124,7 @@ class CommandMethods(ABC):
                 shards_per_group=shards_per_group,
                 shard_size=to_size_setting(shard_size),
                 max_size=to_size_setting(max_size),
+                node_selector=to_node_selector(node_selector),
             ),
             timeout=timeout,
         )
@@ -143,6 +146,7 @@ class CommandMethods(ABC):
         shards_per_group: int | None = None,
         shard_size: AnySize | None = None,
         max_size: AnySize | None = None,
+        node_selector: Mapping[str, str] | str | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Create a retention policy, or return the existing one if the arguments match it.
@@ -151,8 +155,9 @@ class CommandMethods(ABC):
         time range of a shard group; by default it follows from the duration. ``shards_per_group``: the number of shards
         in each new group; by default, or with 0, as many as the nodes and their weights need. ``shard_size``:
         bytes, or text such as ``"1GiB"``; new groups are then short enough that their shards stay below it.
-        ``max_size``: written likewise; retention deletes the oldest groups while the policy is larger. Raises
-        `DatabaseNotFound`, `PolicyExists`.
+        ``max_size``: written likewise; retention deletes the oldest groups while the policy is larger.
+        ``node_selector``: labels, or text such as ``"disk=ssd"``; the copies prefer the nodes that have all of them.
+        Raises `DatabaseNotFound`, `PolicyExists`.
         """
         outcome = self.execute(
             commands.CreatePolicy(
@@ -165,6 +170,7 @@ class CommandMethods(ABC):
                 shards_per_group=shards_per_group,
                 shard_size=to_size_setting(shard_size),
                 max_size=to_size_setting(max_size),
+                node_selector=to_node_selector(node_selector),
             ),
             timeout=timeout,
         )
@@ -183,6 +189,7 @@ class CommandMethods(ABC):
         shards_per_group: int | None = None,
         shard_size: AnySize | None = None,
         max_size: AnySize | None = None,
+        node_selector: Mapping[str, str] | str | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Change the given settings of a policy. Existing shard groups are not changed.
@@ -193,6 +200,9 @@ class CommandMethods(ABC):
         With a ``max_size``, retention deletes the oldest groups from its next pass on, and the nodes delete their files
         without a grace period. A policy with more than twice that size loses nothing until an operator confirms it; the
         result's ``notices`` say so. 0 turns it off.
+
+        A ``node_selector`` replaces the old one, and ``{}`` or ``"off"`` turns it off. The ``notices`` say how many
+        nodes match, and how much is misplaced. `etcdmeta.placement.plan_rebalance` plans the moves of those copies.
         """
         outcome = self.execute(
             commands.AlterPolicy(
@@ -206,6 +216,7 @@ class CommandMethods(ABC):
                 shards_per_group=shards_per_group,
                 shard_size=to_size_setting(shard_size),
                 max_size=to_size_setting(max_size),
+                node_selector=to_node_selector(node_selector),
             ),
             timeout=timeout,
         )

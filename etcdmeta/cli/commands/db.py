@@ -7,15 +7,16 @@ from typing import Annotated, Literal
 
 import typer
 
-from etcdmeta.cli.commands.rp import MaxSize, ShardSize, ShardsPerGroup
+from etcdmeta.cli.commands.rp import MaxSize, Nodes, ShardSize, ShardsPerGroup
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
-from etcdmeta.cli.runtime.parse import parse_shards_per_group
+from etcdmeta.cli.runtime.parse import parse_node_selector, parse_shards_per_group
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.model.byte_sizes import to_size_setting
+from etcdmeta.model.labels import show_node_selector
 from etcdmeta.model.names import format_size, pluralize, quote_name
 from etcdmeta.model.snapshot import DatabaseView, PolicyView
 from etcdmeta.report.databases import make_database_item, make_database_listing
@@ -77,6 +78,7 @@ def create(
     shards_per_group: ShardsPerGroup = None,
     shard_size: ShardSize = None,
     max_size: MaxSize = None,
+    nodes: Nodes = None,
 ) -> None:
     """Create a database with a default retention policy named autogen."""
     command = CreateDatabase(
@@ -87,6 +89,7 @@ def create(
         shards_per_group=parse_shards_per_group(shards_per_group),
         shard_size=to_size_setting(shard_size),
         max_size=to_size_setting(max_size),
+        node_selector=parse_node_selector(nodes),
     )
     execute(session, command, show=lambda snap: make_database_listing([snap.database(name)]))
 
@@ -136,6 +139,8 @@ def format_details(view: DatabaseView) -> list[str]:
         if policy.shard_size:
             groups += f", shard size {format_size(policy.shard_size)}"
         pairs.append(("Policy", f"{quote_name(policy.name)}  keeps {kept}, {copies}, {groups}"))
+        if policy.node_selector:
+            pairs.append(("", f"prefers the nodes with {show_node_selector(policy.node_selector)}"))
         if policy.max_size:
             pairs.append(("", describe_usage(policy, time.time_ns())))
         of_policy = snapshot.policy_size(view.name, policy.name)

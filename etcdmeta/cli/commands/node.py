@@ -184,7 +184,7 @@ def join(
     "label",
     DRY_RUN,
     epilog="Other labels stay as they are. No shard moves because of a label; plan rebalance spreads the owners of a "
-    "shard over the zones.",
+    "shard over the zones, and moves the copies whose policy prefers other labels.",
 )
 def label(
     session: CliSession,

@@ -134,10 +134,10 @@ _DRAFT_EPILOG = (
 def rebalance(session: CliSession, options: PlanOptions, force: WaitForSpace = False) -> int:
     """Create a plan that gives each node its share of the shards.
 
-    The shares follow the weights of the nodes. The plan also moves owners of the same shard to different zones, moves
-    shards off nodes above the high watermark (90 %), and levels the copies of hot shards between nodes that use the
-    gate. Nodes that are down, draining or being removed keep their shards. Moved files take up space for a day, or
-    until `cluster delete-files`.
+    The shares follow the weights of the nodes. The plan also moves misplaced copies to the nodes that their policy
+    prefers, moves owners of the same shard to different zones, moves shards off nodes above the high watermark (90 %),
+    and levels the copies of hot shards between nodes that use the gate. Nodes that are down, draining or being removed
+    keep their shards. Moved files take up space for a day, or until `cluster delete-files`.
     """
     snapshot = read_current_snapshot(session)
     with session.show_progress("planning"):

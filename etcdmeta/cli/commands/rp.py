@@ -9,7 +9,7 @@ import typer
 
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
-from etcdmeta.cli.runtime.parse import parse_full_policy, parse_shards_per_group
+from etcdmeta.cli.runtime.parse import parse_full_policy, parse_node_selector, parse_shards_per_group
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.commands.max_size import ExpireBySize, expire_shown_groups
 from etcdmeta.commands.max_size_notices import explain_excess
@@ -64,6 +64,13 @@ MaxSize = Annotated[
         "policy has off.",
     ),
 ]
+Nodes = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="KEY=VALUE|off",
+        help="Prefer the nodes that have all these labels, such as disk=ssd; can be repeated. A new policy has off.",
+    ),
+]
 Default = Annotated[bool, typer.Option("--default", help="Make it the default policy of the database.")]
 
 
@@ -95,6 +102,7 @@ def create(
     shards_per_group: ShardsPerGroup = None,
     shard_size: ShardSize = None,
     max_size: MaxSize = None,
+    nodes: Nodes = None,
     default: Default = False,
 ) -> None:
     """Create a retention policy."""
@@ -109,6 +117,7 @@ def create(
         shards_per_group=parse_shards_per_group(shards_per_group),
         shard_size=to_size_setting(shard_size),
         max_size=to_size_setting(max_size),
+        node_selector=parse_node_selector(nodes),
     )
     execute(session, command, show=lambda snap: make_policy_listing([snap.policy(database, name)]))
 
@@ -128,6 +137,7 @@ def alter(
     shards_per_group: ShardsPerGroup = None,
     shard_size: ShardSize = None,
     max_size: MaxSize = None,
+    nodes: Nodes = None,
     default: Default = False,
 ) -> None:
     """Change a retention policy. Existing shard groups keep their times and owners.
@@ -135,15 +145,16 @@ def alter(
     Asks for confirmation if a shorter duration lets shard groups expire. A shorter --shard-duration takes effect when
     the existing groups end; `group truncate` ends them now. With --shard-size, the current group ends early if one of
     its shards is full. A new or lower --max-size shows the groups that exceed it, asks for confirmation, and deletes
-    them at once: see `etcdmeta help lifecycle`.
+    them at once: see `etcdmeta help lifecycle`. --nodes replaces the old labels, and says how many copies are on other
+    nodes; `plan rebalance` moves those.
     """
     database, name = parse_full_policy(policy)
-    settings = new_name, duration, replicas, shard_duration, shards_per_group, shard_size, max_size
+    settings = new_name, duration, replicas, shard_duration, shards_per_group, shard_size, max_size, nodes
     if all(setting is None for setting in settings) and not default:
         raise InvalidInput(
             "there is nothing to change",
             remedy="add --name, --duration, --replicas, --shard-duration, --shards-per-group, --shard-size, "
-            "--max-size or --default",
+            "--max-size, --nodes or --default",
         )
     command = AlterPolicy(
         database=database,
@@ -156,6 +167,7 @@ def alter(
         shards_per_group=parse_shards_per_group(shards_per_group),
         shard_size=to_size_setting(shard_size),
         max_size=to_size_setting(max_size),
+        node_selector=parse_node_selector(nodes),
     )
     before = session.read_snapshot()[0].policy(database, name)
     of_size, deletion = _prepare_max_size(session, before, command)

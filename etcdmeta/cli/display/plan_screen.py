@@ -180,7 +180,7 @@ def balance_lines(plan: MovePlanItem, options: RenderOptions, *, show_all: bool 
         shown = sorted(changed, key=lambda node: (-abs(node.after - node.before), node.node_id))[:MAX_ROWS]
         shown.sort(key=lambda node: node.node_id)
     if shown:
-        lines += render_table(_node_columns(nodes), shown, options)
+        lines += render_table(_node_columns(balance), shown, options)
     if hidden := len(nodes) - len(shown):
         change = "change less" if len(changed) > len(shown) else "do not change"
         lines.append(f"{hidden:,} {'more ' if shown else ''}nodes {change} (-o wide lists all)")
@@ -193,9 +193,15 @@ def _has_unequal_weights(nodes: Sequence[NodeBalanceItem]) -> bool:
     return len({node.weight for node in nodes if node.weight is not None}) > 1
 
 
+def _has_unequal_shares(balance: BalanceItem) -> bool:
+    """Whether weights or node selectors are meant to give the nodes different counts."""
+    has_selectors = balance.misplaced_moved is not None and any(node.share is not None for node in balance.nodes)
+    return has_selectors or _has_unequal_weights(balance.nodes)
+
+
 def _describe_spread(balance: BalanceItem) -> str:
-    """With unequal weights, the counts should differ. What matters then is how far each is from the node's share."""
-    if not _has_unequal_weights(balance.nodes):
+    """If the counts should differ, what matters is how far each is from the node's share."""
+    if not _has_unequal_shares(balance):
         before = _format_range(balance.least_before, balance.most_before)
         after = _format_range(balance.least_after, balance.most_after)
         return f"owners per node: {before} before, {after} after"
@@ -216,12 +222,18 @@ def _describe_other_aims(plan: MovePlanItem) -> list[str]:
     keeping = [node for node in nodes if node.node_id not in senders]
     giving = [node for node in nodes if node.node_id in senders]
     sentences = (
+        _describe_corrections(plan.balance.misplaced_moved),
         _describe_relief(giving),
         _describe_hot_moves(nodes),
         _describe_earlier_relief(keeping),
         _describe_lack_of_room(keeping),
     )
     return [sentence for sentence in sentences if sentence]
+
+
+def _describe_corrections(count: int | None) -> str:
+    copies = pluralize(count or 0, "misplaced copy moves", "misplaced copies move")
+    return f"{copies} to matching nodes" if count else ""
 
 
 def _describe_relief(nodes: Sequence[NodeBalanceItem]) -> str:
@@ -254,13 +266,14 @@ def _lacks_room_for_share(node: NodeBalanceItem) -> bool:
     return has_little_room and node.share is not None and node.after + 1 <= node.share
 
 
-def _node_columns(nodes: Sequence[NodeBalanceItem]) -> list[Column[NodeBalanceItem]]:
+def _node_columns(balance: BalanceItem) -> list[Column[NodeBalanceItem]]:
     """Weights and hot copies are shown only if they help to explain the counts, and disks only if any is known."""
-    columns = list(_NODE_COLUMNS)
+    nodes, columns = balance.nodes, list(_NODE_COLUMNS)
     if any(node.hot_change for node in nodes):
         columns.append(Column("HOT", lambda node: _format_change(node.hot_change or 0), right=True))
     if _has_unequal_weights(nodes):
         columns.append(Column("WEIGHT", lambda node: f"{node.weight:g}" if node.weight else None, right=True))
+    if _has_unequal_shares(balance):
         columns.append(Column("SHARE", lambda node: _format_share(node.share), right=True, drop_priority=1))
     if any(node.disk_used_percent is not None for node in nodes):
         columns.append(Column("DISK", lambda node: format_disk_cell(node.disk_used_percent, node.disk_level)))

@@ -167,6 +167,8 @@ def _describe_counts(view: StatusView) -> list[str]:
     if summary.copying:
         details = describe_copy(summary.copies)
         facts.append(f"{summary.copying} copying" + (f" ({', '.join(details)})" if details else ""))
+    if summary.misplaced:
+        facts.append(f"{pluralize(summary.misplaced, 'copy', 'copies')} misplaced")
     if summary.deleted:
         facts.append(f"{summary.deleted} deleted")
     return facts

@@ -346,7 +346,14 @@ class Database(_message.Message):
     def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., default_policy_id: _Optional[int] = ...) -> None: ...
 
 class RetentionPolicy(_message.Message):
-    __slots__ = ("id", "name", "replicas", "duration", "group_duration", "shards_per_group", "shard_size", "max_size")
+    __slots__ = ("id", "name", "replicas", "duration", "group_duration", "shards_per_group", "shard_size", "max_size", "node_selector")
+    class NodeSelectorEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
@@ -355,6 +362,7 @@ class RetentionPolicy(_message.Message):
     SHARDS_PER_GROUP_FIELD_NUMBER: _ClassVar[int]
     SHARD_SIZE_FIELD_NUMBER: _ClassVar[int]
     MAX_SIZE_FIELD_NUMBER: _ClassVar[int]
+    NODE_SELECTOR_FIELD_NUMBER: _ClassVar[int]
     id: int
     name: bytes
     replicas: int
@@ -363,7 +371,8 @@ class RetentionPolicy(_message.Message):
     shards_per_group: int
     shard_size: int
     max_size: int
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., replicas: _Optional[int] = ..., duration: _Optional[int] = ..., group_duration: _Optional[int] = ..., shards_per_group: _Optional[int] = ..., shard_size: _Optional[int] = ..., max_size: _Optional[int] = ...) -> None: ...
+    node_selector: _containers.ScalarMap[str, str]
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., replicas: _Optional[int] = ..., duration: _Optional[int] = ..., group_duration: _Optional[int] = ..., shards_per_group: _Optional[int] = ..., shard_size: _Optional[int] = ..., max_size: _Optional[int] = ..., node_selector: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ShardGroup(_message.Message):
     __slots__ = ("id", "start", "end", "deleted_at", "truncated_at", "shards", "exceeded_max_size")

@@ -1,0 +1,204 @@
+"""What a node selector leads to, and why it cannot be kept, in sentences. Commands and `health` share them."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cache
+from typing import Final
+
+from etcdmeta.commands.shard_size_notices import find_older_nodes
+from etcdmeta.model.entities import Node, RetentionPolicy
+from etcdmeta.model.labels import show_node_selector
+from etcdmeta.model.names import format_policy, format_size, list_some, name_nodes, pluralize
+from etcdmeta.model.node_preferences import NodePreferences, Unmatched, make_unmatched_lookup
+from etcdmeta.model.owner_counts import PolicyKey
+from etcdmeta.model.plans import Move
+from etcdmeta.model.size_totals import SizeTotal
+from etcdmeta.model.snapshot import PolicyView, Snapshot
+
+_MAX_NAMED_POLICIES: Final = 3
+_REBALANCE: Final = "`etcdmeta plan rebalance`"
+
+
+# --- When a selector is set
+
+
+def describe_node_selector(
+    snapshot: Snapshot, database: str, settings: RetentionPolicy, existing: PolicyView | None
+) -> list[str]:
+    """Returns the notices of a command that leaves a policy with these settings. ``existing``: None for a new one."""
+    if not settings.node_selector:
+        return []
+    name = format_policy(database, settings.name)
+    unmatched = NodePreferences(snapshot.nodes()).find_unmatched(settings)
+    matching = _list_matching_nodes(snapshot, unmatched)
+    notices = []
+    if existing is None or existing.node_selector != settings.node_selector:
+        notices.append(_describe_matches(snapshot, settings, matching))
+        if existing is not None:
+            notices.append(_describe_misplaced(existing, name, unmatched, can_move=bool(matching)))
+        if older := find_older_nodes(snapshot):
+            notices.append(_describe_older_nodes(older))
+    notices += _describe_too_few(name, settings, matching)
+    notices += _describe_single_zone(name, settings, matching)
+    if not any(snapshot.policies_with_node_selector()):
+        notices.append(
+            "this is the first node selector in the cluster; policies without one use all nodes, also these, "
+            "so give them --nodes as well to keep them apart"
+        )
+    return notices
+
+
+def _list_matching_nodes(snapshot: Snapshot, unmatched: Unmatched) -> list[Node]:
+    """Nodes that are down count, because they can be started."""
+    return [node for node in snapshot.nodes() if node.takes_shards and node.id not in unmatched]
+
+
+def _describe_matches(snapshot: Snapshot, settings: RetentionPolicy, matching: Sequence[Node]) -> str:
+    joined = sum(node.takes_shards for node in snapshot.nodes())
+    verb = "matches" if len(matching) == 1 else "match"
+    names = f": {name_nodes(node.id for node in matching)}" if matching else ""
+    selector = show_node_selector(settings.node_selector)
+    return f"{len(matching):,} of {pluralize(joined, 'joined node')} {verb} {selector}{names}"
+
+
+def _describe_misplaced(policy: PolicyView, name: str, unmatched: Unmatched, *, can_move: bool) -> str:
+    owners = _count_owners(policy)
+    misplaced = sum(owners.get(node, 0) for node in unmatched)
+    if not misplaced:
+        return f"no copy of {name} is misplaced"
+    copies = f"{misplaced:,} of {pluralize(sum(owners.values()), 'copy', 'copies')} of {name}"
+    total = _measure_copies(policy, unmatched)
+    size = f"{'at least ' if total.unknown else ''}{format_size(total.min_bytes)}"
+    if total.unknown == misplaced:
+        size = "size unknown"
+    text = f"{copies} {'is' if misplaced == 1 else 'are'} misplaced ({size})"
+    return f"{text}; no shard moves until you run {_REBALANCE}" if can_move else text
+
+
+def _count_owners(policy: PolicyView) -> Mapping[int, int]:
+    return policy.snapshot.owner_counts_by_policy().get((policy.database.id, policy.id), {})
+
+
+def _measure_copies(policy: PolicyView, node_ids: Unmatched) -> SizeTotal:
+    """Adds up the copies that these nodes have of the policy's shards. This builds no models of groups."""
+    snapshot = policy.snapshot
+    sizes_on = cache(snapshot.copy_sizes)
+    sizes = [
+        sizes_on(node_id).get(shard_id)
+        for group_id in policy.group_ids()
+        for shard_id, owners in snapshot.decoder.group_placements(snapshot.tables.groups[group_id][0])
+        for node_id in node_ids.intersection(owners)
+    ]
+    return SizeTotal(sum(filter(None, sizes)), unknown=sizes.count(None))
+
+
+# --- Why it is not kept, or is risky
+
+
+def warn_of_node_selectors(snapshot: Snapshot) -> list[str]:
+    """Returns a warning for each policy that matches too few nodes, and one if nodes ignore the selectors."""
+    policies = list(snapshot.policies_with_node_selector())
+    if not policies:
+        return []
+    preferences = NodePreferences(snapshot.nodes())
+    warnings: list[str] = []
+    for policy in policies:
+        matching = _list_matching_nodes(snapshot, preferences.find_unmatched(policy.record))
+        warnings += _describe_too_few(_name(policy), policy.record, matching)
+    if (more := len(warnings) - _MAX_NAMED_POLICIES) > 0:
+        others = pluralize(more, "other policy", "other policies")
+        warnings[_MAX_NAMED_POLICIES:] = [f"too few nodes match {others} as well; see `etcdmeta rp list -o wide`"]
+    if older := find_older_nodes(snapshot):
+        warnings.append(_describe_older_nodes(older))
+    return warnings
+
+
+def _describe_too_few(name: str, settings: RetentionPolicy, matching: Sequence[Node]) -> Iterator[str]:
+    if len(matching) >= settings.replicas:
+        return
+    selector = show_node_selector(settings.node_selector)
+    if matching:
+        nodes = f"only {pluralize(len(matching), 'joined node')} {'matches' if len(matching) == 1 else 'match'}"
+        problem = f"{name} wants {settings.replicas} copies, but {nodes} {selector}, so other nodes get the rest"
+    else:
+        problem = f"no joined node matches {selector}, so other nodes get all copies of {name}"
+    yield f"{problem}; label more nodes or change --nodes; `etcdmeta node list -o wide` shows the labels"
+
+
+def _describe_single_zone(name: str, settings: RetentionPolicy, matching: Sequence[Node]) -> Iterator[str]:
+    zones = {node.zone() for node in matching}
+    if len(zones) == 1 and min(len(matching), settings.replicas) > 1:
+        yield (
+            f"all nodes that match {show_node_selector(settings.node_selector)} are in zone {zones.pop()}, so the "
+            f"copies of a shard of {name} can fail together; label a node in another zone"
+        )
+
+
+def _describe_older_nodes(node_ids: Sequence[int]) -> str:
+    verb = "runs" if len(node_ids) == 1 else "run"
+    return (
+        f"{name_nodes(node_ids)} {verb} an earlier release, which ignores node selectors; the groups and plans that "
+        "such a node makes can have misplaced copies, so upgrade all nodes"
+    )
+
+
+# --- When labels change
+
+
+def describe_new_labels(snapshot: Snapshot, node: Node, labels: Mapping[str, str]) -> list[str]:
+    """Returns the notices of a command that gives a node these labels, if it then starts or stops matching policies."""
+    relabelled = node.model_copy(update={"labels": labels})
+    before, after = NodePreferences([node]), NodePreferences([relabelled])
+    policies = list(snapshot.policies_with_node_selector())
+    matched = {policy.id for policy in policies if not before.find_unmatched(policy.record)}
+    matches = {policy.id for policy in policies if not after.find_unmatched(policy.record)}
+    notices = []
+    if gained := [policy for policy in policies if policy.id in matches - matched]:
+        notices.append(f"n{node.id} now matches {_name_policies(gained)}; {_REBALANCE} gives it its share")
+    if lost := [policy for policy in policies if policy.id in matched - matches]:
+        text = f"n{node.id} no longer matches {_name_policies(lost)}"
+        if count := sum(_count_owners(policy).get(node.id, 0) for policy in lost):
+            copies = f"{count:,} of its copies {'is' if count == 1 else 'are'} misplaced"
+            text += f", so {copies}; no shard moves until you run {_REBALANCE}"
+        notices.append(text)
+    return notices
+
+
+# --- When copies go to other nodes
+
+
+def describe_misplacing_moves(snapshot: Snapshot, moves: Iterable[Move]) -> list[str]:
+    """Returns a notice for each policy of which these moves put copies on nodes that do not match."""
+    unmatched_of = make_unmatched_lookup(snapshot)
+    targets = defaultdict[PolicyKey, Counter[int]](Counter)
+    for move in moves:
+        if move.to_node in unmatched_of(move.shard_id):
+            _, _, _, database_id, policy_id = snapshot.row_of_shard(move.shard_id)
+            targets[database_id, policy_id][move.to_node] += 1
+    notices = [
+        _describe_targets(snapshot.database_by_id(database_id).policy_by_id(policy_id), copies)
+        for (database_id, policy_id), copies in sorted(targets.items())
+    ]
+    if (more := len(notices) - _MAX_NAMED_POLICIES) > 0:
+        others = pluralize(more, "other policy", "other policies")
+        notices[_MAX_NAMED_POLICIES:] = [f"copies of {others} will be misplaced, too"]
+    return notices
+
+
+def _describe_targets(policy: PolicyView, copies: Counter[int]) -> str:
+    verb = "does" if len(copies) == 1 else "do"
+    return (
+        f"{pluralize(copies.total(), 'copy', 'copies')} of {_name(policy)} will be misplaced, because "
+        f"{name_nodes(copies)} {verb} not match {show_node_selector(policy.node_selector)}; "
+        "a later rebalance moves such copies if a matching node is free"
+    )
+
+
+def _name(policy: PolicyView) -> str:
+    return format_policy(policy.database.name, policy.name)
+
+
+def _name_policies(policies: Sequence[PolicyView]) -> str:
+    return list_some([_name(policy) for policy in policies], _MAX_NAMED_POLICIES)
