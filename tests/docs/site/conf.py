@@ -1,6 +1,9 @@
 """The settings of Sphinx."""
 
-from sphinx.addnodes import pending_xref
+from functools import cache
+from unittest.mock import patch
+
+from sphinx.addnodes import pending_xref, toctree
 from sphinx.util.nodes import make_refnode
 
 from etcdmeta.version import __version__
@@ -47,6 +50,24 @@ def link_short_name(app, env, node, content):
     return make_refnode(app.builder, node["refdoc"], found.docname, found.node_id, content)
 
 
+@cache
+def list_titles(env):
+    """Returns each page's table of contents. Only a page that leads to other pages keeps more than its title."""
+    tables = {page: table.deepcopy() for page, table in env.tocs.items()}
+    for table in tables.values():
+        if table.next_node(toctree) is None:
+            for entry in table:
+                del entry[1:]
+    return tables
+
+
+def speed_up_side_bar(app, _page, _template, context, _doctree):
+    """The side bar shows only titles, but for each page Sphinx would first copy the contents of the whole API."""
+    patched = patch.object(app.env, "tocs", list_titles(app.env))
+    context["toctree"] = patched(context["toctree"])
+
+
 def setup(app):
+    app.connect("html-page-context", speed_up_side_bar, priority=400)  # The theme builds the side bar at 500.
     app.connect("doctree-read", stop_guessing_types)
     app.connect("missing-reference", link_short_name)
