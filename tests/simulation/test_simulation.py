@@ -25,8 +25,12 @@ PLANTED_IN_CI = [
     ("unreported-failures", "lasting", "health has said OK"),
     ("catch-up-while-unreachable", "half-working", "do not come to rest"),
 ]
-FIRST_SEEDS = {"catch-up-while-unreachable": 7}
-"""In an earlier seed, another check finds this mistake first: its repeated marks make a write fail."""
+FIRST_SEEDS = {
+    # In an earlier seed, another check finds this mistake first: its repeated marks make a write fail.
+    "catch-up-while-unreachable": 7,
+    # The first six seeds pass with this mistake, and would only cost time.
+    "unreported-failures": 12,
+}
 
 
 @pytest.fixture
