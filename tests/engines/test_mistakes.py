@@ -11,6 +11,14 @@ from etcdmeta.errors import ShardDamaged
 from etcdmeta.testing import EngineTests
 from tests.engines.append_engine import AppendEngine, AppendTests, encode
 from tests.engines.mistakes import MISTAKES, TakesEachCutForACrash
+from tests.rigs.memory_folder import folder_in_memory
+
+
+@pytest.fixture
+def tmp_path():
+    """The engines sync thousands of times. No test cuts the power, so a disk would only add waits."""
+    with folder_in_memory("etcdmeta-engines-") as folder:
+        yield folder
 
 
 @pytest.mark.long
