@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from etcdmeta import errors
+from etcdmeta import clock, errors
 from etcdmeta.shard_server import Entry
 from tests.rigs.nodes import HOUR, NOW
 from tests.rigs.times import without_patience
@@ -100,10 +100,11 @@ def test_a_shard_is_not_dropped_under_an_answer_that_was_given_up(rig):
                 query(server, shard, timeout=0.3)
         rig.store.drop_database(shard.database)
         server.store.read_consistent()
-        server._gate._timeout = 0.2
-        with pytest.raises(errors.WaitTimedOut), server._gate.drop(shard.id):
+        # The gate's timeout stays long, because the node's own deletion waits there too, and would log an error.
+        drop = server._gate.drop(shard.id)
+        drop._deadline = lambda: clock.monotonic() + 0.2
+        with pytest.raises(errors.WaitTimedOut), drop:
             pass
-        server._gate._timeout = None
     wait_until(lambda: not server.storage.shards())
 
 
