@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Final, NamedTuple
 
 from etcdmeta.model.catch_up import is_unwanted_copy
@@ -42,6 +43,9 @@ NO_SOURCE: Final = "no live node has a complete copy"
 NO_ROOM: Final = "no free node has room for a copy"
 UNREACHABLE_SOURCE: Final = "only an unreachable node has a complete copy"
 DAMAGED_SOURCE: Final = "the only serving copy is damaged"
+
+NodeTest = Callable[[int], bool]
+"""Answers a question about the node with this id."""
 
 _NO_NODES: Final[frozenset[int]] = frozenset()
 
@@ -114,6 +118,11 @@ class ShardPlacement:
         return frozenset(node for node, status in self.owners.items() if status != OwnerStatus.LEAVING)
 
     @property
+    def has_misplaced_copy(self) -> bool:
+        """Whether any of the ``planned_nodes`` does not match the policy."""
+        return not self.unmatched.isdisjoint(self.planned_nodes)
+
+    @property
     def unknown_statuses(self) -> tuple[StoredOwnerStatus, ...]:
         """Statuses that a newer version of etcdmeta has written. This version does not know their rules."""
         return tuple(status for status in self.owners.values() if status not in OWNER_STATUSES)
@@ -176,7 +185,7 @@ class ClusterLayout:
         self.left_out: dict[int, str] = {}
         self.hot_groups: set[int] = set()
         self.precreated_groups: set[int] = set()
-        self._owners_in_group: Counter[tuple[int, int]] = Counter()  # by group and node; for groups with several shards
+        self._owners_in_group: dict[int, Counter[int]] = {}  # by group and node; for groups with several shards
         self._shards_in_group: dict[int, int] = {}
         self._policies = {
             (database.id, policy.id): policy.record
@@ -228,8 +237,9 @@ class ClusterLayout:
                 if placement.planned_nodes != owners.keys():
                     loads[unmatched].subtract(owners.keys())
                     loads[unmatched].update(placement.planned_nodes)
-                for node in placement.planned_nodes if len(shards) > 1 else ():
-                    self._owners_in_group[group, node] += 1
+            if len(shards) > 1:
+                owner_sets = (self.placements[shard_id].planned_nodes for shard_id, _ in shards)
+                self._owners_in_group[group] = Counter(chain.from_iterable(owner_sets))
         return loads
 
     def _read_written_groups(self) -> dict[int, float]:
@@ -325,20 +335,26 @@ class ClusterLayout:
         removed: int = 0,
         excluded: Collection[int] = (),
         *,
-        has_part: Callable[[ShardPlacement, int], bool] | None = None,
+        has_part: NodeTest | None = None,
+        may_take: NodeTest | None = None,
     ) -> Rank | None:
-        """Returns the rank of the best free target in ``loads``. ``has_part`` replaces `has_part_of_group`."""
+        """Returns the rank of the best free target in ``loads``.
+
+        ``has_part`` replaces that of `make_part_test`. ``may_take`` excludes each node for which it returns False.
+        """
         owners_per_zone = self.owners_per_zone(placement, removed)
-        has_part = has_part or self.has_part_of_group
+        has_part = has_part or self.make_part_test(placement)
         size = self.disks.size_of(placement)
         best: Rank | None = None
         for zone, targets in loads.targets_by_zone.items():
             has_sound_node = False
             for load, node in targets:
-                has_part_of_group = has_part(placement, node)
+                has_part_of_group = has_part(node)
                 if has_part_of_group and has_sound_node:
                     continue  # that node ranks before this one
                 if node in excluded or not self.can_get_copy(placement, node):
+                    continue
+                if may_take is not None and not may_take(node):
                     continue
                 level = self.disks.level_with(node, size)
                 rank = Rank(
@@ -407,15 +423,14 @@ class ClusterLayout:
         """Counts the owners of a shard in each zone, without the node ``removed``."""
         return Counter([self.zone_of(node) for node in placement.planned_nodes if node != removed])
 
-    def has_part_of_group(self, placement: ShardPlacement, node: int) -> bool:
-        """Whether a target owns as many other shards of the same group as it should."""
-        owned = self._owners_in_group.get((placement.group, node), 0)
-        if owned <= 0:
-            return False
+    def make_part_test(self, placement: ShardPlacement) -> NodeTest:
+        """Returns a function that says whether a target owns as many other shards of the same group as it should."""
+        owned = self._owners_in_group.get(placement.group, {})
         shares = self.pool_of(placement).shares.get(placement.policy)
         if shares is None:
-            return True
-        return owned + ROUNDING_ERROR >= shares[node] * self._shards_in_group[placement.group]
+            return lambda node: owned.get(node, 0) > 0
+        shards = self._shards_in_group[placement.group]
+        return lambda node: (count := owned.get(node, 0)) > 0 and count + ROUNDING_ERROR >= shares[node] * shards
 
     def lacks_space(self) -> bool:
         """Whether a copy of the draft does not fit, or was left out for that reason."""
@@ -454,7 +469,8 @@ class ClusterLayout:
     def _change_load(self, placement: ShardPlacement, node: int, change: int) -> None:
         self.pool_of(placement).loads_of(node).change(node, change)
         self.disks.change_owner(placement, node, change)
-        self._owners_in_group[placement.group, node] += change
+        if placement.group in self._owners_in_group:
+            self._owners_in_group[placement.group][node] += change
 
     def record_move(self, placement: ShardPlacement, removed: int, added: int) -> None:
         """Records a move whose effect on the owners is already planned."""

@@ -12,12 +12,12 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 
 from etcdmeta.model.node_preferences import Unmatched
-from etcdmeta.placement.layout import ClusterLayout, ShardPlacement
+from etcdmeta.placement.layout import ClusterLayout, NodeTest, ShardPlacement
 from etcdmeta.placement.ranking import NodeLoads, Rank
 from etcdmeta.placement.rebalance_rules import find_zone_gain, has_room, sort_by_owner
 
-_HasPart = Callable[[ShardPlacement, int], bool]
-"""Like `ClusterLayout.has_part_of_group`."""
+_HasPart = Callable[[ShardPlacement], NodeTest]
+"""Like `ClusterLayout.make_part_test`."""
 
 
 def level_loads(layout: ClusterLayout, hottest_first: Sequence[ShardPlacement]) -> None:
@@ -26,12 +26,13 @@ def level_loads(layout: ClusterLayout, hottest_first: Sequence[ShardPlacement]) 
     written = _sort_by_pool(placement for placement in layout.placements.values() if placement.group in written_groups)
     for unmatched, placements in _sort_by_pool(hottest_first).items():
         pool = layout.pools[unmatched]
-        _Leveller(layout, pool.matching, placements, written[unmatched], has_shares=bool(pool.shares)).level()
+        has_shares = bool(pool.shares)
+        _Leveller(layout, pool.matching, placements, written[unmatched], has_shares=has_shares).level()
         if not unmatched:
             continue
         # Any other misplaced copy only waits for room, and would move twice.
         lacking_nodes = [each for each in placements if layout.wanted_owners(each) > len(pool.matching.targets)]
-        _Leveller(layout, pool.others, lacking_nodes, written[unmatched], has_shares=True).level()
+        _Leveller(layout, pool.others, lacking_nodes, written[unmatched], has_shares=has_shares).level()
 
 
 def _sort_by_pool(placements: Iterable[ShardPlacement]) -> defaultdict[Unmatched, list[ShardPlacement]]:
@@ -86,7 +87,7 @@ class _Leveller:
                 self._level_shares(self._loads, not_hot)
                 self._level_shares(self._loads, self._placements)
             else:
-                self._level(self._loads, self._placements, self._layout.has_part_of_group)
+                self._level(self._loads, self._placements, self._layout.make_part_test)
             if not self._level_written_copies():
                 return
 
@@ -97,9 +98,10 @@ class _Leveller:
         """
         mean_load = loads.mean_load()
 
-        def has_enough(placement: ShardPlacement, node: int) -> bool:
+        def has_enough(placement: ShardPlacement) -> NodeTest:
+            has_part = self._layout.make_part_test(placement)
             # A node that got more than its share now would have to pass another shard on later.
-            return loads.load(node) >= mean_load or self._layout.has_part_of_group(placement, node)
+            return lambda node: loads.load(node) >= mean_load or has_part(node)
 
         has_moved = self._level(loads, placements, has_enough, is_strict=True)
         return self._level(loads, placements, _never) or has_moved
@@ -153,8 +155,10 @@ class _Leveller:
 
     def _has_taker(self, loads: NodeLoads, placement: ShardPlacement, node: int) -> bool:
         """A quick test before all nodes are ranked, because the emptiest nodes often have the shard or no room."""
+        layout = self._layout
+        size = layout.disks.size_of(placement)
         return any(
-            self._layout.can_get_copy(placement, taker) and has_room(self._layout, taker, placement, node)
+            layout.can_get_copy(placement, taker) and has_room(layout, size, node, taker)
             for taker in loads.find_takers(node)
         )
 
@@ -164,8 +168,8 @@ class _Leveller:
         """The best target whose disk has room. One that improves the spread over the zones may be fuller."""
         layout = self._layout
         too_full: set[int] = set()
-        while target := layout.rank_best_target(placement, loads, node, too_full, has_part=has_part):
-            if has_room(layout, target.node, placement, node):
+        while target := layout.rank_best_target(placement, loads, node, too_full, has_part=has_part(placement)):
+            if has_room(layout, layout.disks.size_of(placement), node, target.node):
                 return target
             if find_zone_gain(layout, placement, node, target) > 0:
                 return target
@@ -191,5 +195,5 @@ class _Leveller:
             written.change(target, 1)
 
 
-def _never(_placement: ShardPlacement, _node: int) -> bool:
-    return False
+def _never(_placement: ShardPlacement) -> NodeTest:
+    return lambda _node: False

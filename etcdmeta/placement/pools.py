@@ -18,8 +18,7 @@ class Pool:
 
     - ``matching``, ``others``: the loads of the nodes that the policies match, and of the ``unmatched`` ones.
     - ``shares``: by the ids of database and policy, the part of a group that each target should own. It has only the
-      policies whose groups can give a node several shards: by weights, by their number of shards, or because they were
-      created before a selector.
+      policies whose groups can give a node several shards: by weights, or by their number of shards.
     """
 
     def __init__(
@@ -45,11 +44,11 @@ class Pool:
     def _find_shares(
         self, policies: Iterable[RetentionPolicy], weights: Mapping[int, float], zones: Mapping[int, Zone]
     ) -> dict[PolicyKey, dict[int, float]]:
-        all_need_shares = bool(self.unmatched) or not are_equal(weights)
+        has_weights = not are_equal(weights)
         replicas = {
             (policy.database_id, policy.id): policy.replicas
             for policy in policies
-            if all_need_shares or policy.shards_per_group
+            if has_weights or policy.shards_per_group
         }
         shares = {count: shares_of_a_shard(weights, zones, count, self.unmatched) for count in set(replicas.values())}
         return {key: shares[count] for key, count in replicas.items()}

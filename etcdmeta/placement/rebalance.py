@@ -9,14 +9,13 @@ It applies the rule of `ClusterLayout.choose_target` to the existing owners, one
 5. All owners are levelled. A node gives up its cold shards first, then precreated ones, and hot ones last. Otherwise
    new nodes would get all writes. Among cold shards, the newest move first, because the others expire sooner.
 
-`etcdmeta.placement.levelling` has the last two. Only step 3 can take a copy from a matching node to another one, and
-only if nothing else brings the disk below the high watermark.
+`etcdmeta.placement.misplaced_copies` has the first step, and `etcdmeta.placement.levelling` the last two. Only step 3
+can make a copy misplaced, and only if nothing else brings the disk below the high watermark.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
 
 from etcdmeta.model.disks import HIGH_WATERMARK, LOW_WATERMARK, DiskLevel, level_of
 from etcdmeta.model.entities import ZONE_LABEL
@@ -25,13 +24,10 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.disk_forecast import is_measuring
 from etcdmeta.placement.layout import ClusterLayout, PlanDraft, ShardPlacement
 from etcdmeta.placement.levelling import level_loads
+from etcdmeta.placement.misplaced_copies import leave_out_misplaced, move_misplaced_copies
 from etcdmeta.placement.pools import Pool
 from etcdmeta.placement.ranking import NodeLoads
-from etcdmeta.placement.rebalance_rules import find_movable_owners, find_zone_gain, has_room, sort_by_owner
-
-NO_MATCHING_NODE: Final = "a copy stays misplaced, because no further matching node is up and takes shards"
-NO_ROOM_ON_MATCHING_NODES: Final = "a copy stays misplaced, because the disks of the matching nodes lack room"
-MISPLACED_OWNER_STAYS: Final = "a copy stays misplaced, because it is not active, or its node is down or draining"
+from etcdmeta.placement.rebalance_rules import find_movable_owners, find_zone_gain, sort_by_owner
 
 
 def plan_rebalance(snapshot: Snapshot, *, zone_label: str = ZONE_LABEL, now: int | None = None) -> PlanDraft:
@@ -49,6 +45,7 @@ def plan_rebalance(snapshot: Snapshot, *, zone_label: str = ZONE_LABEL, now: int
     level_loads(layout, hottest_first)
     for placement in placements:
         _record_moves(layout, placement)
+        leave_out_misplaced(layout, placement)
     return layout.to_draft(PlanKind.REBALANCE)
 
 
@@ -71,9 +68,8 @@ def _spread_and_relieve(layout: ClusterLayout, placements: Sequence[ShardPlaceme
     def coldness(placement: ShardPlacement) -> int:
         return -ranks.get(placement.group, 0)
 
-    misplaced = [each for each in reversed(placements) if not each.unmatched.isdisjoint(each.planned_nodes)]
-    for placement in sorted(misplaced, key=coldness):
-        _move_misplaced_copies(layout, placement)
+    misplaced = [each for each in reversed(placements) if each.has_misplaced_copy]
+    move_misplaced_copies(layout, sorted(misplaced, key=coldness))
     for placement in placements:
         if len({layout.zone_of(node) for node in placement.planned_nodes}) < len(placement.planned_nodes):
             _spread_over_zones(layout, placement, layout.pool_of(placement).others)
@@ -102,54 +98,6 @@ def _can_move(layout: ClusterLayout, placement: ShardPlacement) -> bool:
         layout.leave_out(placement, layout.why_no_source(placement))
         return False
     return True
-
-
-# --- Node selectors and zones
-
-
-def _move_misplaced_copies(layout: ClusterLayout, placement: ShardPlacement) -> None:
-    """Gives each misplaced copy a matching node, as long as one is free and has room."""
-    pool = layout.pool_of(placement)
-    misplaced = find_movable_owners(placement, pool.others.targets)
-    if misplaced and any(layout.can_get_copy(placement, node) for node in pool.matching.targets):
-        # They all leave first, so that their zones do not influence the choice of the targets.
-        for node in misplaced:
-            layout.change_owners(placement, node, 0)
-        without_place = sum(not _add_matching_owner(layout, placement, node) for node in misplaced)
-        _bring_back(layout, placement, misplaced, without_place)
-    if not placement.unmatched.isdisjoint(placement.planned_nodes):
-        layout.leave_out(placement, _why_still_misplaced(layout, placement))
-
-
-def _add_matching_owner(layout: ClusterLayout, placement: ShardPlacement, old_owner: int) -> bool:
-    """Returns False if no matching node can take the copy of this owner."""
-    matching = layout.pool_of(placement).matching
-    target = layout.rank_best_target(placement, matching)
-    if target is not None and not has_room(layout, target.node, placement, old_owner):
-        too_full = {node for node in matching.targets if not has_room(layout, node, placement, old_owner)}
-        target = layout.rank_best_target(placement, matching, excluded=too_full)
-    if target is None or target.trouble:
-        return False
-    layout.change_owners(placement, 0, target.node)
-    return True
-
-
-def _bring_back(layout: ClusterLayout, placement: ShardPlacement, nodes: Sequence[int], count: int) -> None:
-    """Lets ``count`` of these former owners keep their copies: those that spread the shard best, and own least."""
-    others = layout.pool_of(placement).others
-    for _ in range(count):
-        zones = layout.owners_per_zone(placement)
-        free = (node for node in nodes if node not in placement.planned_nodes)
-        staying = min(free, key=lambda node: (zones[layout.zone_of(node)], others.load(node)))
-        layout.change_owners(placement, 0, staying)
-
-
-def _why_still_misplaced(layout: ClusterLayout, placement: ShardPlacement) -> str:
-    pool = layout.pool_of(placement)
-    free = (node for node in pool.matching.targets if layout.can_get_copy(placement, node))
-    if layout.troubled_nodes.issuperset(free):
-        return NO_MATCHING_NODE
-    return NO_ROOM_ON_MATCHING_NODES if find_movable_owners(placement, pool.others.targets) else MISPLACED_OWNER_STAYS
 
 
 def _spread_over_zones(layout: ClusterLayout, placement: ShardPlacement, loads: NodeLoads) -> None:

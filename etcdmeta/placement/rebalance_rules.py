@@ -37,8 +37,8 @@ def find_zone_gain(layout: ClusterLayout, placement: ShardPlacement, node: int, 
     return layout.owners_per_zone(placement, node)[layout.zone_of(node)] - target.owners_in_zone
 
 
-def has_room(layout: ClusterLayout, target: int, placement: ShardPlacement, old_owner: int) -> bool:
-    """Whether the target's disk may take a copy that is in no danger where it is."""
+def has_room(layout: ClusterLayout, size: float, old_owner: int, target: int) -> bool:
+    """Whether the target's disk may take a copy of ``size`` bytes that is in no danger on its old owner."""
     if target in layout.relieved_nodes:
         return False
-    return layout.disks.has_room_to_level(target, layout.disks.size_of(placement), old_owner)
+    return layout.disks.has_room_to_level(target, size, old_owner)

@@ -32,6 +32,7 @@ ROWS = {row: (1 if row in {3, 4, 7, 8} else 2) for row in range(2, 11)} | {9: 3,
 """Number of a goal → number of results for it."""
 ROWS[32] = 1  # the time of a catch-up, row 33, needs the history of the repository
 ROWS |= {34: 8, 35: 4, 36: 1, 40: 5, 41: 15, 42: 4, 43: 5, 44: 19}
+ROWS[47] = 6
 ROWS[50] = 3
 ROWS[56] = 2
 ROWS[60] = 23
@@ -67,7 +68,14 @@ SCHEMA = {
 }
 
 
-SHORT = {"cold_start": {4}, "snapshot": {5, 6}, "routing": {6, 40}, "planning": {14}, "importing": {13}}
+SHORT = {
+    "cold_start": {4},
+    "snapshot": {5, 6},
+    "routing": {6, 40},
+    "planning": {14},
+    "node_selectors": {47},
+    "importing": {13},
+}
 """Benchmarks that need little time, with their rows."""
 GOALS_OF_READING = {
     "queries": 9,

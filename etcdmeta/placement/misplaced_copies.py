@@ -1,0 +1,85 @@
+"""The first step of a rebalance, which moves misplaced copies to the nodes that their policies match."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import Final
+
+from etcdmeta.model.node_preferences import Unmatched
+from etcdmeta.placement.layout import ClusterLayout, ShardPlacement
+from etcdmeta.placement.rebalance_rules import find_movable_owners, has_room
+
+NO_MATCHING_NODE: Final = "a copy stays misplaced, because no further matching node is up and takes shards"
+NO_ROOM_ON_MATCHING_NODES: Final = "a copy stays misplaced, because the disks of the matching nodes lack room"
+MISPLACED_OWNER_STAYS: Final = "a copy stays misplaced, because it is not active, or its node is down or draining"
+
+
+def move_misplaced_copies(layout: ClusterLayout, placements: Iterable[ShardPlacement]) -> None:
+    """Gives each misplaced copy a matching node, in the order of the shards, as long as one is free and has room."""
+    mover = _Mover(layout)
+    for placement in placements:
+        mover.move_copies_of(placement)
+
+
+def leave_out_misplaced(layout: ClusterLayout, placement: ShardPlacement) -> None:
+    """Records the reason if a copy of the shard is misplaced after all moves of the draft."""
+    if not placement.has_misplaced_copy:
+        return
+    if not _has_free_matching_node(layout, placement):
+        layout.leave_out(placement, NO_MATCHING_NODE)
+    elif find_movable_owners(placement, layout.pool_of(placement).others.targets):
+        layout.leave_out(placement, NO_ROOM_ON_MATCHING_NODES)
+    else:
+        layout.leave_out(placement, MISPLACED_OWNER_STAYS)
+
+
+def _has_free_matching_node(layout: ClusterLayout, placement: ShardPlacement) -> bool:
+    targets = layout.pool_of(placement).matching.targets
+    return any(layout.can_get_copy(placement, node) and node not in layout.troubled_nodes for node in targets)
+
+
+class _Mover:
+    """Moves the copies of one shard after the other, and remembers which sizes no longer fit."""
+
+    def __init__(self, layout: ClusterLayout) -> None:
+        self._layout = layout
+        # By pool and old owner. Disks only fill in this step, so no larger copy has to try each node again.
+        self._smallest_refused: dict[tuple[Unmatched, int], float] = {}
+
+    def move_copies_of(self, placement: ShardPlacement) -> None:
+        layout = self._layout
+        size = layout.disks.size_of(placement)
+        misplaced = find_movable_owners(placement, layout.pool_of(placement).others.targets)
+        hopeful = [
+            node for node in misplaced if size < self._smallest_refused.get((placement.unmatched, node), math.inf)
+        ]
+        if not hopeful or not _has_free_matching_node(layout, placement):
+            return
+        # They all leave first, so that their zones do not influence the choice of the targets.
+        for node in hopeful:
+            layout.change_owners(placement, node, 0)
+        without_place = sum(not self._add_matching_owner(placement, size, node) for node in hopeful)
+        for _ in range(without_place):
+            layout.change_owners(placement, 0, self._choose_staying_owner(placement, hopeful))
+
+    def _add_matching_owner(self, placement: ShardPlacement, size: float, old_owner: int) -> bool:
+        """Returns False if no matching node can take the copy of this owner."""
+        layout = self._layout
+        matching = layout.pool_of(placement).matching
+        may_take = partial(has_room, layout, size, old_owner)
+        target = layout.rank_best_target(placement, matching, may_take=may_take)
+        if target is not None and not target.trouble:
+            layout.change_owners(placement, 0, target.node)
+            return True
+        if not any(may_take(node) for node in matching.targets if node not in layout.troubled_nodes):
+            self._smallest_refused[placement.unmatched, old_owner] = size
+        return False
+
+    def _choose_staying_owner(self, placement: ShardPlacement, former_owners: Sequence[int]) -> int:
+        """Returns the one that spreads the shard best over the zones. Of several, the one that owns least."""
+        layout = self._layout
+        zones, others = layout.owners_per_zone(placement), layout.pool_of(placement).others
+        free = (node for node in former_owners if node not in placement.planned_nodes)
+        return min(free, key=lambda node: (zones[layout.zone_of(node)], others.load(node)))
