@@ -425,7 +425,7 @@ class ClusterLayout:
 
     def make_part_test(self, placement: ShardPlacement) -> NodeTest:
         """Returns a function that says whether a target owns as many other shards of the same group as it should."""
-        owned = self._owners_in_group.get(placement.group, {})
+        owned: Mapping[int, int] = self._owners_in_group.get(placement.group, {})
         shares = self.pool_of(placement).shares.get(placement.policy)
         if shares is None:
             return lambda node: owned.get(node, 0) > 0

@@ -261,11 +261,25 @@ def _replace_lost_copies(
         if not has_source:
             layout.leave_out(placement, layout.why_no_source(placement))
             continue
-        restored: set[int] = set()
-        for node in lost:
+        adds_owners = lacks_owners and placement.shard_id not in layout.active_plans.busy_shards
+        _repair_shard(layout, placement, lost, adds_owners=adds_owners, only_what_fits=only_what_fits)
+
+
+def _repair_shard(
+    layout: ClusterLayout, placement: ShardPlacement, lost: Sequence[int], *, adds_owners: bool, only_what_fits: bool
+) -> None:
+    """Restores the ``lost`` owners, and with ``adds_owners`` adds those that the policy wants beyond them."""
+    wanted = layout.wanted_owners(placement)
+    # A misplaced copy can be made again on its own node. It comes last, so that it takes no node that another needs.
+    misplaced = [node for node in lost if node in placement.unmatched and node in layout.target_nodes]
+    restored: set[int] = set()
+    for node in lost:
+        if node not in misplaced:
             restored |= _restore_owner(layout, placement, node, wanted, restored, only_what_fits)
-        if lacks_owners and placement.shard_id not in layout.active_plans.busy_shards:
-            _add_owners(layout, placement, wanted, only_what_fits)
+    if adds_owners:
+        _add_owners(layout, placement, wanted, only_what_fits)
+    for node in misplaced:
+        restored |= _restore_owner(layout, placement, node, wanted, restored, only_what_fits)
 
 
 def _waits_for_repair(layout: ClusterLayout, placement: ShardPlacement, lost: Collection[int]) -> bool:

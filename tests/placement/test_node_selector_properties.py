@@ -48,10 +48,14 @@ def test_a_rebalance_leaves_no_copy_misplaced_that_has_a_place_and_a_second_one_
                 assert shard_id in dict(draft.left_out), seed
         snapshot = cluster.to_snapshot()
         assert plan_rebalance(snapshot, now=NOW).moves == (), seed
-        if not seed % 2:
+        if not seed % 2 and has_all_copies(cluster):  # The shares assume that, and so does the advice to rebalance.
             assert find_underused_nodes(snapshot, NOW) == (), seed
     assert corrected > 100
     assert staying > 100
+
+
+def has_all_copies(cluster):
+    return all(len(shard.owners) == cluster.policies[shard.policy_id].replicas for shard in cluster.shards.values())
 
 
 def count_well_placed(cluster):

@@ -235,6 +235,12 @@ def test_a_failed_copy_is_made_again_on_its_node_unless_it_is_misplaced_and_has_
     assert list_moves(plan_repair(cluster.snapshot)) == [move]
 
 
+def test_a_failed_misplaced_copy_leaves_the_free_node_to_a_missing_one():
+    cluster = MixedCluster("shs", replicas=3)
+    cluster.add_shards([1, ShardOwner(node_id=2, status="failed")])
+    assert list_moves(plan_repair(cluster.snapshot)) == [(10, 0, 3), (10, 0, 2)]
+
+
 def test_a_misplaced_copy_is_the_first_surplus_one():
     cluster = MixedCluster("hss", replicas=2, zones="abb")
     cluster.add_shards([1, 2, 3])
