@@ -19,6 +19,7 @@ from etcdmeta.model.timeindex import TimeIndex
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_name_ref, encode_record
 from etcdmeta.records.keys import RecordKind
+from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.records.transaction import Event
 from tests.model.snapshots import INVALID_VALUE, SnapshotBuilder, make_group
 from tests.sizes import examples
@@ -26,6 +27,7 @@ from tests.sizes import examples
 # --- Random writes. There are only a few keys of every kind, so that the same ones are written repeatedly.
 
 DATABASES, POLICIES, GROUPS, NODES = (1, 2), (1, 2), range(1, 5), (1, 2)
+NODE_SELECTOR = pb.RetentionPolicy(node_selector={"disk": "ssd"}).SerializeToString()
 
 
 def policy_of(group_id: int) -> tuple[int, int]:
@@ -93,7 +95,8 @@ def records() -> Iterator[tuple[bytes, st.SearchStrategy[bytes]]]:
         yield keys.custom(d, "r"), text
         yield keys.grant(d, 1), st.sampled_from([b"", b"\x0a\x04read"])
         for p in POLICIES:
-            yield keys.policy_info(d, p), st.integers(1, 3).map(lambda n: b"\x08\x01\x18" + bytes([n]))
+            policy = st.integers(1, 3).map(lambda n: b"\x08\x01\x18" + bytes([n]))
+            yield keys.policy_info(d, p), policy | policy.map(lambda value: value + NODE_SELECTOR)
             yield keys.policy_name(d, f"p{p}"), reference
             yield keys.subscription(d, p, "s"), text
     for group_id in GROUPS:
@@ -143,7 +146,7 @@ def all_tables(snapshot: Snapshot) -> dict[str, Any]:
     """The contents of all tables and indexes, in a form that can be compared."""
     tables = snapshot.tables
     names = ("database_names", "user_names", "host_names", "identity_names")
-    flat = (*names, "nodes", "users", "liveness", "progress", "others")
+    flat = (*names, "nodes", "users", "liveness", "progress", "others", "selecting_policies")
     return {
         "listing": list_records(snapshot),
         "position": (snapshot.position, snapshot.generation, snapshot.generation_record),
@@ -207,6 +210,29 @@ def test_applied_revisions_equal_a_list(
     assert combine(diff_snapshots(snapshot, first)) == {
         p: (b, a) for p, (a, b) in combine(diff_snapshots(first, snapshot)).items()
     }
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "left"),
+    [
+        (keys.policy_info(1, 1), b"\x08\x01", [(1, 2), (2, 1)]),
+        (keys.policy_info(1, 1), INVALID_VALUE, [(1, 2), (2, 1)]),
+        (keys.policy_info(1, 1), None, [(1, 2), (2, 1)]),
+        (keys.database_info(1), None, [(2, 1)]),
+    ],
+    ids=["turned off", "unreadable", "policy dropped", "database dropped"],
+)
+def test_a_node_selector_ends_in_a_watch_as_in_a_list(key, value, left) -> None:
+    etcd = SnapshotBuilder()
+    for d in DATABASES:
+        etcd.database(d, f"d{d}", default=1)
+    for d, p in ((1, 1), (1, 2), (2, 1)):
+        etcd.put(keys.policy_info(d, p), pb.RetentionPolicy(id=p).SerializeToString() + NODE_SELECTOR)
+    before = etcd.build()
+    after, _ = apply_revision(before, write_revision(etcd, [(key, value)]), etcd.revision, 0)
+    assert all_tables(after) == all_tables(etcd.build())
+    assert [(policy.database.id, policy.id) for policy in after.policies_with_node_selector()] == left
+    assert len(list(before.policies_with_node_selector())) == 3
 
 
 def test_pages_may_come_in_any_order(rng: random.Random) -> None:

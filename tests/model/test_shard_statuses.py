@@ -20,13 +20,17 @@ from etcdmeta.model.health import (
 from etcdmeta.model.shard_statuses import evaluate_node_shards, evaluate_statuses
 from etcdmeta.records import codec, keys
 from etcdmeta.records.transaction import DELETE_EVENT, PUT_EVENT, Event, KeyValue
+from etcdmeta.report.shard_json import make_status_item, make_status_listing
 from etcdmeta.report.shard_overview import find_problems
+from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
 from etcdmeta.report.shard_troubles import count_shard_troubles
 from etcdmeta.report.status_advice import advise_on_shards
-from tests.report.snapshots import DAY, NOW, WEEK, ClusterBuilder, owner
+from tests.report.snapshots import DAY, NOW, SNAPSHOT_INFO, WEEK, ClusterBuilder, owner
 from tests.sizes import examples
 
 POLICIES = [("a", "one"), ("a", "two"), ("b", "one")]
+SELECTORS = ({}, {"disk": "ssd"}, {"disk": "ssd"}, {"disk": "hdd"}, {"disk": "ssd", "rack": "1"})
+"""They also serve as the labels of nodes."""
 VARIANTS = {
     "status": ["active", "failed", "failed", "copying", "leaving", "newer"],
     "reason": ["", "disk full"],
@@ -141,7 +145,7 @@ def test_patterns_give_the_plain_result(random, deleted, part):
         assert snapshot.owner_counts() == Counter(o.node_id for s in plain if not s.is_deleted for o in s.owners)
 
 
-def scattered_cluster(random):
+def scattered_cluster(random, selectors=({},)):
     """Nearly all owners are active, on any nodes. Each node may be special in one way."""
     cluster, node_ids = ClusterBuilder(), range(1, random.choice([5, 9]))
     zones = random.choice([[""], ["a", "b"], ["a", "a", "b", "c", ""]])
@@ -150,7 +154,7 @@ def scattered_cluster(random):
         record = Node(
             id=node,
             host=f"h{node}:1",
-            labels={"zone": zone} if (zone := random.choice(zones)) else {},
+            labels=({"zone": zone} if (zone := random.choice(zones)) else {}) | random.choice(selectors),
             state=random.choice(["joined"] * 8 + ["draining", "removed"]),
             reports_liveness=live is not None,
             down_since=random.choice([0, NOW - node * DAY]),
@@ -162,7 +166,7 @@ def scattered_cluster(random):
             problems = tuple(StorageProblem(kind=StorageProblemKind(kind), since=NOW - DAY) for kind in kinds)
             cluster.put(keys.liveness(node), Liveness(node_id=node, instance=1, since=1, storage_problems=problems))
     for path in POLICIES:
-        cluster.policy(*path, replicas=random.choice([2, 3, 3, 5]))
+        cluster.policy(*path, replicas=random.choice([2, 3, 3, 5]), node_selector=random.choice(selectors))
 
     def some_owners():
         nodes = random.sample(node_ids, random.choice([1, 2, 3, 3, 3, 4]))
@@ -176,10 +180,11 @@ def scattered_cluster(random):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("selectors", [({},), SELECTORS], ids=["all nodes", "node selectors"])
 @settings(max_examples=examples(20), phases=[Phase.generate], deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.randoms(use_true_random=True), st.slices(90))
-def test_kinds_give_the_plain_result_for_scattered_owners(random, part):
-    snapshot = scattered_cluster(random)
+def test_kinds_give_the_plain_result_for_scattered_owners(selectors, random, part):
+    snapshot = scattered_cluster(random, selectors)
     builder = ShardStatusBuilder.of(snapshot, NOW)
     plain, fast = evaluate_each(snapshot, builder, False), evaluate_statuses(snapshot, builder)
     assert (list(fast), fast[part]) == (plain, plain[part])
@@ -188,9 +193,12 @@ def test_kinds_give_the_plain_result_for_scattered_owners(random, part):
     assert advise_on_shards(snapshot, fast, NOW) == advise_on_shards(snapshot, plain, NOW)
     assert count_shard_troubles(snapshot, fast, NOW) == count_shard_troubles(snapshot, plain, NOW)
     assert repr(find_problems(fast)) == repr(find_problems(plain))
+    listing = make_status_listing(evaluate_shards(snapshot, SNAPSHOT_INFO, ShardFilter(), now=NOW))
+    assert list(listing.make_dicts()) == [make_status_item(snapshot, status).to_dict() for status in plain]
 
     def pattern(status):
-        return status.wanted, *((o.node_id, o.status) for o in status.owners)
+        unmatched = builder.find_unmatched(snapshot.policy(status.database, status.policy).record)
+        return status.wanted, unmatched, *((o.node_id, o.status) for o in status.owners)
 
     def is_on_node(status):
         return any(o.node_id == 2 for o in status.owners)
@@ -212,6 +220,42 @@ def test_scattered_owners_on_ordinary_nodes_are_evaluated_once():
     snapshot = cluster.snapshot()
     kinds = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, NOW)).kinds()
     assert [(first.health, size) for first, size in kinds] == [("degraded", 5), ("degraded", 5), ("ok", 20)]
+
+
+def test_outlines_show_a_node_as_misplaced_only_for_the_policies_that_it_does_not_match():
+    cluster = ClusterBuilder()
+    for node in (1, 2):
+        cluster.node(node)
+    for number, selector in enumerate(({"disk": "ssd"}, {})):
+        cluster.policy(*POLICIES[number], replicas=1, node_selector=selector)
+        cluster.group(number + 1, POLICIES[number], NOW, {10 * number + node: [owner(node)] for node in (1, 2)})
+    snapshot = cluster.snapshot()
+    outlines = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, NOW)).outlines()
+    assert {status.shard_id: status.misplaced for status in outlines} == {1: 1, 2: 1, 11: 0, 12: 0}
+
+
+@pytest.mark.parametrize(
+    ("owners", "reason"),
+    [
+        ([1, 2], ""),
+        ([1, 3], "several owners are in zone a"),
+        ([3, 4], "several owners are in zone a"),
+        ([1, 5], "1 copy misplaced"),
+        ([4, 5], "2 copies misplaced"),
+    ],
+)
+def test_a_shared_zone_counts_only_if_a_rebalance_would_move_a_copy_out_of_it(owners, reason):
+    """Only nodes 1 and 2 match, and only node 5 is in another zone. The other policy has no node selector."""
+    cluster = ClusterBuilder()
+    for node in range(1, 6):
+        cluster.node(node, labels={"zone": "b" if node == 5 else "a", "disk": "ssd" if node <= 2 else "hdd"})
+    for number, selector in enumerate(({"disk": "ssd"}, {})):
+        cluster.policy(*POLICIES[number], node_selector=selector)
+        cluster.group(number + 1, POLICIES[number], NOW, {number + 1: list(map(owner, owners))})
+    snapshot = cluster.snapshot()
+    statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, NOW))
+    reasons = {status.shard_id: status.reason for status in statuses}
+    assert reasons == {1: reason, 2: "" if 5 in owners else "several owners are in zone a"}
 
 
 def test_after_a_commit_the_work_does_not_depend_on_the_number_of_groups(monkeypatch):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.model.durations import Duration
@@ -57,12 +57,24 @@ class ClusterBuilder:
         self._kvs[key] = encode_record(record)
 
     def node(
-        self, node_id: int, *, live: bool | None = True, state: str = "joined", down_since: int = 0, host: str = ""
+        self,
+        node_id: int,
+        *,
+        live: bool | None = True,
+        state: str = "joined",
+        down_since: int = 0,
+        host: str = "",
+        labels: Mapping[str, str] | None = None,
     ) -> None:
         """Add a node. ``live`` None: it never reported."""
         host = host or f"h{node_id}:8088"
         record = Node(
-            id=node_id, host=host, labels={}, state=state, reports_liveness=live is not None, down_since=down_since
+            id=node_id,
+            host=host,
+            labels=labels or {},
+            state=state,
+            reports_liveness=live is not None,
+            down_since=down_since,
         )
         self.put(keys.node(node_id), record)
         self._kvs[keys.host_name(host)] = encode_name_ref(node_id)
@@ -70,7 +82,14 @@ class ClusterBuilder:
             self.put(keys.liveness(node_id), Liveness(node_id=node_id, instance=1, since=NOW - DAY, host=host))
 
     def policy(
-        self, database: str, name: str, *, replicas: int = 2, duration: str = "INF", group_duration: str = "7d"
+        self,
+        database: str,
+        name: str,
+        *,
+        replicas: int = 2,
+        duration: str = "INF",
+        group_duration: str = "7d",
+        node_selector: Mapping[str, str] | None = None,
     ) -> RetentionPolicy:
         new = database not in self._databases
         database_id = self._databases.setdefault(database, len(self._databases) + 1)
@@ -81,6 +100,7 @@ class ClusterBuilder:
             replicas=replicas,
             duration=Duration.parse(duration),
             group_duration=Duration.parse(group_duration),
+            node_selector=node_selector or {},
         )
         if new:
             record = Database(id=database_id, name=database, default_policy_id=policy.id)

@@ -48,6 +48,7 @@ def test_json_matches_the_schema() -> None:
         "allCopiesBytes": None,
         "minAllCopiesBytes": 0,
         "copying": 1,
+        "misplaced": 0,
         "copyFraction": 0.43,
         "copyBytesPerSecond": 12582912,
         "copySecondsLeft": 237.5,
@@ -116,6 +117,7 @@ def test_a_running_copy() -> None:
         "damage": None,
         "sizeBytes": None,
         "impairment": None,
+        "misplaced": False,
         "progress": {
             "missingBytes": 0,
             "bytesDone": 2254438400,
