@@ -1,4 +1,4 @@
-"""Policies with a shard size and with a max size, on nodes beside release 0.6.0. ``scripts/compat`` runs this."""
+"""Policies with a shard size, a max size or a node selector, beside release 0.6.0. ``scripts/compat`` runs this."""
 
 import re
 import time
@@ -44,6 +44,7 @@ def test_nodes_pass_through_short_groups_beside_a_release(old, new):
         steps.fill_a_long_group_of_the_release()
         steps.write_past_weeks()
         steps.check_groups_and_points()
+        steps.mend_a_group_that_ignores_a_node_selector()
 
 
 def choose_group_duration(now):
@@ -245,3 +246,28 @@ class Steps:
         for earlier, later in pairwise(self.policy().groups()):
             assert earlier.effective_end <= later.start
         self.cluster.check_reads()
+
+    def mend_a_group_that_ignores_a_node_selector(self):
+        """The release creates the group on all nodes, and only today's two match."""
+        for node in (self.newer, self.leader):
+            self.store.label_node(node.id, {"disk": "ssd"})
+        self.store.create_database("selecting", replicas=1)
+        client = replace(self.new, endpoints=(f"agent://{self.older.agent}",))
+        (refused,) = client.run("rp alter selecting.autogen --nodes disk=ssd", check=False)
+        assert refused.code != 0
+        assert re.search(r"caller (is )?newer than the agent", refused.err)
+        assert self.store.read_consistent().policy("selecting").node_selector == {}
+
+        notices = self.store.alter_policy("selecting", "autogen", node_selector="disk=ssd").notices
+        assert f"n{self.older.id} runs an earlier release, which ignores node selectors" in " ".join(notices)
+        self.old.run("rp alter selecting.autogen --shards-per-group 3")
+        policy = self.store.read_consistent().policy("selecting")
+        assert (policy.shards_per_group, policy.node_selector) == (3, {"disk": "ssd"})
+
+        selecting = MixedNodes(self.store, "selecting", self.nodes)
+        selecting.write(self.older, make_lines(range(20), "selecting"))
+        status = "shard status --db selecting"
+        before, _, after = self.new.run(status, "plan rebalance --apply --yes", status)
+        summaries = [result.json["summary"] for result in (before, after)]
+        assert [(summary["verdict"], summary["misplaced"]) for summary in summaries] == [("ok", 1), ("ok", 0)]
+        selecting.check_reads()
