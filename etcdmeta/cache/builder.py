@@ -261,11 +261,11 @@ class TablesBuilder:
         return before
 
     def _index_node_selector(self, policy: PolicyKey, row: Row | None) -> None:
-        selecting = self._tables.selecting_policies
+        selecting = self._tables.policies_with_selector
         if row is not None and has_node_selector(row[0]):
-            self._tables.selecting_policies = selecting.set(policy, True)
+            self._tables.policies_with_selector = selecting.set(policy, True)
         elif policy in selecting:
-            self._tables.selecting_policies = selecting.remove(policy)
+            self._tables.policies_with_selector = selecting.remove(policy)
 
     def _set_in_table(self, table: str, key: Any, row: Any) -> Any:
         rows: PersistentMap[Any, Any] = getattr(self._tables, table)

@@ -18,8 +18,7 @@ from etcdmeta.commands.base import (
     unchanged,
 )
 from etcdmeta.errors import NodesRequired
-from etcdmeta.model.disks import level_of
-from etcdmeta.model.entities import Node, RetentionPolicy, ShardGroup
+from etcdmeta.model.entities import Node, RetentionPolicy, ShardGroup, Zone
 from etcdmeta.model.group_lengths import TimeRange, choose_time_range
 from etcdmeta.model.max_size import find_start_by_size
 from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched, count_owners_by_pool
@@ -31,6 +30,7 @@ from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import MIN_TIME, check_time, format_time
 from etcdmeta.placement.new_groups import (
     choose_group_owners,
+    nodes_in_emptiest_zones,
     nodes_with_room,
     usable_nodes,
     without_failing_nodes,
@@ -282,17 +282,27 @@ def choose_new_owners(
     down = {node for node, can in capabilities.items() if not can.is_up} - find_returning_nodes(snapshot, now)
     impaired = {node for node, can in capabilities.items() if can.is_up and not can.takes_new_shards}
     disks = {node: disk for node in zones if (disk := snapshot.disk_usage(node))}
-    above_low = {node for node, disk in disks.items() if level_of(disk)}
     failing = {node.id for node in nodes if node.copies_failed_at}
+
+    def divide_among(candidates: Mapping[int, Zone], copies: int, shards: int) -> tuple[tuple[int, ...], ...]:
+        candidates = nodes_with_room(candidates, disks, copies)
+        candidates = without_failing_nodes(candidates, failing, copies)
+        return choose_group_owners(candidates, copies, snapshot.generation, load, weights, shards)
 
     relative_load = {node: load.get(node, 0) / weights[node] for node in zones}
     zones = usable_nodes(zones, down, replicas, relative_load, unmatched=unmatched)
     zones = usable_nodes(zones, impaired, replicas, relative_load, unmatched=unmatched)
-    zones = without_full_nodes(zones, disks, replicas)
-    zones = usable_nodes(zones, unmatched, replicas, relative_load, above_low=above_low)
-    zones = nodes_with_room(zones, disks, replicas)
-    zones = without_failing_nodes(zones, failing, replicas)
-    return choose_group_owners(zones, replicas, snapshot.generation, load, weights, shards_per_group)
+    zones = without_full_nodes(zones, disks, replicas, unmatched)
+    if unmatched:  # As in plans, a sound node comes before a matching one whose copies keep failing.
+        zones = without_failing_nodes(zones, failing, replicas)
+    matching = {node: zone for node, zone in zones.items() if node not in unmatched}
+    others = {node: zone for node, zone in zones.items() if node in unmatched}
+    missing = replicas - len(matching)
+    if missing <= 0 or not others or not matching:
+        return divide_among(matching or others, replicas, shards_per_group)
+    # Each matching node owns every shard, so the automatic number is 1.
+    others = nodes_in_emptiest_zones(others, matching.values(), missing)
+    return tuple((*matching, *rest) for rest in divide_among(others, missing, shards_per_group or 1))
 
 
 def require_nodes_unchanged(builder: TransactionBuilder, snapshot: Snapshot, node_ids: set[int]) -> None:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import cache
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cache, partial
 from typing import Final
 
 from etcdmeta.commands.shard_size_notices import find_older_nodes
-from etcdmeta.model.entities import Node, RetentionPolicy
-from etcdmeta.model.labels import show_node_selector
+from etcdmeta.model.entities import ZONE_LABEL, Node, RetentionPolicy
+from etcdmeta.model.labels import find_label_warnings, show_label, show_node_selector
 from etcdmeta.model.names import format_policy, format_size, list_some, name_nodes, pluralize
 from etcdmeta.model.node_preferences import NodePreferences, Unmatched, make_unmatched_lookup
 from etcdmeta.model.owner_counts import PolicyKey
@@ -35,13 +35,14 @@ def describe_node_selector(
     matching = _list_matching_nodes(snapshot, unmatched)
     notices = []
     if existing is None or existing.node_selector != settings.node_selector:
+        notices += find_label_warnings(settings.node_selector)
         notices.append(_describe_matches(snapshot, settings, matching))
         if existing is not None:
             notices.append(_describe_misplaced(existing, name, unmatched, can_move=bool(matching)))
         if older := find_older_nodes(snapshot):
             notices.append(_describe_older_nodes(older))
     notices += _describe_too_few(name, settings, matching)
-    notices += _describe_single_zone(name, settings, matching)
+    notices += _describe_single_zone(snapshot, name, settings, matching)
     if not any(snapshot.policies_with_node_selector()):
         notices.append(
             "this is the first node selector in the cluster; policies without one use all nodes, also these, "
@@ -58,9 +59,16 @@ def _list_matching_nodes(snapshot: Snapshot, unmatched: Unmatched) -> list[Node]
 def _describe_matches(snapshot: Snapshot, settings: RetentionPolicy, matching: Sequence[Node]) -> str:
     joined = sum(node.takes_shards for node in snapshot.nodes())
     verb = "matches" if len(matching) == 1 else "match"
-    names = f": {name_nodes(node.id for node in matching)}" if matching else ""
+    detail = f": {name_nodes(node.id for node in matching)}" if matching else _describe_values(snapshot, settings)
     selector = show_node_selector(settings.node_selector)
-    return f"{len(matching):,} of {pluralize(joined, 'joined node')} {verb} {selector}{names}"
+    return f"{len(matching):,} of {pluralize(joined, 'joined node')} {verb} {selector}{detail}"
+
+
+def _describe_values(snapshot: Snapshot, settings: RetentionPolicy) -> str:
+    """Returns the values that the nodes have for the selector's labels, which show a typing error. It may be empty."""
+    labels = {label for node in snapshot.nodes() for label in node.labels.items()}
+    present = [show_label(name, value) for name, value in sorted(labels) if name in settings.node_selector]
+    return f"; the nodes have {list_some(present)}" if present else ""
 
 
 def _describe_misplaced(policy: PolicyView, name: str, unmatched: Unmatched, *, can_move: bool) -> str:
@@ -98,21 +106,45 @@ def _measure_copies(policy: PolicyView, node_ids: Unmatched) -> SizeTotal:
 
 
 def warn_of_node_selectors(snapshot: Snapshot) -> list[str]:
-    """Returns a warning for each policy that matches too few nodes, and one if nodes ignore the selectors."""
+    """Returns a warning for each policy whose matching nodes are too few or in one zone, and one about older nodes."""
     policies = list(snapshot.policies_with_node_selector())
     if not policies:
         return []
-    preferences = NodePreferences(snapshot.nodes())
+    preferences, list_matching = NodePreferences(snapshot.nodes()), cache(partial(_list_matching_nodes, snapshot))
     warnings: list[str] = []
     for policy in policies:
-        matching = _list_matching_nodes(snapshot, preferences.find_unmatched(policy.record))
+        matching = list_matching(preferences.find_unmatched(policy.record))
         warnings += _describe_too_few(_name(policy), policy.record, matching)
-    if (more := len(warnings) - _MAX_NAMED_POLICIES) > 0:
-        others = pluralize(more, "other policy", "other policies")
-        warnings[_MAX_NAMED_POLICIES:] = [f"too few nodes match {others} as well; see `etcdmeta rp list -o wide`"]
+    warnings = _shorten(warnings, "too few nodes match {} as well; see `etcdmeta rp list -o wide`")
+    warnings += _warn_of_single_zones(snapshot, policies)
     if older := find_older_nodes(snapshot):
         warnings.append(_describe_older_nodes(older))
     return warnings
+
+
+def _warn_of_single_zones(
+    snapshot: Snapshot, policies: Iterable[PolicyView], leaving: Collection[int] = ()
+) -> list[str]:
+    """Leaves out the cases that an operator has chosen: a selector that names a zone, and a cluster in one zone."""
+    nodes = [node for node in snapshot.nodes() if node.takes_shards and node.id not in leaving]
+    if len({node.zone() for node in nodes}) <= 1:
+        return []
+    preferences = NodePreferences(nodes)
+    warnings: list[str] = []
+    for policy in policies:
+        if ZONE_LABEL not in policy.node_selector:
+            unmatched = preferences.find_unmatched(policy.record)
+            matching = [node for node in nodes if node.id not in unmatched]
+            warnings += _describe_single_zone(snapshot, _name(policy), policy.record, matching)
+    return _shorten(warnings, "the matching nodes of {} are in one zone, too")
+
+
+def _shorten(sentences: list[str], about_others: str) -> list[str]:
+    """Replaces the sentences about all but the first policies by ``about_others``, in which {} stands for those."""
+    more = len(sentences) - _MAX_NAMED_POLICIES
+    if more <= 0:
+        return sentences
+    return [*sentences[:_MAX_NAMED_POLICIES], about_others.format(pluralize(more, "other policy", "other policies"))]
 
 
 def _describe_too_few(name: str, settings: RetentionPolicy, matching: Sequence[Node]) -> Iterator[str]:
@@ -127,11 +159,16 @@ def _describe_too_few(name: str, settings: RetentionPolicy, matching: Sequence[N
     yield f"{problem}; label more nodes or change --nodes; `etcdmeta node list -o wide` shows the labels"
 
 
-def _describe_single_zone(name: str, settings: RetentionPolicy, matching: Sequence[Node]) -> Iterator[str]:
-    zones = {node.zone() for node in matching}
-    if len(zones) == 1 and min(len(matching), settings.replicas) > 1:
+def _describe_single_zone(
+    snapshot: Snapshot, name: str, settings: RetentionPolicy, matching: Sequence[Node]
+) -> Iterator[str]:
+    """Nodes that are down do not count, because new copies go to the others."""
+    up = [node for node in matching if snapshot.capabilities(node.id).is_up]
+    zones = {node.zone() for node in up}
+    if len(zones) == 1 and min(len(up), settings.replicas) > 1:
+        which = "nodes that match" if len(up) == len(matching) else "live nodes that match"
         yield (
-            f"all nodes that match {show_node_selector(settings.node_selector)} are in zone {zones.pop()}, so the "
+            f"all {which} {show_node_selector(settings.node_selector)} are in zone {zones.pop()}, so the "
             f"copies of a shard of {name} can fail together; label a node in another zone"
         )
 
@@ -175,16 +212,30 @@ def describe_misplacing_moves(snapshot: Snapshot, moves: Iterable[Move]) -> list
     targets = defaultdict[PolicyKey, Counter[int]](Counter)
     for move in moves:
         if move.to_node in unmatched_of(move.shard_id):
-            _, _, _, database_id, policy_id = snapshot.row_of_shard(move.shard_id)
-            targets[database_id, policy_id][move.to_node] += 1
-    notices = [
-        _describe_targets(snapshot.database_by_id(database_id).policy_by_id(policy_id), copies)
-        for (database_id, policy_id), copies in sorted(targets.items())
-    ]
-    if (more := len(notices) - _MAX_NAMED_POLICIES) > 0:
-        others = pluralize(more, "other policy", "other policies")
-        notices[_MAX_NAMED_POLICIES:] = [f"copies of {others} will be misplaced, too"]
-    return notices
+            targets[_find_policy_key(snapshot, move)][move.to_node] += 1
+    notices = [_describe_targets(_policy_of(snapshot, key), copies) for key, copies in sorted(targets.items())]
+    return _shorten(notices, "copies of {} will be misplaced, too")
+
+
+def describe_plan_selectors(snapshot: Snapshot, moves: Collection[Move], subjects: Collection[int]) -> list[str]:
+    """Returns the warnings of a plan: of misplaced copies, and of matching nodes that are left in one zone.
+
+    ``subjects``: the nodes that the plan drains.
+    """
+    unmatched_of = make_unmatched_lookup(snapshot)
+    copied = {_find_policy_key(snapshot, move) for move in moves if move.to_node and unmatched_of(move.shard_id)}
+    policies = [_policy_of(snapshot, key) for key in sorted(copied)]
+    return [*describe_misplacing_moves(snapshot, moves), *_warn_of_single_zones(snapshot, policies, subjects)]
+
+
+def _find_policy_key(snapshot: Snapshot, move: Move) -> PolicyKey:
+    _, _, _, database_id, policy_id = snapshot.row_of_shard(move.shard_id)
+    return database_id, policy_id
+
+
+def _policy_of(snapshot: Snapshot, key: PolicyKey) -> PolicyView:
+    database_id, policy_id = key
+    return snapshot.database_by_id(database_id).policy_by_id(policy_id)
 
 
 def _describe_targets(policy: PolicyView, copies: Counter[int]) -> str:

@@ -27,7 +27,7 @@ from etcdmeta.commands.base import (
 )
 from etcdmeta.commands.hold import require_not_held
 from etcdmeta.commands.node import delete_node_reports, finish_node_removal, record_failed_copies, set_node_state
-from etcdmeta.commands.node_selector_notices import describe_misplacing_moves
+from etcdmeta.commands.node_selector_notices import describe_plan_selectors
 from etcdmeta.commands.shard import ShardEdit, begin_copy, change_status, remove_owner
 from etcdmeta.errors import InvalidInput, MoveBlocked, NodeUnavailable, PlanConflict
 from etcdmeta.model.disks import DiskLevel, level_of
@@ -337,7 +337,7 @@ class StartPlan(Command):
     Compares: ``mod(plan/I)``, that no plan changed, and ``mod(node/N)`` of each subject.
     Writes: ``plan/I``, ``node/N`` of each subject.
     Result: ``plan_id``, ``state``. Notices warn of copies that can lose points (`find_ungated_copies`), and of those
-    that will be misplaced.
+    that a node selector leaves misplaced or in one zone.
     Errors: `PlanNotFound`, `PlanConflict`, `NodeUnavailable` (the replacement accepts no shards), `RecordUnreadable`.
     """
 
@@ -383,7 +383,8 @@ class StartPlan(Command):
                 set_node_state(builder, node, state)
         transaction = _change_state(builder, plan, PlanState.RUNNING, context.now, prior_states=prior)
         ungated = find_ungated_copies(snapshot, moves, context.now)
-        return replace(transaction, notices=(*ungated.warnings, *describe_misplacing_moves(snapshot, moves)))
+        of_selectors = describe_plan_selectors(snapshot, moves, plan.subjects)
+        return replace(transaction, notices=(*ungated.warnings, *of_selectors))
 
 
 class PausePlan(Command):

@@ -607,9 +607,10 @@ class ShardStatusBuilder:
 
 
 def _describe_placement(owners: Iterable[OwnerDetails], shared_zone: str) -> str:
-    """What a rebalance could improve. It names no node, because shards of one kind share their reason."""
+    """The reason of a healthy shard whose owners share a zone or are misplaced. Empty for other shards."""
     if shared_zone:
         return f"several owners are in zone {shared_zone}"
+    # The text names no node, because shards of one kind share their reason.
     misplaced = sum(owner.misplaced for owner in owners)
     return f"{pluralize(misplaced, 'copy', 'copies')} misplaced" if misplaced else ""
 

@@ -6,7 +6,7 @@ A comma separates two labels if a label follows it, so ``disks=a,b`` is one. ``\
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import starmap
 from typing import Final
 
@@ -66,7 +66,7 @@ def to_node_selector(value: Mapping[str, str] | str | None) -> dict[str, str] | 
     if value is None:
         return None
     if isinstance(value, str):
-        return {} if value.lower() == "off" else _parse_node_selector(value)
+        return parse_node_selector([value])
     if not _are_labels(value):
         raise _invalid_node_selector(repr(value), "the names and the values of labels are strings")
     return dict(value)
@@ -76,15 +76,19 @@ def _are_labels(value: object) -> bool:
     return isinstance(value, Mapping) and all(isinstance(text, str) for label in value.items() for text in label)
 
 
-def _parse_node_selector(text: str) -> dict[str, str]:
+def parse_node_selector(texts: Sequence[str]) -> dict[str, str]:
+    """Parses one selector from texts such as ``disk=ssd,rack=1``, or from ``off`` alone. Raises `InvalidInput`."""
+    if len(texts) == 1 and texts[0].lower() == "off":
+        return {}
     selector: dict[str, str] = {}
-    for name, value in _split(text):
-        # Kubernetes also has != and ==. Here they would be read as a part of the name or of the value.
-        if not name or value is None or name.endswith("!") or value.startswith("="):
-            raise _invalid_node_selector(text, "it lists labels as NAME=VALUE, and has no other operator")
-        if name in selector:
-            raise _invalid_node_selector(text, "a node must have all of its labels, so each name can be given once")
-        selector[name] = value
+    for text in texts:
+        for name, value in _split(text):
+            # Kubernetes also has != and ==. Here they would be read as a part of the name or of the value.
+            if not name or value is None or name.endswith("!") or value.startswith("="):
+                raise _invalid_node_selector(text, "it lists labels as NAME=VALUE, and has no other operator")
+            if name in selector:
+                raise _invalid_node_selector(text, "a node must have all of its labels, so each name can be given once")
+            selector[name] = value
     return selector
 
 

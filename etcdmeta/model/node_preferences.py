@@ -50,7 +50,7 @@ def make_unmatched_lookup(snapshot: Snapshot) -> Callable[[int], Unmatched]:
         return preferences.find_unmatched(snapshot.database_by_id(database_id).policy_by_id(policy_id).record)
 
     def of_shard(shard_id: int) -> Unmatched:
-        if not tables.selecting_policies or (group_id := tables.shards.get(shard_id)) is None:
+        if not tables.policies_with_selector or (group_id := tables.shards.get(shard_id)) is None:
             return ALL_MATCH
         _, _, _, database_id, policy_id = tables.groups[group_id]
         return of_policy(database_id, policy_id)

@@ -267,7 +267,7 @@ class Snapshot:
 
     def policies_with_node_selector(self) -> Iterator[PolicyView]:
         """The policies of all databases that have a `PolicyView.node_selector`."""
-        for database_id, policy_id in sorted(self.tables.selecting_policies):
+        for database_id, policy_id in sorted(self.tables.policies_with_selector):
             if self.tables.policy(database_id, policy_id) is not None:
                 yield self.database_by_id(database_id).policy_by_id(policy_id)
 

@@ -154,7 +154,7 @@ class Tables(_Table):
     - ``live_node_ids``: the keys of ``liveness``, in ascending order.
     - ``probing_node_ids``: those of them whose record has a `ProbeReport`.
     - ``unreached_by``: by node id, the other nodes whose records say that they cannot reach it, in ascending order.
-    - ``selecting_policies``: the ids of database and policy, for each policy record that has a node selector.
+    - ``policies_with_selector``: the ids of database and policy, for each policy record that has a node selector.
     - ``custom``: the custom records, by database id and name. They are not in ``databases``, so that what was computed
       from that table stays valid when they change.
 
@@ -192,7 +192,7 @@ class Tables(_Table):
     custom_usage: CustomUsage = CustomUsage()
     jobs: PersistentMap[str, Row] = EMPTY_MAP
     starts: PersistentMap[int, Row] = EMPTY_MAP
-    selecting_policies: PersistentMap[tuple[int, int], bool] = EMPTY_MAP
+    policies_with_selector: PersistentMap[tuple[int, int], bool] = EMPTY_MAP
 
     def policy(self, database_id: int, policy_id: int) -> PolicyTable | None:
         """The table of a retention policy. None if the record of the policy or of its database does not exist."""

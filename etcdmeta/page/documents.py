@@ -310,8 +310,8 @@ def _describe_cause(summary: HealthSummary, problems: list[ShardProblem]) -> str
     down = {"down": silent, "database down": summary.databases_down}  # also nodes without shards
     causes = {kind: nodes for kind, nodes in down.items() if nodes}
     for problem in problems:
-        # Zones do not affect the verdict, and `StatusView.describe_causes` names the impairments.
-        if problem.kind not in {"zone", Impairment.UNREACHABLE, *StorageProblemKind}:
+        # Zones and labels do not affect the verdict, and `StatusView.describe_causes` names the impairments.
+        if problem.kind not in {"zone", "misplaced", Impairment.UNREACHABLE, *StorageProblemKind}:
             causes.setdefault(problem.kind, tuple(sorted(problem.nodes)))
     if summary.verdict is Health.OK or summary.verdict not in summary.by_health:
         parts = [f"{shards} on {pluralize(summary.nodes, 'node')}"]

@@ -111,6 +111,8 @@ def _find_takers(snapshot: Snapshot, nodes: Sequence[Node], candidates: Set[int]
     weights = {node.id: weight_of(node) for node in nodes}
     takers = set()
     for unmatched, owners in count_owners_by_pool(snapshot, NodePreferences(snapshot.nodes())).items():
+        if weights.keys() <= unmatched:
+            continue  # A rebalance does not level a pool without matching nodes.
         for peers in (weights.keys() - unmatched, weights.keys() & unmatched):
             fullest = max(sorted(peers), key=lambda node: (owners[node] - 1) / weights[node], default=0)
             for node in peers & candidates:

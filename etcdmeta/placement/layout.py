@@ -393,6 +393,10 @@ class ClusterLayout:
         sound = self.choose_target(placement, removed, {*excluded, *self.failing_nodes, *self.troubled_nodes})
         return sound if sound and self.disks.fits(placement, sound) else target
 
+    def is_sound(self, node: int) -> bool:
+        """Whether a copy to this target will probably succeed: it has no impairment, and its copies have not failed."""
+        return node not in self.troubled_nodes and node not in self.failing_nodes
+
     def can_get_copy(self, placement: ShardPlacement, node: int) -> bool:
         """Whether the node is free: not an owner, or one that this draft has removed, and whose copy is complete."""
         if node in self.nodes_with_discarded.get(placement.shard_id, ()):

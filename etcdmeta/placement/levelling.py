@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from etcdmeta.model.node_preferences import Unmatched
 from etcdmeta.placement.layout import ClusterLayout, NodeTest, ShardPlacement
 from etcdmeta.placement.ranking import NodeLoads, Rank
-from etcdmeta.placement.rebalance_rules import find_zone_gain, has_room, sort_by_owner
+from etcdmeta.placement.rebalance_rules import find_zone_gain, group_by_owner, has_room
 
 _HasPart = Callable[[ShardPlacement], NodeTest]
 """Like `ClusterLayout.make_part_test`."""
@@ -23,19 +23,19 @@ _HasPart = Callable[[ShardPlacement], NodeTest]
 def level_loads(layout: ClusterLayout, hottest_first: Sequence[ShardPlacement]) -> None:
     """Levels each pool among its matching nodes, and the copies for which those are too few among the others."""
     written_groups = layout.hot_groups | layout.precreated_groups
-    written = _sort_by_pool(placement for placement in layout.placements.values() if placement.group in written_groups)
-    for unmatched, placements in _sort_by_pool(hottest_first).items():
+    written = _group_by_pool(placement for placement in layout.placements.values() if placement.group in written_groups)
+    for unmatched, placements in _group_by_pool(hottest_first).items():
         pool = layout.pools[unmatched]
         has_shares = bool(pool.shares)
         _Leveller(layout, pool.matching, placements, written[unmatched], has_shares=has_shares).level()
-        if not unmatched:
-            continue
+        if not unmatched or not pool.matching.targets:
+            continue  # Without any matching node, the selector may be a mistake, which must not scatter the shards.
         # Any other misplaced copy only waits for room, and would move twice.
         lacking_nodes = [each for each in placements if layout.wanted_owners(each) > len(pool.matching.targets)]
         _Leveller(layout, pool.others, lacking_nodes, written[unmatched], has_shares=has_shares).level()
 
 
-def _sort_by_pool(placements: Iterable[ShardPlacement]) -> defaultdict[Unmatched, list[ShardPlacement]]:
+def _group_by_pool(placements: Iterable[ShardPlacement]) -> defaultdict[Unmatched, list[ShardPlacement]]:
     by_pool = defaultdict[Unmatched, list[ShardPlacement]](list)
     for placement in placements:
         by_pool[placement.unmatched].append(placement)
@@ -133,7 +133,7 @@ class _Leveller:
         """Moves owners away from the fullest nodes, the last placements first. Returns whether any has moved."""
         if not any(any(loads.find_takers(node)) for node in loads.targets):
             return False
-        owned = sort_by_owner(placements, loads.targets)
+        owned = group_by_owner(placements, loads.targets)
         fullest = [(-loads.load_with_one_less(node), node) for node in owned]
         heapq.heapify(fullest)
         has_moved = False

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from functools import partial
 from typing import Final
 
 from etcdmeta.model.node_preferences import Unmatched
 from etcdmeta.placement.layout import ClusterLayout, ShardPlacement
 from etcdmeta.placement.rebalance_rules import find_movable_owners, has_room
 
-NO_MATCHING_NODE: Final = "a copy stays misplaced, because no further matching node is up and takes shards"
-NO_ROOM_ON_MATCHING_NODES: Final = "a copy stays misplaced, because the disks of the matching nodes lack room"
+NO_MATCHING_NODE: Final = "a copy stays misplaced, because no further node that works matches the node selector"
+NO_ROOM_ON_MATCHING_NODES: Final = "a copy stays misplaced, because the matching nodes lack room, or had to be relieved"
 MISPLACED_OWNER_STAYS: Final = "a copy stays misplaced, because it is not active, or its node is down or draining"
 
 
@@ -37,7 +36,7 @@ def leave_out_misplaced(layout: ClusterLayout, placement: ShardPlacement) -> Non
 
 def _has_free_matching_node(layout: ClusterLayout, placement: ShardPlacement) -> bool:
     targets = layout.pool_of(placement).matching.targets
-    return any(layout.can_get_copy(placement, node) and node not in layout.troubled_nodes for node in targets)
+    return any(layout.can_get_copy(placement, node) and layout.is_sound(node) for node in targets)
 
 
 class _Mover:
@@ -52,28 +51,30 @@ class _Mover:
         layout = self._layout
         size = layout.disks.size_of(placement)
         misplaced = find_movable_owners(placement, layout.pool_of(placement).others.targets)
-        hopeful = [
+        leaving = [
             node for node in misplaced if size < self._smallest_refused.get((placement.unmatched, node), math.inf)
         ]
-        if not hopeful or not _has_free_matching_node(layout, placement):
+        if not leaving or not _has_free_matching_node(layout, placement):
             return
         # They all leave first, so that their zones do not influence the choice of the targets.
-        for node in hopeful:
+        for node in leaving:
             layout.change_owners(placement, node, 0)
-        without_place = sum(not self._add_matching_owner(placement, size, node) for node in hopeful)
+        without_place = sum(not self._add_matching_owner(placement, size, node) for node in leaving)
         for _ in range(without_place):
-            layout.change_owners(placement, 0, self._choose_staying_owner(placement, hopeful))
+            layout.change_owners(placement, 0, self._choose_staying_owner(placement, leaving))
 
     def _add_matching_owner(self, placement: ShardPlacement, size: float, old_owner: int) -> bool:
         """Returns False if no matching node can take the copy of this owner."""
         layout = self._layout
         matching = layout.pool_of(placement).matching
-        may_take = partial(has_room, layout, size, old_owner)
-        target = layout.rank_best_target(placement, matching, may_take=may_take)
-        if target is not None and not target.trouble:
+
+        def may_take(node: int) -> bool:
+            return layout.is_sound(node) and has_room(layout, size, old_owner, node)
+
+        if target := layout.rank_best_target(placement, matching, may_take=may_take):
             layout.change_owners(placement, 0, target.node)
             return True
-        if not any(may_take(node) for node in matching.targets if node not in layout.troubled_nodes):
+        if not any(map(may_take, matching.targets)):
             self._smallest_refused[placement.unmatched, old_owner] = size
         return False
 

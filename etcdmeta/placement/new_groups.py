@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from etcdmeta.model.disks import DiskLevel, level_of
@@ -33,15 +33,14 @@ def usable_nodes(
     load: Mapping[int, float],
     *,
     unmatched: Collection[int] = (),
-    above_low: Collection[int] = (),
 ) -> dict[int, Zone]:
     """Returns the part of ``zones`` that a new group uses: the nodes that are not down.
 
     If they are fewer than ``replicas``, just enough others are added, so that each shard has an owner on each node that
     is up. If all nodes are down, none is preferred.
 
-    Other nodes are avoided in the same way, by passing them as ``down``: impaired, full and unmatched ones.
-    ``unmatched``, ``above_low``: the nodes that `Rank` puts behind others for their labels or their disks.
+    Impaired and full nodes are avoided in the same way, by passing them as ``down``. Of the nodes that must be added,
+    the ``unmatched`` ones come last.
     """
     usable = {node: zone for node, zone in zones.items() if node not in down} or dict(zones)
     while len(usable) < min(replicas, len(zones)):
@@ -50,7 +49,6 @@ def usable_nodes(
             Rank(
                 is_unmatched=node in unmatched,
                 owners_in_zone=per_zone[zone],
-                is_above_low_watermark=node in above_low,
                 load=load.get(node, 0),
                 node=node,
             )
@@ -61,13 +59,16 @@ def usable_nodes(
     return dict(sorted(usable.items()))
 
 
-def without_full_nodes(zones: Mapping[int, Zone], disks: Mapping[int, DiskUsage], replicas: int) -> dict[int, Zone]:
+def without_full_nodes(
+    zones: Mapping[int, Zone], disks: Mapping[int, DiskUsage], replicas: int, unmatched: Collection[int]
+) -> dict[int, Zone]:
     """Leaves out the nodes above the high watermark, unless a shard's copies need them. Then the emptiest ones stay.
 
     ``disks`` lacks the nodes whose usage is unknown. They take part.
     """
     above_high = {node for node, disk in disks.items() if level_of(disk) is DiskLevel.ABOVE_HIGH}
-    return usable_nodes(zones, above_high, replicas, {node: disk.fraction for node, disk in disks.items()})
+    fractions = {node: disk.fraction for node, disk in disks.items()}
+    return usable_nodes(zones, above_high, replicas, fractions, unmatched=unmatched)
 
 
 def nodes_with_room(zones: Mapping[int, Zone], disks: Mapping[int, DiskUsage], replicas: int) -> dict[int, Zone]:
@@ -106,6 +107,14 @@ def without_failing_nodes(zones: Mapping[int, Zone], failing: Collection[int], r
     """
     working = {node: zone for node, zone in zones.items() if node not in failing}
     return working if len(working) >= replicas and 3 * len(working) >= 2 * len(zones) else dict(zones)
+
+
+def nodes_in_emptiest_zones(zones: Mapping[int, Zone], taken: Iterable[Zone], copies: int) -> dict[int, Zone]:
+    """Returns enough nodes for more ``copies`` of a shard, from the zones that have fewest of the ``taken`` ones."""
+    per_zone = Counter(taken)
+    counts = sorted(per_zone[zone] for zone in zones.values())
+    limit = max(counts[:copies])
+    return {node: zone for node, zone in zones.items() if per_zone[zone] <= limit}
 
 
 # --- The number of shards, and their owners

@@ -15,7 +15,7 @@ from etcdmeta.model.retargeting import (
     find_retargeting,
 )
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.placement.layout import ClusterLayout, ShardPlacement
+from etcdmeta.placement.layout import ClusterLayout
 
 
 def choose_new_targets(snapshot: Snapshot, plan_id: int, lost: Collection[int] = ()) -> dict[int, int]:
@@ -73,7 +73,7 @@ def choose_targets_for(snapshot: Snapshot, plan: MovePlan, changes: Mapping[int,
         old_owner = snapshot.shard(move.shard_id).owner(old)
         may_stay = old in layout.target_nodes and old_owner is not None and old_owner.has_intact_copy
         is_surplus = not from_node and len(placement.planned_nodes) >= layout.wanted_owners(placement)
-        is_worse = target and _is_worse_than_staying(layout, placement, move, target)
+        is_worse = target and _is_worse_than_staying(layout, plan, move, target)
         if is_surplus or (may_stay and (is_worse or cause is RetargetCause.OWNER_NEEDED)):
             targets[number] = 0
         elif target:
@@ -82,11 +82,13 @@ def choose_targets_for(snapshot: Snapshot, plan: MovePlan, changes: Mapping[int,
     return targets
 
 
-def _is_worse_than_staying(layout: ClusterLayout, placement: ShardPlacement, move: Move, target: int) -> bool:
+def _is_worse_than_staying(layout: ClusterLayout, plan: MovePlan, move: Move, target: int) -> bool:
     """Whether the copy should rather stay on its old owner than go to this new target."""
+    placement = layout.placements[move.shard_id]
     old, unmatched = move.from_node, placement.unmatched
     if target in unmatched and move.to_node not in unmatched:
-        return True  # The move was meant to leave the copy on a matching node.
+        # The move was meant to reach a matching node. But a repair needs the copy, and enough copies come first.
+        return plan.kind != PlanKind.REPAIR
     if old in unmatched and target not in unmatched:
         return False
     zones = layout.owners_per_zone(placement, old)

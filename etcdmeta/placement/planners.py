@@ -11,6 +11,7 @@ from itertools import zip_longest
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.copy_space import bytes_missing
+from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.leftover_files_rules import describe_discarded
 from etcdmeta.model.moves import MoveState, move_state, node_states_after_undo
@@ -270,7 +271,7 @@ def _repair_shard(
 ) -> None:
     """Restores the ``lost`` owners, and with ``adds_owners`` adds those that the policy wants beyond them."""
     wanted = layout.wanted_owners(placement)
-    # A misplaced copy can be made again on its own node. It comes last, so that it takes no node that another needs.
+    # A misplaced copy on a live node may do without a new node. It comes last, so that it takes none from another.
     misplaced = [node for node in lost if node in placement.unmatched and node in layout.target_nodes]
     restored: set[int] = set()
     for node in lost:
@@ -319,7 +320,7 @@ def _restore_owner(
         layout.add_move(placement, node, 0)
         return set()
     has_other_room = target is not None and layout.disks.fits(placement, target)
-    if has_other_room and target is not None and _is_better_place(layout, placement, node, target):
+    if target is not None and _is_better_place(layout, placement, node, target):
         owner = None  # The copy must be made anew, and on this node it would be misplaced.
     if owner is not None and not (owner.keeps_failing_by_itself and (target or owner.is_catching_up)):
         has_room = not bytes_missing(layout.snapshot, Move(placement.shard_id, to_node=node))
@@ -337,9 +338,11 @@ def _restore_owner(
 
 
 def _is_better_place(layout: ClusterLayout, placement: ShardPlacement, node: int, target: int) -> bool:
-    """Whether the node's copy is misplaced, and the target is a matching node to which a copy can succeed."""
-    is_sound = target not in layout.troubled_nodes and target not in layout.failing_nodes
-    return is_sound and node in placement.unmatched and target not in placement.unmatched
+    """Whether the node's copy is misplaced, and the target is a sound matching node below the high watermark."""
+    if node not in placement.unmatched or target in placement.unmatched:
+        return False
+    level = layout.disks.level_with(target, layout.disks.size_of(placement))
+    return layout.is_sound(target) and level is not DiskLevel.ABOVE_HIGH
 
 
 def _add_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int, only_what_fits: bool = False) -> None:

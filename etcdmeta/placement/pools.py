@@ -14,7 +14,7 @@ from etcdmeta.placement.ranking import NodeLoads
 class Pool:
     """What planners know about the policies that match the same nodes. Without node selectors, there is one pool.
 
-    Each pool is levelled by its own loads. So pools that share nodes cannot push each other's shards to and fro.
+    Each pool is levelled by its own loads. So the moves of one pool cause none in another that shares its nodes.
 
     - ``matching``, ``others``: the loads of the nodes that the policies match, and of the ``unmatched`` ones.
     - ``shares``: by the ids of database and policy, the part of a group that each target should own. It has only the

@@ -15,7 +15,7 @@ can make a copy misplaced, and only if nothing else brings the disk below the hi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from etcdmeta.model.disks import HIGH_WATERMARK, LOW_WATERMARK, DiskLevel, level_of
 from etcdmeta.model.entities import ZONE_LABEL
@@ -27,7 +27,7 @@ from etcdmeta.placement.levelling import level_loads
 from etcdmeta.placement.misplaced_copies import leave_out_misplaced, move_misplaced_copies
 from etcdmeta.placement.pools import Pool
 from etcdmeta.placement.ranking import NodeLoads
-from etcdmeta.placement.rebalance_rules import find_movable_owners, find_zone_gain, sort_by_owner
+from etcdmeta.placement.rebalance_rules import find_movable_owners, find_zone_gain, group_by_owner
 
 
 def plan_rebalance(snapshot: Snapshot, *, zone_label: str = ZONE_LABEL, now: int | None = None) -> PlanDraft:
@@ -72,8 +72,7 @@ def _spread_and_relieve(layout: ClusterLayout, placements: Sequence[ShardPlaceme
     move_misplaced_copies(layout, sorted(misplaced, key=coldness))
     for placement in placements:
         if len({layout.zone_of(node) for node in placement.planned_nodes}) < len(placement.planned_nodes):
-            _spread_over_zones(layout, placement, layout.pool_of(placement).others)
-            _spread_over_zones(layout, placement, layout.pool_of(placement).matching)
+            _spread_over_zones(layout, placement)
     hottest_first = sorted(placements, key=coldness)
     _relieve_disks(layout, hottest_first, lambda pool: pool.matching)
     _relieve_disks(layout, [each for each in hottest_first if each.unmatched], lambda pool: pool.others)
@@ -100,9 +99,19 @@ def _can_move(layout: ClusterLayout, placement: ShardPlacement) -> bool:
     return True
 
 
-def _spread_over_zones(layout: ClusterLayout, placement: ShardPlacement, loads: NodeLoads) -> None:
-    """Moves owners only between the targets of ``loads``."""
-    while owners := find_movable_owners(placement, loads.targets):
+def _spread_over_zones(layout: ClusterLayout, placement: ShardPlacement) -> None:
+    """Moves the misplaced owners first, and takes no copy from a matching node to another one."""
+    pool = layout.pool_of(placement)
+    _move_to_emptier_zones(layout, placement, pool.others.targets, pool.matching)
+    _move_to_emptier_zones(layout, placement, pool.others.targets, pool.others)
+    _move_to_emptier_zones(layout, placement, pool.matching.targets, pool.matching)
+
+
+def _move_to_emptier_zones(
+    layout: ClusterLayout, placement: ShardPlacement, sources: Collection[int], loads: NodeLoads
+) -> None:
+    """Moves owners from the ``sources`` to the targets of ``loads``, as long as that improves the spread."""
+    while owners := find_movable_owners(placement, sources):
         node = layout.choose_owner_to_remove(placement, owners)
         target = layout.rank_best_target(placement, loads, node)
         if target is None or find_zone_gain(layout, placement, node, target) <= 0:
@@ -136,7 +145,7 @@ def _relieve_disks(
         return is_written and placement.planned_nodes <= layout.gated_nodes
 
     # The last ones move first. Shards that are written would fill the disk again.
-    owned = sort_by_owner(sorted(hottest_first, key=grows_and_can_move), layout.target_nodes)
+    owned = group_by_owner(sorted(hottest_first, key=grows_and_can_move), layout.target_nodes)
     while nodes:
         node = max(nodes, key=disks.final_fraction)
         goal = LOW_WATERMARK if disks.least_fraction(node) < LOW_WATERMARK else HIGH_WATERMARK

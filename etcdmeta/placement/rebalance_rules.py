@@ -19,7 +19,7 @@ def find_movable_owners(placement: ShardPlacement, nodes: Collection[int]) -> li
     ]
 
 
-def sort_by_owner(
+def group_by_owner(
     placements: Iterable[ShardPlacement], nodes: Collection[int]
 ) -> defaultdict[int, list[ShardPlacement]]:
     """Returns the shards that can move away from each of these nodes, in the given order."""

@@ -126,6 +126,8 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
     has_sizes = any(item.shard_size_bytes for item in items)
     has_max_sizes = any(item.max_size_bytes for item in items)
     has_selectors = any(item.node_selector for item in items)
+    # The second and the third of these columns each replace another one, so that the table fits into 80 columns.
+    settings_shown = sum([has_sizes, has_max_sizes, has_selectors])
     return Listing(
         PolicyItem,
         items,
@@ -137,10 +139,10 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
                 "SHARD DURATION",
                 lambda item: item.shard_group_duration.influxql(),
                 right=True,
-                wide=has_sizes + has_max_sizes + has_selectors > 1,  # Otherwise they would not fit into 80 columns.
+                wide=settings_shown > 1,
             ),
             Column("REPLICAS", lambda item: item.replicas, right=True),
-            Column("GROUPS", lambda item: item.shard_groups, right=True),
+            Column("GROUPS", lambda item: item.shard_groups, right=True, wide=settings_shown > 2),
             Column("SHARDS/GROUP", lambda item: item.shards_per_group or "auto", right=True, wide=are_all_automatic),
             Column(
                 "SHARD SIZE", lambda item: format_size_setting(item.shard_size_bytes), right=True, wide=not has_sizes
@@ -149,7 +151,9 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
             Column(
                 "MAX SIZE", lambda item: format_size_setting(item.max_size_bytes), right=True, wide=not has_max_sizes
             ),
-            Column("NODES", _format_nodes, can_shorten=True, wide=not has_selectors),
+            Column(
+                "NODES", lambda item: show_node_selector(item.node_selector), can_shorten=True, wide=not has_selectors
+            ),
             Column("OLDEST", _format_oldest, wide=True),
             Column("SUBSCRIPTIONS", lambda item: item.subscriptions, right=True, wide=True),
             Column("ID", lambda item: item.id, right=True, wide=True),
@@ -159,10 +163,6 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
 
 def _format_used(item: PolicyItem) -> str | None:
     return None if item.min_used_bytes is None else format_size_cell(item.used_bytes, item.min_used_bytes)
-
-
-def _format_nodes(item: PolicyItem) -> str:
-    return show_node_selector(item.node_selector) if item.node_selector else "all"
 
 
 def _format_oldest(item: PolicyItem) -> str | None:

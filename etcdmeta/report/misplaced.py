@@ -2,47 +2,54 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
+from typing import Final
 
 from etcdmeta.model.disks import levelling_limit
 from etcdmeta.model.entities import Node
-from etcdmeta.model.health import Health, OwnerDetails, ShardStatus
+from etcdmeta.model.health import Health, OwnerDetails, ShardStatus, count_alike, count_kinds
 from etcdmeta.model.labels import show_label, show_node_selector
 from etcdmeta.model.names import format_policy, list_some, name_nodes
-from etcdmeta.model.node_preferences import NodePreferences
+from etcdmeta.model.node_preferences import make_unmatched_lookup
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.disk_forecast import SizeEstimates
 from etcdmeta.placement.past_reliefs import find_relieved_nodes
-from etcdmeta.report.advice import Advice
+from etcdmeta.report.advice import Advice, find_target_nodes
+
+_REBALANCE: Final = Advice("etcdmeta plan rebalance", "moves misplaced copies")
 
 
-class _Places:
-    """Finds the matching nodes that could take a misplaced copy. Unlike the planner, it reads no other shard."""
+class _MatchingNodes:
+    """Says which matching nodes could take a misplaced copy, by the rules of `etcdmeta.placement.misplaced_copies`.
+
+    It reads no other shard. So if a size is not reported, its estimate can differ from the planner's.
+    """
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
-        self._preferences = NodePreferences(snapshot.nodes())
+        self._unmatched_of = make_unmatched_lookup(snapshot)
         self._estimates = SizeEstimates(snapshot)
 
     def find_obstacles(self, status: ShardStatus, owner: OwnerDetails) -> dict[int, str]:
         """Returns for each matching node that is not an owner why it cannot take this copy, or "" if it can."""
         snapshot = self._snapshot
-        unmatched = self._preferences.find_unmatched(snapshot.policy(status.database, status.policy).record)
-        taken = unmatched.union(other.node_id for other in status.owners)
+        taken = self._unmatched_of(status.shard_id).union(other.node_id for other in status.owners)
         size = snapshot.shard_size(status.shard_id) or self._estimates.size_of(status.shard_id) or 0
         limit = levelling_limit(snapshot.disk_usage(owner.node_id))
         return {node.id: self._find_obstacle(node, size, limit) for node in snapshot.nodes() if node.id not in taken}
 
-    def has_place(self, status: ShardStatus) -> bool:
+    def can_take_copy(self, status: ShardStatus) -> bool:
         """Whether a rebalance would move a misplaced copy of the shard."""
-        movable = (owner for owner in status.owners if owner.misplaced and self.can_move(owner))
+        movable = (owner for owner in status.owners if owner.misplaced and _can_move(self._snapshot, owner))
         return any("" in self.find_obstacles(status, owner).values() for owner in movable)
 
-    def can_move(self, owner: OwnerDetails) -> bool:
-        """Whether a rebalance may take the copy from this owner."""
-        is_active = owner.record.is_replica and owner.is_up
-        return is_active and self._snapshot.node(owner.node_id).takes_shards
+    def depends_on_owners(self, status: ShardStatus) -> bool:
+        """Whether a shard that has other matching owners could get another answer from `can_take_copy`."""
+        misplaced = next(owner for owner in status.owners if owner.misplaced)
+        free = self.find_obstacles(status, misplaced)
+        of_all = self.find_obstacles(status._replace(owners=()), misplaced)
+        return bool(free) and "" in of_all.values()
 
     def _find_obstacle(self, node: Node, size: int, limit: float) -> str:
         capabilities, disk = self._snapshot.capabilities(node.id), self._snapshot.disk_usage(node.id)
@@ -52,6 +59,8 @@ class _Places:
             return "down"
         if capabilities.impairment:
             return capabilities.impairment.summary
+        if node.copies_failed_at:
+            return "copies to it have failed within the last hour"
         if node.id in self._relieved_nodes:
             return "an earlier rebalance had to relieve its disk"
         if disk is not None and disk.used_bytes + size > limit * disk.total_bytes:
@@ -63,22 +72,58 @@ class _Places:
         return find_relieved_nodes(self._snapshot)
 
 
-def advise_on_misplaced(snapshot: Snapshot, statuses: Iterable[ShardStatus]) -> list[Advice]:
-    """Return the step that moves misplaced copies of these healthy shards, or the one that says why they stay."""
-    misplaced = [status for status in statuses if status.misplaced and status.health is Health.OK]
-    if not misplaced or any(plan.is_active for plan in snapshot.plans()):
+def _can_move(snapshot: Snapshot, owner: OwnerDetails) -> bool:
+    """Whether a rebalance may take the copy from this owner."""
+    is_active = owner.record.is_replica and owner.is_up
+    return is_active and snapshot.node(owner.node_id).takes_shards
+
+
+def _is_healthy_but_misplaced(status: ShardStatus) -> bool:
+    return bool(status.misplaced) and status.health is Health.OK
+
+
+# --- shard status
+
+
+def advise_on_misplaced(snapshot: Snapshot, statuses: Sequence[ShardStatus]) -> list[Advice]:
+    """Return the step that moves misplaced copies of the healthy shards, or the one that says why they stay."""
+    samples = [status for status, _ in count_kinds(statuses) if _is_healthy_but_misplaced(status)]
+    if not samples or any(plan.is_active for plan in snapshot.plans()):
         return []
-    return advise_rebalance(snapshot, misplaced) or [
-        Advice(f"etcdmeta shard explain {misplaced[0].shard_id}", "says why a copy stays misplaced")
-    ]
+    nodes = _MatchingNodes(snapshot)
+    if any(map(nodes.can_take_copy, samples)):
+        return [_REBALANCE]
+    # Shards of one kind can be on different nodes, and the only one with room may own the sample.
+    if any(map(nodes.depends_on_owners, samples)):
+        alike = (status for status, _ in count_alike(statuses) if _is_healthy_but_misplaced(status))
+        if any(map(nodes.can_take_copy, alike)):
+            return [_REBALANCE]
+    return [Advice(f"etcdmeta shard explain {samples[0].shard_id}", "says why a copy stays misplaced")]
 
 
-def advise_rebalance(snapshot: Snapshot, statuses: Iterable[ShardStatus]) -> list[Advice]:
-    """Return that step if a misplaced copy of any of these shards has a place; otherwise nothing."""
-    places = _Places(snapshot)
-    if any(map(places.has_place, statuses)):
-        return [Advice("etcdmeta plan rebalance", "moves misplaced copies")]
-    return []
+def are_matching_targets_in_shared_zone(snapshot: Snapshot, status: ShardStatus) -> bool:
+    """Whether the shard's policy has a selector, and all matching nodes that can take a copy are in its shared zone."""
+    unmatched = make_unmatched_lookup(snapshot)(status.shard_id)
+    if not unmatched or status.misplaced:
+        return False
+    return all(snapshot.node(node).zone() == status.shared_zone for node in find_target_nodes(snapshot) - unmatched)
+
+
+# --- shard explain
+
+
+def advise_on_misplaced_shard(snapshot: Snapshot, status: ShardStatus) -> list[Advice]:
+    """Return what moves the misplaced copies of a healthy shard. Another step deals with an owner that cannot move."""
+    if not _is_healthy_but_misplaced(status):
+        return []
+    if _MatchingNodes(snapshot).can_take_copy(status):
+        return [_REBALANCE]
+    if not any(owner.misplaced and _can_move(snapshot, owner) for owner in status.owners):
+        return []
+    remark = (
+        "To move the copy, start or label a matching node with room, and rebalance; or change the policy's --nodes."
+    )
+    return [Advice(remark=remark)]
 
 
 def explain_misplaced(snapshot: Snapshot, status: ShardStatus) -> Iterator[str]:
@@ -92,7 +137,9 @@ def explain_misplaced(snapshot: Snapshot, status: ShardStatus) -> Iterator[str]:
     for owner in misplaced:
         differences = _describe_differences(snapshot.node(owner.node_id), selector)
         yield f"The copy on n{owner.node_id} is misplaced: that node has {differences}."
-    yield _describe_places(_Places(snapshot).find_obstacles(status, misplaced[0]))
+    if not all(_can_move(snapshot, owner) for owner in misplaced):
+        yield "A rebalance moves only active copies, from nodes that are up and not draining."
+    yield _describe_obstacles(_MatchingNodes(snapshot).find_obstacles(status, misplaced[0]))
 
 
 def _describe_differences(node: Node, selector: Mapping[str, str]) -> str:
@@ -103,12 +150,10 @@ def _describe_differences(node: Node, selector: Mapping[str, str]) -> str:
     )
 
 
-def _describe_places(obstacles: Mapping[int, str]) -> str:
+def _describe_obstacles(obstacles: Mapping[int, str]) -> str:
     if free := [node_id for node_id, obstacle in obstacles.items() if not obstacle]:
         return f"Matching nodes that can take a copy: {name_nodes(free)}."
     if not obstacles:
-        return (
-            "No further node matches, and enough copies come first. Label more nodes, or change the policy's --nodes."
-        )
+        return "No further node matches, and enough copies come first."
     named = list_some([f"n{node_id} ({obstacle})" for node_id, obstacle in obstacles.items()])
     return f"No matching node can take a copy now: {named}."

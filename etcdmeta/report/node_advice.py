@@ -11,6 +11,7 @@ from etcdmeta.model.health import (
     format_seconds,
 )
 from etcdmeta.model.names import pluralize
+from etcdmeta.model.node_preferences import make_unmatched_lookup
 from etcdmeta.model.other_etcd import MOVE_STEPS, find_etcd_split
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
@@ -82,6 +83,7 @@ def _replace_or_remove(snapshot: Snapshot, node: Node, shards: Sequence[ShardSta
     """For a node that is down, and whose ``shards`` all have another owner that serves."""
     targets = find_target_nodes(snapshot)
     free = targets - {owner.node_id for shard in shards for owner in shard.owners}
+    free -= _find_worse_matches(snapshot, node, shards)
     if spare := [target for target in sorted(free) if _is_spare(snapshot, target, node)]:
         yield Advice(f"etcdmeta node replace {node.id} {spare[-1]}", "only if it is gone for good")
         return
@@ -91,6 +93,13 @@ def _replace_or_remove(snapshot: Snapshot, node: Node, shards: Sequence[ShardSta
         beginning = "To replace it instead"
     yield Advice(remark=f"{beginning}, start an agent on a new machine, and look here again for the exact command.")
     yield Advice("etcdmeta node replace --help", "explains that command")
+
+
+def _find_worse_matches(snapshot: Snapshot, lost: Node, shards: Sequence[ShardStatus]) -> set[int]:
+    """The nodes on which a copy would be misplaced that is not misplaced on the lost node."""
+    unmatched_of = make_unmatched_lookup(snapshot)
+    pools = {unmatched_of(shard.shard_id) for shard in shards}
+    return {node_id for unmatched in pools if lost.id not in unmatched for node_id in unmatched}
 
 
 def _is_spare(snapshot: Snapshot, candidate_id: int, lost: Node) -> bool:

@@ -87,7 +87,7 @@ def describe_balance(snapshot: Snapshot, plan: MovePlan, moves: Collection[Move]
         most_before=before.max_owners,
         least_after=after.min_owners,
         most_after=after.max_owners,
-        misplaced_moved=count_corrections(snapshot, moves) if has_selectors else None,
+        misplaced_moved=count_moves_to_matching_nodes(snapshot, moves) if has_selectors else None,
     )
 
 
@@ -125,14 +125,14 @@ def _add_outlook(
 
 def _scale_shares(snapshot: Snapshot, plan: MovePlan, zone_label: str) -> dict[int, float]:
     """The shares of the plan's own total, which stay comparable with its counts when new groups are created."""
-    shares = {node_id: share for node_id, share in find_shares(snapshot, zone_label).items() if node_id in plan.after}
+    shares = find_shares(snapshot, zone_label, among=plan.after)
     if not shares.keys().isdisjoint(plan.subjects):
         return {}  # the shares change when the plan starts, because its subjects then stop taking shards
     planned_owners, present_owners = sum(plan.after[node_id] for node_id in shares), sum(shares.values())
     return {node_id: share * planned_owners / (present_owners or 1) for node_id, share in shares.items()}
 
 
-def count_corrections(snapshot: Snapshot, moves: Iterable[Move]) -> int:
+def count_moves_to_matching_nodes(snapshot: Snapshot, moves: Iterable[Move]) -> int:
     """How many of these moves take a misplaced copy to a matching node."""
     unmatched_of = make_unmatched_lookup(snapshot)
     pairs = ((move, unmatched_of(move.shard_id)) for move in moves if move.to_node)

@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
-from etcdmeta.commands.node_selector_notices import describe_misplacing_moves
+from etcdmeta.commands.node_selector_notices import describe_plan_selectors
 from etcdmeta.model.copy_space import bytes_missing
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import HOUR, SECOND
@@ -24,7 +24,7 @@ from etcdmeta.report.advice import MAX_NODES_IN_COMMAND
 from etcdmeta.report.disks import find_disks_above, name_disks
 from etcdmeta.report.hold_notices import describe_removed_files
 from etcdmeta.report.node_advice import part_to_start
-from etcdmeta.report.plan_balance import count_corrections, count_hot_changes
+from etcdmeta.report.plan_balance import count_hot_changes, count_moves_to_matching_nodes
 from etcdmeta.report.plan_disks import find_space_warnings
 from etcdmeta.report.plan_troubles import describe_giving_up
 from etcdmeta.report.text import format_period, format_size
@@ -40,7 +40,7 @@ def review_plan(snapshot: Snapshot, plan: PlanDraft | MovePlan, question: str = 
     warnings += _describe_impaired_sources(snapshot, moves)
     warnings += find_ungated_copies(snapshot, moves, now).warnings
     warnings += find_space_warnings(snapshot, moves, plan)
-    warnings += describe_misplacing_moves(snapshot, moves)
+    warnings += describe_plan_selectors(snapshot, moves, plan.subjects)
     if removal_question(snapshot, plan):
         warnings += describe_removed_files(snapshot, plan.subjects)
     sentences = [question]
@@ -93,7 +93,7 @@ def _describe_imbalance(snapshot: Snapshot, moves: Sequence[Move]) -> str:
     disks = find_disks_above(snapshot, DiskLevel.ABOVE_HIGH, {move.from_node for move in moves})
     if disks:
         return f"the high watermark is exceeded on {name_disks(disks)}"
-    if misplaced := count_corrections(snapshot, moves):
+    if misplaced := count_moves_to_matching_nodes(snapshot, moves):
         return f"{pluralize(misplaced, 'copy is', 'copies are')} misplaced"
     what = "the shards and their writes" if any(count_hot_changes(snapshot, moves).values()) else "the shards"
     if len({weight_of(node) for node in snapshot.nodes() if node.takes_shards}) > 1:

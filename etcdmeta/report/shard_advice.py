@@ -34,7 +34,7 @@ from etcdmeta.report.data_loss_advice import (
     was_deleted_for_size,
 )
 from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
-from etcdmeta.report.misplaced import advise_rebalance
+from etcdmeta.report.misplaced import advise_on_misplaced_shard
 from etcdmeta.report.node_advice import advise_on_down_nodes
 from etcdmeta.report.repair_advice import advise_on_space_for_repair
 
@@ -76,8 +76,7 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         advice += _correct_owners(snapshot, status, targets, now)
         advice += wait_for_copies(status)
         advice += _advise_on_draining_owners(snapshot, status, targets)
-        if status.health is Health.OK:
-            advice += advise_rebalance(snapshot, [status])
+        advice += advise_on_misplaced_shard(snapshot, status)
 
     if advice or status.health is Health.OK:
         return advice

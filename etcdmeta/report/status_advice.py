@@ -20,7 +20,7 @@ from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import CHECK_ETCD, WATCH_COPIES, Advice, find_target_nodes
 from etcdmeta.report.copy_advice import advise_on_catching_up, advise_on_missing_space, cancel_copy
 from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
-from etcdmeta.report.misplaced import advise_on_misplaced
+from etcdmeta.report.misplaced import advise_on_misplaced, are_matching_targets_in_shared_zone
 from etcdmeta.report.node_advice import advise_on_down_nodes
 from etcdmeta.report.repair_advice import advise_on_space_for_repair, is_repair_left_to_plans
 from etcdmeta.report.shard_advice import (
@@ -62,7 +62,7 @@ def advise_on_shards(
     advice += _cancel_first_stalled_copy(snapshot, samples)
     advice += _advise_on_first_lack_of_nodes(unhealthy)
     advice += advise_on_catching_up(snapshot, unhealthy, max_nodes)
-    advice += _choose_next_screen(samples) or advise_on_misplaced(snapshot, samples)
+    advice += _choose_next_screen(snapshot, samples) or advise_on_misplaced(snapshot, statuses)
     is_any_absent = bool(down) or any(map(list_unreachable_owners, samples))
     advice += _advise_on_repair(snapshot, unhealthy, now, is_any_absent=is_any_absent)
     if advice and not filtered:
@@ -108,14 +108,14 @@ def _advise_on_first_lack_of_nodes(unhealthy: _CountedShards) -> list[Advice]:
     return []
 
 
-def _choose_next_screen(samples: Sequence[ShardStatus]) -> list[Advice]:
+def _choose_next_screen(snapshot: Snapshot, samples: Sequence[ShardStatus]) -> list[Advice]:
     """Return the one command that shows more about the worst finding; nothing if there is no finding."""
     if status := _find_shard_to_explain(samples):
         return [Advice(f"etcdmeta shard explain {status.shard_id}")]
     owners = (owner for status in samples if not status.is_deleted for owner in status.owners)
     if any(owner.status == OwnerStatus.COPYING for owner in owners):
         return [WATCH_COPIES]
-    if any(status.shared_zone for status in samples):
+    if any(status.shared_zone and not are_matching_targets_in_shared_zone(snapshot, status) for status in samples):
         return [Advice("etcdmeta plan rebalance")]
     return []
 

@@ -277,7 +277,7 @@ def _idle_nodes(facts: Facts) -> Iterator[Trouble]:
 
 
 def _node_selectors(facts: Facts) -> Iterator[Trouble]:
-    """Names the selectors that cannot be kept. Only a warning, because other nodes take the copies."""
+    """Names the selectors whose nodes are too few or in one zone. Only a warning, because all copies exist."""
     for words in warn_of_node_selectors(facts.snapshot) if facts.health else ():
         yield Trouble(TroubleKind.PLACEMENT, Health.OK, words)
 

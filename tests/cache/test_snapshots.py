@@ -146,7 +146,7 @@ def all_tables(snapshot: Snapshot) -> dict[str, Any]:
     """The contents of all tables and indexes, in a form that can be compared."""
     tables = snapshot.tables
     names = ("database_names", "user_names", "host_names", "identity_names")
-    flat = (*names, "nodes", "users", "liveness", "progress", "others", "selecting_policies")
+    flat = (*names, "nodes", "users", "liveness", "progress", "others", "policies_with_selector")
     return {
         "listing": list_records(snapshot),
         "position": (snapshot.position, snapshot.generation, snapshot.generation_record),

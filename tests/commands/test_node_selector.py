@@ -158,8 +158,8 @@ def test_precreation_and_rollover_use_the_matching_nodes():
     [
         (SSD, "2 of 3 joined nodes match disk=ssd: n1, n2"),
         (SSD | {"rack": "1"}, "1 of 3 joined nodes matches disk=ssd,rack=1: n2"),
-        ({"disk": "SSD"}, "0 of 3 joined nodes match disk=SSD"),
-        ({"rack": ""}, "0 of 3 joined nodes match rack="),
+        ({"disk": "SSD"}, "0 of 3 joined nodes match disk=SSD; the nodes have disk=ssd"),
+        ({"rack": ""}, "0 of 3 joined nodes match rack=; the nodes have rack=1"),
     ],
 )
 def test_it_counts_the_joined_nodes_that_have_all_labels(selector, notice):
@@ -200,7 +200,7 @@ A, B = SSD | {"zone": "a"}, SSD | {"zone": "b"}
         ((A, B), 2, None, False),
         ((SSD, SSD), 2, None, False),
         ((A, A), 1, None, False),
-        ((A, A), 2, "all nodes that match disk=ssd are in zone a, so the copies of a shard of metrics.autogen", False),
+        ((A, A), 2, "all nodes that match disk=ssd are in zone a, so the copies of a shard of metrics.autogen", True),
         ((A, HDD), 2, "metrics.autogen wants 2 copies, but only 1 joined node matches disk=ssd", True),
         ((A, B), 3, "metrics.autogen wants 3 copies, but only 2 joined nodes match disk=ssd", True),
         ((HDD, HDD), 1, "no joined node matches disk=ssd, so other nodes get all copies of metrics.autogen", True),
@@ -211,6 +211,17 @@ def test_it_warns_of_too_few_nodes_and_of_a_single_zone(labels, replicas, proble
     _, _, *warnings, _ = alter(cluster, node_selector=SSD).notices
     assert [warning[: len(problem or "")] for warning in warnings] == ([problem] if problem else [])
     assert warn_of_node_selectors(cluster.snapshot) == (warnings if is_lasting else [])
+
+
+@pytest.mark.parametrize(("selector", "other_zone"), [(A, "c"), (SSD, "a")])
+def test_a_single_zone_that_was_chosen_is_named_only_once(selector, other_zone):
+    cluster = make_cluster(A, A, HDD | {"zone": other_zone})
+    assert any("are in zone a" in notice for notice in alter(cluster, node_selector=selector).notices)
+    assert warn_of_node_selectors(cluster.snapshot) == []
+
+
+def test_a_value_that_hides_another_label_gets_a_warning():
+    assert "is one label" in alter(make_cluster(), node_selector={"disk": "ssd zone=a"}).notices[0]
 
 
 def test_more_replicas_warn_only_if_too_few_nodes_match():

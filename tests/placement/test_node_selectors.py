@@ -6,12 +6,13 @@ from etcdmeta.commands.group_maintenance import PrecreateShardGroups
 from etcdmeta.commands.plan import StartPlan
 from etcdmeta.model.durations import DAY
 from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.shares import find_shares, shares_of_a_shard
 from etcdmeta.placement import (
+    PlanDraft,
     choose_new_targets,
     find_underused_nodes,
     plan_decommission,
-    plan_rebalance,
     plan_repair,
     plan_replacement,
     plan_replication,
@@ -19,34 +20,9 @@ from etcdmeta.placement import (
 from etcdmeta.placement.misplaced_copies import MISPLACED_OWNER_STAYS, NO_MATCHING_NODE, NO_ROOM_ON_MATCHING_NODES
 from etcdmeta.placement.past_reliefs import find_relieved_nodes
 from etcdmeta.records import keys
-from etcdmeta.store.command_methods import proposal_command
 from tests.commands.conftest import MONDAY
-from tests.model.snapshots import make_group
-from tests.placement.disks import NOON, Cluster
-
-SSD, HDD = {"disk": "ssd"}, {"disk": "hdd"}
-
-
-class MixedCluster(Cluster):
-    """``disks`` has s or h for each node. The database ``metrics`` prefers the nodes with s."""
-
-    def __init__(self, disks, *, weights=None, selector=SSD, **options):
-        super().__init__(weights or [1] * len(disks), **options)
-        for node, disk in zip(self.snapshot.nodes(), disks, strict=True):
-            self.change_node(node.id, labels={**node.labels, **(SSD if disk == "s" else HDD)})
-        self.alter_policy(node_selector=selector)
-
-    def add_shards(self, *owner_lists):
-        """Adds cold groups of one shard, the oldest first. The shards have the ids 10, 20 and so on."""
-        for number, owners in enumerate(owner_lists, 1):
-            start = MONDAY + (number - 100) * DAY
-            self.put_group(make_group(number, start, start + DAY, *owners))
-
-    def store(self, draft):
-        return self.run(proposal_command(draft, "test")).result["plan_id"]
-
-    def rebalance(self):
-        return plan_rebalance(self.snapshot, now=NOON)
+from tests.placement.disks import NOON
+from tests.placement.mixed_cluster import HDD, SSD, MixedCluster
 
 
 def list_moves(draft):
@@ -64,6 +40,7 @@ def list_moves(draft):
         ("sshh", {"shards": 6}, [3, 3, 0, 0]),
         ("sshh", {"replicas": 2, "zones": "aabb"}, [1, 1, 0, 0]),  # the selector counts more than the zones
         ("shhh", {"replicas": 2, "zones": "aaab"}, [1, 0, 0, 1]),
+        ("shhh", {"replicas": 2, "shards": 6}, [6, 2, 2, 2]),
         ("hhh", {}, [1, 1, 1]),
     ],
 )
@@ -79,6 +56,7 @@ def test_a_new_group_is_divided_among_the_matching_nodes(disks, options, copies)
         ([880, 100, 100, 100], [1, 1, 0, 0]),
         ([920, 100, 100, 880], [0, 1, 1, 0]),
         ([920, 100, 880, 100], [0, 1, 0, 1]),
+        ([930, 100, 920, 920], [1, 1, 0, 0]),
     ],
 )
 def test_only_a_disk_above_the_high_watermark_sends_new_copies_to_other_nodes(used, copies):
@@ -87,6 +65,16 @@ def test_only_a_disk_above_the_high_watermark_sends_new_copies_to_other_nodes(us
         cluster.report_disk(node, used_bytes)
     cluster.add_days([0])
     assert cluster.copies_on(0) == copies
+
+
+def test_a_matching_node_whose_copies_keep_failing_gets_none():
+    cluster = MixedCluster("sshhs", replicas=2)
+    cluster.add_shards([1, 3])
+    cluster.change_node(2, copies_failed_at=NOON)
+    assert list_moves(cluster.rebalance()) == [(10, 3, 5)]
+    cluster.change_node(5, labels=HDD)
+    cluster.add_days([0])
+    assert cluster.copies_on(0)[:2] == [1, 0]
 
 
 def test_a_group_that_needs_a_node_that_is_down_takes_a_matching_one():
@@ -126,11 +114,12 @@ def test_only_a_matching_node_can_be_underused():
 # --- Rebalance
 
 
-def test_the_only_place_goes_to_the_copy_in_its_zone():
-    cluster = MixedCluster("shh", replicas=2, zones="bab")
+@pytest.mark.parametrize(("zones", "leaving"), [("babca", 3), ("bbaca", 2)])
+def test_the_only_place_goes_to_the_copy_in_its_zone(zones, leaving):
+    cluster = MixedCluster("shhhh", replicas=2, zones=zones)
     cluster.add_shards([2, 3])
     draft = cluster.rebalance()
-    assert list_moves(draft) == [(10, 3, 1)]
+    assert list_moves(draft) == [(10, leaving, 1)]
     assert draft.left_out == ((10, NO_MATCHING_NODE),)
 
 
@@ -138,6 +127,31 @@ def test_the_zones_take_no_copy_off_the_matching_nodes():
     cluster = MixedCluster("sshh", replicas=2, zones="aabb")
     cluster.add_shards([1, 2], [1, 3])
     assert list_moves(cluster.rebalance()) == [(20, 3, 2)]
+
+
+@pytest.mark.parametrize("disks", ["shs", "shh"])
+def test_the_misplaced_copy_is_the_one_that_leaves_a_shared_zone(disks):
+    cluster = MixedCluster(disks, replicas=2, zones="aab")
+    cluster.add_shards([1, 2])
+    for node, used in {1: 100, 2: 100, 3: 800}.items():
+        cluster.report_disk(node, used, database=0)
+    assert list_moves(cluster.rebalance()) == [(10, 2, 3)]
+
+
+def test_a_selector_that_no_node_matches_does_not_scatter_the_shards():
+    cluster = MixedCluster("sh", selector={"disk": "sdd"})
+    cluster.add_shards(*[[1]] * 8)
+    assert cluster.rebalance().moves == ()
+    assert find_underused_nodes(cluster.snapshot, NOON) == ()
+
+
+def test_the_hot_copy_gets_the_room_before_a_backfilled_one():
+    cluster = MixedCluster("sh", selector=HDD, shards=1, gate=True)
+    hot, _ = cluster.add_days([0, -1])
+    cluster.alter_policy(node_selector=SSD)
+    cluster.report_disk(1, 640)
+    cluster.report_disk(2, 150)
+    assert list_moves(cluster.rebalance()) == [(hot.shards[0].id, 2, 1)]
 
 
 def test_the_newest_misplaced_copies_get_the_room_and_the_others_stay_where_they_are():
@@ -151,11 +165,13 @@ def test_the_newest_misplaced_copies_get_the_room_and_the_others_stay_where_they
 
 
 def test_a_small_copy_still_moves_after_a_larger_one_found_no_room():
-    cluster = MixedCluster("shh")
-    cluster.add_shards([3], [2])
-    for node, used in {1: 600, 2: 500, 3: 100}.items():
-        cluster.report_disk(node, used)
-    assert list_moves(cluster.rebalance()) == [(10, 3, 1)]
+    """The hot shard comes first, and has half of its size. The precreated one is empty."""
+    cluster = MixedCluster("sh", selector=HDD, shards=1)
+    _, precreated = cluster.add_days([0, 1])
+    cluster.alter_policy(node_selector=SSD)
+    cluster.report_disk(1, 700)
+    cluster.report_disk(2, 100)
+    assert list_moves(cluster.rebalance()) == [(precreated.shards[0].id, 2, 1)]
 
 
 def test_a_full_matching_node_does_not_hide_one_with_room():
@@ -222,6 +238,22 @@ def test_a_drain_passes_over_a_matching_node_only_above_the_high_watermark(used,
     assert list_moves(plan_decommission(cluster.snapshot, [1])) == [(10, 1, target)]
 
 
+def test_of_two_full_nodes_a_drain_takes_the_matching_one():
+    cluster = MixedCluster("shs")
+    cluster.add_shards([1])
+    for node in (2, 3):
+        cluster.report_disk(node, 920, database=0)
+    assert list_moves(plan_decommission(cluster.snapshot, [1])) == [(10, 1, 3)]
+
+
+def test_a_drain_gives_the_matching_nodes_their_parts_of_a_group():
+    cluster = MixedCluster("ssshhh", shards=6)
+    cluster.add_shards(*[[3]] * 4)
+    cluster.add_days([0])
+    cluster.carry_out(plan_decommission(cluster.snapshot, [1]))
+    assert cluster.copies_on(0) == [0, 3, 3, 0, 0, 0]
+
+
 def test_a_replacement_is_obeyed():
     cluster = MixedCluster("ssh")
     cluster.add_shards([1])
@@ -233,6 +265,15 @@ def test_a_failed_copy_is_made_again_on_its_node_unless_it_is_misplaced_and_has_
     cluster = MixedCluster(disks, replicas=2)
     cluster.add_shards([1, ShardOwner(node_id=2, status="failed")])
     assert list_moves(plan_repair(cluster.snapshot)) == [move]
+
+
+@pytest.mark.parametrize(("used", "failed_at"), [(930, 0), (100, NOON)])
+def test_a_failed_misplaced_copy_goes_to_no_matching_node_that_is_full_or_failing(used, failed_at):
+    cluster = MixedCluster("shs", replicas=2)
+    cluster.add_shards([1, ShardOwner(node_id=2, status="failed")])
+    cluster.change_node(3, copies_failed_at=failed_at)
+    cluster.report_disk(3, used, database=0)
+    assert list_moves(plan_repair(cluster.snapshot)) == [(10, 0, 2)]
 
 
 def test_a_failed_misplaced_copy_leaves_the_free_node_to_a_missing_one():
@@ -266,10 +307,13 @@ def test_a_rebalance_whose_target_leaves_takes_another_matching_node_or_none(dis
     assert choose_new_targets(cluster.snapshot, plan_id) == {0: new_target}
 
 
-def test_a_drain_whose_last_matching_target_leaves_takes_another_node():
+@pytest.mark.parametrize("kind", [PlanKind.DECOMMISSION, PlanKind.REPAIR])
+def test_a_drain_or_repair_whose_last_matching_target_leaves_takes_another_node(kind):
+    """A repair also replaces owners that are live but unreachable, so it may find the old copy intact."""
     cluster = MixedCluster("ssh")
     cluster.add_shards([1])
-    plan_id = cluster.store(plan_decommission(cluster.snapshot, [1]))
+    subjects = (1,) if kind == PlanKind.DECOMMISSION else ()
+    plan_id = cluster.store(PlanDraft(kind, (Move(10, 1, 2),), subjects))
     cluster.run(StartPlan(plan_id=plan_id))
     cluster.change_node(2, state="draining")
     assert choose_new_targets(cluster.snapshot, plan_id) == {0: 3}

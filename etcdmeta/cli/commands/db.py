@@ -11,7 +11,7 @@ from etcdmeta.cli.commands.rp import MaxSize, Nodes, ShardSize, ShardsPerGroup
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
-from etcdmeta.cli.runtime.parse import parse_node_selector, parse_shards_per_group
+from etcdmeta.cli.runtime.parse import parse_nodes_option, parse_shards_per_group
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
@@ -89,7 +89,7 @@ def create(
         shards_per_group=parse_shards_per_group(shards_per_group),
         shard_size=to_size_setting(shard_size),
         max_size=to_size_setting(max_size),
-        node_selector=parse_node_selector(nodes),
+        node_selector=parse_nodes_option(nodes),
     )
     execute(session, command, show=lambda snap: make_database_listing([snap.database(name)]))
 

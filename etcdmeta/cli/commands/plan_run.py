@@ -24,6 +24,7 @@ from etcdmeta.cli.runtime.execute import format_dry_run, make_item
 from etcdmeta.cli.runtime.operator import CliOperator
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.commands.hold import require_not_held
+from etcdmeta.commands.node_selector_notices import describe_plan_selectors
 from etcdmeta.errors import InvalidInput, PlanDoesNotFit
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.moves import move_state
@@ -195,6 +196,7 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
         warnings += warn_of_idle_nodes(snapshot, time.time_ns())
     if not (options.starts and output.is_table):  # Otherwise `confirm_plan` has shown them.
         warnings += find_space_warnings(snapshot, draft.moves, draft)
+        warnings += describe_plan_selectors(snapshot, draft.moves, draft.subjects)
     will_run = plan is not None and options.starts
     if output.is_table:
         if is_empty:

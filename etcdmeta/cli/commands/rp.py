@@ -9,7 +9,7 @@ import typer
 
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
-from etcdmeta.cli.runtime.parse import parse_full_policy, parse_node_selector, parse_shards_per_group
+from etcdmeta.cli.runtime.parse import parse_full_policy, parse_nodes_option, parse_shards_per_group
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.commands.max_size import ExpireBySize, expire_shown_groups
 from etcdmeta.commands.max_size_notices import explain_excess
@@ -117,7 +117,7 @@ def create(
         shards_per_group=parse_shards_per_group(shards_per_group),
         shard_size=to_size_setting(shard_size),
         max_size=to_size_setting(max_size),
-        node_selector=parse_node_selector(nodes),
+        node_selector=parse_nodes_option(nodes),
     )
     execute(session, command, show=lambda snap: make_policy_listing([snap.policy(database, name)]))
 
@@ -167,7 +167,7 @@ def alter(
         shards_per_group=parse_shards_per_group(shards_per_group),
         shard_size=to_size_setting(shard_size),
         max_size=to_size_setting(max_size),
-        node_selector=parse_node_selector(nodes),
+        node_selector=parse_nodes_option(nodes),
     )
     before = session.read_snapshot()[0].policy(database, name)
     of_size, deletion = _prepare_max_size(session, before, command)

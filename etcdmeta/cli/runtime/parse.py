@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from etcdmeta.errors import InvalidInput, InvalidName
 from etcdmeta.model.durations import SECOND, parse_typed_duration
-from etcdmeta.model.labels import to_node_selector
+from etcdmeta.model.labels import parse_node_selector
 from etcdmeta.model.names import quote_name
 from etcdmeta.report.parse import parse_policy
 
@@ -66,9 +66,9 @@ def parse_shards_per_group(text: str | None) -> int | None:
     )
 
 
-def parse_node_selector(texts: Sequence[str] | None) -> dict[str, str] | None:
-    """Parse the values of ``--nodes`` as one selector, so that none of them silently replaces another."""
-    return to_node_selector(",".join(texts)) if texts else None
+def parse_nodes_option(texts: Sequence[str] | None) -> dict[str, str] | None:
+    """Parse the values of ``--nodes`` as one node selector. Returns None if the option is not given."""
+    return parse_node_selector(texts) if texts else None
 
 
 def parse_patience(text: str) -> float:

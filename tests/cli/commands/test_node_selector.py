@@ -89,7 +89,7 @@ def test_the_list_of_policies_fits_into_80_columns(etcd_cli, run, store, sizes):
     assert "NODES" not in run("rp list")
     select(store, **dict.fromkeys(sizes.split(), "500GiB"))
     lines = etcd_cli("rp", "list").lines
-    assert [line.split()[-1] for line in lines] == ["NODES", "disk=ssd", "all"]
+    assert [line.split()[-1] for line in lines] == ["NODES", "disk=ssd", "off"]
     assert max(map(len, lines)) <= 80, "\n".join(lines)
 
 
@@ -198,6 +198,12 @@ def test_a_rebalance_says_that_it_moves_misplaced_copies(etcd_cli, run, store):
 
     assert "cause: 1 copy is misplaced" in run("plan rebalance --detach", terminal=True, stdin="y\n")
     assert "plan rebalance" not in run("shard status")
+
+
+def test_a_plan_that_is_only_stored_warns_of_misplaced_copies(run, store):
+    select(store)
+    store.label_node(3, HDD)
+    assert "1 copy of d.autogen will be misplaced" in run("plan decommission 1")
 
 
 def test_a_replacement_that_does_not_match_is_obeyed_with_a_warning(run, store):
