@@ -347,6 +347,9 @@ class ClusterLayout:
         size = self.disks.size_of(placement)
         best: Rank | None = None
         for zone, targets in loads.targets_by_zone.items():
+            owners_in_zone = owners_per_zone.get(zone, 0)
+            if best is not None and not best.trouble and owners_in_zone > best.owners_in_zone:
+                continue  # no node of this zone ranks before that one
             has_sound_node = False
             for load, node in targets:
                 has_part_of_group = has_part(node)
@@ -360,7 +363,7 @@ class ClusterLayout:
                 rank = Rank(
                     trouble=self._find_trouble(placement, node, level),
                     is_unmatched=node in placement.unmatched,
-                    owners_in_zone=owners_per_zone.get(zone, 0),
+                    owners_in_zone=owners_in_zone,
                     is_above_low_watermark=level is not DiskLevel.BELOW_LOW,
                     was_relieved=node in self.relieved_nodes,
                     has_part_of_group=has_part_of_group,
@@ -432,9 +435,9 @@ class ClusterLayout:
         owned: Mapping[int, int] = self._owners_in_group.get(placement.group, {})
         shares = self.pool_of(placement).shares.get(placement.policy)
         if shares is None:
-            return lambda node: owned.get(node, 0) > 0
+            return owned.__contains__  # A ranking may ask for each node, and a lambda would double its time.
         shards = self._shards_in_group[placement.group]
-        return lambda node: (count := owned.get(node, 0)) > 0 and count + ROUNDING_ERROR >= shares[node] * shards
+        return lambda node: node in owned and owned[node] + ROUNDING_ERROR >= shares[node] * shards
 
     def lacks_space(self) -> bool:
         """Whether a copy of the draft does not fit, or was left out for that reason."""
@@ -473,8 +476,10 @@ class ClusterLayout:
     def _change_load(self, placement: ShardPlacement, node: int, change: int) -> None:
         self.pool_of(placement).loads_of(node).change(node, change)
         self.disks.change_owner(placement, node, change)
-        if placement.group in self._owners_in_group:
-            self._owners_in_group[placement.group][node] += change
+        if (owned := self._owners_in_group.get(placement.group)) is not None:
+            owned[node] += change
+            if not owned[node]:
+                del owned[node]  # `make_part_test` takes each key for an owner.
 
     def record_move(self, placement: ShardPlacement, removed: int, added: int) -> None:
         """Records a move whose effect on the owners is already planned."""
