@@ -111,13 +111,22 @@ def test_only_a_matching_node_can_be_underused():
     assert find_underused_nodes(cluster.snapshot, NOON) == ((2, 0, 4),)
 
 
+@pytest.mark.parametrize(("disks", "down"), [("sh", ()), ("shh", (1,))])
+def test_no_node_is_underused_for_copies_that_levelling_would_not_give_it(disks, down):
+    cluster = MixedCluster(disks, replicas=len(disks) - 1)
+    cluster.add_shards(*[[*down, 2]] * 8)
+    for node in down:
+        cluster.change_node(node, reports_liveness=True)
+    assert find_underused_nodes(cluster.snapshot, NOON) == ()
+
+
 # --- Rebalance
 
 
-@pytest.mark.parametrize(("zones", "leaving"), [("babca", 3), ("bbaca", 2)])
+@pytest.mark.parametrize(("zones", "leaving"), [("bccab", 5), ("bccba", 4)])
 def test_the_only_place_goes_to_the_copy_in_its_zone(zones, leaving):
     cluster = MixedCluster("shhhh", replicas=2, zones=zones)
-    cluster.add_shards([2, 3])
+    cluster.add_shards([4, 5])
     draft = cluster.rebalance()
     assert list_moves(draft) == [(10, leaving, 1)]
     assert draft.left_out == ((10, NO_MATCHING_NODE),)
