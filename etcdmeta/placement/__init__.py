@@ -5,6 +5,7 @@ Each function ``plan_…`` takes a snapshot and returns a `PlanDraft` with the m
 
 - `plan_rebalance` is in `etcdmeta.placement.rebalance`, the other planners in `etcdmeta.placement.planners`.
 - `etcdmeta.placement.layout` has what they share, such as the choice of a node for a new copy.
+- `etcdmeta.placement.active_plans` says how running plans will change the owners.
 - `etcdmeta.placement.pools` keeps the loads of policies with different node selectors apart.
 - `etcdmeta.placement.ranking` has the order of the nodes, and `etcdmeta.placement.disk_forecast` their disks.
 - `etcdmeta.placement.plan_space` says whether the moves of a draft or a plan fit on the disks.

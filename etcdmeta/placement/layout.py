@@ -25,13 +25,13 @@ from etcdmeta.model.damaged_copies import find_shards_served_damaged
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.entities import ZONE_LABEL, RetentionPolicy, Zone
 from etcdmeta.model.leftover_files_rules import find_discarded
-from etcdmeta.model.moves import SETTLED_MOVE_STATES, MoveState, MoveStep, assess_move, needs_new_target
 from etcdmeta.model.node_preferences import NodePreferences, Unmatched, count_owners_by_pool
-from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
+from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.shares import ROUNDING_ERROR, weight_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, REPLICA_STATUSES, SERVING_STATUSES, OwnerStatus, StoredOwnerStatus
 from etcdmeta.model.times import MAX_TIME
+from etcdmeta.placement.active_plans import ActivePlanChanges
 from etcdmeta.placement.disk_forecast import DiskForecast
 from etcdmeta.placement.past_reliefs import find_relieved_nodes
 from etcdmeta.placement.pools import Pool
@@ -517,74 +517,6 @@ class ClusterLayout:
             active_plans=self.active_plans.active,
             proposed_plans=self.active_plans.proposed,
         )
-
-
-# --- The effect of active plans
-#
-# A new plan must not repeat or contradict what an active plan is doing. So the layout already includes the result of
-# active plans, and the shards that they still move are left out. Without that, a second rebalance would propose the
-# same moves again.
-#
-# Plans that are only proposed are ignored, because they may never start. An operator may also want to compare several
-# complete proposals. The draft names them, so that nobody starts two plans by mistake.
-
-
-class OwnerChange(NamedTuple):
-    """The node that stops being an owner of a shard, and the one that becomes an owner. 0 means none."""
-
-    removed: int
-    added: int
-
-
-class ActivePlanChanges:
-    """How the moves of active plans will change the owners of shards.
-
-    - ``busy_shards``: the shards that are still to be moved, with the id of the plan.
-    - ``changes``: the expected changes of their owners.
-    - ``active``, ``proposed``: ids of active plans with moves left, and of proposed plans.
-    """
-
-    __slots__ = ("active", "busy_shards", "changes", "proposed")
-
-    def __init__(self, snapshot: Snapshot) -> None:
-        self.busy_shards: dict[int, int] = {}
-        self.changes: defaultdict[int, list[OwnerChange]] = defaultdict(list)
-        active, proposed = [], []
-        for plan in snapshot.plans():
-            if plan.is_active and self._read(snapshot, plan):
-                active.append(plan.id)
-            elif plan.state == PlanState.PROPOSED and plan.moves:
-                proposed.append(plan.id)
-        self.active, self.proposed = tuple(active), tuple(proposed)
-
-    def _read(self, snapshot: Snapshot, plan: MovePlan) -> bool:
-        """Reads the moves of a plan. Returns whether any is left."""
-        has_moves_left = False
-        for move in snapshot.plan_moves(plan.id):
-            state, step, _ = assess_move(snapshot, plan, move)
-            # A move whose target was removed is only void until it gets another one.
-            will_resume = (
-                state is MoveState.VOID and plan.state != PlanState.ABORTING and needs_new_target(snapshot, move)
-            )
-            if state in SETTLED_MOVE_STATES and not will_resume:
-                continue
-            has_moves_left = True
-            self.busy_shards.setdefault(move.shard_id, plan.id)
-            if plan.state != PlanState.ABORTING:
-                self.changes[move.shard_id].append(OwnerChange(move.from_node, move.to_node))
-            elif (change := _change_after_abort(state, step, move)) is not None:
-                self.changes[move.shard_id].append(change)
-        return has_moves_left
-
-
-def _change_after_abort(state: MoveState, step: MoveStep | None, move: Move) -> OwnerChange | None:
-    """Returns how a move changes the owners if its plan is aborted, depending on the next step."""
-    if step is MoveStep.CANCEL_COPY:
-        return OwnerChange(move.to_node, 0)
-    if step in {MoveStep.BEGIN_LEAVING, MoveStep.REMOVE_INCOMPLETE, MoveStep.REMOVE_LEAVING}:
-        return OwnerChange(move.from_node, move.to_node)
-    # An owner that is leaving does not count. If it stays after all, it is an owner again.
-    return OwnerChange(0, move.from_node) if state is MoveState.LEAVING else None
 
 
 # --- The balance of a layout, for people who compare it before and after a plan

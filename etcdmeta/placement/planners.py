@@ -19,7 +19,8 @@ from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.retargeting import find_nodes_in_maintenance
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import REPLICA_STATUSES, SERVING_STATUSES, NodeState, OwnerStatus, StoredOwnerStatus
-from etcdmeta.placement.layout import NO_ROOM, NO_TARGET, ClusterLayout, OwnerChange, PlanDraft, ShardPlacement
+from etcdmeta.placement.active_plans import OwnerChange
+from etcdmeta.placement.layout import NO_ROOM, NO_TARGET, ClusterLayout, PlanDraft, ShardPlacement
 
 
 def _pack(make_layout: Callable[[], ClusterLayout], add_moves: Callable[[ClusterLayout], None]) -> ClusterLayout:
