@@ -151,10 +151,10 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
             Column(
                 "MAX SIZE", lambda item: format_size_setting(item.max_size_bytes), right=True, wide=not has_max_sizes
             ),
+            Column("OLDEST", _format_oldest, wide=True),
             Column(
                 "NODES", lambda item: show_node_selector(item.node_selector), can_shorten=True, wide=not has_selectors
             ),
-            Column("OLDEST", _format_oldest, wide=True),
             Column("SUBSCRIPTIONS", lambda item: item.subscriptions, right=True, wide=True),
             Column("ID", lambda item: item.id, right=True, wide=True),
         ),
