@@ -5,7 +5,7 @@ Commands that work on many groups at once are in `etcdmeta.commands.group_mainte
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -18,7 +18,7 @@ from etcdmeta.commands.base import (
     unchanged,
 )
 from etcdmeta.errors import NodesRequired
-from etcdmeta.model.entities import Node, RetentionPolicy, ShardGroup, Zone
+from etcdmeta.model.entities import DiskUsage, Node, RetentionPolicy, ShardGroup, Zone
 from etcdmeta.model.group_lengths import TimeRange, choose_time_range
 from etcdmeta.model.max_size import find_start_by_size
 from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched, count_owners_by_pool
@@ -275,34 +275,53 @@ def choose_new_owners(
     ``load``: the owners per node in the policy's pool. Liveness and disks are only preferences, so they are not
     compared (I3). Neither are the labels of the nodes that get no shard.
     """
-    nodes = [node for node in snapshot.nodes() if node.takes_shards]
-    zones = {node.id: node.zone() for node in nodes}
-    weights = {node.id: weight_of(node) for node in nodes}
-    capabilities = {node: snapshot.capabilities(node) for node in zones}
-    down = {node for node, can in capabilities.items() if not can.is_up} - find_returning_nodes(snapshot, now)
-    impaired = {node for node, can in capabilities.items() if can.is_up and not can.takes_new_shards}
-    disks = {node: disk for node in zones if (disk := snapshot.disk_usage(node))}
-    failing = {node.id for node in nodes if node.copies_failed_at}
-
-    def divide_among(candidates: Mapping[int, Zone], copies: int, shards: int) -> tuple[tuple[int, ...], ...]:
-        candidates = nodes_with_room(candidates, disks, copies)
-        candidates = without_failing_nodes(candidates, failing, copies)
-        return choose_group_owners(candidates, copies, snapshot.generation, load, weights, shards)
-
-    relative_load = {node: load.get(node, 0) / weights[node] for node in zones}
-    zones = usable_nodes(zones, down, replicas, relative_load, unmatched=unmatched)
-    zones = usable_nodes(zones, impaired, replicas, relative_load, unmatched=unmatched)
-    zones = without_full_nodes(zones, disks, replicas, unmatched)
-    if unmatched:  # As in plans, a sound node comes before a matching one whose copies keep failing.
-        zones = without_failing_nodes(zones, failing, replicas)
+    zones = _find_usable_nodes(snapshot, replicas, load, now, unmatched)
     matching = {node: zone for node, zone in zones.items() if node not in unmatched}
     others = {node: zone for node, zone in zones.items() if node in unmatched}
     missing = replicas - len(matching)
     if missing <= 0 or not others or not matching:
-        return divide_among(matching or others, replicas, shards_per_group)
-    # Each matching node owns every shard, so the automatic number is 1.
+        return _divide_among(snapshot, matching or others, replicas, shards_per_group, load)
     others = nodes_in_emptiest_zones(others, matching.values(), missing)
-    return tuple((*matching, *rest) for rest in divide_among(others, missing, shards_per_group or 1))
+    # Each matching node owns every shard, so the automatic number of shards is 1.
+    other_owners = _divide_among(snapshot, others, missing, shards_per_group or 1, load)
+    return tuple((*matching, *owners) for owners in other_owners)
+
+
+def _find_usable_nodes(
+    snapshot: Snapshot, replicas: int, load: Mapping[int, int], now: int, unmatched: Unmatched
+) -> dict[int, Zone]:
+    """Returns the zone of each joined node that is not down, impaired or full, or that the replicas need anyway."""
+    nodes = [node for node in snapshot.nodes() if node.takes_shards]
+    zones = {node.id: node.zone() for node in nodes}
+    capabilities = {node: snapshot.capabilities(node) for node in zones}
+    down = {node for node, can in capabilities.items() if not can.is_up} - find_returning_nodes(snapshot, now)
+    impaired = {node for node, can in capabilities.items() if can.is_up and not can.takes_new_shards}
+    relative_load = {node.id: load.get(node.id, 0) / weight_of(node) for node in nodes}
+
+    usable = usable_nodes(zones, down, replicas, relative_load, unmatched=unmatched)
+    usable = usable_nodes(usable, impaired, replicas, relative_load, unmatched=unmatched)
+    usable = without_full_nodes(usable, _find_disks(snapshot, usable), replicas, unmatched)
+    if unmatched:  # As in plans, a sound node comes before a matching one whose copies keep failing.
+        usable = without_failing_nodes(usable, _find_failing_nodes(snapshot), replicas)
+    return usable
+
+
+def _divide_among(
+    snapshot: Snapshot, zones: Mapping[int, Zone], copies: int, shards: int, load: Mapping[int, int]
+) -> tuple[tuple[int, ...], ...]:
+    """Returns ``copies`` owners for each shard, from the nodes in ``zones``. With 0 ``shards``, it chooses how many."""
+    zones = nodes_with_room(zones, _find_disks(snapshot, zones), copies)
+    zones = without_failing_nodes(zones, _find_failing_nodes(snapshot), copies)
+    weights = {node.id: weight_of(node) for node in snapshot.nodes()}
+    return choose_group_owners(zones, copies, snapshot.generation, load, weights, shards)
+
+
+def _find_disks(snapshot: Snapshot, node_ids: Iterable[int]) -> dict[int, DiskUsage]:
+    return {node: disk for node in node_ids if (disk := snapshot.disk_usage(node))}
+
+
+def _find_failing_nodes(snapshot: Snapshot) -> set[int]:
+    return {node.id for node in snapshot.nodes() if node.copies_failed_at}
 
 
 def require_nodes_unchanged(builder: TransactionBuilder, snapshot: Snapshot, node_ids: set[int]) -> None:

@@ -1,4 +1,4 @@
-"""What a node selector leads to, and why it cannot be kept, in sentences. Commands and `health` share them."""
+"""The notices and warnings about node selectors, for commands, plans and `health`."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def describe_node_selector(
 
 
 def _list_matching_nodes(snapshot: Snapshot, unmatched: Unmatched) -> list[Node]:
-    """Nodes that are down count, because they can be started."""
+    """Returns the joined nodes that match. Those that are down count, because they can be started."""
     return [node for node in snapshot.nodes() if node.takes_shards and node.id not in unmatched]
 
 
@@ -125,7 +125,10 @@ def warn_of_node_selectors(snapshot: Snapshot) -> list[str]:
 def _warn_of_single_zones(
     snapshot: Snapshot, policies: Iterable[PolicyView], leaving: Collection[int] = ()
 ) -> list[str]:
-    """Leaves out the cases that an operator has chosen: a selector that names a zone, and a cluster in one zone."""
+    """Returns a warning for each policy whose matching nodes are in one zone, apart from the ``leaving`` ones.
+
+    There is none if an operator has chosen that: the selector names a zone, or the whole cluster is in one.
+    """
     nodes = [node for node in snapshot.nodes() if node.takes_shards and node.id not in leaving]
     if len({node.zone() for node in nodes}) <= 1:
         return []
@@ -140,7 +143,7 @@ def _warn_of_single_zones(
 
 
 def _shorten(sentences: list[str], about_others: str) -> list[str]:
-    """Replaces the sentences about all but the first policies by ``about_others``, in which {} stands for those."""
+    """Keeps the sentences about the first policies, and adds ``about_others``. Its {} stands for the rest."""
     more = len(sentences) - _MAX_NAMED_POLICIES
     if more <= 0:
         return sentences
@@ -162,7 +165,7 @@ def _describe_too_few(name: str, settings: RetentionPolicy, matching: Sequence[N
 def _describe_single_zone(
     snapshot: Snapshot, name: str, settings: RetentionPolicy, matching: Sequence[Node]
 ) -> Iterator[str]:
-    """Nodes that are down do not count, because new copies go to the others."""
+    """Yields a warning if new copies of a shard would all go to one zone. Nodes that are down get none."""
     up = [node for node in matching if snapshot.capabilities(node.id).is_up]
     zones = {node.zone() for node in up}
     if len(zones) == 1 and min(len(up), settings.replicas) > 1:
@@ -189,12 +192,11 @@ def describe_new_labels(snapshot: Snapshot, node: Node, labels: Mapping[str, str
     relabelled = node.model_copy(update={"labels": labels})
     before, after = NodePreferences([node]), NodePreferences([relabelled])
     policies = list(snapshot.policies_with_node_selector())
-    matched = {policy.id for policy in policies if not before.find_unmatched(policy.record)}
-    matches = {policy.id for policy in policies if not after.find_unmatched(policy.record)}
+    changed = [each for each in policies if before.find_unmatched(each.record) != after.find_unmatched(each.record)]
     notices = []
-    if gained := [policy for policy in policies if policy.id in matches - matched]:
+    if gained := [policy for policy in changed if not after.find_unmatched(policy.record)]:
         notices.append(f"n{node.id} now matches {_name_policies(gained)}; {_REBALANCE} gives it its share")
-    if lost := [policy for policy in policies if policy.id in matched - matches]:
+    if lost := [policy for policy in changed if after.find_unmatched(policy.record)]:
         text = f"n{node.id} no longer matches {_name_policies(lost)}"
         if count := sum(_count_owners(policy).get(node.id, 0) for policy in lost):
             copies = f"{count:,} of its copies {'is' if count == 1 else 'are'} misplaced"

@@ -64,7 +64,7 @@ class _Mover:
             layout.change_owners(placement, 0, self._choose_staying_owner(placement, leaving))
 
     def _add_matching_owner(self, placement: ShardPlacement, size: float, old_owner: int) -> bool:
-        """Returns False if no matching node can take the copy of this owner."""
+        """Adds the best matching node in place of the old owner. Returns False if none can take the copy."""
         layout = self._layout
         matching = layout.pool_of(placement).matching
 
@@ -79,7 +79,7 @@ class _Mover:
         return False
 
     def _choose_staying_owner(self, placement: ShardPlacement, former_owners: Sequence[int]) -> int:
-        """Returns the one that spreads the shard best over the zones. Of several, the one that owns least."""
+        """Returns the former owner that spreads the shard best over the zones. Of several, the least loaded one."""
         layout = self._layout
         zones, others = layout.owners_per_zone(placement), layout.pool_of(placement).others
         free = (node for node in former_owners if node not in placement.planned_nodes)

@@ -306,24 +306,14 @@ def _restore_owner(
 
     ``restored``: nodes that got a new copy before. Returns the node that gets one now, if any.
     """
-    good = [
-        other
-        for other in placement.planned_nodes
-        if other in restored
-        or (other != node and placement.owners.get(other) in REPLICA_STATUSES and other in layout.reachable_nodes)
-    ]
-    owner = layout.snapshot.shard(placement.shard_id).owner(node) if node in layout.target_nodes else None
-    target = layout.choose_working_target(placement, node, placement.owners)
-    if layout.snapshot.capabilities(node).impairment:  # a copy to it would fail, and so would one to another such node
-        owner = None
-        target = None if target in layout.troubled_nodes else target
-    if len(good) >= wanted:
+    if _count_good_owners(layout, placement, node, restored) >= wanted:
         layout.add_move(placement, node, 0)
         return set()
+    target = layout.choose_working_target(placement, node, placement.owners)
+    if target in layout.troubled_nodes and layout.snapshot.capabilities(node).impairment:
+        target = None  # A copy to another impaired node would fail, too.
     has_other_room = target is not None and layout.disks.fits(placement, target)
-    if target is not None and _is_better_place(layout, placement, node, target):
-        owner = None  # The copy must be made anew, and on this node it would be misplaced.
-    if owner is not None and not (owner.keeps_failing_by_itself and (target or owner.is_catching_up)):
+    if _should_copy_again(layout, placement, node, target):
         has_room = not bytes_missing(layout.snapshot, Move(placement.shard_id, to_node=node))
         if has_room or not (has_other_room or only_what_fits):
             layout.add_move(placement, 0, node)  # the node is fine, only its copy has failed
@@ -336,6 +326,24 @@ def _restore_owner(
         return set()
     layout.add_move(placement, node, target)
     return {target}
+
+
+def _count_good_owners(layout: ClusterLayout, placement: ShardPlacement, lost: int, restored: Collection[int]) -> int:
+    """Counts the planned owners that are ``restored``, or that are active, reachable and not the ``lost`` one."""
+    active = set(_active_owners(layout, placement)) - {lost}
+    return len(placement.planned_nodes & active.union(restored))
+
+
+def _should_copy_again(layout: ClusterLayout, placement: ShardPlacement, node: int, target: int | None) -> bool:
+    """Whether a lost copy should be made again on its own node. ``target``: the best other node, if one is free."""
+    if node not in layout.target_nodes or layout.snapshot.capabilities(node).impairment:
+        return False
+    if target is not None and _is_better_place(layout, placement, node, target):
+        return False
+    owner = layout.snapshot.shard(placement.shard_id).owner(node)
+    if owner is None:
+        return False
+    return not (owner.keeps_failing_by_itself and (target or owner.is_catching_up))
 
 
 def _is_better_place(layout: ClusterLayout, placement: ShardPlacement, node: int, target: int) -> bool:

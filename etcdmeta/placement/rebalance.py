@@ -100,7 +100,7 @@ def _can_move(layout: ClusterLayout, placement: ShardPlacement) -> bool:
 
 
 def _spread_over_zones(layout: ClusterLayout, placement: ShardPlacement) -> None:
-    """Moves the misplaced owners first, and takes no copy from a matching node to another one."""
+    """Spreads a shard's owners over the zones, the misplaced ones first. It makes no copy misplaced."""
     pool = layout.pool_of(placement)
     _move_to_emptier_zones(layout, placement, pool.others.targets, pool.matching)
     _move_to_emptier_zones(layout, placement, pool.others.targets, pool.others)

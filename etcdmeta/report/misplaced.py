@@ -143,7 +143,7 @@ def explain_misplaced(snapshot: Snapshot, status: ShardStatus) -> Iterator[str]:
 
 
 def _describe_differences(node: Node, selector: Mapping[str, str]) -> str:
-    """``disk=hdd and no label rack``."""
+    """Return how the node differs from the selector, as in ``disk=hdd and no label rack``."""
     different = [name for name, value in selector.items() if node.labels.get(name) != value]
     return " and ".join(
         show_label(name, node.labels[name]) if name in node.labels else f"no label {name}" for name in different

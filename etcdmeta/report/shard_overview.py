@@ -98,29 +98,51 @@ def find_problems(statuses: Iterable[ShardStatus]) -> list[ShardProblem]:
     )
 
 
-def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
-    """Return (kind, node id or 0, reason or "") for each problem. Problems of owners hide those of the whole shard."""
+_Cause = tuple[str, int, str]
+"""The kind of a problem, the id of its node or 0, and its reason or an empty string."""
+
+
+def _find_causes(status: ShardStatus) -> Iterator[_Cause]:
+    """Yield each problem of a shard. Problems of owners hide those of the whole shard."""
     if status.shared_zone:
         yield "zone", 0, ""
     if status.misplaced:
         yield "misplaced", 0, ""
+    if not status.is_deleted:
+        yield from _find_halted_and_impaired_owners(status)
+    if status.health is Health.OK:
+        yield from _find_lost_spare_owners(status)
+    elif any(owner.condition in _OWNER_PROBLEMS for owner in status.owners):
+        yield from _find_owner_causes(status)
+    else:
+        yield from _find_shard_causes(status)
+
+
+def _find_halted_and_impaired_owners(status: ShardStatus) -> Iterator[_Cause]:
     for owner in status.owners:
-        if owner.stalled and not status.is_deleted:
+        if owner.stalled:
             yield "stalled", owner.node_id, ""
-        if owner.missing_bytes and not status.is_deleted:
+        if owner.missing_bytes:
             yield "no space", owner.node_id, ""
-        if owner.impairment and not status.is_deleted:
+        if owner.impairment:
             detail = owner.impairing_problem.detail if owner.impairing_problem else ""
             yield str(owner.impairment), owner.node_id, detail
-    if status.health is Health.OK:
-        failed = [] if status.is_deleted else [owner for owner in status.owners if owner.condition == "failed"]
-        yield from (("failed", owner.node_id, owner.record.reason) for owner in failed)
-        down = [] if status.is_deleted else [owner for owner in status.owners if owner.condition == "down"]
-        yield from ((_name_outage(owner), owner.node_id, "") for owner in down if owner.status == OwnerStatus.COPYING)
-        return
-    conditions = [(owner.condition, owner) for owner in status.owners]
-    bad_owners = [(condition, owner) for condition, owner in conditions if condition in _OWNER_PROBLEMS]
-    for condition, owner in bad_owners:
+
+
+def _find_lost_spare_owners(status: ShardStatus) -> Iterator[_Cause]:
+    """Yield the owners of a healthy shard that have failed, or whose node is down during their copy."""
+    owners = () if status.is_deleted else status.owners
+    yield from (("failed", owner.node_id, owner.record.reason) for owner in owners if owner.condition == "failed")
+    down = [owner for owner in owners if owner.condition == "down"]
+    yield from ((_name_outage(owner), owner.node_id, "") for owner in down if owner.status == OwnerStatus.COPYING)
+
+
+def _find_owner_causes(status: ShardStatus) -> Iterator[_Cause]:
+    """Yield the owners that make a shard unhealthy."""
+    for owner in status.owners:
+        condition = owner.condition
+        if condition not in _OWNER_PROBLEMS:
+            continue
         if condition == "down":
             yield _name_outage(owner), owner.node_id, ""
         elif condition == DAMAGED:
@@ -129,11 +151,13 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
             yield condition, owner.node_id, owner.record.reason
         elif condition != CATCHING_UP or not owner.impairment:  # otherwise it does not catch up yet
             yield condition, owner.node_id, owner.record.reason if condition == "failed" else owner.catch_up_failure
+
+
+def _find_shard_causes(status: ShardStatus) -> Iterator[_Cause]:
+    """Yield why a shard is unhealthy although none of its owners has a problem."""
     staying = [owner for owner in status.owners if owner.status != OwnerStatus.LEAVING]
     if not status.owners:
         yield "no owners", 0, ""
-    elif bad_owners:
-        return
     elif status.health is Health.SURPLUS:
         yield "surplus", 0, ""
     elif len(staying) < status.wanted:
