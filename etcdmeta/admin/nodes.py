@@ -202,7 +202,7 @@ def prepare_drain(
     change = partial(NodeChange, store, snapshot, node_ids, reason, zone_label)
     if plan := _find_plan(snapshot, PlanKind.DECOMMISSION, node_ids, remove=False):
         return change(plan=plan)
-    draft = plan_decommission(snapshot, node_ids, zone_label=zone_label)
+    draft = plan_decommission(snapshot, node_ids, zone_label=zone_label, now=time.time_ns())
     return change(draft=draft, question=_last_nodes_question(snapshot, node_ids))
 
 
@@ -257,7 +257,7 @@ def prepare_replace(
     if plan := _find_plan(snapshot, PlanKind.REPLACE, [old_node.id], remove=True, replacement=new_node.id):
         return change(plan=plan)
     _check_new_node(snapshot, new_node)
-    draft = plan_replacement(snapshot, old_node.id, new_node.id, zone_label=zone_label)
+    draft = plan_replacement(snapshot, old_node.id, new_node.id, zone_label=zone_label, now=time.time_ns())
     _check_replaceable(snapshot, old_node, draft)
     return change(draft=draft, question=_replace_question(snapshot, old_node, new_node, draft))
 
@@ -290,7 +290,7 @@ def prepare_remove(
         owner_of = f", which is an owner of {pluralize(owned, 'shard')}" if owned else ""
         question = f"this removes node {record.id} ({record.host}){owner_of}"
         return change(question=question, force=force, allow_last=allow_last)
-    draft = plan_decommission(snapshot, (record.id,), remove=True, zone_label=zone_label)
+    draft = plan_decommission(snapshot, (record.id,), remove=True, zone_label=zone_label, now=time.time_ns())
     if draft.left_out:
         steps = [MAKE_ROOM] if any(why.startswith(NO_TARGET) for _, why in draft.left_out) else []
         if draft.moves:

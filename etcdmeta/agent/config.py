@@ -26,6 +26,7 @@ from etcdmeta.services.precreation import PrecreationService
 from etcdmeta.services.repair import RepairService
 from etcdmeta.services.retention import RetentionService
 from etcdmeta.services.stuck import StuckCopyService
+from etcdmeta.services.tiering import TieringService
 from etcdmeta.store.logins import DEFAULT_GRACE_SECONDS, check_grace
 from etcdmeta.store.metastore import LOCAL_ADDRESS
 
@@ -342,6 +343,7 @@ SERVICE_CLASSES: Mapping[str, Callable[[], ClusterService]] = MappingProxyType(
         "stuck": StuckCopyService,
         "ledger": LedgerService,
         "downtime": DowntimeService,
+        "tiering": TieringService,
         REPAIR_SERVICE: RepairService,
     }
 )

@@ -1,4 +1,4 @@
-"""`MissingServices`: notices that no agent runs the services without which data piles up, or shards grow too large.
+"""`MissingServices`: notices that no agent runs the services without which data piles up, or a policy's rule fails.
 
 Only the leaders' keys show that, because an agent needs no node to run services. The screens cannot read those keys
 through an agent or with the role of a reader, so a node looks for them.
@@ -18,6 +18,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.services.election import LeaderRecord, read_leaders
 from etcdmeta.services.precreation import PrecreationService
 from etcdmeta.services.retention import RetentionService
+from etcdmeta.services.tiering import TieringService
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import run_in_thread
 
@@ -31,6 +32,7 @@ class _Look(NamedTuple):
     vacant: Sequence[str] = ()
     rollover_obstacle: str = ""
     max_size_obstacle: str = ""
+    lacks_tiering: bool = False
 
 
 class MissingServices:
@@ -44,6 +46,7 @@ class MissingServices:
         self._missing: list[str] = []
         self._rollover_obstacle = ""
         self._max_size_obstacle = ""
+        self._lacks_tiering = False
 
     def find_problems(self) -> Iterator[NodeProblem]:
         if missing := self._missing:
@@ -52,6 +55,10 @@ class MissingServices:
             yield NodeProblem(kind=NodeProblemKind.NO_ROLLOVER, detail=obstacle)
         if obstacle := self._max_size_obstacle:
             yield NodeProblem(kind=NodeProblemKind.MAX_SIZE_IGNORED, detail=obstacle)
+        if self._lacks_tiering:
+            yield NodeProblem(
+                kind=NodeProblemKind.NO_TIERING, detail=f"no agent runs the service {TieringService.name}"
+            )
 
     async def run(self) -> None:
         """Runs until it is cancelled. One look without a leader may only have met an election."""
@@ -61,6 +68,7 @@ class MissingServices:
             self._missing = [name for name in look.vacant if name in before.vacant]
             self._rollover_obstacle = look.rollover_obstacle if before.rollover_obstacle else ""
             self._max_size_obstacle = look.max_size_obstacle if before.max_size_obstacle else ""
+            self._lacks_tiering = look.lacks_tiering and before.lacks_tiering
             before = look
             await asyncio.sleep(self._times.lasting_problem)
 
@@ -76,6 +84,7 @@ class MissingServices:
             vacant=[name for name in self._names if name not in leaders],
             rollover_obstacle=_find_rollover_obstacle(snapshot, leaders),
             max_size_obstacle=_find_max_size_obstacle(snapshot, leaders),
+            lacks_tiering=TieringService.name not in leaders and any(snapshot.policies_with_tiering()),
         )
 
 

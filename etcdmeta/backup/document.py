@@ -37,6 +37,7 @@ from etcdmeta.cache.metadata import ClusterMetadata, custom_records_of, load_met
 from etcdmeta.errors import EtcdMetaError, InvalidInput
 from etcdmeta.model.byte_sizes import MAX_SIZE
 from etcdmeta.model.custom_records import CLUSTER_SCOPE, CustomRecord, check_record_name, check_record_text
+from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import (
     ClusterRecord,
     ContinuousQuery,
@@ -213,6 +214,9 @@ class DocumentSubscription:
     destinations: _List[str]
 
 
+_OFF: Final = Duration(0)
+
+
 @dataclass(slots=True, config=Item.model_config)
 class DocumentPolicy:
     """A retention policy. ``duration`` 0s: data is kept forever.
@@ -223,6 +227,8 @@ class DocumentPolicy:
     ``shardSizeBytes``: the size that its shards should not exceed. If it is missing or 0, the policy has none.
     ``maxSizeBytes``: likewise, the size above which retention deletes its oldest groups.
     ``nodeSelector``: the labels of the nodes that its copies prefer. If it is missing or empty, it uses all nodes.
+    ``moveAfter``, ``moveTo``: the age at which its groups move, and the labels of their new nodes. If one of them is
+    missing, 0s or empty, nothing moves.
     """
 
     id: Id
@@ -238,6 +244,8 @@ class DocumentPolicy:
     shard_size_bytes: _Size = 0
     max_size_bytes: _Size = 0
     node_selector: Mapping[str, str] = field(default_factory=dict)
+    move_after: GoDuration = _OFF
+    move_to: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -342,7 +350,7 @@ def _common_fields(*models: Any) -> Set[str]:
 _UNUSED_KEYS: Final = re.compile(
     r',\n +"(?:damage": "",\n +"damageAccepted": false|weight": 1\.0\b|agentWeight": null|shardsPerGroup": 0'
     r'|shardSizeBytes": 0|maxSizeBytes": 0|exceededMaxSizeBytes": 0|dropAttempt": 0|customRecords": \[\]'
-    r'|nodeSelector": \{\})'
+    r'|nodeSelector": \{\}|moveAfter": "0s",\n +"moveTo": \{\})'
 )
 """These keys are left out, so that older releases find nothing unknown in the document of a cluster that does not use
 them. No value can match, because JSON escapes its line breaks. A serializer in Python would be called for each of
@@ -401,6 +409,7 @@ def _policy_to_document(view: PolicyView) -> DocumentPolicy:
         shard_size_bytes=min(view.shard_size, MAX_SIZE),
         max_size_bytes=min(view.max_size, MAX_SIZE),
         node_selector=dict(view.node_selector),
+        move_to=dict(view.move_to),
         subscriptions=[_convert(subscription, DocumentSubscription) for subscription in view.subscriptions()],
         groups=[_group_to_document(group) for group in view.groups(include_deleted=True)],
     )

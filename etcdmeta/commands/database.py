@@ -15,6 +15,7 @@ from etcdmeta.model.labels import show_node_selector
 from etcdmeta.model.names import check_name
 from etcdmeta.model.retention import FOREVER, normalise_group_duration
 from etcdmeta.model.snapshot import DatabaseView, PolicyView
+from etcdmeta.model.tiering import format_move_after
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_name_ref, encode_record
 
@@ -29,8 +30,8 @@ class CreateDatabase(Command):
     """Creates a database and its default retention policy.
 
     Options that are None have defaults: the policy is called ``autogen``, keeps data forever and has one replica, and
-    the length of its shard groups follows from its duration. For ``shards_per_group``, ``shard_size``, ``max_size``
-    and ``node_selector``, see `CreatePolicy`.
+    the length of its shard groups follows from its duration. For ``shards_per_group``, ``shard_size``, ``max_size``,
+    ``node_selector``, ``move_after`` and ``move_to``, see `CreatePolicy`.
 
     If the database exists, nothing changes. If an option differs from the existing default policy, the command fails.
 
@@ -38,7 +39,7 @@ class CreateDatabase(Command):
     Writes: ``name/db/E``, ``db/D/info``, ``rp/P/info``, ``db/D/name/E`` of the policy.
     Result: ``database_id``, ``policy_id``.
     Errors: `DatabaseExists`, `InvalidName`, `ReplicationFactorTooLow`, `DurationTooLow`, `IncompatibleDurations`,
-    `InvalidInput` (shards per group, the sizes, node selector), `RecordUnreadable`.
+    `InvalidInput` (shards per group, the sizes, node selectors), `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE DATABASE … WITH.
     """
 
@@ -53,6 +54,8 @@ class CreateDatabase(Command):
     shard_size: int | None = None
     max_size: int | None = None
     node_selector: Mapping[str, str] | None = None
+    move_after: Duration | None = None
+    move_to: Mapping[str, str] | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_name(self.name, "database")
@@ -66,6 +69,8 @@ class CreateDatabase(Command):
             self.shard_size or 0,
             self.max_size or 0,
             self.node_selector,
+            self.move_after,
+            self.move_to,
         )
         name_key = keys.database_name(self.name)
         existing = context.snapshot.find_database(self.name)
@@ -130,6 +135,10 @@ class CreateDatabase(Command):
             differences.append(f"max size {format_size_setting(policy.max_size)}")
         if self.node_selector is not None and self.node_selector != policy.node_selector:
             differences.append(f"node selector {show_node_selector(policy.node_selector)}")
+        if self.move_after is not None and self.move_after != policy.move_after:
+            differences.append(f"move after {format_move_after(policy.move_after)}")
+        if self.move_to is not None and self.move_to != policy.move_to:
+            differences.append(f"move to {show_node_selector(policy.move_to)}")
         return differences
 
 

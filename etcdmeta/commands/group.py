@@ -216,9 +216,13 @@ def add_group(
             rule="a shard group needs at least one node that is joined and not draining",
             remedy="add a node; `etcdmeta node join --help` shows how",
         )
-    owners = chooser.add_group(policy.record)
+    owners = chooser.choose(policy.record, is_old=False)
     gap = TimeRange(free.start, free.end)
     chosen = choose_time_range(policy, gap, time, now=context.now, shard_count=len(owners), is_successor=is_successor)
+    is_old = policy.record.is_old(chosen.end, context.now)
+    if is_old:  # The range stays valid, because the number of shards decides only the length of a group to come.
+        owners = chooser.choose(policy.record, is_old=True)
+    chooser.count(policy.record, owners, is_old=is_old)
     ids = context.ids.take(group=1, shard=len(owners))
     fields: dict[str, Any] = {
         "id": ids["group"][0],
@@ -250,16 +254,19 @@ class OwnerChooser:
     def __init__(self, snapshot: Snapshot, now: int) -> None:
         self._snapshot, self._now = snapshot, now
         self._preferences = NodePreferences(snapshot.nodes())
-        self._loads = count_owners_by_pool(snapshot, self._preferences)
+        self._loads = count_owners_by_pool(snapshot, self._preferences, now)
 
-    def add_group(self, policy: RetentionPolicy) -> tuple[tuple[int, ...], ...]:
+    def choose(self, policy: RetentionPolicy, *, is_old: bool) -> tuple[tuple[int, ...], ...]:
         """Returns the owners of each shard of the policy's next group."""
-        unmatched = self._preferences.find_unmatched(policy)
+        unmatched = self._preferences.find_unmatched(policy, is_old=is_old)
         load = self._loads[unmatched]
-        shards = choose_new_owners(self._snapshot, policy.replicas, policy.shards_per_group, load, self._now, unmatched)
+        return choose_new_owners(self._snapshot, policy.replicas, policy.shards_per_group, load, self._now, unmatched)
+
+    def count(self, policy: RetentionPolicy, shards: Iterable[Iterable[int]], *, is_old: bool) -> None:
+        """Adds the owners of a new group to the load."""
+        load = self._loads[self._preferences.find_unmatched(policy, is_old=is_old)]
         for owners in shards:
             load.update(owners)
-        return shards
 
 
 def choose_new_owners(

@@ -194,7 +194,7 @@ class UpdateNode(Command):
         if not update:
             return unchanged(f"node {node.id} already has these settings", result)
         builder.update(keys.node(node.id), node, **update)
-        notices = describe_new_labels(snapshot, node, update.get("labels", node.labels))
+        notices = describe_new_labels(snapshot, node, update.get("labels", node.labels), context.now)
         return builder.build(f"changed {', '.join(sorted(update))} of node {node.id}", result, notices=notices)
 
 
@@ -293,7 +293,7 @@ class LabelNode(Command):
         changes += [format_label_change(key, None) for key in dict.fromkeys(self.without) if key in before]
         listed = " ".join(changes[:MAX_LABELS_LISTED])
         more = f" and {len(changes) - MAX_LABELS_LISTED} more" if len(changes) > MAX_LABELS_LISTED else ""
-        notices = describe_new_labels(context.snapshot, node, after)
+        notices = describe_new_labels(context.snapshot, node, after, context.now)
         return builder.build(f"labelled node {node.id} ({node.host}): {listed}{more}", result, notices=notices)
 
 

@@ -2,48 +2,72 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from etcdmeta.commands.shard_size_notices import find_older_nodes
 from etcdmeta.model.entities import ZONE_LABEL, Node, RetentionPolicy
 from etcdmeta.model.labels import find_label_warnings, show_label, show_node_selector
 from etcdmeta.model.names import format_policy, format_size, list_some, name_nodes, pluralize
-from etcdmeta.model.node_preferences import NodePreferences, Unmatched, make_unmatched_lookup
-from etcdmeta.model.owner_counts import PolicyKey
+from etcdmeta.model.node_preferences import (
+    NodePreferences,
+    TierLookup,
+    Unmatched,
+    count_tier_owners,
+    find_young_groups,
+    list_ages,
+)
 from etcdmeta.model.plans import Move
-from etcdmeta.model.size_totals import SizeTotal
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 
 _MAX_NAMED_POLICIES: Final = 3
 _REBALANCE: Final = "`etcdmeta plan rebalance`"
 
 
+class _Subject(NamedTuple):
+    """What a sentence is about: one tier of a policy, whose ``settings`` may not be stored yet."""
+
+    database: str
+    settings: RetentionPolicy
+    is_old: bool
+
+    @classmethod
+    def list_for(cls, policies: Iterable[PolicyView]) -> list[_Subject]:
+        """Returns the tiers of these policies that have a selector."""
+        tiers = (cls(each.database.name, each.record, old) for each in policies for old in list_ages(each.record))
+        return [tier for tier in tiers if tier.selector]
+
+    @property
+    def name(self) -> str:
+        policy = format_policy(self.database, self.settings.name)
+        if not self.settings.has_tiering:
+            return policy
+        return f"the {'old' if self.is_old else 'recent'} part of {policy}"
+
+    @property
+    def selector(self) -> Mapping[str, str]:
+        return self.settings.selector_of(is_old=self.is_old)
+
+    def find_unmatched(self, preferences: NodePreferences) -> Unmatched:
+        return preferences.find_unmatched(self.settings, is_old=self.is_old)
+
+
 # --- When a selector is set
 
 
 def describe_node_selector(
-    snapshot: Snapshot, database: str, settings: RetentionPolicy, existing: PolicyView | None
+    snapshot: Snapshot, database: str, settings: RetentionPolicy, existing: PolicyView | None, now: int
 ) -> list[str]:
-    """Returns the notices of a command that leaves a policy with these settings. ``existing``: None for a new one."""
-    if not settings.node_selector:
-        return []
-    name = format_policy(database, settings.name)
-    unmatched = NodePreferences(snapshot.nodes()).find_unmatched(settings)
-    matching = _list_matching_nodes(snapshot, unmatched)
-    notices = []
-    if existing is None or existing.node_selector != settings.node_selector:
-        notices += find_label_warnings(settings.node_selector)
-        notices.append(_describe_matches(snapshot, settings, matching))
-        if existing is not None:
-            notices.append(_describe_misplaced(existing, name, unmatched, can_move=bool(matching)))
-        if older := find_older_nodes(snapshot):
-            notices.append(_describe_older_nodes(older))
-    notices += _describe_too_few(name, settings, matching)
-    notices += _describe_single_zone(snapshot, name, settings, matching)
-    if not any(snapshot.policies_with_node_selector()):
+    """Returns the notices of a command that leaves a policy with these settings. ``existing``: None for a new one.
+
+    `etcdmeta.commands.tiering_notices` has those about the copies that will move by themselves.
+    """
+    tiers = [_Subject(database, settings, is_old) for is_old in list_ages(settings)]
+    tiers = [tier for tier in tiers if tier.selector]
+    notices = [notice for tier in tiers for notice in _describe_tier(snapshot, tier, existing, now)]
+    if tiers and not any(snapshot.policies_with_node_selector()):
         notices.append(
             "this is the first node selector in the cluster; policies without one use all nodes, also these, "
             "so give them --nodes as well to keep them apart"
@@ -51,55 +75,70 @@ def describe_node_selector(
     return notices
 
 
+def _describe_tier(snapshot: Snapshot, tier: _Subject, existing: PolicyView | None, now: int) -> Iterator[str]:
+    unmatched = tier.find_unmatched(NodePreferences(snapshot.nodes()))
+    matching = _list_matching_nodes(snapshot, unmatched)
+    is_new = existing is None or existing.record.selector_of(is_old=tier.is_old) != tier.selector
+    if is_new:
+        yield from find_label_warnings(tier.selector)
+        yield _describe_matches(snapshot, tier.selector, matching)
+    if not tier.is_old:
+        if existing is not None and (is_new or _has_more_groups(tier, existing)):
+            yield _describe_misplaced(existing, tier, unmatched, now, can_move=bool(matching))
+        if is_new and (older := find_older_nodes(snapshot)):
+            yield _describe_older_nodes(older)
+    yield from _describe_too_few(tier, matching)
+    yield from _describe_single_zone(snapshot, tier, matching)
+
+
+def _has_more_groups(recent: _Subject, existing: PolicyView) -> bool:
+    """Whether groups that were old belong to this tier again, because they move later, or no longer."""
+    if not existing.record.has_tiering:
+        return False
+    return not recent.settings.has_tiering or recent.settings.move_after > existing.move_after
+
+
 def _list_matching_nodes(snapshot: Snapshot, unmatched: Unmatched) -> list[Node]:
     """Returns the joined nodes that match. Those that are down count, because they can be started."""
     return [node for node in snapshot.nodes() if node.takes_shards and node.id not in unmatched]
 
 
-def _describe_matches(snapshot: Snapshot, settings: RetentionPolicy, matching: Sequence[Node]) -> str:
+def _describe_matches(snapshot: Snapshot, selector: Mapping[str, str], matching: Sequence[Node]) -> str:
     joined = sum(node.takes_shards for node in snapshot.nodes())
     verb = "matches" if len(matching) == 1 else "match"
-    detail = f": {name_nodes(node.id for node in matching)}" if matching else _describe_values(snapshot, settings)
-    selector = show_node_selector(settings.node_selector)
-    return f"{len(matching):,} of {pluralize(joined, 'joined node')} {verb} {selector}{detail}"
+    detail = f": {name_nodes(node.id for node in matching)}" if matching else _describe_values(snapshot, selector)
+    return f"{len(matching):,} of {pluralize(joined, 'joined node')} {verb} {show_node_selector(selector)}{detail}"
 
 
-def _describe_values(snapshot: Snapshot, settings: RetentionPolicy) -> str:
+def _describe_values(snapshot: Snapshot, selector: Mapping[str, str]) -> str:
     """Returns the values that the nodes have for the selector's labels, which show a typing error. It may be empty."""
     labels = {label for node in snapshot.nodes() for label in node.labels.items()}
-    present = [show_label(name, value) for name, value in sorted(labels) if name in settings.node_selector]
+    present = [show_label(name, value) for name, value in sorted(labels) if name in selector]
     return f"; the nodes have {list_some(present)}" if present else ""
 
 
-def _describe_misplaced(policy: PolicyView, name: str, unmatched: Unmatched, *, can_move: bool) -> str:
-    owners = _count_owners(policy)
-    misplaced = sum(owners.get(node, 0) for node in unmatched)
-    if not misplaced:
-        return f"no copy of {name} is misplaced"
-    copies = f"{misplaced:,} of {pluralize(sum(owners.values()), 'copy', 'copies')} of {name}"
-    total = _measure_copies(policy, unmatched)
-    size = f"{'at least ' if total.unknown else ''}{format_size(total.min_bytes)}"
-    if total.unknown == misplaced:
-        size = "size unknown"
-    text = f"{copies} {'is' if misplaced == 1 else 'are'} misplaced ({size})"
-    return f"{text}; no shard moves until you run {_REBALANCE}" if can_move else text
-
-
-def _count_owners(policy: PolicyView) -> Mapping[int, int]:
-    return policy.snapshot.owner_counts_by_policy().get((policy.database.id, policy.id), {})
-
-
-def _measure_copies(policy: PolicyView, node_ids: Unmatched) -> SizeTotal:
-    """Adds up the copies that these nodes have of the policy's shards. This builds no models of groups."""
+def _describe_misplaced(policy: PolicyView, recent: _Subject, unmatched: Unmatched, now: int, *, can_move: bool) -> str:
+    """Returns how many copies of the groups that are not old are misplaced. This builds no models of groups."""
     snapshot = policy.snapshot
+    rows = [snapshot.tables.groups[group_id] for group_id in find_young_groups(policy, now, recent.settings)]
+    shards = [shard for value, *_ in rows for shard in snapshot.decoder.group_placements(value)]
     sizes_on = cache(snapshot.copy_sizes)
-    sizes = [
-        sizes_on(node_id).get(shard_id)
-        for group_id in policy.group_ids()
-        for shard_id, owners in snapshot.decoder.group_placements(snapshot.tables.groups[group_id][0])
-        for node_id in node_ids.intersection(owners)
-    ]
-    return SizeTotal(sum(filter(None, sizes)), unknown=sizes.count(None))
+    sizes = [sizes_on(node).get(shard_id) for shard_id, owners in shards for node in unmatched.intersection(owners)]
+    if not sizes:
+        return f"no copy of {recent.name} is misplaced"
+    copies = pluralize(sum(len(owners) for _, owners in shards), "copy", "copies")
+    verb = "is" if len(sizes) == 1 else "are"
+    text = f"{len(sizes):,} of {copies} of {recent.name} {verb} misplaced ({describe_sizes(sizes)})"
+    if not can_move:
+        return text
+    return f"{text}; {'these stay' if recent.settings.has_tiering else 'no shard moves'} until you run {_REBALANCE}"
+
+
+def describe_sizes(sizes: Sequence[int | None]) -> str:
+    """Returns the sum of the sizes of some copies, as in ``at least 3.0 GiB``. None stands for an unknown size."""
+    if all(size is None for size in sizes):
+        return "size unknown"
+    return f"{'at least ' if None in sizes else ''}{format_size(sum(filter(None, sizes)))}"
 
 
 # --- Why it is not kept, or is risky
@@ -107,25 +146,22 @@ def _measure_copies(policy: PolicyView, node_ids: Unmatched) -> SizeTotal:
 
 def warn_of_node_selectors(snapshot: Snapshot) -> list[str]:
     """Returns a warning for each policy whose matching nodes are too few or in one zone, and one about older nodes."""
-    policies = list(snapshot.policies_with_node_selector())
-    if not policies:
+    tiers = _Subject.list_for(snapshot.policies_with_node_selector())
+    if not tiers:
         return []
     preferences, list_matching = NodePreferences(snapshot.nodes()), cache(partial(_list_matching_nodes, snapshot))
     warnings: list[str] = []
-    for policy in policies:
-        matching = list_matching(preferences.find_unmatched(policy.record))
-        warnings += _describe_too_few(_name(policy), policy.record, matching)
+    for tier in tiers:
+        warnings += _describe_too_few(tier, list_matching(tier.find_unmatched(preferences)))
     warnings = _shorten(warnings, "too few nodes match {} as well; see `etcdmeta rp list -o wide`")
-    warnings += _warn_of_single_zones(snapshot, policies)
+    warnings += _warn_of_single_zones(snapshot, tiers)
     if older := find_older_nodes(snapshot):
         warnings.append(_describe_older_nodes(older))
     return warnings
 
 
-def _warn_of_single_zones(
-    snapshot: Snapshot, policies: Iterable[PolicyView], leaving: Collection[int] = ()
-) -> list[str]:
-    """Returns a warning for each policy whose matching nodes are in one zone, apart from the ``leaving`` ones.
+def _warn_of_single_zones(snapshot: Snapshot, tiers: Iterable[_Subject], leaving: Collection[int] = ()) -> list[str]:
+    """Returns a warning for each tier whose matching nodes are in one zone, apart from the ``leaving`` ones.
 
     There is none if an operator has chosen that: the selector names a zone, or the whole cluster is in one.
     """
@@ -134,11 +170,11 @@ def _warn_of_single_zones(
         return []
     preferences = NodePreferences(nodes)
     warnings: list[str] = []
-    for policy in policies:
-        if ZONE_LABEL not in policy.node_selector:
-            unmatched = preferences.find_unmatched(policy.record)
+    for tier in tiers:
+        if ZONE_LABEL not in tier.selector:
+            unmatched = tier.find_unmatched(preferences)
             matching = [node for node in nodes if node.id not in unmatched]
-            warnings += _describe_single_zone(snapshot, _name(policy), policy.record, matching)
+            warnings += _describe_single_zone(snapshot, tier, matching)
     return _shorten(warnings, "the matching nodes of {} are in one zone, too")
 
 
@@ -150,29 +186,28 @@ def _shorten(sentences: list[str], about_others: str) -> list[str]:
     return [*sentences[:_MAX_NAMED_POLICIES], about_others.format(pluralize(more, "other policy", "other policies"))]
 
 
-def _describe_too_few(name: str, settings: RetentionPolicy, matching: Sequence[Node]) -> Iterator[str]:
-    if len(matching) >= settings.replicas:
+def _describe_too_few(tier: _Subject, matching: Sequence[Node]) -> Iterator[str]:
+    replicas, selector = tier.settings.replicas, show_node_selector(tier.selector)
+    if len(matching) >= replicas:
         return
-    selector = show_node_selector(settings.node_selector)
     if matching:
         nodes = f"only {pluralize(len(matching), 'joined node')} {'matches' if len(matching) == 1 else 'match'}"
-        problem = f"{name} wants {settings.replicas} copies, but {nodes} {selector}, so other nodes get the rest"
+        problem = f"{tier.name} wants {replicas} copies, but {nodes} {selector}, so other nodes get the rest"
     else:
-        problem = f"no joined node matches {selector}, so other nodes get all copies of {name}"
-    yield f"{problem}; label more nodes or change --nodes; `etcdmeta node list -o wide` shows the labels"
+        problem = f"no joined node matches {selector}, so other nodes get all copies of {tier.name}"
+    flag = "--move-to" if tier.is_old else "--nodes"
+    yield f"{problem}; label more nodes or change {flag}; `etcdmeta node list -o wide` shows the labels"
 
 
-def _describe_single_zone(
-    snapshot: Snapshot, name: str, settings: RetentionPolicy, matching: Sequence[Node]
-) -> Iterator[str]:
+def _describe_single_zone(snapshot: Snapshot, tier: _Subject, matching: Sequence[Node]) -> Iterator[str]:
     """Yields a warning if new copies of a shard would all go to one zone. Nodes that are down get none."""
     up = [node for node in matching if snapshot.capabilities(node.id).is_up]
     zones = {node.zone() for node in up}
-    if len(zones) == 1 and min(len(up), settings.replicas) > 1:
+    if len(zones) == 1 and min(len(up), tier.settings.replicas) > 1:
         which = "nodes that match" if len(up) == len(matching) else "live nodes that match"
         yield (
-            f"all {which} {show_node_selector(settings.node_selector)} are in zone {zones.pop()}, so the "
-            f"copies of a shard of {name} can fail together; label a node in another zone"
+            f"all {which} {show_node_selector(tier.selector)} are in zone {zones.pop()}, so the "
+            f"copies of a shard of {tier.name} can fail together; label a node in another zone"
         )
 
 
@@ -187,71 +222,92 @@ def _describe_older_nodes(node_ids: Sequence[int]) -> str:
 # --- When labels change
 
 
-def describe_new_labels(snapshot: Snapshot, node: Node, labels: Mapping[str, str]) -> list[str]:
+def describe_new_labels(snapshot: Snapshot, node: Node, labels: Mapping[str, str], now: int) -> list[str]:
     """Returns the notices of a command that gives a node these labels, if it then starts or stops matching policies."""
     relabelled = node.model_copy(update={"labels": labels})
     before, after = NodePreferences([node]), NodePreferences([relabelled])
-    policies = list(snapshot.policies_with_node_selector())
-    changed = [each for each in policies if before.find_unmatched(each.record) != after.find_unmatched(each.record)]
+    tiers = _Subject.list_for(snapshot.policies_with_node_selector())
+    changed = [tier for tier in tiers if tier.find_unmatched(before) != tier.find_unmatched(after)]
     notices = []
-    if gained := [policy for policy in changed if not after.find_unmatched(policy.record)]:
-        notices.append(f"n{node.id} now matches {_name_policies(gained)}; {_REBALANCE} gives it its share")
-    if lost := [policy for policy in changed if after.find_unmatched(policy.record)]:
-        text = f"n{node.id} no longer matches {_name_policies(lost)}"
-        if count := sum(_count_owners(policy).get(node.id, 0) for policy in lost):
-            copies = f"{count:,} of its copies {'is' if count == 1 else 'are'} misplaced"
-            text += f", so {copies}; no shard moves until you run {_REBALANCE}"
-        notices.append(text)
+    if gained := [tier for tier in changed if not tier.find_unmatched(after)]:
+        notices.append(f"n{node.id} now matches {_name_tiers(gained)}; {_REBALANCE} gives it its share")
+    for is_old in (False, True):
+        if lost := [tier for tier in changed if tier.is_old == is_old and tier.find_unmatched(after)]:
+            consequence = "the service tiering moves them" if is_old else f"no shard moves until you run {_REBALANCE}"
+            notices.append(_describe_lost_matches(snapshot, node.id, lost, consequence, now))
     return notices
+
+
+def _describe_lost_matches(
+    snapshot: Snapshot, node_id: int, tiers: Sequence[_Subject], consequence: str, now: int
+) -> str:
+    """Returns the notice for a node that no longer matches these tiers. ``consequence``: for its copies, if any."""
+    text, count = f"n{node_id} no longer matches {_name_tiers(tiers)}", 0
+    for tier in tiers:
+        policy = snapshot.policy(tier.database, tier.settings.name)
+        count += count_tier_owners(policy, now, is_old=tier.is_old).get(node_id, 0)
+    if not count:
+        return text
+    return f"{text}, so {count:,} of its copies {'is' if count == 1 else 'are'} misplaced; {consequence}"
+
+
+def _name_tiers(tiers: Sequence[_Subject]) -> str:
+    return list_some([tier.name for tier in tiers], _MAX_NAMED_POLICIES)
 
 
 # --- When copies go to other nodes
 
 
-def describe_misplacing_moves(snapshot: Snapshot, moves: Iterable[Move]) -> list[str]:
-    """Returns a notice for each policy of which these moves put copies on nodes that do not match."""
-    unmatched_of = make_unmatched_lookup(snapshot)
-    targets = defaultdict[PolicyKey, Counter[int]](Counter)
-    for move in moves:
-        if move.to_node in unmatched_of(move.shard_id):
-            targets[_find_policy_key(snapshot, move)][move.to_node] += 1
-    notices = [_describe_targets(_policy_of(snapshot, key), copies) for key, copies in sorted(targets.items())]
-    return _shorten(notices, "copies of {} will be misplaced, too")
+class _Copies(NamedTuple):
+    """The copies that some moves make of one tier. ``misplaced``: how many go to each node that does not match."""
+
+    tier: _Subject
+    misplaced: Counter[int]
 
 
-def describe_plan_selectors(snapshot: Snapshot, moves: Collection[Move], subjects: Collection[int]) -> list[str]:
+def describe_misplacing_moves(snapshot: Snapshot, moves: Iterable[Move], now: int) -> list[str]:
+    """Returns a notice for each tier of which these moves put copies on nodes that do not match."""
+    return _describe_misplaced_copies(_sort_copies(snapshot, moves, now))
+
+
+def describe_plan_selectors(
+    snapshot: Snapshot, moves: Collection[Move], subjects: Collection[int], now: int
+) -> list[str]:
     """Returns the warnings of a plan: of misplaced copies, and of matching nodes that are left in one zone.
 
     ``subjects``: the nodes that the plan drains.
     """
-    unmatched_of = make_unmatched_lookup(snapshot)
-    copied = {_find_policy_key(snapshot, move) for move in moves if move.to_node and unmatched_of(move.shard_id)}
-    policies = [_policy_of(snapshot, key) for key in sorted(copied)]
-    return [*describe_misplacing_moves(snapshot, moves), *_warn_of_single_zones(snapshot, policies, subjects)]
+    copies = _sort_copies(snapshot, moves, now)
+    of_zones = _warn_of_single_zones(snapshot, [each.tier for each in copies], subjects)
+    return [*_describe_misplaced_copies(copies), *of_zones]
 
 
-def _find_policy_key(snapshot: Snapshot, move: Move) -> PolicyKey:
-    _, _, _, database_id, policy_id = snapshot.row_of_shard(move.shard_id)
-    return database_id, policy_id
+def _sort_copies(snapshot: Snapshot, moves: Iterable[Move], now: int) -> list[_Copies]:
+    """Returns the copies of these moves by tier, in the order of the policies. It omits tiers that match all nodes."""
+    lookup = TierLookup(snapshot, now)
+    found: dict[tuple[int, int, bool], _Copies] = {}
+    for move in moves if snapshot.tables.policies_with_selector else ():
+        tier = lookup.of_shard(move.shard_id) if move.to_node else None
+        if tier is None or not tier.unmatched:
+            continue
+        policy = tier.policy
+        key = policy.database.id, policy.id, tier.is_old
+        if key not in found:
+            found[key] = _Copies(_Subject(policy.database.name, policy.record, tier.is_old), Counter())
+        if move.to_node in tier.unmatched:
+            found[key].misplaced[move.to_node] += 1
+    return [found[key] for key in sorted(found)]
 
 
-def _policy_of(snapshot: Snapshot, key: PolicyKey) -> PolicyView:
-    database_id, policy_id = key
-    return snapshot.database_by_id(database_id).policy_by_id(policy_id)
+def _describe_misplaced_copies(copies: Iterable[_Copies]) -> list[str]:
+    notices = [_describe_targets(each.tier, each.misplaced) for each in copies if each.misplaced]
+    return _shorten(notices, "copies of {} will be misplaced, too")
 
 
-def _describe_targets(policy: PolicyView, copies: Counter[int]) -> str:
+def _describe_targets(tier: _Subject, copies: Counter[int]) -> str:
     verb = "does" if len(copies) == 1 else "do"
     return (
-        f"{pluralize(copies.total(), 'copy', 'copies')} of {_name(policy)} will be misplaced, because "
-        f"{name_nodes(copies)} {verb} not match {show_node_selector(policy.node_selector)}; "
-        "a later rebalance moves such copies if a matching node is free"
+        f"{pluralize(copies.total(), 'copy', 'copies')} of {tier.name} will be misplaced, because "
+        f"{name_nodes(copies)} {verb} not match {show_node_selector(tier.selector)}; "
+        f"{'the service tiering' if tier.is_old else 'a later rebalance'} moves such copies if a matching node is free"
     )
-
-
-def _name(policy: PolicyView) -> str:
-    return format_policy(policy.database.name, policy.name)
-
-
-def _name_policies(policies: Sequence[PolicyView]) -> str:
-    return list_some([_name(policy) for policy in policies], _MAX_NAMED_POLICIES)

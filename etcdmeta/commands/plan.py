@@ -29,6 +29,7 @@ from etcdmeta.commands.hold import require_not_held
 from etcdmeta.commands.node import delete_node_reports, finish_node_removal, record_failed_copies, set_node_state
 from etcdmeta.commands.node_selector_notices import describe_plan_selectors
 from etcdmeta.commands.shard import ShardEdit, begin_copy, change_status, remove_owner
+from etcdmeta.commands.tiering_notices import describe_return_of_moves, describe_undo_of_tiering
 from etcdmeta.errors import InvalidInput, MoveBlocked, NodeUnavailable, PlanConflict
 from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.entities import Node
@@ -87,7 +88,8 @@ class CreatePlan(Command):
     - ``undoes``: the plan that this one undoes, or 0.
 
     Compares: ``create(plan/I)=0``; ``mod(plan/…)`` of old plans that are deleted.
-    Writes: ``plan/I``, ``plan/I/moves/…``; deletes the oldest ended plans if there are more than 50.
+    Writes: ``plan/I``, ``plan/I/moves/…``; deletes the oldest ended plans if there are more than 50, those of the
+    kind ``tiering`` first.
     Result: ``plan_id``, ``state``, ``pages`` (the number written).
     Errors: `InvalidInput`, `NodeNotFound` (a subject or the replacement), `PlanNotFound` and `PlanConflict` (the plan
     to undo).
@@ -160,7 +162,7 @@ class CreatePlan(Command):
             plan = _propose(plan, moves, context.now)
         builder = TransactionBuilder().create(plan).involve_nodes([*plan.subjects, plan.replacement])
         _put_pages(builder, plan_id, 0, moves)
-        _delete_oldest_ended(builder, snapshot)
+        _delete_oldest_ended(builder, snapshot, self.undoes)
         return builder.build(
             f"plan {plan_id}: {name_kind(self.kind)}, {_format_move_count(self.total)}",
             {"plan_id": plan_id, "state": str(plan.state), "pages": _count_pages(len(moves))},
@@ -296,11 +298,16 @@ def _put_pages(builder: TransactionBuilder, plan_id: int, first_page: int, moves
         builder.put(keys.plan_moves(plan_id, number), encode_moves(moves[begin : begin + MOVES_PER_PAGE]))
 
 
-def _delete_oldest_ended(builder: TransactionBuilder, snapshot: Snapshot) -> None:
-    """Deletes the oldest ended plans beyond the limit, except those that another plan is about to undo."""
+def _delete_oldest_ended(builder: TransactionBuilder, snapshot: Snapshot, undoes: int) -> None:
+    """Deletes the oldest ended plans beyond the limit, except those that another plan is about to undo.
+
+    ``undoes``: the plan that the new one undoes, or 0.
+    """
     plans = snapshot.plans()
-    undone = {plan.undoes for plan in plans if not plan.has_ended}
+    undone = {undoes, *(plan.undoes for plan in plans if not plan.has_ended)}
     ended = [plan for plan in plans if plan.has_ended and plan.id not in undone]
+    # The moves by age make a plan every hour or so, and must not push out a drain that an operator may want to undo.
+    ended.sort(key=lambda plan: plan.kind != PlanKind.TIERING)
     for plan in ended[: max(0, len(ended) - MAX_ENDED_PLANS)][:MAX_PLANS_DELETED_AT_ONCE]:
         builder.require_mod_revision(keys.plan(plan.id), plan.mod_revision)
         builder.delete(keys.plan(plan.id)).delete_range(*keys.plan_moves_range(plan.id))
@@ -337,7 +344,7 @@ class StartPlan(Command):
     Compares: ``mod(plan/I)``, that no plan changed, and ``mod(node/N)`` of each subject.
     Writes: ``plan/I``, ``node/N`` of each subject.
     Result: ``plan_id``, ``state``. Notices warn of copies that can lose points (`find_ungated_copies`), and of those
-    that a node selector leaves misplaced or in one zone.
+    that a node selector leaves misplaced or in one zone. One says if the service ``tiering`` will reverse an undo.
     Errors: `PlanNotFound`, `PlanConflict`, `NodeUnavailable` (the replacement accepts no shards), `RecordUnreadable`.
     """
 
@@ -383,8 +390,9 @@ class StartPlan(Command):
                 set_node_state(builder, node, state)
         transaction = _change_state(builder, plan, PlanState.RUNNING, context.now, prior_states=prior)
         ungated = find_ungated_copies(snapshot, moves, context.now)
-        of_selectors = describe_plan_selectors(snapshot, moves, plan.subjects)
-        return replace(transaction, notices=(*ungated.warnings, *of_selectors))
+        of_selectors = describe_plan_selectors(snapshot, moves, plan.subjects, context.now)
+        of_undo = describe_undo_of_tiering(snapshot, plan.undoes, context.now)
+        return replace(transaction, notices=(*ungated.warnings, *of_selectors, *of_undo))
 
 
 class PausePlan(Command):
@@ -419,7 +427,7 @@ class AbortPlan(Command):
 
     Compares: ``mod(plan/I)``, ``mod(node/N)`` of each subject whose state is restored.
     Writes: ``plan/I``, ``node/N``.
-    Result: ``plan_id``, ``state``.
+    Result: ``plan_id``, ``state``. A notice says if the service ``tiering`` will plan the same moves again.
     Errors: `PlanNotFound`, `PlanConflict`, `InvalidInput`.
     """
 
@@ -442,7 +450,8 @@ class AbortPlan(Command):
             before = plan.prior_states.get(node.id)
             if before is not None and node.state == state != before:
                 set_node_state(builder, node, before)
-        return _change_state(builder, plan, after, context.now, note=self.reason)
+        transaction = _change_state(builder, plan, after, context.now, note=self.reason)
+        return replace(transaction, notices=tuple(describe_return_of_moves(snapshot, plan, context.now)))
 
 
 _MAX_SUBJECTS_WITH_REPORTS = 16

@@ -9,6 +9,7 @@ from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction,
 from etcdmeta.commands.max_size_notices import describe_max_size
 from etcdmeta.commands.node_selector_notices import describe_node_selector
 from etcdmeta.commands.shard_size_notices import describe_shard_size
+from etcdmeta.commands.tiering_notices import describe_tiering
 from etcdmeta.errors import InvalidInput, PolicyExists, ReplicationFactorTooLow
 from etcdmeta.model.byte_sizes import MAX_SIZE, format_size_setting
 from etcdmeta.model.durations import Duration
@@ -19,6 +20,7 @@ from etcdmeta.model.node_selector import NodeSelector
 from etcdmeta.model.retention import FOREVER, check_durations, normalise_group_duration
 from etcdmeta.model.shares import MAX_OWNERS_PER_GROUP, MAX_SHARDS_PER_GROUP
 from etcdmeta.model.snapshot import DatabaseView, PolicyView
+from etcdmeta.model.tiering import format_move_after
 from etcdmeta.model.times import MAX_TIME, format_time
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.records import keys
@@ -45,11 +47,14 @@ class CreatePolicy(Command):
     ``node_selector``: the labels of the nodes that its copies prefer; empty means all nodes, and None is as above.
     Notices say how many nodes match, and if they are too few or in one zone.
 
+    ``move_after``, ``move_to``: the age at which a group prefers other nodes, and their labels. A policy has both or
+    neither; 0 and empty mean off, and None is as above.
+
     Compares: ``create(db/D/name/E)=0``, ``create(db/D/info)``; for a default policy ``mod(db/D/info)`` instead.
     Writes: ``db/D/name/E``, ``rp/P/info``; for a default policy also ``db/D/info``.
     Result: ``database_id``, ``policy_id``. For the notice of a new default, see `SetDefaultPolicy`.
     Errors: `DatabaseNotFound`, `PolicyExists`, `InvalidName`, `ReplicationFactorTooLow`, `DurationTooLow`,
-    `IncompatibleDurations`, `InvalidInput` (shards per group, the sizes, node selector), `RecordUnreadable`.
+    `IncompatibleDurations`, `InvalidInput` (shards per group, the sizes, node selectors), `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE RETENTION POLICY.
     """
 
@@ -65,6 +70,8 @@ class CreatePolicy(Command):
     shard_size: int | None = None
     max_size: int | None = None
     node_selector: Mapping[str, str] | None = None
+    move_after: Duration | None = None
+    move_to: Mapping[str, str] | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         policy = new_policy(
@@ -76,6 +83,8 @@ class CreatePolicy(Command):
             self.shard_size or 0,
             self.max_size or 0,
             self.node_selector,
+            self.move_after,
+            self.move_to,
         )
         database = context.snapshot.database(self.database)
         name_key = keys.policy_name(database.id, self.name)
@@ -108,6 +117,8 @@ class CreatePolicy(Command):
             or self.shard_size not in (None, existing.shard_size)
             or self.max_size not in (None, existing.max_size)
             or self.node_selector not in (None, existing.node_selector)
+            or self.move_after not in (None, existing.move_after)
+            or self.move_to not in (None, existing.move_to)
         )
         if has_other_options or _settings(existing.record) != _settings(policy):
             raise PolicyExists(
@@ -136,7 +147,8 @@ class AlterPolicy(Command):
     change the shard group duration: if the two would not fit together, give both. A ``shards_per_group`` of 0
     leaves the number to placement again, and a ``shard_size`` or ``max_size`` of 0 turns that off. A new max size
     deletes nothing by itself: `ExpireBySize` does. A ``node_selector`` replaces the old one, and an empty one turns it
-    off. It moves no shard.
+    off. It moves no shard. A ``move_after`` of 0, or an empty ``move_to``, turns off both. With them, the service
+    ``tiering`` moves the old shards.
 
     Compares: ``mod(rp/P/info)``; for a new name ``mod(name/E1)`` and ``create(name/E2)=0``; for a new default
     ``mod(db/D/info)``.
@@ -144,8 +156,8 @@ class AlterPolicy(Command):
     ``db/D/info``.
     Result: ``database_id``, ``policy_id``. A notice says if longer groups keep the new durations from taking effect.
     Others say how many shards a shard size leads to, why it or the max size cannot be kept, and that the max size still
-    applies with a longer duration. Those of a node selector also say how much is misplaced. For that of a new default,
-    see `SetDefaultPolicy`.
+    applies with a longer duration. Those of a node selector also say how much is misplaced, and those of a move by
+    age how many bytes will move, and whether they fit. For that of a new default, see `SetDefaultPolicy`.
     Errors: `DatabaseNotFound`, `PolicyNotFound`, `PolicyExists` (the new name is taken), and those of `CreatePolicy`.
     Source: InfluxDB 1.x, ALTER RETENTION POLICY, and the rename in its meta client.
     """
@@ -163,6 +175,8 @@ class AlterPolicy(Command):
     shard_size: int | None = None
     max_size: int | None = None
     node_selector: Mapping[str, str] | None = None
+    move_after: Duration | None = None
+    move_to: Mapping[str, str] | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         database = context.snapshot.database(self.database)
@@ -209,7 +223,18 @@ class AlterPolicy(Command):
             if self.node_selector is None
             else _check_selector(self.node_selector),
         }
+        if self.move_after is not None or self.move_to is not None:
+            settings["move_after"], settings["move_to"] = self._change_tiering(record)
         return {field: value for field, value in settings.items() if value != getattr(record, field)}
+
+    def _change_tiering(self, record: RetentionPolicy) -> tuple[Duration, NodeSelector]:
+        """Returns the new ``move_after`` and ``move_to``. One that is not given stays, unless the other turns off."""
+        if not self.move_after and not self.move_to:
+            return _check_tiering(None, None)
+        return _check_tiering(
+            record.move_after if self.move_after is None else self.move_after,
+            record.move_to if self.move_to is None else self.move_to,
+        )
 
     def _rename(self, builder: TransactionBuilder, policy: PolicyView, new_name: str) -> None:
         check_name(new_name, "retention policy")
@@ -233,7 +258,8 @@ def describe_new_policy(context: CommandContext, database: str, policy: Retentio
     return [
         *describe_shard_size(context.snapshot, database, policy, None, context.now),
         *describe_max_size(context.snapshot, database, policy, None, context.now),
-        *describe_node_selector(context.snapshot, database, policy, None),
+        *describe_node_selector(context.snapshot, database, policy, None, context.now),
+        *describe_tiering(context.snapshot, database, policy, None, context.now),
     ]
 
 
@@ -247,8 +273,9 @@ def _describe_effects(context: CommandContext, policy: PolicyView, update: Mappi
     if update.keys() - {"name", "max_size"}:  # Each of the other settings can change the number of shards.
         notices += describe_shard_size(snapshot, database, altered, policy, context.now)
     notices += describe_max_size(snapshot, database, altered, policy, context.now)
-    if "node_selector" in update or "replicas" in update:
-        notices += describe_node_selector(snapshot, database, altered, policy)
+    if update.keys() & {"node_selector", "move_after", "move_to", "replicas"}:
+        notices += describe_node_selector(snapshot, database, altered, policy, context.now)
+    notices += describe_tiering(snapshot, database, altered, policy, context.now)
     return notices
 
 
@@ -353,6 +380,8 @@ def new_policy(
     shard_size: int = 0,
     max_size: int = 0,
     node_selector: Mapping[str, str] | None = None,
+    move_after: Duration | None = None,
+    move_to: Mapping[str, str] | None = None,
 ) -> RetentionPolicy:
     """Returns a policy that follows InfluxDB's rules. It has no ids yet.
 
@@ -361,6 +390,7 @@ def new_policy(
     check_name(name, "retention policy")
     group_duration = normalise_group_duration(group_duration, duration)
     check_durations(duration, group_duration)
+    move_after, move_to = _check_tiering(move_after, move_to)
     return RetentionPolicy(
         id=0,
         database_id=0,
@@ -372,6 +402,8 @@ def new_policy(
         shard_size=_check_size(shard_size, "shard size"),
         max_size=_check_size(max_size, "max size"),
         node_selector=_check_selector(node_selector or {}),
+        move_after=move_after,
+        move_to=move_to,
     )
 
 
@@ -427,12 +459,28 @@ def _check_selector(labels: Mapping[str, str]) -> NodeSelector:
     return NodeSelector(labels)
 
 
+def _check_tiering(move_after: Duration | None, move_to: Mapping[str, str] | None) -> tuple[Duration, NodeSelector]:
+    """Returns the two settings as they are stored. Raises `InvalidInput` if only one of them is on."""
+    age, selector = move_after or Duration(0), _check_selector(move_to or {})
+    if bool(age) != bool(selector):
+        given = f"move after {format_move_after(age)}, move to {show_node_selector(selector)}"
+        raise InvalidInput(
+            f"incomplete rule for old shards: {given}",
+            value=given,
+            rule="it needs an age above 0, and the labels of the nodes to which the shards move",
+            remedy="give both, as in --move-after 7d --move-to disk=hdd; --move-after off alone removes the rule",
+        )
+    return age, selector
+
+
 def describe_policy(policy: RetentionPolicy) -> str:
     """Returns the name and the settings of a policy in one line."""
     shards = f" with {pluralize(policy.shards_per_group, 'shard')}" if policy.shards_per_group else ""
     size = f", shard size {format_size(policy.shard_size)}" if policy.shard_size else ""
     limit = f", max size {format_size(policy.max_size)}" if policy.max_size else ""
     nodes = f", node selector {show_node_selector(policy.node_selector)}" if policy.node_selector else ""
+    if policy.has_tiering:
+        nodes += f", moves after {policy.move_after.influxql()} to {show_node_selector(policy.move_to)}"
     return (
         f"{policy.name!r} (duration {policy.duration.influxql()}, replication factor {policy.replicas}, "
         f"shard groups of {policy.group_duration.influxql()}{shards}{size}{limit}{nodes})"
@@ -478,6 +526,8 @@ def _format_value(field: str, value: object) -> str:
         return "auto"
     if field in ("shard_size", "max_size") and isinstance(value, int):
         return format_size_setting(value)
+    if field == "move_after" and isinstance(value, Duration):
+        return format_move_after(value)
     if isinstance(value, NodeSelector):
         return show_node_selector(value)
     return value.influxql() if isinstance(value, Duration) else repr(value)

@@ -37,6 +37,7 @@ _WORDS: Final[Mapping[str, str]] = {
     NodeProblemKind.NO_SERVICES: "services without a leader, reported by {nodes}",
     NodeProblemKind.NO_ROLLOVER: "shard sizes are not kept, reported by {nodes}",
     NodeProblemKind.MAX_SIZE_IGNORED: "max sizes are not kept, reported by {nodes}",
+    NodeProblemKind.NO_TIERING: "old shards do not move, reported by {nodes}",
     ProblemKind.DISK_FILLING: "disk above the high watermark on {nodes}",
     ProblemKind.BUSY: "writes refused under load on {nodes}",
     ProblemKind.CLOCK_SKEW: "clock skew on {nodes}",

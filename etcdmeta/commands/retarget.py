@@ -13,8 +13,8 @@ from etcdmeta.commands.node import record_failed_copies
 from etcdmeta.commands.shard import ShardEdit
 from etcdmeta.errors import InvalidInput, MoveBlocked, PlanConflict
 from etcdmeta.model.moves import nodes_in_active_moves
-from etcdmeta.model.plans import MOVES_PER_PAGE, Move, PlanState
-from etcdmeta.model.retargeting import RetargetCause, find_retargeting
+from etcdmeta.model.plans import MOVES_PER_PAGE, Move, PlanKind, PlanState
+from etcdmeta.model.retargeting import RetargetCause, find_giving_up, find_retargeting
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.records import keys
@@ -27,6 +27,8 @@ class RetargetMoves(Command):
     ``targets``: pairs of a move's number and its new target; `etcdmeta.placement.choose_new_targets` chooses them. The
     target 0 makes the move void. Moves that do not need a new target stay as they are. The caller decides how long
     to wait for a node that is down.
+
+    A plan of the kind ``tiering`` may also be paused, and its target 0 gives up any move: see `find_giving_up`.
 
     If the old target is an owner, either it or the old owner is removed. Another owner serves then.
 
@@ -49,7 +51,8 @@ class RetargetMoves(Command):
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
         plan = snapshot.plan(self.plan_id)
-        if plan.state != PlanState.RUNNING:
+        is_tiering = plan.kind == PlanKind.TIERING
+        if plan.state != PlanState.RUNNING and not (is_tiering and plan.state == PlanState.PAUSED):
             raise PlanConflict(
                 f"cannot change the moves of plan {plan.id}: the plan is {plan.state}",
                 value=str(plan.state),
@@ -67,6 +70,8 @@ class RetargetMoves(Command):
             if move is None:
                 raise InvalidInput(f"plan {plan.id} has no move {number}", value=number)
             change = find_retargeting(snapshot, plan, move, absent)
+            if change is None and is_tiering and not target:
+                change = find_giving_up(snapshot, move)
             if change is None:
                 continue
             if change.cause is not RetargetCause.TARGET_LEAVES:

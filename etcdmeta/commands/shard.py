@@ -243,7 +243,9 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
 def _note_if_misplaced(edit: ShardEdit, node_id: int) -> None:
     """Adds a notice if the caller names a new owner that does not match the policy's node selector."""
     if edit.find_owner(node_id) is None:
-        edit.notices += describe_misplacing_moves(edit.context.snapshot, [Move(edit.shard.id, to_node=node_id)])
+        edit.notices += describe_misplacing_moves(
+            edit.context.snapshot, [Move(edit.shard.id, to_node=node_id)], edit.context.now
+        )
 
 
 def _count_retries(edit: ShardEdit, owner: ShardOwner) -> int:

@@ -23,7 +23,7 @@ PRACTICAL_SHARDS: Final = 100_000
 """The most shards that a cluster should have, because every process holds the metadata of all of them."""
 _YEAR: Final = 365 * DAY
 _FIRST_RELEASE: Final = (0, 7)
-"""The first release that knows the shard size, the max size and the node selector."""
+"""The first release that knows the shard size, the max size, the node selector and the moves by age."""
 _MAX_WARNINGS: Final = 3
 
 
@@ -138,7 +138,7 @@ def _describe_fast_growth(policy_name: str, settings: RetentionPolicy, shortest_
 
 
 def find_older_nodes(snapshot: Snapshot) -> list[int]:
-    """Returns the live nodes whose agents know none of the shard size, the max size and the node selector."""
+    """Returns the live nodes whose agents know none of a policy's sizes and node selectors."""
 
     def is_older(version: str) -> bool:
         numbers = re.match(r"([0-9]{1,9})\.([0-9]{1,9})", version)

@@ -157,6 +157,8 @@ class _Exporter:
             self._lose("policy's max size", f"{view.database.name}.{view.name}")
         if view.node_selector:
             self._lose("policy's node selector", f"{view.database.name}.{view.name}")
+        if view.record.has_tiering:
+            self._lose("policy's move by age", f"{view.database.name}.{view.name}")
         if self.dialect is Dialect.V0_9_4:
             groups = sorted(groups, key=lambda group: group.id)
             for subscription in subscriptions:

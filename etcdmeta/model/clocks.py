@@ -12,6 +12,7 @@ from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
+from etcdmeta.model.times import MIN_TIME
 
 MAX_AHEAD_OF_PEERS: Final = MINUTE
 _MAX_REPORT_AGE: Final = 6 * MINUTE
@@ -55,6 +56,12 @@ def peer_clocks(snapshot: Snapshot, node_id: int) -> list[int]:
     if len(records) == 1:  # its correction may only repeat the caller's own clock
         return [records[0].clock]
     return [_corrected_clock(record) for record in records]
+
+
+def find_reported_time(snapshot: Snapshot) -> int:
+    """The median of the `peer_clocks`, for a caller that gives no time. `MIN_TIME` if no node reports its clock."""
+    clocks = peer_clocks(snapshot, 0)
+    return median_low(clocks) if clocks else MIN_TIME
 
 
 def is_clock_suspect(snapshot: Snapshot, node_id: int, now: int) -> bool:

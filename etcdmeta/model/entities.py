@@ -89,6 +89,9 @@ class Database(Record):
     default_policy_id: Id = 0
 
 
+_Selector = Annotated[Mapping[str, str], AfterValidator(NodeSelector), PlainSerializer(dict)]
+
+
 class RetentionPolicy(Record):
     """How long a database keeps data, and in how many copies.
 
@@ -99,6 +102,8 @@ class RetentionPolicy(Record):
     ``max_size`` in bytes, retention deletes the oldest groups while the policy is larger. For both, 0 means off.
 
     The copies of its shards prefer the nodes that have all labels of the ``node_selector``. If it is empty, all do.
+    A group is *old* when its effective end is ``move_after`` ago. Then ``move_to`` replaces the node selector, and the
+    service ``tiering`` moves its copies. 0, or an empty selector, means off.
     """
 
     id: Id
@@ -110,12 +115,27 @@ class RetentionPolicy(Record):
     shards_per_group: int = 0
     shard_size: int = 0
     max_size: int = 0
-    node_selector: Annotated[Mapping[str, str], AfterValidator(NodeSelector), PlainSerializer(dict)] = NodeSelector()
+    node_selector: _Selector = NodeSelector()
+    move_after: Duration = Duration(0)
+    move_to: _Selector = NodeSelector()
 
     @property
     def has_short_groups(self) -> bool:
         """Whether the length of new groups follows the growth of the data, as it does with either of the sizes."""
         return bool(self.shard_size or self.max_size)
+
+    @property
+    def has_tiering(self) -> bool:
+        """Whether its old groups move to other nodes. That takes both ``move_after`` and ``move_to``."""
+        return bool(self.move_after and self.move_to)
+
+    def is_old(self, effective_end: int, now: int) -> bool:
+        """Whether a group with this end prefers the nodes of ``move_to`` at the time ``now``."""
+        return self.has_tiering and effective_end + self.move_after <= now
+
+    def selector_of(self, *, is_old: bool) -> Mapping[str, str]:
+        """The labels of the nodes that its old groups prefer, or its other groups."""
+        return self.move_to if is_old else self.node_selector
 
 
 class ContinuousQuery(Record):
@@ -662,6 +682,8 @@ class NodeProblemKind(StrEnum):
     """A policy has a shard size or a max size, but the service precreation has no leader, or an older one."""
     MAX_SIZE_IGNORED = "max-size-ignored"
     """A policy has a max size, but an earlier release leads the service retention."""
+    NO_TIERING = "no-tiering"
+    """A policy moves its old shards, but the service tiering has no leader."""
 
 
 MAX_NAMED_IDS = 5

@@ -382,15 +382,20 @@ class ShardStatusBuilder:
         working = {node_id for node_id in self._joined if not self._capabilities_of(node_id).impairments}
         return working - self._down_since.keys()
 
-    def find_unmatched(self, policy: RetentionPolicy) -> Unmatched:
-        """The nodes on which a copy of the policy's shards is misplaced."""
-        return self._preferences.find_unmatched(policy)
+    @property
+    def now(self) -> int:
+        return self._now
+
+    def find_unmatched(self, policy: RetentionPolicy, *, is_old: bool = False) -> Unmatched:
+        """The nodes on which a copy of the policy's shards is misplaced; see `NodePreferences.find_unmatched`."""
+        return self._preferences.find_unmatched(policy, is_old=is_old)
 
     def build(self, database: str, policy: RetentionPolicy, group: ShardGroup) -> Iterator[ShardStatus]:
         """The status of each shard of a group. ``database`` is the database's name."""
         place = self._describe_group(database, policy, group)
         wanted = 0 if group.is_deleted else policy.replicas
-        unmatched = ALL_MATCH if group.is_deleted else self.find_unmatched(policy)
+        is_old = policy.is_old(group.effective_end, self._now)
+        unmatched = ALL_MATCH if group.is_deleted else self.find_unmatched(policy, is_old=is_old)
         for shard in group.shards:
             owners = tuple([self._build_owner(shard, owner, unmatched) for owner in shard.owners])
             ready = sum([owner.serves for owner in owners])

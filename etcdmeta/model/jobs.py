@@ -15,6 +15,7 @@ from etcdmeta.model.entities import FrozenModel, Id, Record
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,39}")
 _SERVICE_NAMES: Final = ("downtime", "ledger", "plans", "precreation", "repair", "retention", "stuck")
+"""A service that came later than the jobs is not among them, because a job may have its name already."""
 _FIRST_PAUSE_AFTER_FAILURE: Final = 2 * SECOND
 _FIRST_PAUSE_AFTER_CRASHES: Final = 90 * SECOND
 _LONGEST_PAUSE_AFTER_CRASHES: Final = DAY

@@ -1,7 +1,10 @@
 """Which nodes the shard groups of a policy prefer. New groups, all planners and the screens ask here.
 
-A node *matches* a policy if it has all labels of the policy's node selector. A copy on another node is *misplaced*.
-Policies that match the same nodes form a *pool*, whose shards are spread without regard to other pools.
+The groups of a policy form one *tier*, or two if the old ones move: each tier has a node selector. A node *matches* if
+it has all labels of that selector. A copy on another node is *misplaced*. Tiers that match the same nodes form a
+*pool*, whose shards are spread without regard to other pools.
+
+Times are in nanoseconds. Only the age of a group depends on ``now``.
 """
 
 from __future__ import annotations
@@ -9,28 +12,31 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
-from typing import Final
+from typing import Final, NamedTuple
 
 from etcdmeta.model.entities import Node, RetentionPolicy
-from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import NodeState
 
 Unmatched = frozenset[int]
-"""The ids of the nodes that a policy does not match. Policies with the same ones are in the same pool."""
+"""The ids of the nodes that a selector does not match. Tiers with the same ones are in the same pool."""
 
 ALL_MATCH: Final[Unmatched] = frozenset()
 
 
 class NodePreferences:
-    """Applies the node selectors of policies to these nodes. A removed node has no copy, so it is never unmatched."""
+    """Applies node selectors to these nodes. A removed node has no copy, so it is never unmatched."""
 
     def __init__(self, nodes: Iterable[Node]) -> None:
         self._nodes = [node for node in nodes if node.state != NodeState.REMOVED]
         self._by_selector: dict[Mapping[str, str], Unmatched] = {}
 
-    def find_unmatched(self, policy: RetentionPolicy) -> Unmatched:
-        """Returns the nodes that get a copy of the policy's shards only if too few others can take it."""
-        selector = policy.node_selector
+    def find_unmatched(self, policy: RetentionPolicy, *, is_old: bool = False) -> Unmatched:
+        """Returns the nodes that get a copy of the policy's shards only if too few others can take it.
+
+        ``is_old``: for the groups that `RetentionPolicy.is_old`, instead of the others.
+        """
+        selector = policy.selector_of(is_old=is_old)
         if not selector:
             return ALL_MATCH
         if selector not in self._by_selector:
@@ -39,31 +45,99 @@ class NodePreferences:
         return self._by_selector[selector]
 
 
-def make_unmatched_lookup(snapshot: Snapshot) -> Callable[[int], Unmatched]:
-    """Returns a function that gives the unmatched nodes for the id of a shard. It builds no models of groups."""
-    preferences, tables = NodePreferences(snapshot.nodes()), snapshot.tables
-
-    @cache
-    def of_policy(database_id: int, policy_id: int) -> Unmatched:
-        if tables.policy(database_id, policy_id) is None:
-            return ALL_MATCH
-        return preferences.find_unmatched(snapshot.database_by_id(database_id).policy_by_id(policy_id).record)
-
-    def of_shard(shard_id: int) -> Unmatched:
-        if not tables.policies_with_selector or (group_id := tables.shards.get(shard_id)) is None:
-            return ALL_MATCH
-        _, _, _, database_id, policy_id = tables.groups[group_id]
-        return of_policy(database_id, policy_id)
-
-    return of_shard
+# --- The tiers of a policy
 
 
-def count_owners_by_pool(snapshot: Snapshot, preferences: NodePreferences) -> defaultdict[Unmatched, Counter[int]]:
+def list_ages(policy: RetentionPolicy) -> tuple[bool, ...]:
+    """Returns the value of ``is_old`` for each tier of the policy."""
+    return (False, True) if policy.has_tiering else (False,)
+
+
+def find_young_groups(policy: PolicyView, now: int, settings: RetentionPolicy | None = None) -> set[int]:
+    """Returns the ids of the live groups that are not old. ``settings`` replace those of the policy."""
+    settings = settings or policy.record
+    return policy.group_ids_ending_after(now - settings.move_after) if settings.has_tiering else policy.group_ids()
+
+
+def count_tier_owners(policy: PolicyView, now: int, *, is_old: bool) -> Mapping[int, int]:
+    """Returns how many shards of one tier each node owns. This reads no old group, because most groups are old."""
+    snapshot = policy.snapshot
+    total = snapshot.owner_counts_by_policy().get((policy.database.id, policy.id), {})
+    if not policy.record.has_tiering:
+        return {} if is_old else total
+    rows = (snapshot.tables.groups[group_id] for group_id in find_young_groups(policy, now))
+    young = snapshot.decoder.count_owners(value for value, *_ in rows)
+    return Counter(total) - Counter(young) if is_old else young
+
+
+def count_owners_by_pool(
+    snapshot: Snapshot, preferences: NodePreferences, now: int
+) -> defaultdict[Unmatched, Counter[int]]:
     """Returns the `Snapshot.owner_counts` of each pool. The caller may change them."""
     counts = defaultdict[Unmatched, Counter[int]](Counter)
     counts[ALL_MATCH].update(snapshot.owner_counts())
     for policy in snapshot.policies_with_node_selector():
-        owners = snapshot.owner_counts_by_policy().get((policy.database.id, policy.id), {})
-        counts[ALL_MATCH].subtract(owners)
-        counts[preferences.find_unmatched(policy.record)].update(owners)
+        for is_old in list_ages(policy.record):
+            owners = count_tier_owners(policy, now, is_old=is_old)
+            counts[ALL_MATCH].subtract(owners)
+            counts[preferences.find_unmatched(policy.record, is_old=is_old)].update(owners)
     return counts
+
+
+# --- The tier of a group or a shard
+
+
+class Tier(NamedTuple):
+    """The old groups of a policy, or its other groups, and the nodes on which their copies are misplaced."""
+
+    policy: PolicyView
+    is_old: bool
+    unmatched: Unmatched
+
+    @property
+    def selector(self) -> Mapping[str, str]:
+        return self.policy.record.selector_of(is_old=self.is_old)
+
+
+class _PolicyTiers(NamedTuple):
+    """Both tiers are the same one if the policy's groups do not move."""
+
+    young: Tier
+    old: Tier
+    young_groups: set[int]
+
+
+class TierLookup:
+    """Finds the tiers of live groups and their shards at the time ``now``. It builds no models of groups."""
+
+    def __init__(self, snapshot: Snapshot, now: int) -> None:
+        self._snapshot, self._now = snapshot, now
+        self._preferences = NodePreferences(snapshot.nodes())
+        self._of_policy: Callable[[int, int], _PolicyTiers | None] = cache(self._read_policy)
+
+    def of_group(self, group_id: int) -> Tier | None:
+        """Returns None if the group's policy was dropped."""
+        _, _, _, database_id, policy_id = self._snapshot.tables.groups[group_id]
+        if (tiers := self._of_policy(database_id, policy_id)) is None:
+            return None
+        return tiers.young if group_id in tiers.young_groups else tiers.old
+
+    def of_shard(self, shard_id: int) -> Tier | None:
+        """Returns None if the shard does not exist."""
+        group_id = self._snapshot.tables.shards.get(shard_id)
+        return None if group_id is None else self.of_group(group_id)
+
+    def find_unmatched(self, shard_id: int) -> Unmatched:
+        """Returns the nodes on which a copy of the shard is misplaced."""
+        tier = self.of_shard(shard_id) if self._snapshot.tables.policies_with_selector else None
+        return ALL_MATCH if tier is None else tier.unmatched
+
+    def _read_policy(self, database_id: int, policy_id: int) -> _PolicyTiers | None:
+        if self._snapshot.tables.policy(database_id, policy_id) is None:
+            return None
+        policy = self._snapshot.database_by_id(database_id).policy_by_id(policy_id)
+        young = Tier(policy, is_old=False, unmatched=self._preferences.find_unmatched(policy.record))
+        if not policy.record.has_tiering:
+            return _PolicyTiers(young, young, set())
+        old = Tier(policy, is_old=True, unmatched=self._preferences.find_unmatched(policy.record, is_old=True))
+        return _PolicyTiers(young, old, find_young_groups(policy, self._now))

@@ -30,6 +30,7 @@ class PlanKind(StrEnum):
     REPLICATION = "replication"
     REPAIR = "repair"
     UNDO = "undo"
+    TIERING = "tiering"
 
 
 def name_kind(kind: PlanKind | str) -> str:

@@ -14,7 +14,14 @@ from etcdmeta.model.copy_space import bytes_missing, find_rooms, largest_copy
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import Shard
-from etcdmeta.model.moves import SETTLED_MOVE_STATES, UNCOPIED_MOVE_STATES, assess_move, move_state, needs_new_target
+from etcdmeta.model.moves import (
+    SETTLED_MOVE_STATES,
+    UNCOPIED_MOVE_STATES,
+    MoveState,
+    assess_move,
+    move_state,
+    needs_new_target,
+)
 from etcdmeta.model.plans import Move, MovePlan, PlanKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES, NodeState, OwnerStatus
@@ -34,6 +41,7 @@ class RetargetCause(Enum):
     TARGET_FAILS = auto()
     OWNER_NEEDED = auto()  # the move only removes an owner, and too few others are left
     TARGET_FULL = auto()
+    GIVEN_UP = auto()  # see `find_giving_up`
 
 
 class Retargeting(NamedTuple):
@@ -131,6 +139,21 @@ def find_retargeting(snapshot: Snapshot, plan: MovePlan, move: Move, lost: Colle
     if keeps_target:
         return Retargeting(cause, move.to_node, 0 if old is None else move.from_node)
     return Retargeting(cause, move.from_node, move.to_node)
+
+
+def find_giving_up(snapshot: Snapshot, move: Move) -> Retargeting | None:
+    """How a move ends early, although its target works. An incomplete copy is cancelled, and complete ones all stay.
+
+    None if the move is settled, or if no live node has an intact copy: the incomplete one may then be worth saving.
+    """
+    state = move_state(snapshot, move)
+    if state in SETTLED_MOVE_STATES:
+        return None
+    if state not in {MoveState.COPYING, MoveState.FAILED}:
+        return Retargeting(RetargetCause.GIVEN_UP, move.from_node)
+    if not snapshot.shard(move.shard_id).intact_owners(snapshot):
+        return None
+    return Retargeting(RetargetCause.GIVEN_UP, move.from_node, dropped=move.to_node)
 
 
 def may_still_succeed(snapshot: Snapshot, move: Move, now: int) -> bool:

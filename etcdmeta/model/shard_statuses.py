@@ -15,12 +15,12 @@ from typing import Any, NamedTuple, overload
 
 from etcdmeta.model.entities import RetentionPolicy, ShardOwner
 from etcdmeta.model.health import CountedStatuses, OwnerDetails, ShardStatus, ShardStatusBuilder, rank_by_health
-from etcdmeta.model.node_preferences import Unmatched
+from etcdmeta.model.node_preferences import Unmatched, find_young_groups
 from etcdmeta.model.persistentmap import PersistentMap
 from etcdmeta.model.shard_index import OwnerPattern, ShardIndex, ShardRef, ShardsByPattern, nodes_of
 from etcdmeta.model.shard_kinds import ShardKinds
 from etcdmeta.model.size_totals import DataSize, SizeSums, add_up_sizes
-from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.snapshot import PolicyView, Snapshot
 
 PolicyName = tuple[str, str]
 """The names of a database and of its retention policy."""
@@ -303,17 +303,34 @@ def evaluate_statuses(
         if snapshot.tables.policy(database_id, policy_id) is None or (is_deleted and not include_deleted):
             continue
         database = snapshot.database_by_id(database_id)
-        policy = database.policy_by_id(policy_id).record
+        view = database.policy_by_id(policy_id)
+        policy = view.record
         policies[database_id, policy_id] = database.name, policy
         selected = _with_ids(patterns, shard_ids) if shard_ids else patterns
         if node_ids:
             selected = _on_nodes(snapshot, selected, frozenset(node_ids))
-        unmatched = builder.find_unmatched(policy)
-        for kind, of_kind in kinds_with(unmatched).split(selected).items():
-            members[policy.replicas, is_deleted, unmatched, kind][database.name, policy.name] = of_kind
+        by_age = {False: selected} if is_deleted else _split_by_age(view, selected, builder.now)
+        for is_old, of_tier in by_age.items():
+            unmatched = builder.find_unmatched(policy, is_old=is_old)
+            for kind, of_kind in kinds_with(unmatched).split(of_tier).items():
+                members[policy.replicas, is_deleted, is_old, unmatched, kind][database.name, policy.name] = of_kind
     kinds = _evaluate_kinds(snapshot, builder, policies, members.values())
     is_whole = group_ids is None and not (shard_ids or node_ids or include_deleted)
     return ShardStatuses(snapshot, builder, policies, kinds, is_whole=is_whole)
+
+
+def _split_by_age(policy: PolicyView, patterns: ShardsByPattern, now: int) -> dict[bool, ShardsByPattern]:
+    """The live shards of each tier of the policy, by whether they are old."""
+    if not policy.record.has_tiering:
+        return {False: patterns}
+    young_groups = find_young_groups(policy, now)
+    young: defaultdict[OwnerPattern, list[ShardRef]] = defaultdict(list)
+    old: defaultdict[OwnerPattern, list[ShardRef]] = defaultdict(list)
+    for pattern, refs in patterns.items():
+        for ref in refs:
+            _, group_id, _ = ref
+            (young if group_id in young_groups else old)[pattern].append(ref)
+    return {False: young, True: old}
 
 
 def _with_ids(patterns: ShardsByPattern, shard_ids: Collection[int]) -> ShardsByPattern:

@@ -7,8 +7,9 @@ from collections import Counter, defaultdict
 from collections.abc import Container, Mapping
 from typing import Final, TypeVar
 
+from etcdmeta.model.clocks import find_reported_time
 from etcdmeta.model.entities import ZONE_LABEL, Node, Zone
-from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched
+from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched, count_tier_owners, list_ages
 from etcdmeta.model.snapshot import Snapshot
 
 K = TypeVar("K")
@@ -40,25 +41,30 @@ def has_too_many(owners: int, weight: float, other_owners: int, other_weight: fl
 
 
 def find_shares(
-    snapshot: Snapshot, zone_label: str = ZONE_LABEL, among: Container[int] | None = None
+    snapshot: Snapshot, zone_label: str = ZONE_LABEL, among: Container[int] | None = None, *, now: int | None = None
 ) -> dict[int, float]:
     """How many of the existing shards each node that accepts new shards should own, by node id.
 
-    ``among``: the ids of the nodes that share the shards, by default all.
+    ``among``: the ids of the nodes that share the shards, by default all. ``now`` decides which groups are old; see
+    `find_reported_time` for its default.
     """
+    if now is None:
+        now = find_reported_time(snapshot)
     nodes = [node for node in snapshot.nodes() if node.takes_shards and (among is None or node.id in among)]
     weights = {node.id: weight_of(node) for node in nodes}
     zones = {node.id: node.zone(zone_label) for node in nodes}
     preferences = NodePreferences(snapshot.nodes())
     owner_counts: defaultdict[tuple[int, Unmatched], int] = defaultdict(int)
     shares = dict.fromkeys(weights, 0.0)
-    for (database_id, policy_id), owners in snapshot.owner_counts_by_policy().items():
-        policy = snapshot.database_by_id(database_id).policy_by_id(policy_id).record
-        unmatched = preferences.find_unmatched(policy)
-        if weights.keys() - unmatched:
-            owner_counts[max(1, policy.replicas), unmatched] += sum(owners.values())
-        else:  # Without a matching node, a rebalance leaves the policy's copies where they are.
-            shares = {node_id: share + owners.get(node_id, 0) for node_id, share in shares.items()}
+    for database_id, policy_id in snapshot.owner_counts_by_policy():
+        policy = snapshot.database_by_id(database_id).policy_by_id(policy_id)
+        for is_old in list_ages(policy.record):
+            owners = count_tier_owners(policy, now, is_old=is_old)
+            unmatched = preferences.find_unmatched(policy.record, is_old=is_old)
+            if weights.keys() - unmatched:
+                owner_counts[max(1, policy.replicas), unmatched] += sum(owners.values())
+            else:  # Without a matching node, a rebalance leaves the copies where they are.
+                shares = {node_id: share + owners.get(node_id, 0) for node_id, share in shares.items()}
     for (replicas, unmatched), count in owner_counts.items():
         for node_id, share in shares_of_a_shard(weights, zones, replicas, unmatched).items():
             shares[node_id] += share * count / min(replicas, len(nodes))

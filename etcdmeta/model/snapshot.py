@@ -88,7 +88,7 @@ from etcdmeta.model.tables import (
     Tables,
 )
 from etcdmeta.model.timeindex import Span
-from etcdmeta.model.times import AnyTime, to_time
+from etcdmeta.model.times import MAX_TIME, AnyTime, to_time
 from etcdmeta.model.unreachable import find_beginning, is_unreachable
 from etcdmeta.model.verification_record import Verification
 from etcdmeta.quoting import quote_arguments
@@ -266,10 +266,14 @@ class Snapshot:
         return (policy for database in self.databases() for policy in database.policies() if policy.max_size)
 
     def policies_with_node_selector(self) -> Iterator[PolicyView]:
-        """The policies of all databases that have a `PolicyView.node_selector`."""
+        """The policies of all databases that have a `PolicyView.node_selector` or a `PolicyView.move_to`."""
         for database_id, policy_id in sorted(self.tables.policies_with_selector):
             if self.tables.policy(database_id, policy_id) is not None:
                 yield self.database_by_id(database_id).policy_by_id(policy_id)
+
+    def policies_with_tiering(self) -> Iterator[PolicyView]:
+        """The policies of all databases whose old shards move to other nodes; see `PolicyView.move_after`."""
+        return (policy for policy in self.policies_with_node_selector() if policy.record.has_tiering)
 
     # --- Custom records
 
@@ -1151,6 +1155,16 @@ class PolicyView:
         return self.record.node_selector
 
     @property
+    def move_after(self) -> Duration:
+        """How long after its effective end a group moves to the nodes of `move_to`. 0 means off."""
+        return self.record.move_after
+
+    @property
+    def move_to(self) -> Mapping[str, str]:
+        """The labels of the nodes that its old groups prefer. Empty means off."""
+        return self.record.move_to
+
+    @property
     def is_default(self) -> bool:
         return self.database.record.default_policy_id == self.id
 
@@ -1181,6 +1195,12 @@ class PolicyView:
         Nothing is decoded.
         """
         return self._table.serving.until(time)
+
+    def group_ids_ending_after(self, time: int) -> set[int]:
+        """The ids of the live groups whose effective end is later than ``time``. Nothing is decoded."""
+        serving = {group_id for _, _, group_id in self._table.serving.range(time, MAX_TIME)}
+        # A group that was truncated at its start accepts no points, and ends there.
+        return serving | {group_id for start, _, group_id in self._table.truncated if start > time}
 
     def identify_gap(self, time: int) -> Hashable:
         """A value that is equal for two times without a group if no group, and no end of a window, lies between them.

@@ -154,7 +154,8 @@ class Tables(_Table):
     - ``live_node_ids``: the keys of ``liveness``, in ascending order.
     - ``probing_node_ids``: those of them whose record has a `ProbeReport`.
     - ``unreached_by``: by node id, the other nodes whose records say that they cannot reach it, in ascending order.
-    - ``policies_with_selector``: the ids of database and policy, for each policy record that has a node selector.
+    - ``policies_with_selector``: the ids of database and policy, for each policy record that has a node selector,
+      also one for old groups.
     - ``custom``: the custom records, by database id and name. They are not in ``databases``, so that what was computed
       from that table stays valid when they change.
 

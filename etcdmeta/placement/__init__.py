@@ -4,6 +4,8 @@ Each function ``plan_…`` takes a snapshot and returns a `PlanDraft` with the m
 `etcdmeta.commands.plan` stores a plan and carries it out.
 
 - `plan_rebalance` is in `etcdmeta.placement.rebalance`, the other planners in `etcdmeta.placement.planners`.
+- `etcdmeta.placement.tiering` moves old shards, and `etcdmeta.placement.overdue_moves` says why some stay.
+- `etcdmeta.placement.automatic_plans` says when a service must not start a plan.
 - `etcdmeta.placement.layout` has what they share, such as the choice of a node for a new copy.
 - `etcdmeta.placement.active_plans` says how running plans will change the owners.
 - `etcdmeta.placement.pools` keeps the loads of policies with different node selectors apart.

@@ -91,7 +91,7 @@ def find_underused_nodes(snapshot: Snapshot, now: int) -> tuple[UnderusedNode, .
     """
     if any(plan.is_active for plan in snapshot.plans()):
         return ()
-    owners, shares = snapshot.owner_counts(), find_shares(snapshot)
+    owners, shares = snapshot.owner_counts(), find_shares(snapshot, now=now)
     nodes = [node for node in snapshot.nodes() if node.takes_shards and snapshot.capabilities(node.id).is_up]
     found = []
     for node in nodes:
@@ -102,15 +102,15 @@ def find_underused_nodes(snapshot: Snapshot, now: int) -> tuple[UnderusedNode, .
             found.append(UnderusedNode(node.id, count, share))
     if not found:
         return ()
-    takers = _find_takers(snapshot, nodes, {node.node_id for node in found}) - find_relieved_nodes(snapshot)
+    takers = _find_takers(snapshot, nodes, {node.node_id for node in found}, now) - find_relieved_nodes(snapshot, now)
     return tuple(node for node in found if node.node_id in takers)
 
 
-def _find_takers(snapshot: Snapshot, nodes: Sequence[Node], candidates: Set[int]) -> set[int]:
+def _find_takers(snapshot: Snapshot, nodes: Sequence[Node], candidates: Set[int], now: int) -> set[int]:
     """Returns the candidates that could take a shard from the fullest of the nodes with which a pool levels them."""
     weights = {node.id: weight_of(node) for node in nodes}
     takers = set()
-    for unmatched, owners in count_owners_by_pool(snapshot, NodePreferences(snapshot.nodes())).items():
+    for unmatched, owners in count_owners_by_pool(snapshot, NodePreferences(snapshot.nodes()), now).items():
         if weights.keys() <= unmatched:
             continue  # A rebalance does not level a pool without matching nodes.
         for peers in (weights.keys() - unmatched, weights.keys() & unmatched):

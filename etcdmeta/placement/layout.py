@@ -21,11 +21,12 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from etcdmeta.model.catch_up import is_unwanted_copy
+from etcdmeta.model.clocks import find_reported_time
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.entities import ZONE_LABEL, RetentionPolicy, Zone
 from etcdmeta.model.leftover_files_rules import find_discarded
-from etcdmeta.model.node_preferences import NodePreferences, Unmatched, count_owners_by_pool
+from etcdmeta.model.node_preferences import NodePreferences, TierLookup, Unmatched, count_owners_by_pool, list_ages
 from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.shares import ROUNDING_ERROR, weight_of
 from etcdmeta.model.snapshot import Snapshot
@@ -119,7 +120,7 @@ class ShardPlacement:
 
     @property
     def has_misplaced_copy(self) -> bool:
-        """Whether any of the ``planned_nodes`` does not match the policy."""
+        """Whether any of the ``planned_nodes`` does not match the selector of the shard's tier."""
         return not self.unmatched.isdisjoint(self.planned_nodes)
 
     @property
@@ -152,6 +153,9 @@ class ClusterLayout:
     - ``initial_load``: owners per node before the first move.
     - ``hot_groups``, ``precreated_groups``: ids of the groups that take points of the time ``now``, or of a later one.
       Both are empty without that time.
+
+    ``ages_at`` is the time that decides which groups are old. Its default is ``now``, or else the time that the nodes
+    have reported last.
     """
 
     def __init__(
@@ -161,10 +165,13 @@ class ClusterLayout:
         *,
         without: Collection[int] = (),
         now: int | None = None,
+        ages_at: int | None = None,
         is_repair: bool = False,
     ) -> None:
         self.snapshot = snapshot
         self.now = now
+        if ages_at is None:
+            ages_at = find_reported_time(snapshot) if now is None else now
         nodes = snapshot.nodes()
         self.live_nodes = {node.id for node in nodes if snapshot.capabilities(node.id).is_up}
         self.reachable_nodes = {node for node in self.live_nodes if snapshot.capabilities(node).is_reachable}
@@ -175,7 +182,7 @@ class ClusterLayout:
         }
         self.failing_nodes = {node.id for node in nodes if node.copies_failed_at}
         self.troubled_nodes = {node for node in self.target_nodes if not snapshot.capabilities(node).takes_new_shards}
-        self.relieved_nodes = find_relieved_nodes(snapshot)
+        self.relieved_nodes = find_relieved_nodes(snapshot, ages_at)
         self.gated_nodes = {node.id for node in nodes if node.uses_gate}
         self.nodes_with_discarded = _find_nodes_with_discarded(snapshot)
         self.zones: dict[int, Zone] = {node.id: node.zone(zone_label) for node in nodes}
@@ -193,36 +200,39 @@ class ClusterLayout:
             for policy in database.policies()
         }
         preferences = NodePreferences(nodes)
-        self._unmatched = {key: preferences.find_unmatched(policy) for key, policy in self._policies.items()}
         self.active_plans = ActivePlanChanges(snapshot)
-        self.pools = self._make_pools(self._read(preferences))
+        self.pools = self._make_pools(preferences, self._read(preferences, ages_at))
         self.disks = DiskForecast(
             snapshot, self.placements.values(), self._read_written_groups(), now, is_repair=is_repair
         )
         self.initial_load = self.owners_per_node()
 
-    def _make_pools(self, owners: Mapping[Unmatched, Counter[int]]) -> dict[Unmatched, Pool]:
+    def _make_pools(
+        self, preferences: NodePreferences, owners: Mapping[Unmatched, Counter[int]]
+    ) -> dict[Unmatched, Pool]:
         policies = defaultdict[Unmatched, list[RetentionPolicy]](list)
-        for key, policy in self._policies.items():
-            policies[self._unmatched[key]].append(policy)
+        for policy in self._policies.values():
+            for is_old in list_ages(policy):
+                policies[preferences.find_unmatched(policy, is_old=is_old)].append(policy)
         return {
             unmatched: Pool(unmatched, policies[unmatched], of_pool, self.target_nodes, self.weights, self.zones)
             for unmatched, of_pool in owners.items()
         }
 
-    def _read(self, preferences: NodePreferences) -> Mapping[Unmatched, Counter[int]]:
+    def _read(self, preferences: NodePreferences, ages_at: int) -> Mapping[Unmatched, Counter[int]]:
         """Reads the owners from the stored bytes, which is much faster than building a model of each group.
 
         Returns the load of each pool: its owners without the leaving ones, and with the effect of active plans.
         """
         tables, decode_owners = self.snapshot.tables, self.snapshot.decoder.group_placements
-        loads = count_owners_by_pool(self.snapshot, preferences)
+        loads = count_owners_by_pool(self.snapshot, preferences, ages_at)
+        tiers = TierLookup(self.snapshot, ages_at)
         changes = self.active_plans.changes
         damaged = find_shards_served_damaged(self.snapshot)
         for group, row in sorted(tables.groups.items()):
-            policy = row[3], row[4]
-            if (unmatched := self._unmatched.get(policy)) is None:
+            if (tier := tiers.of_group(group)) is None:
                 continue  # The policy was dropped.
+            policy, unmatched = (row[3], row[4]), tier.unmatched
             shards = decode_owners(row[0])
             self._shards_in_group[group] = len(shards)
             for shard_id, owners in shards:
@@ -308,6 +318,14 @@ class ClusterLayout:
         if shard.intact_owners(self.snapshot):
             return UNREACHABLE_SOURCE
         return DAMAGED_SOURCE if shard.serving_owners() and not shard.intact_owners() else NO_SOURCE
+
+    def find_lost_owners(self, placement: ShardPlacement) -> list[int]:
+        """Returns the owners that a repair replaces: those that have failed, or whose nodes cannot be reached."""
+        return [
+            node
+            for node, status in sorted(placement.owners.items())
+            if status != OwnerStatus.LEAVING and (status == OwnerStatus.FAILED or node not in self.reachable_nodes)
+        ]
 
     def wanted_owners(self, placement: ShardPlacement) -> int:
         """Returns the number of copies that the shard's policy wants."""

@@ -1,9 +1,10 @@
-"""The first step of a rebalance, which moves misplaced copies to the nodes that their policies match."""
+"""Moves misplaced copies to the nodes that their policies match: in a rebalance, and when shards have become old."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from etcdmeta.model.node_preferences import Unmatched
@@ -17,7 +18,7 @@ MISPLACED_OWNER_STAYS: Final = "a copy stays misplaced, because it is not active
 
 def move_misplaced_copies(layout: ClusterLayout, placements: Iterable[ShardPlacement]) -> None:
     """Gives each misplaced copy a matching node, in the order of the shards, as long as one is free and has room."""
-    mover = _Mover(layout)
+    mover = MisplacedCopyMover(layout, partial(has_room, layout))
     for placement in placements:
         mover.move_copies_of(placement)
 
@@ -39,11 +40,15 @@ def _has_free_matching_node(layout: ClusterLayout, placement: ShardPlacement) ->
     return any(layout.can_get_copy(placement, node) and layout.is_sound(node) for node in targets)
 
 
-class _Mover:
-    """Moves the copies of one shard after the other, and remembers which sizes no longer fit."""
+class MisplacedCopyMover:
+    """Moves the copies of one shard after the other, and remembers which sizes no longer fit.
 
-    def __init__(self, layout: ClusterLayout) -> None:
+    ``has_room`` gets the bytes of a copy, its old owner and a target.
+    """
+
+    def __init__(self, layout: ClusterLayout, has_room: Callable[[float, int, int], bool]) -> None:
         self._layout = layout
+        self._has_room = has_room
         # By pool and old owner. Disks only fill in this step, so no larger copy has to try each node again.
         self._smallest_refused: dict[tuple[Unmatched, int], float] = {}
 
@@ -69,7 +74,7 @@ class _Mover:
         matching = layout.pool_of(placement).matching
 
         def may_take(node: int) -> bool:
-            return layout.is_sound(node) and has_room(layout, size, old_owner, node)
+            return layout.is_sound(node) and self._has_room(size, old_owner, node)
 
         if target := layout.rank_best_target(placement, matching, may_take=may_take):
             layout.change_owners(placement, 0, target.node)

@@ -18,15 +18,18 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.layout import ClusterLayout
 
 
-def choose_new_targets(snapshot: Snapshot, plan_id: int, lost: Collection[int] = ()) -> dict[int, int]:
+def choose_new_targets(
+    snapshot: Snapshot, plan_id: int, lost: Collection[int] = (), *, now: int | None = None
+) -> dict[int, int]:
     """Chooses other targets for the moves of a plan that need them, by number of the move.
 
     ``lost``: nodes that are down or unreachable, and for which the plan no longer waits. The target is 0 if the move
     has lost its purpose: the shard has enough owners without it, or its old owner may stay and is needed, or is a
-    better place than any free node, by its labels or its zone. Moves for which no node is free are left out.
+    better place than any free node, by its labels or its zone. Moves for which no node is free are left out. A plan
+    of the kind ``tiering`` gives up each such move. ``now`` decides which groups are old, as in `plan_decommission`.
     """
     plan = snapshot.find_plan(plan_id)
-    return {} if plan is None else choose_targets_for(snapshot, plan, find_retargetings(snapshot, plan, lost))
+    return {} if plan is None else choose_targets_for(snapshot, plan, find_retargetings(snapshot, plan, lost), now)
 
 
 def find_retargetings(snapshot: Snapshot, plan: MovePlan, lost: Collection[int]) -> dict[int, Retargeting]:
@@ -46,11 +49,15 @@ def find_retargetings(snapshot: Snapshot, plan: MovePlan, lost: Collection[int])
     return {number: change for number, move, change in found if move.to_node or move.shard_id not in awaited}
 
 
-def choose_targets_for(snapshot: Snapshot, plan: MovePlan, changes: Mapping[int, Retargeting]) -> dict[int, int]:
+def choose_targets_for(
+    snapshot: Snapshot, plan: MovePlan, changes: Mapping[int, Retargeting], now: int | None = None
+) -> dict[int, int]:
     """`choose_new_targets` for the result of `find_retargetings`."""
     if not changes:
         return {}
-    layout = ClusterLayout(snapshot, is_repair=plan.kind == PlanKind.REPAIR)
+    if plan.kind == PlanKind.TIERING:
+        return dict.fromkeys(changes, 0)  # The copy is safe where it is, and its service knows which nodes may get it.
+    layout = ClusterLayout(snapshot, ages_at=now, is_repair=plan.kind == PlanKind.REPAIR)
     in_moves, moves = nodes_in_active_moves(snapshot), snapshot.plan_moves(plan.id)
     given_up = {node.id for node in snapshot.nodes() if node.copies_failed_at}
     for number in changes:

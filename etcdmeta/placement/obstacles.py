@@ -78,7 +78,7 @@ def find_obstacles(snapshot: Snapshot, plan: MovePlan, now: int) -> list[Obstacl
         return []
     lost = find_lost_nodes(snapshot, now)
     changes = find_retargetings(snapshot, plan, lost)
-    solved = choose_targets_for(snapshot, plan, changes)
+    solved = choose_targets_for(snapshot, plan, changes, now)
     shards: defaultdict[tuple[ObstacleKind, int], list[int]] = defaultdict(list)
     for number, move in find_doubtful_moves(snapshot, plan.id):
         if number in solved:

@@ -8,19 +8,19 @@ from __future__ import annotations
 
 from etcdmeta.model.disks import AMPLE_ROOM_UP_TO
 from etcdmeta.model.entities import DiskUsage
-from etcdmeta.model.node_preferences import make_unmatched_lookup
+from etcdmeta.model.node_preferences import TierLookup
 from etcdmeta.model.plans import Move
 from etcdmeta.model.snapshot import Snapshot
 
 
-def find_relieved_nodes(snapshot: Snapshot) -> set[int]:
+def find_relieved_nodes(snapshot: Snapshot, now: int) -> set[int]:
     """Returns the ids of the nodes that a rebalance has relieved.
 
     A relief counts while the disk is still too small, and a shard that has left it exists on other nodes. A shard
     that would be misplaced on the node does not count, because it will not come back.
     """
     relieved: set[int] = set()
-    unmatched_of = make_unmatched_lookup(snapshot)
+    unmatched_of = TierLookup(snapshot, now).find_unmatched
     for plan in snapshot.plans():
         too_small = {
             node for node, old_bytes in plan.relieved.items() if _is_too_small(snapshot.disk_usage(node), old_bytes)

@@ -1,6 +1,9 @@
 """The planners for draining and replacing nodes, for replication, for repair, and for undoing a plan.
 
 Each of them leaves out shards that it cannot help, and says why in `PlanDraft.left_out`.
+
+``now`` (nanoseconds) decides which groups are old, and so prefer the nodes of their policy's ``move_to``. Without it,
+the time that the nodes have reported last does.
 """
 
 from __future__ import annotations
@@ -42,7 +45,12 @@ def _pack(make_layout: Callable[[], ClusterLayout], add_moves: Callable[[Cluster
 
 
 def plan_decommission(
-    snapshot: Snapshot, node_ids: Sequence[int], *, remove: bool = False, zone_label: str = ZONE_LABEL
+    snapshot: Snapshot,
+    node_ids: Sequence[int],
+    *,
+    remove: bool = False,
+    zone_label: str = ZONE_LABEL,
+    now: int | None = None,
 ) -> PlanDraft:
     """Moves all shards away from some nodes, and spreads them over the others.
 
@@ -50,13 +58,15 @@ def plan_decommission(
     """
     subjects = tuple(sorted({snapshot.node(node).id for node in node_ids}))
     layout = _pack(
-        lambda: ClusterLayout(snapshot, zone_label, without=subjects),
+        lambda: ClusterLayout(snapshot, zone_label, without=subjects, ages_at=now),
         lambda layout: _move_everything_off(layout, subjects, 0),
     )
     return layout.to_draft(PlanKind.DECOMMISSION, subjects=subjects, remove_subjects=remove)
 
 
-def plan_replacement(snapshot: Snapshot, old: int, new: int, *, zone_label: str = ZONE_LABEL) -> PlanDraft:
+def plan_replacement(
+    snapshot: Snapshot, old: int, new: int, *, zone_label: str = ZONE_LABEL, now: int | None = None
+) -> PlanDraft:
     """Moves all shards from node ``old`` to node ``new``. The plan removes the old node at the end.
 
     Shards that have another owner in the zone of ``new`` go to a node in another zone, if there is one.
@@ -64,7 +74,7 @@ def plan_replacement(snapshot: Snapshot, old: int, new: int, *, zone_label: str 
     Raises `NodeNotFound`, and `InvalidInput` if ``new`` is the same node, is down, or accepts no new shards.
     """
     subjects = (snapshot.node(old).id,)
-    layout = ClusterLayout(snapshot, zone_label, without=subjects)
+    layout = ClusterLayout(snapshot, zone_label, without=subjects, ages_at=now)
     if snapshot.node(new).id == old or new not in layout.target_nodes:
         why = "it is the same node" if new == old else "it is down, or accepts no new shards"
         raise InvalidInput(
@@ -175,7 +185,12 @@ def choose_first_owners(snapshot: Snapshot, shards: Collection[int] | None = Non
 
 
 def plan_replication(
-    snapshot: Snapshot, *, database: str | None = None, policy: str | None = None, zone_label: str = ZONE_LABEL
+    snapshot: Snapshot,
+    *,
+    database: str | None = None,
+    policy: str | None = None,
+    zone_label: str = ZONE_LABEL,
+    now: int | None = None,
 ) -> PlanDraft:
     """Gives each shard as many owners as its policy wants, by adding or removing some.
 
@@ -186,7 +201,7 @@ def plan_replication(
     only_database = None if database is None else snapshot.database(database).id
     only_policy = None if database is None or policy is None else snapshot.policy(database, policy).id
     layout = _pack(
-        lambda: ClusterLayout(snapshot, zone_label),
+        lambda: ClusterLayout(snapshot, zone_label, ages_at=now),
         lambda layout: _match_policies(layout, only_database, only_policy),
     )
     return layout.to_draft(PlanKind.REPLICATION)
@@ -227,7 +242,7 @@ def plan_repair(
     """
     spared = frozenset() if now is None else find_nodes_in_maintenance(snapshot, now)
     layout = _pack(
-        lambda: ClusterLayout(snapshot, zone_label, is_repair=True),
+        lambda: ClusterLayout(snapshot, zone_label, ages_at=now, is_repair=True),
         lambda layout: _replace_lost_copies(layout, shards, is_due, spared, only_what_fits),
     )
     return layout.to_draft(PlanKind.REPAIR)
@@ -245,12 +260,7 @@ def _replace_lost_copies(
             continue
         # Not the planned nodes: a shard that an active plan repairs must be named as left out.
         initial = placement.initial_nodes
-        lost = [
-            node
-            for node, status in sorted(placement.owners.items())
-            if node in initial and (status == OwnerStatus.FAILED or node not in layout.reachable_nodes)
-            if is_due(placement.shard_id, node)
-        ]
+        lost = [node for node in layout.find_lost_owners(placement) if is_due(placement.shard_id, node)]
         for node in sorted(spared.intersection(lost)):
             layout.leave_out(placement, f"node {node} is in maintenance")
             lost.remove(node)

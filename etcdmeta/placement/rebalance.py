@@ -27,7 +27,7 @@ from etcdmeta.placement.levelling import level_loads
 from etcdmeta.placement.misplaced_copies import leave_out_misplaced, move_misplaced_copies
 from etcdmeta.placement.pools import Pool
 from etcdmeta.placement.ranking import NodeLoads
-from etcdmeta.placement.rebalance_rules import find_movable_owners, find_zone_gain, group_by_owner
+from etcdmeta.placement.rebalance_rules import find_movable_owners, find_zone_gain, group_by_owner, record_planned_moves
 
 
 def plan_rebalance(snapshot: Snapshot, *, zone_label: str = ZONE_LABEL, now: int | None = None) -> PlanDraft:
@@ -44,7 +44,7 @@ def plan_rebalance(snapshot: Snapshot, *, zone_label: str = ZONE_LABEL, now: int
     hottest_first = _spread_and_relieve(layout, placements)
     level_loads(layout, hottest_first)
     for placement in placements:
-        _record_moves(layout, placement)
+        record_planned_moves(layout, placement)
         leave_out_misplaced(layout, placement)
     return layout.to_draft(PlanKind.REBALANCE)
 
@@ -54,7 +54,7 @@ def add_relief(layout: ClusterLayout) -> None:
     placements = _find_movable_shards(layout)
     _spread_and_relieve(layout, placements)
     for placement in placements:
-        _record_moves(layout, placement)
+        record_planned_moves(layout, placement)
 
 
 def _find_movable_shards(layout: ClusterLayout) -> list[ShardPlacement]:
@@ -169,12 +169,3 @@ def _move_for_relief(layout: ClusterLayout, placement: ShardPlacement, node: int
         return
     if not target.is_above_low_watermark or disks.final_fraction(node) > HIGH_WATERMARK:
         layout.change_owners(placement, node, target.node)
-
-
-def _record_moves(layout: ClusterLayout, placement: ShardPlacement) -> None:
-    """Records the moves from the initial to the planned owners. Pairs nodes of the same zone if possible."""
-    initial = placement.initial_nodes
-    removed, added = sorted(initial - placement.planned_nodes), sorted(placement.planned_nodes - initial)
-    for node in removed:
-        added.sort(key=lambda other: (layout.zone_of(other) != layout.zone_of(node), other))
-        layout.record_move(placement, node, added.pop(0))

@@ -42,3 +42,12 @@ def has_room(layout: ClusterLayout, size: float, old_owner: int, target: int) ->
     if target in layout.relieved_nodes:
         return False
     return layout.disks.has_room_to_level(target, size, old_owner)
+
+
+def record_planned_moves(layout: ClusterLayout, placement: ShardPlacement) -> None:
+    """Records the moves from the initial to the planned owners. Pairs nodes of the same zone if possible."""
+    initial = placement.initial_nodes
+    removed, added = sorted(initial - placement.planned_nodes), sorted(placement.planned_nodes - initial)
+    for node in removed:
+        added.sort(key=lambda other: (layout.zone_of(other) != layout.zone_of(node), other))
+        layout.record_move(placement, node, added.pop(0) if added else 0)

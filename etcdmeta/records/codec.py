@@ -230,8 +230,9 @@ def decode_record(model: type[R], row: Row | PolicyChildRow, ids: Iterable[int |
 
 
 def has_node_selector(value: bytes) -> bool:
-    """Whether a stored retention policy has a node selector. This builds no model."""
-    return bool(pb.RetentionPolicy.FromString(value).node_selector)
+    """Whether a stored retention policy has a node selector, also one for its old groups. This builds no model."""
+    policy = pb.RetentionPolicy.FromString(value)
+    return bool(policy.node_selector or policy.move_to)
 
 
 _PARTS: dict[type[Message], type[FrozenModel]] = {

@@ -12,6 +12,7 @@ from etcdmeta.model.jobs import JobRecord
 from etcdmeta.model.labels import show_node_selector
 from etcdmeta.model.liveness_reports import has_other_problems
 from etcdmeta.model.names import format_size, mask_destination
+from etcdmeta.model.tiering import format_move_after
 from etcdmeta.model.times import format_time
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.report.items import Item, Time
@@ -174,13 +175,15 @@ def _describe_field_changes(before: Record, after: Record) -> str:
 def _format_value(name: str, value: Any) -> str:
     if value is None:
         return "never" if name.endswith("_at") else "none"
+    if name == "move_after":
+        return format_move_after(value)
     if isinstance(value, Duration):
         return value.influxql()
     if isinstance(value, int) and name.endswith("_at"):
         return format_time(value)
     if isinstance(value, int) and name in ("shard_size", "max_size"):
         return format_size_setting(value)
-    if name == "node_selector":
+    if name in ("node_selector", "move_to"):
         return show_node_selector(value)
     if isinstance(value, tuple):
         return ",".join(map(mask_destination if name == "destinations" else str, value))

@@ -13,6 +13,7 @@ from etcdmeta.model.names import format_policy, mask_destination, quote_name
 from etcdmeta.model.persistentmap import EMPTY_MAP
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import Privilege
+from etcdmeta.model.tiering import format_move_after
 from etcdmeta.report.items import GoDuration, Id, Item, Time
 from etcdmeta.report.listing import Column, Listing
 from etcdmeta.report.size_text import format_size_cell
@@ -98,6 +99,8 @@ class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
     ``minUsedBytes``: the sum of the shards that are known; null without a max size.
     ``oldestTime``: the start of its oldest shard group; null if it has none.
     ``nodeSelector``: the labels of the nodes that its copies prefer; empty if it uses all nodes.
+    ``moveAfter``, ``moveAfterNs``: the age at which its groups move to other nodes; null if they do not.
+    ``moveTo``: the labels of those nodes; empty if its groups do not move.
     """
 
     id: Id
@@ -118,6 +121,9 @@ class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
     min_used_bytes: int | None = None
     oldest_time: Time | None = None
     node_selector: Mapping[str, str] = {}
+    move_after: GoDuration | None = None
+    move_after_ns: int | None = None
+    move_to: Mapping[str, str] = {}
 
 
 def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
@@ -126,8 +132,10 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
     has_sizes = any(item.shard_size_bytes for item in items)
     has_max_sizes = any(item.max_size_bytes for item in items)
     has_selectors = any(item.node_selector for item in items)
-    # The second and the third of these columns each replace another one, so that the table fits into 80 columns.
-    settings_shown = sum([has_sizes, has_max_sizes, has_selectors])
+    # The table must fit into 80 columns. So it has room for three columns of settings, and the second and the third
+    # each replace another one.
+    shows_moves = any(item.move_after for item in items) and not (has_sizes or has_max_sizes)
+    settings_shown = sum([has_sizes, has_max_sizes, has_selectors, 2 * shows_moves])
     return Listing(
         PolicyItem,
         items,
@@ -155,6 +163,8 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
             Column(
                 "NODES", lambda item: show_node_selector(item.node_selector), can_shorten=True, wide=not has_selectors
             ),
+            Column("MOVE AFTER", lambda item: format_move_after(item.move_after), right=True, wide=not shows_moves),
+            Column("MOVE TO", lambda item: show_node_selector(item.move_to), can_shorten=True, wide=not shows_moves),
             Column("SUBSCRIPTIONS", lambda item: item.subscriptions, right=True, wide=True),
             Column("ID", lambda item: item.id, right=True, wide=True),
         ),
@@ -187,6 +197,9 @@ def make_policy_item(view: PolicyView) -> PolicyItem:
         min_used_bytes=None if used is None else used.min_bytes,
         oldest_time=find_oldest_time(view),
         node_selector=dict(view.node_selector),
+        move_after=view.move_after or None,
+        move_after_ns=int(view.move_after) or None,
+        move_to=dict(view.move_to),
     )
 
 

@@ -37,7 +37,7 @@ def find_idle_nodes(snapshot: Snapshot, now: int) -> list[IdleNodes]:
 
     @cache
     def count_loads() -> Mapping[Unmatched, Mapping[int, int]]:
-        return count_owners_by_pool(snapshot, preferences)
+        return count_owners_by_pool(snapshot, preferences, now)
 
     @cache
     def place(replicas: int, shards_per_group: int, unmatched: Unmatched, *, with_load: bool) -> set[int]:

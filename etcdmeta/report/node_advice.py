@@ -11,7 +11,7 @@ from etcdmeta.model.health import (
     format_seconds,
 )
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.node_preferences import make_unmatched_lookup
+from etcdmeta.model.node_preferences import TierLookup
 from etcdmeta.model.other_etcd import MOVE_STEPS, find_etcd_split
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
@@ -58,7 +58,7 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
         return
     last_copies = sum(number for shard, number in counted if _has_last_copy(shard, node.id))
     if all(shard.ready for shard in shards):
-        yield from _replace_or_remove(snapshot, node, shards)
+        yield from _replace_or_remove(snapshot, node, shards, now)
     if node.uses_gate:
         result = f"gives up the only copy of {pluralize(last_copies, 'shard')}" if last_copies else "copies them again"
         yield Advice(
@@ -79,11 +79,11 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
     yield Advice("etcdmeta shard repair", "after its agent has started as a new node")
 
 
-def _replace_or_remove(snapshot: Snapshot, node: Node, shards: Sequence[ShardStatus]) -> Iterator[Advice]:
+def _replace_or_remove(snapshot: Snapshot, node: Node, shards: Sequence[ShardStatus], now: int) -> Iterator[Advice]:
     """For a node that is down, and whose ``shards`` all have another owner that serves."""
     targets = find_target_nodes(snapshot)
     free = targets - {owner.node_id for shard in shards for owner in shard.owners}
-    free -= _find_worse_matches(snapshot, node, shards)
+    free -= _find_worse_matches(snapshot, node, shards, now)
     if spare := [target for target in sorted(free) if _is_spare(snapshot, target, node)]:
         yield Advice(f"etcdmeta node replace {node.id} {spare[-1]}", "only if it is gone for good")
         return
@@ -95,9 +95,9 @@ def _replace_or_remove(snapshot: Snapshot, node: Node, shards: Sequence[ShardSta
     yield Advice("etcdmeta node replace --help", "explains that command")
 
 
-def _find_worse_matches(snapshot: Snapshot, lost: Node, shards: Sequence[ShardStatus]) -> set[int]:
+def _find_worse_matches(snapshot: Snapshot, lost: Node, shards: Sequence[ShardStatus], now: int) -> set[int]:
     """The nodes on which a copy would be misplaced that is not misplaced on the lost node."""
-    unmatched_of = make_unmatched_lookup(snapshot)
+    unmatched_of = TierLookup(snapshot, now).find_unmatched
     pools = {unmatched_of(shard.shard_id) for shard in shards}
     return {node_id for unmatched in pools if lost.id not in unmatched for node_id in unmatched}
 

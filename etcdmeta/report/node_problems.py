@@ -96,6 +96,8 @@ class ReportedProblem:
                 return f"shards can exceed the shard size of their policy: {problem.detail}"
             case NodeProblemKind.MAX_SIZE_IGNORED:
                 return f"policies can exceed their max size: {problem.detail}"
+            case NodeProblemKind.NO_TIERING:
+                return f"old shards do not move: {problem.detail}"
         return f"{reporters}: {problem.kind}: {problem.detail}"
 
     def advise(self) -> Advice:
@@ -132,6 +134,8 @@ class ReportedProblem:
                 return "Let an agent run the service precreation, as with --services all. Upgrade it if it is older."
             case NodeProblemKind.MAX_SIZE_IGNORED:
                 return "Upgrade the agent that leads the service retention."
+            case NodeProblemKind.NO_TIERING:
+                return "Let an agent run the service tiering, as with --services all. Upgrade it if it is older."
         return f"Read the log of {reporters}."
 
     def _describe_step_for_versions(self) -> str:

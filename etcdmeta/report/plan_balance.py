@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 
-from etcdmeta.model.node_preferences import make_unmatched_lookup
+from etcdmeta.model.node_preferences import TierLookup
 from etcdmeta.model.plans import Move, MovePlan
 from etcdmeta.model.shares import find_shares, weight_of
 from etcdmeta.model.snapshot import Snapshot
@@ -108,7 +108,7 @@ def _add_outlook(
 ) -> list[NodeBalanceItem]:
     """Fills in the fields that only a plan has which has not ended."""
     hot_changes = count_hot_changes(snapshot, moves)
-    relieved = find_relieved_nodes(snapshot)
+    relieved = find_relieved_nodes(snapshot, time.time_ns())
     completed = []
     for node in nodes:
         share, disk = shares.get(node.node_id), snapshot.disk_usage(node.node_id)
@@ -125,7 +125,7 @@ def _add_outlook(
 
 def _scale_shares(snapshot: Snapshot, plan: MovePlan, zone_label: str) -> dict[int, float]:
     """The shares of the plan's own total, which stay comparable with its counts when new groups are created."""
-    shares = find_shares(snapshot, zone_label, among=plan.after)
+    shares = find_shares(snapshot, zone_label, among=plan.after, now=time.time_ns())
     if not shares.keys().isdisjoint(plan.subjects):
         return {}  # the shares change when the plan starts, because its subjects then stop taking shards
     planned_owners, present_owners = sum(plan.after[node_id] for node_id in shares), sum(shares.values())
@@ -134,7 +134,7 @@ def _scale_shares(snapshot: Snapshot, plan: MovePlan, zone_label: str) -> dict[i
 
 def count_moves_to_matching_nodes(snapshot: Snapshot, moves: Iterable[Move]) -> int:
     """How many of these moves take a misplaced copy to a matching node."""
-    unmatched_of = make_unmatched_lookup(snapshot)
+    unmatched_of = TierLookup(snapshot, time.time_ns()).find_unmatched
     pairs = ((move, unmatched_of(move.shard_id)) for move in moves if move.to_node)
     return sum(move.from_node in unmatched and move.to_node not in unmatched for move, unmatched in pairs)
 

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
 from etcdmeta.commands.node_selector_notices import describe_plan_selectors
+from etcdmeta.commands.tiering_notices import describe_undo_of_tiering
 from etcdmeta.model.copy_space import bytes_missing
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import HOUR, SECOND
@@ -40,7 +41,8 @@ def review_plan(snapshot: Snapshot, plan: PlanDraft | MovePlan, question: str = 
     warnings += _describe_impaired_sources(snapshot, moves)
     warnings += find_ungated_copies(snapshot, moves, now).warnings
     warnings += find_space_warnings(snapshot, moves, plan)
-    warnings += describe_plan_selectors(snapshot, moves, plan.subjects)
+    warnings += describe_plan_selectors(snapshot, moves, plan.subjects, now)
+    warnings += describe_undo_of_tiering(snapshot, plan.undoes, now)
     if removal_question(snapshot, plan):
         warnings += describe_removed_files(snapshot, plan.subjects)
     sentences = [question]
@@ -83,6 +85,8 @@ def describe_cause(snapshot: Snapshot, plan: PlanDraft | MovePlan, moves: Sequen
             return _describe_imbalance(snapshot, moves)
         case PlanKind.REPLICATION:
             return "shards have more or fewer copies than their policy wants"
+        case PlanKind.TIERING:
+            return "the shards are older than the --move-after of their policy"
         case PlanKind.UNDO:
             return f"it undoes plan {plan.undoes}"
     return f"all shards must leave {name_nodes(plan.subjects)}" if plan.subjects else name_kind(plan.kind)

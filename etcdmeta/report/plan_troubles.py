@@ -60,10 +60,10 @@ class LackOfSpace(PlanTrouble):
 
 
 def describe_giving_up(snapshot: Snapshot, plan: MovePlan) -> str:
-    """Names `plan undo` only if there is something to undo. Nobody wants lost copies back, so not for a repair."""
+    """Names `plan undo` only if there is something to undo. Nobody wants lost copies or old shards back."""
     text = f"to give up instead: `etcdmeta plan abort {plan.id}`"
     has_moved = any(move_state(snapshot, move) is MoveState.DONE for move in snapshot.plan_moves(plan.id))
-    if has_moved and plan.kind != PlanKind.REPAIR:
+    if has_moved and plan.kind not in {PlanKind.REPAIR, PlanKind.TIERING}:
         text += f", and then `etcdmeta plan undo {plan.id} --apply` to move shards back"
     return text
 

@@ -76,7 +76,7 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         advice += _correct_owners(snapshot, status, targets, now)
         advice += wait_for_copies(status)
         advice += _advise_on_draining_owners(snapshot, status, targets)
-        advice += advise_on_misplaced_shard(snapshot, status)
+        advice += advise_on_misplaced_shard(snapshot, status, now)
 
     if advice or status.health is Health.OK:
         return advice

@@ -219,7 +219,7 @@ def explain_shard(
             _describe_shard(status),
             *_explain_health(status),
             *_explain_damage(status),
-            *explain_misplaced(snapshot, status),
+            *explain_misplaced(snapshot, status, now),
             *(f"Problem: {reported.describe()}." for reported in problems),
             *map(_describe_data_loss, losses),
         ],

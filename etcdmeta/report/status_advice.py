@@ -62,7 +62,7 @@ def advise_on_shards(
     advice += _cancel_first_stalled_copy(snapshot, samples)
     advice += _advise_on_first_lack_of_nodes(unhealthy)
     advice += advise_on_catching_up(snapshot, unhealthy, max_nodes)
-    advice += _choose_next_screen(snapshot, samples) or advise_on_misplaced(snapshot, statuses)
+    advice += _choose_next_screen(snapshot, samples, now) or advise_on_misplaced(snapshot, statuses, now)
     is_any_absent = bool(down) or any(map(list_unreachable_owners, samples))
     advice += _advise_on_repair(snapshot, unhealthy, now, is_any_absent=is_any_absent)
     if advice and not filtered:
@@ -108,14 +108,15 @@ def _advise_on_first_lack_of_nodes(unhealthy: _CountedShards) -> list[Advice]:
     return []
 
 
-def _choose_next_screen(snapshot: Snapshot, samples: Sequence[ShardStatus]) -> list[Advice]:
+def _choose_next_screen(snapshot: Snapshot, samples: Sequence[ShardStatus], now: int) -> list[Advice]:
     """Return the one command that shows more about the worst finding; nothing if there is no finding."""
     if status := _find_shard_to_explain(samples):
         return [Advice(f"etcdmeta shard explain {status.shard_id}")]
     owners = (owner for status in samples if not status.is_deleted for owner in status.owners)
     if any(owner.status == OwnerStatus.COPYING for owner in owners):
         return [WATCH_COPIES]
-    if any(status.shared_zone and not are_matching_targets_in_shared_zone(snapshot, status) for status in samples):
+    in_one_zone = (status for status in samples if status.shared_zone)
+    if not all(are_matching_targets_in_shared_zone(snapshot, status, now) for status in in_one_zone):
         return [Advice("etcdmeta plan rebalance")]
     return []
 

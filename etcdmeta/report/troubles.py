@@ -19,6 +19,7 @@ from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import find_underused_nodes
+from etcdmeta.placement.overdue_moves import find_overdue_moves
 from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice, show_nodes
 from etcdmeta.report.busy_nodes import RELIEVE_BUSY_NODES, list_busy_nodes, name_busy_nodes, warn_of_busy_nodes
 from etcdmeta.report.clocks import describe_clocks
@@ -282,6 +283,13 @@ def _node_selectors(facts: Facts) -> Iterator[Trouble]:
         yield Trouble(TroubleKind.PLACEMENT, Health.OK, words)
 
 
+def _waiting_moves(facts: Facts) -> Iterator[Trouble]:
+    """Names old shards that only wait for their plan, as after a new rule. `check` warns of those that are stuck."""
+    for overdue in find_overdue_moves(facts.snapshot, facts.now) if facts.health else ():
+        if not overdue.is_stuck:
+            yield Trouble(TroubleKind.PLACEMENT, Health.OK, overdue.text)
+
+
 def _underused_nodes(facts: Facts) -> Iterator[Trouble]:
     """Only if nothing else counts. Shards that are not ok need the copies first, and the lines of the screen."""
 
@@ -402,6 +410,7 @@ _FINDERS = (
     _plans,
     _jobs,
     _node_selectors,
+    _waiting_moves,
     _idle_nodes,
     _underused_nodes,
     _warnings,

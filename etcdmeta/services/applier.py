@@ -35,7 +35,7 @@ from etcdmeta.errors import (
 from etcdmeta.model.capabilities import NodeCapabilities
 from etcdmeta.model.copy_space import find_waiting_copies
 from etcdmeta.model.disks import room_for_copies
-from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, MovePlan, PlanState
+from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, MovePlan, PlanKind, PlanState
 from etcdmeta.model.retargeting import find_lost_nodes, may_still_succeed
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tables import Tables
@@ -257,7 +257,9 @@ class PlanApplier:
                 self._retarget_moves(scheduler, now)
             snapshot = self._store.latest()
         load = count_copies(snapshot, self._schedulers.values())
-        for plan_id, scheduler in self._schedulers.items():
+        # All plans share the limits for copies, and a repair or a drain must not queue behind the moves of old shards.
+        for scheduler in sorted(self._schedulers.values(), key=lambda each: each.plan.kind == PlanKind.TIERING):
+            plan_id = scheduler.plan.id
             count = self._max_steps - self._in_flight
             due = scheduler.take_steps(snapshot, load, count, now)
             due += scheduler.take_last_resorts(snapshot, load, count - len(due), self._schedulers.values())
@@ -302,7 +304,7 @@ class PlanApplier:
             return
         scheduler.plan_changed(snapshot, plan, now)
         self._target_checks.begin_work()
-        chosen = choose_new_targets(snapshot, plan.id, self._lost)
+        chosen = choose_new_targets(snapshot, plan.id, self._lost, now=self._clock.now())
         self._next_target_check = self._monotonic() + self._target_checks.end_work()
         clock, moves = self._clock.now(), scheduler.moves
         targets = [pair for pair in chosen.items() if not may_still_succeed(snapshot, moves[pair[0]], clock)]

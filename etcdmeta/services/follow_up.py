@@ -47,7 +47,7 @@ def start_follow_up(
     for tries_left in reversed(range(_MAX_FOLLOW_UP_PLANS)):
         snapshot = store.latest()
         plan = snapshot.plan(plan_id)
-        draft = _plan_again(snapshot, plan, zone_label)
+        draft = _plan_again(snapshot, plan, zone_label, store.internal.clock.now())
         if draft is None or not draft.moves:
             return
         follow_up = store.propose(draft, reason=plan.reason, limits=plan.limits, timeout=timeout)
@@ -103,15 +103,15 @@ def _find_alike(snapshot: Snapshot, plan: MovePlan) -> list[MovePlan]:
     return [other for other in started if other.id != plan.id and purpose(other) == purpose(plan)]
 
 
-def _plan_again(snapshot: Snapshot, plan: MovePlan, zone_label: str) -> PlanDraft | None:
+def _plan_again(snapshot: Snapshot, plan: MovePlan, zone_label: str, now: int) -> PlanDraft | None:
     """None if nothing is left to move, or if the node that replaces another one cannot take shards."""
     if plan.kind not in _DRAINING_KINDS or plan.state != PlanState.RUNNING:
         return None
     if not any(any(snapshot.shards_of(node_id)) for node_id in plan.subjects):
         return None  # an agent may even have removed the nodes already
     if plan.kind == PlanKind.DECOMMISSION:
-        return plan_decommission(snapshot, plan.subjects, remove=plan.remove_subjects, zone_label=zone_label)
+        return plan_decommission(snapshot, plan.subjects, remove=plan.remove_subjects, zone_label=zone_label, now=now)
     try:
-        return plan_replacement(snapshot, plan.subjects[0], plan.replacement, zone_label=zone_label)
+        return plan_replacement(snapshot, plan.subjects[0], plan.replacement, zone_label=zone_label, now=now)
     except (InvalidInput, NodeNotFound):
         return None

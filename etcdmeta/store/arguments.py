@@ -47,6 +47,12 @@ def to_optional_duration(value: AnyDuration | None) -> Duration | None:
     return None if value is None else to_duration(value)
 
 
+def to_move_after(value: AnyDuration | None) -> Duration | None:
+    """Like `to_optional_duration`, and ``off`` is 0."""
+    is_off = isinstance(value, str) and value.lower() == "off"
+    return Duration(0) if is_off else to_optional_duration(value)
+
+
 def parse_enum(enum: type[E], text: str) -> E:
     """The member of an enumeration with this value, ignoring case. Raises `InvalidInput`."""
     for member in enum:

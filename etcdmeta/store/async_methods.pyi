@@ -259,6 +259,8 @@ class AsyncMethods:
         shard_size: AnySize | None = None,
         max_size: AnySize | None = None,
         node_selector: Mapping[str, str] | str | None = None,
+        move_after: AnyDuration | None = None,
+        move_to: Mapping[str, str] | str | None = None,
         timeout: float | None = None,
     ) -> DatabaseView:
         """Create a database and its default retention policy.
@@ -284,6 +286,8 @@ class AsyncMethods:
         shard_size: AnySize | None = None,
         max_size: AnySize | None = None,
         node_selector: Mapping[str, str] | str | None = None,
+        move_after: AnyDuration | None = None,
+        move_to: Mapping[str, str] | str | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Create a retention policy, or return the existing one if the arguments match it.
@@ -294,7 +298,8 @@ class AsyncMethods:
         bytes, or text such as ``"1GiB"``; new groups are then short enough that their shards stay below it.
         ``max_size``: written likewise; retention deletes the oldest groups while the policy is larger.
         ``node_selector``: labels, or text such as ``"disk=ssd"``; the copies prefer the nodes that have all of them.
-        Raises `DatabaseNotFound`, `PolicyExists`.
+        ``move_after``, ``move_to``: a duration and such labels; the service ``tiering`` moves the groups that ended so
+        long ago to those nodes. Raises `DatabaseNotFound`, `PolicyExists`.
         """
 
     async def alter_policy(
@@ -311,6 +316,8 @@ class AsyncMethods:
         shard_size: AnySize | None = None,
         max_size: AnySize | None = None,
         node_selector: Mapping[str, str] | str | None = None,
+        move_after: AnyDuration | None = None,
+        move_to: Mapping[str, str] | str | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Change the given settings of a policy. Existing shard groups are not changed.
@@ -324,6 +331,9 @@ class AsyncMethods:
 
         A ``node_selector`` replaces the old one, and ``{}`` or ``"off"`` turns it off. The ``notices`` say how many
         nodes match, and how much is misplaced. `etcdmeta.placement.plan_rebalance` plans the moves of those copies.
+
+        A policy has both ``move_after`` and ``move_to``, or neither, so ``"off"`` for one of them turns off both. The
+        ``notices`` say how many bytes will move, and whether they fit.
         """
 
     async def drop_policy(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:

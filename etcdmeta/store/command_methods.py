@@ -45,7 +45,7 @@ from etcdmeta.model.states import (
 from etcdmeta.model.times import AnyTime, to_time
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.records.codec import encode_moves
-from etcdmeta.store.arguments import AnyDuration, parse_enum, to_duration, to_optional_duration
+from etcdmeta.store.arguments import AnyDuration, parse_enum, to_duration, to_move_after, to_optional_duration
 from etcdmeta.store.listeners import seconds_until
 from etcdmeta.store.operations import Outcome
 from etcdmeta.store.passwords import hash_password
@@ -106,6 +106,8 @@ class CommandMethods(ABC):
         shard_size: AnySize | None = None,
         max_size: AnySize | None = None,
         node_selector: Mapping[str, str] | str | None = None,
+        move_after: AnyDuration | None = None,
+        move_to: Mapping[str, str] | str | None = None,
         timeout: float | None = None,
     ) -> DatabaseView:
         """Create a database and its default retention policy.
@@ -125,6 +127,8 @@ class CommandMethods(ABC):
                 shard_size=to_size_setting(shard_size),
                 max_size=to_size_setting(max_size),
                 node_selector=to_node_selector(node_selector),
+                move_after=to_move_after(move_after),
+                move_to=to_node_selector(move_to),
             ),
             timeout=timeout,
         )
@@ -147,6 +151,8 @@ class CommandMethods(ABC):
         shard_size: AnySize | None = None,
         max_size: AnySize | None = None,
         node_selector: Mapping[str, str] | str | None = None,
+        move_after: AnyDuration | None = None,
+        move_to: Mapping[str, str] | str | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Create a retention policy, or return the existing one if the arguments match it.
@@ -157,7 +163,8 @@ class CommandMethods(ABC):
         bytes, or text such as ``"1GiB"``; new groups are then short enough that their shards stay below it.
         ``max_size``: written likewise; retention deletes the oldest groups while the policy is larger.
         ``node_selector``: labels, or text such as ``"disk=ssd"``; the copies prefer the nodes that have all of them.
-        Raises `DatabaseNotFound`, `PolicyExists`.
+        ``move_after``, ``move_to``: a duration and such labels; the service ``tiering`` moves the groups that ended so
+        long ago to those nodes. Raises `DatabaseNotFound`, `PolicyExists`.
         """
         outcome = self.execute(
             commands.CreatePolicy(
@@ -171,6 +178,8 @@ class CommandMethods(ABC):
                 shard_size=to_size_setting(shard_size),
                 max_size=to_size_setting(max_size),
                 node_selector=to_node_selector(node_selector),
+                move_after=to_move_after(move_after),
+                move_to=to_node_selector(move_to),
             ),
             timeout=timeout,
         )
@@ -190,6 +199,8 @@ class CommandMethods(ABC):
         shard_size: AnySize | None = None,
         max_size: AnySize | None = None,
         node_selector: Mapping[str, str] | str | None = None,
+        move_after: AnyDuration | None = None,
+        move_to: Mapping[str, str] | str | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Change the given settings of a policy. Existing shard groups are not changed.
@@ -203,6 +214,9 @@ class CommandMethods(ABC):
 
         A ``node_selector`` replaces the old one, and ``{}`` or ``"off"`` turns it off. The ``notices`` say how many
         nodes match, and how much is misplaced. `etcdmeta.placement.plan_rebalance` plans the moves of those copies.
+
+        A policy has both ``move_after`` and ``move_to``, or neither, so ``"off"`` for one of them turns off both. The
+        ``notices`` say how many bytes will move, and whether they fit.
         """
         outcome = self.execute(
             commands.AlterPolicy(
@@ -217,6 +231,8 @@ class CommandMethods(ABC):
                 shard_size=to_size_setting(shard_size),
                 max_size=to_size_setting(max_size),
                 node_selector=to_node_selector(node_selector),
+                move_after=to_move_after(move_after),
+                move_to=to_node_selector(move_to),
             ),
             timeout=timeout,
         )

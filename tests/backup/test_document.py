@@ -96,12 +96,13 @@ def test_only_a_damaged_owner_has_the_keys_of_damage(content: bytes) -> None:
 
 def test_only_weights_shard_counts_and_sizes_that_are_set_have_keys(content: bytes) -> None:
     assert not any(key in content for key in (b'"weight"', b'"agentWeight"', b'"shardsPerGroup"', b'"shardSizeBytes"'))
-    assert b'"nodeSelector"' not in content
+    assert not any(key in content for key in (b'"nodeSelector"', b'"moveAfter"', b'"moveTo"'))
     document = json.loads(content)
     document["nodes"][0] |= {"weight": 1.05, "agentWeight": 1}
     document["nodes"][1] |= {"labels": {"weight": "1.0", "agentWeight": "null"}}
     document["databases"][0]["policies"][0] |= {"shardsPerGroup": 10, "shardSizeBytes": 1024}
     document["databases"][0]["policies"][0] |= {"nodeSelector": {"disk": "ssd", "nodeSelector": "{}"}}
+    document["databases"][0]["policies"][0] |= {"moveAfter": "168h0m0s", "moveTo": {"moveAfter": "0s"}}
     metadata, unknown_keys = read_document(json.dumps(document).encode())
     node, policy = metadata.snapshot.node(1), metadata.snapshot.databases()[0].policies()[0]
     assert (node.weight, node.agent_weight, policy.shards_per_group, unknown_keys) == (1.05, 1, 10, [])

@@ -59,6 +59,7 @@ def fill_newest_cluster(store):
     store.join_node("member:8088", bytes(32), {"zone": "c"}, weight=2)
     store.set_node_weight("member:8088", 2.5)
     store.create_database("sharded", shards_per_group=7, shard_size="1GiB", max_size="1TiB", node_selector="zone=c")
+    store.alter_policy("sharded", "autogen", move_after="7d", move_to="disk=hdd")
     source = read_source(str(FIXTURES / "v0.9.6" / "small.bin"), None, now=NOW, timeout=1)
     source.select_databases({source.metadata.snapshot.databases()[0].name: "imported"})
     run_import(store, ImportRequest(source.name, source.digest, source.metadata, {}))

@@ -110,7 +110,7 @@ def test_a_new_group_has_enough_copies_and_as_many_on_matching_nodes_as_possible
         joined = sum(node.takes_shards for node in cluster.nodes.values())
         for policy in snapshot.database("d").policies() if cluster.targets else ():
             matching = cluster.find_matching(policy.id) & cluster.targets
-            for owners in OwnerChooser(snapshot, NOW).add_group(policy.record):
+            for owners in OwnerChooser(snapshot, NOW).choose(policy.record, is_old=False):
                 assert len(set(owners)) == min(policy.replicas, joined), seed
                 assert len(matching.intersection(owners)) == min(policy.replicas, len(matching)), seed
 

@@ -232,7 +232,7 @@ def test_a_relief_is_not_remembered_for_shards_that_would_be_misplaced_on_the_no
     cluster.put(keys.plan(plan_id), cluster.snapshot.plan(plan_id).model_copy(update={"state": "done"}))
     cluster.carry_out(draft)
     cluster.report_disk(1, 300)
-    assert find_relieved_nodes(cluster.snapshot) == relieved
+    assert find_relieved_nodes(cluster.snapshot, NOON) == relieved
     assert cluster.rebalance().moves == ()
 
 

@@ -193,6 +193,8 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         shard_size=st.integers(0, 2**64 - 1),
         max_size=st.integers(0, 2**64 - 1),
         node_selector=st.dictionaries(words, words, max_size=3),
+        move_after=durations,
+        move_to=st.dictionaries(words, words, max_size=3),
     ),
     ShardGroup: groups,
     ContinuousQuery: st.builds(ContinuousQuery, database_id=ids, name=names, query=names, place=u32),

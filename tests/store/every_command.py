@@ -230,6 +230,7 @@ def create_base() -> Base:
         (AlterPolicy(database="sized", name="autogen", shard_size=0, max_size=15 * 10**5),),
         (ExpireBySize(now=NOW, database="sized", policy="autogen"),),
         (AlterPolicy(database="sized", name="autogen", max_size=0, node_selector={"zone": "a"}),),
+        (AlterPolicy(database="sized", name="autogen", move_after="7d", move_to={"zone": "b"}),),
         *((command,) for command in _commands(shard.id, other.id, source, target, another, leaving)),
         *((command,) for command in _commands_on_failed_copies(lost.id, degraded.id, degraded.owners[1].node_id)),
         *((AssignOwner(shard_id=ownerless.id, node_id=node_id),) for node_id in (IDLE_NODE, IMPORTED)),

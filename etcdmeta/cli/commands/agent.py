@@ -150,7 +150,7 @@ class AgentOptions:
         typer.Option(
             metavar="NAMES",
             help="Which services of the cluster this agent may run: all (except repair), none, or some of "
-            "plans, retention, precreation, stuck, ledger, downtime and repair, separated by commas. "
+            "plans, retention, precreation, stuck, ledger, downtime, tiering and repair, separated by commas. "
             "Each runs on one agent at a time.  [default: all]",
         ),
     ] = None

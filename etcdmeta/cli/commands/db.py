@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from etcdmeta.cli.commands.rp import MaxSize, Nodes, ShardSize, ShardsPerGroup
+from etcdmeta.cli.commands.rp import MaxSize, MoveAfter, MoveTo, Nodes, ShardSize, ShardsPerGroup
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
@@ -23,7 +23,7 @@ from etcdmeta.report.databases import make_database_item, make_database_listing
 from etcdmeta.report.leftover_notices import describe_dropped_files
 from etcdmeta.report.max_size import describe_usage
 from etcdmeta.report.size_text import describe_total, format_data_size, rank_by_size
-from etcdmeta.store.arguments import to_optional_duration
+from etcdmeta.store.arguments import to_move_after, to_optional_duration
 
 app = command_group("db")
 
@@ -79,6 +79,8 @@ def create(
     shard_size: ShardSize = None,
     max_size: MaxSize = None,
     nodes: Nodes = None,
+    move_after: MoveAfter = None,
+    move_to: MoveTo = None,
 ) -> None:
     """Create a database with a default retention policy named autogen."""
     command = CreateDatabase(
@@ -90,6 +92,8 @@ def create(
         shard_size=to_size_setting(shard_size),
         max_size=to_size_setting(max_size),
         node_selector=parse_nodes_option(nodes),
+        move_after=to_move_after(move_after),
+        move_to=parse_nodes_option(move_to),
     )
     execute(session, command, show=lambda snap: make_database_listing([snap.database(name)]))
 
@@ -141,6 +145,9 @@ def format_details(view: DatabaseView) -> list[str]:
         pairs.append(("Policy", f"{quote_name(policy.name)}  keeps {kept}, {copies}, {groups}"))
         if policy.node_selector:
             pairs.append(("", f"prefers the nodes with {show_node_selector(policy.node_selector)}"))
+        if policy.record.has_tiering:
+            nodes = f"the nodes with {show_node_selector(policy.move_to)}"
+            pairs.append(("", f"moves its groups after {policy.move_after.influxql()} to {nodes}"))
         if policy.max_size:
             pairs.append(("", describe_usage(policy, time.time_ns())))
         of_policy = snapshot.policy_size(view.name, policy.name)

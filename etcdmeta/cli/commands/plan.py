@@ -162,7 +162,7 @@ def decommission(
     snapshot = read_current_snapshot(session)
     node_ids = [snapshot.node(id_or_host).id for id_or_host in nodes]
     with session.show_progress("planning"):
-        draft = plan_decommission(snapshot, node_ids, remove=remove, zone_label=options.zone_label)
+        draft = plan_decommission(snapshot, node_ids, remove=remove, zone_label=options.zone_label, now=time.time_ns())
     return process_draft(session, draft, options, wait_for_space=force)
 
 
@@ -182,7 +182,9 @@ def replication(
     database, name = parse_policy(policy) if policy else (None, None)
     snapshot = read_current_snapshot(session)
     with session.show_progress("planning"):
-        draft = plan_replication(snapshot, database=database, policy=name or None, zone_label=options.zone_label)
+        draft = plan_replication(
+            snapshot, database=database, policy=name or None, zone_label=options.zone_label, now=time.time_ns()
+        )
     return process_draft(session, draft, options, wait_for_space=force)
 
 
@@ -293,7 +295,8 @@ def abort(
         store.plan(command)  # raises errors before the user is asked
         confirm(session, abort_question(snapshot, record))
         cancelled = describe_cancelled_files(store.latest(), record) if record.is_active else ""
-        store.execute(command, timeout=session.remaining_seconds())
+        for notice in store.execute(command, timeout=session.remaining_seconds()).notices:
+            session.note(notice, level="warning")
         note_remaining_data(session, cancelled)
     return run_plan(session, plan, PlanOptions(detach=detach), aborting=True)
 

@@ -25,6 +25,7 @@ from etcdmeta.cli.runtime.operator import CliOperator
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.commands.hold import require_not_held
 from etcdmeta.commands.node_selector_notices import describe_plan_selectors
+from etcdmeta.commands.tiering_notices import describe_undo_of_tiering
 from etcdmeta.errors import InvalidInput, PlanDoesNotFit
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.moves import move_state
@@ -196,7 +197,8 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
         warnings += warn_of_idle_nodes(snapshot, time.time_ns())
     if not (options.starts and output.is_table):  # Otherwise `confirm_plan` has shown them.
         warnings += find_space_warnings(snapshot, draft.moves, draft)
-        warnings += describe_plan_selectors(snapshot, draft.moves, draft.subjects)
+        warnings += describe_plan_selectors(snapshot, draft.moves, draft.subjects, time.time_ns())
+        warnings += describe_undo_of_tiering(snapshot, draft.undoes, time.time_ns())
     will_run = plan is not None and options.starts
     if output.is_table:
         if is_empty:

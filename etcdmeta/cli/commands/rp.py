@@ -29,7 +29,7 @@ from etcdmeta.report.leftover_notices import (
 )
 from etcdmeta.report.max_size import describe_new_max_size, needs_consent
 from etcdmeta.report.text import format_period
-from etcdmeta.store.arguments import to_optional_duration
+from etcdmeta.store.arguments import to_move_after, to_optional_duration
 
 app = command_group("rp")
 
@@ -71,6 +71,21 @@ Nodes = Annotated[
         help="Prefer the nodes that have all these labels, such as disk=ssd; can be repeated. A new policy has off.",
     ),
 ]
+MoveAfter = Annotated[
+    str | None,
+    typer.Option(
+        metavar="DURATION|off",
+        help="Move the shard groups that ended this long ago, such as 7d, to the nodes of --move-to. A new policy has "
+        "off.",
+    ),
+]
+MoveTo = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="KEY=VALUE|off",
+        help="The labels of the nodes for old shard groups, such as disk=hdd; can be repeated. Needs --move-after.",
+    ),
+]
 Default = Annotated[bool, typer.Option("--default", help="Make it the default policy of the database.")]
 
 
@@ -103,6 +118,8 @@ def create(
     shard_size: ShardSize = None,
     max_size: MaxSize = None,
     nodes: Nodes = None,
+    move_after: MoveAfter = None,
+    move_to: MoveTo = None,
     default: Default = False,
 ) -> None:
     """Create a retention policy."""
@@ -118,6 +135,8 @@ def create(
         shard_size=to_size_setting(shard_size),
         max_size=to_size_setting(max_size),
         node_selector=parse_nodes_option(nodes),
+        move_after=to_move_after(move_after),
+        move_to=parse_nodes_option(move_to),
     )
     execute(session, command, show=lambda snap: make_policy_listing([snap.policy(database, name)]))
 
@@ -138,23 +157,26 @@ def alter(
     shard_size: ShardSize = None,
     max_size: MaxSize = None,
     nodes: Nodes = None,
+    move_after: MoveAfter = None,
+    move_to: MoveTo = None,
     default: Default = False,
 ) -> None:
-    """Change a retention policy. Existing shard groups keep their times and owners.
+    """Change a retention policy. Existing shard groups keep their times.
 
     Asks for confirmation if a shorter duration lets shard groups expire. A shorter --shard-duration takes effect when
     the existing groups end; `group truncate` ends them now. With --shard-size, the current group ends early if one of
     its shards is full. A new or lower --max-size shows the groups that exceed it, asks for confirmation, and deletes
     them at once: see `etcdmeta help lifecycle`. --nodes replaces the old labels, and says how many copies are on other
-    nodes; `plan rebalance` moves those.
+    nodes; `plan rebalance` moves those. With --move-after and --move-to, old shards move by themselves; the command
+    says how many bytes will move, and whether they fit.
     """
     database, name = parse_full_policy(policy)
-    settings = new_name, duration, replicas, shard_duration, shards_per_group, shard_size, max_size, nodes
-    if all(setting is None for setting in settings) and not default:
+    of_groups = duration, replicas, shard_duration, shards_per_group, shard_size, max_size
+    if all(setting is None for setting in (new_name, *of_groups, nodes, move_after, move_to)) and not default:
         raise InvalidInput(
             "there is nothing to change",
             remedy="add --name, --duration, --replicas, --shard-duration, --shards-per-group, --shard-size, "
-            "--max-size, --nodes or --default",
+            "--max-size, --nodes, --move-after, --move-to or --default",
         )
     command = AlterPolicy(
         database=database,
@@ -168,6 +190,8 @@ def alter(
         shard_size=to_size_setting(shard_size),
         max_size=to_size_setting(max_size),
         node_selector=parse_nodes_option(nodes),
+        move_after=to_move_after(move_after),
+        move_to=parse_nodes_option(move_to),
     )
     before = session.read_snapshot()[0].policy(database, name)
     of_size, deletion = _prepare_max_size(session, before, command)

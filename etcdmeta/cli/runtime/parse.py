@@ -67,7 +67,7 @@ def parse_shards_per_group(text: str | None) -> int | None:
 
 
 def parse_nodes_option(texts: Sequence[str] | None) -> dict[str, str] | None:
-    """Parse the values of ``--nodes`` as one node selector. Returns None if the option is not given."""
+    """Parse the values of ``--nodes`` or ``--move-to`` as one node selector. Returns None if there is none."""
     return parse_node_selector(texts) if texts else None
 
 

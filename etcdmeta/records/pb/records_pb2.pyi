@@ -346,8 +346,15 @@ class Database(_message.Message):
     def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., default_policy_id: _Optional[int] = ...) -> None: ...
 
 class RetentionPolicy(_message.Message):
-    __slots__ = ("id", "name", "replicas", "duration", "group_duration", "shards_per_group", "shard_size", "max_size", "node_selector")
+    __slots__ = ("id", "name", "replicas", "duration", "group_duration", "shards_per_group", "shard_size", "max_size", "node_selector", "move_after", "move_to")
     class NodeSelectorEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class MoveToEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -363,6 +370,8 @@ class RetentionPolicy(_message.Message):
     SHARD_SIZE_FIELD_NUMBER: _ClassVar[int]
     MAX_SIZE_FIELD_NUMBER: _ClassVar[int]
     NODE_SELECTOR_FIELD_NUMBER: _ClassVar[int]
+    MOVE_AFTER_FIELD_NUMBER: _ClassVar[int]
+    MOVE_TO_FIELD_NUMBER: _ClassVar[int]
     id: int
     name: bytes
     replicas: int
@@ -372,7 +381,9 @@ class RetentionPolicy(_message.Message):
     shard_size: int
     max_size: int
     node_selector: _containers.ScalarMap[str, str]
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., replicas: _Optional[int] = ..., duration: _Optional[int] = ..., group_duration: _Optional[int] = ..., shards_per_group: _Optional[int] = ..., shard_size: _Optional[int] = ..., max_size: _Optional[int] = ..., node_selector: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    move_after: int
+    move_to: _containers.ScalarMap[str, str]
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., replicas: _Optional[int] = ..., duration: _Optional[int] = ..., group_duration: _Optional[int] = ..., shards_per_group: _Optional[int] = ..., shard_size: _Optional[int] = ..., max_size: _Optional[int] = ..., node_selector: _Optional[_Mapping[str, str]] = ..., move_after: _Optional[int] = ..., move_to: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ShardGroup(_message.Message):
     __slots__ = ("id", "start", "end", "deleted_at", "truncated_at", "shards", "exceeded_max_size")
