@@ -96,7 +96,6 @@ class CreatePlan(Command):
     """
 
     NAME: ClassVar[str] = "create plan"
-    KEPT_IN_LEDGER: ClassVar[bool] = True
 
     kind: PlanKind
     moves: bytes = b""
@@ -163,10 +162,11 @@ class CreatePlan(Command):
         builder = TransactionBuilder().create(plan).involve_nodes([*plan.subjects, plan.replacement])
         _put_pages(builder, plan_id, 0, moves)
         _delete_oldest_ended(builder, snapshot, self.undoes)
-        return builder.build(
+        transaction = builder.build(
             f"plan {plan_id}: {name_kind(self.kind)}, {_format_move_count(self.total)}",
             {"plan_id": plan_id, "state": str(plan.state), "pages": _count_pages(len(moves))},
         )
+        return replace(transaction, lasting=_is_kept_in_ledger(plan))
 
 
 class AddPlanMoves(Command):
@@ -313,6 +313,11 @@ def _delete_oldest_ended(builder: TransactionBuilder, snapshot: Snapshot, undoes
         builder.delete(keys.plan(plan.id)).delete_range(*keys.plan_moves_range(plan.id))
 
 
+def _is_kept_in_ledger(plan: MovePlan) -> bool:
+    """Whether its creation, start and end are lasting entries. Hourly moves by age would push all others out."""
+    return plan.kind != PlanKind.TIERING
+
+
 def _parse_owner_counts(counts: Mapping[str, int]) -> dict[int, int]:
     if any(not node.isascii() or not node.isdigit() or not 0 <= count < 2**32 for node, count in counts.items()):
         raise InvalidInput("invalid numbers of owners", rule="a mapping from node ids in decimal to numbers of owners")
@@ -349,7 +354,6 @@ class StartPlan(Command):
     """
 
     NAME: ClassVar[str] = "start plan"
-    KEPT_IN_LEDGER: ClassVar[bool] = True
 
     plan_id: int
 
@@ -392,7 +396,9 @@ class StartPlan(Command):
         ungated = find_ungated_copies(snapshot, moves, context.now)
         of_selectors = describe_plan_selectors(snapshot, moves, plan.subjects, context.now)
         of_undo = describe_undo_of_tiering(snapshot, plan.undoes, context.now)
-        return replace(transaction, notices=(*ungated.warnings, *of_selectors, *of_undo))
+        return replace(
+            transaction, notices=(*ungated.warnings, *of_selectors, *of_undo), lasting=_is_kept_in_ledger(plan)
+        )
 
 
 class PausePlan(Command):
@@ -475,7 +481,6 @@ class FinishPlan(Command):
     """
 
     NAME: ClassVar[str] = "finish plan"
-    KEPT_IN_LEDGER: ClassVar[bool] = True
 
     plan_id: int
 
@@ -507,7 +512,8 @@ class FinishPlan(Command):
                     removed += f"; removed node {node.id} ({node.host})"
             _mark_undone(builder, snapshot, plan, context.now)
         note = "" if after is PlanState.DONE else plan.note
-        return _change_state(builder, plan, after, context.now, extra_summary=removed, note=note)
+        transaction = _change_state(builder, plan, after, context.now, extra_summary=removed, note=note)
+        return replace(transaction, lasting=_is_kept_in_ledger(plan))
 
 
 class NotePlan(Command):
