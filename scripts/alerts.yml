@@ -256,8 +256,8 @@ groups:
       - alert: EtcdmetaServiceWaits
         expr: >-
           max by (job, service) (etcdmeta_service_waiting
-          unless (etcdmeta_service_waiting{service=~"plans|repair|retention"} and on (job) etcdmeta_held == 1)
-          unless (etcdmeta_service_waiting{service=~"repair|stuck"} and on (job) etcdmeta_nodes{liveness="down"} > 0)
+          unless (etcdmeta_service_waiting{service=~"plans|repair|retention|tiering"} and on (job) etcdmeta_held == 1)
+          unless (etcdmeta_service_waiting{service=~"repair|stuck|tiering"} and on (job) etcdmeta_nodes{liveness="down"} > 0)
           unless (etcdmeta_service_waiting{service="stuck"} and on (job) (etcdmeta_storage_hangs or etcdmeta_disk_full
           or etcdmeta_node_impaired or etcdmeta_troubled_shards{trouble=~"stalled-copy|failed-copy|damaged-copy"} > 0))) > 0
           unless on (job) job:etcdmeta_unsettled

@@ -84,7 +84,7 @@ def _describe_tier(snapshot: Snapshot, tier: _Subject, existing: PolicyView | No
         yield _describe_matches(snapshot, tier.selector, matching)
     if not tier.is_old:
         if existing is not None and (is_new or _has_more_groups(tier, existing)):
-            yield _describe_misplaced(existing, tier, unmatched, now, can_move=bool(matching))
+            yield from _describe_misplaced(existing, tier, unmatched, now, can_move=bool(matching))
         if is_new and (older := find_older_nodes(snapshot)):
             yield _describe_older_nodes(older)
     yield from _describe_too_few(tier, matching)
@@ -117,21 +117,25 @@ def _describe_values(snapshot: Snapshot, selector: Mapping[str, str]) -> str:
     return f"; the nodes have {list_some(present)}" if present else ""
 
 
-def _describe_misplaced(policy: PolicyView, recent: _Subject, unmatched: Unmatched, now: int, *, can_move: bool) -> str:
-    """Returns how many copies of the groups that are not old are misplaced. This builds no models of groups."""
+def _describe_misplaced(
+    policy: PolicyView, recent: _Subject, unmatched: Unmatched, now: int, *, can_move: bool
+) -> Iterator[str]:
+    """Yields how many copies of the groups that are not old are misplaced. This builds no models of groups."""
     snapshot = policy.snapshot
     rows = [snapshot.tables.groups[group_id] for group_id in find_young_groups(policy, now, recent.settings)]
     shards = [shard for value, *_ in rows for shard in snapshot.decoder.group_placements(value)]
     sizes_on = cache(snapshot.copy_sizes)
     sizes = [sizes_on(node).get(shard_id) for shard_id, owners in shards for node in unmatched.intersection(owners)]
     if not sizes:
-        return f"no copy of {recent.name} is misplaced"
+        if not recent.settings.has_tiering:  # Otherwise the notice about the old groups says more.
+            yield f"no copy of {recent.name} is misplaced"
+        return
     copies = pluralize(sum(len(owners) for _, owners in shards), "copy", "copies")
     verb = "is" if len(sizes) == 1 else "are"
     text = f"{len(sizes):,} of {copies} of {recent.name} {verb} misplaced ({describe_sizes(sizes)})"
-    if not can_move:
-        return text
-    return f"{text}; {'these stay' if recent.settings.has_tiering else 'no shard moves'} until you run {_REBALANCE}"
+    if can_move:
+        text += f"; {'these stay' if recent.settings.has_tiering else 'no shard moves'} until you run {_REBALANCE}"
+    yield text
 
 
 def describe_sizes(sizes: Sequence[int | None]) -> str:

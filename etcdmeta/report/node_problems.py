@@ -22,7 +22,7 @@ class NodeProblemItem(Item):
     """Something that a live node cannot do. The report ends by itself when its cause has ended.
 
     - ``kind``: writes-fail, reads-fail, unreachable, check-hangs, work-fails, versions-ahead, no-services,
-      no-rollover, or max-size-ignored.
+      no-rollover, max-size-ignored, or no-tiering.
     - ``text``: the problem with its cause. ``nextStep``: what to do.
     - ``failsClients``: whether it makes the verdict degraded.
     - ``nodeIds``, ``databases``: some of the other nodes, and of the databases, that it concerns.

@@ -8,7 +8,7 @@ from etcdmeta.embedded.ports import PortLease
 from tests.docs.pages import README, ROOT, read_blocks
 from tests.docs.walkthrough import Step
 
-INSTALL, PROGRAM, OUTPUT, START, FIRST_SHARD, _SCREEN = (block.text for block in read_blocks(README))
+INSTALL, PROGRAM, OUTPUT, START, FIRST_SHARD, _SCREEN, RULES = (block.text for block in read_blocks(README))
 """tests/cli/display/test_shard_golden.py draws the screen."""
 RUN_BY_CI = ("scripts/demo", "scripts/test")
 FIRST_SCREEN_LINES = 20
@@ -27,6 +27,11 @@ def test_a_reader_runs_the_program_and_starts_an_agent(follow, tmp_path):
         Step("sh", START, ""),
         Step("sh", "etcdmeta node list -o name\n", "1"),
         Step("sh", FIRST_SHARD, "…\n1 shard: 1 ok\n…"),
+        Step(
+            "sh",
+            RULES.replace("--max-size", "--yes --max-size"),
+            "…\n  500 GiB, node selector: disk=ssd, move after: 1w, move to: disk=hdd\n…",
+        ),
         Step("python", PROGRAM, ""),
         Step("sh", "python example.py\n", OUTPUT),
         Step("sh", f"{stop}; wait\n", ""),
