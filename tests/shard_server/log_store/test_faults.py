@@ -17,6 +17,13 @@ from tests.sizes import soak
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 RANDOM_FAULTS = 20
+FAULTS_IN_CI = (
+    Faults.recent_image_after_a_crash,
+    Faults.corrupt_file,
+    Faults.source_dies_during_a_copy,
+    Faults.restore_of_etcd_and_recovery,
+)
+"""The other faults take the steps of one of these, or have a test in ``test_healing.py`` of the parent folder."""
 
 
 @pytest.fixture
@@ -43,10 +50,11 @@ def survive(faults, fault, clients):
     clients.require_healed()
 
 
-def test_each_fault_once_and_then_a_drain(cluster):
+@pytest.mark.parametrize("faults", [FAULTS_IN_CI, soak(FAULTS)], ids=["main", "all"])
+def test_each_fault_once_and_then_a_drain(cluster, faults):
     with writing(cluster) as clients:
         require_mutual_tls(cluster)
-        for fault in FAULTS:
+        for fault in faults:
             survive(Faults(cluster, clients), fault, clients)
         drained, _ = cluster.owners(cluster.shards()[0].id)
         admin.drain(cluster.store, drained.id, timeout=TIMEOUT)
