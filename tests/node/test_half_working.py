@@ -17,6 +17,7 @@ from tests.node.test_problems import SOON, wait_for_screen
 from tests.rigs.nodes import NOW, NodeRig, make_points, times
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import TIMEOUT, wait_until
+from tests.sizes import soak
 
 
 @pytest.fixture
@@ -205,12 +206,14 @@ def test_a_node_that_reaches_nobody_condemns_nobody_and_may_be_stopped(rig, fire
 
 
 @pytest.mark.long
-def test_an_even_partition_of_24_nodes_condemns_nobody(rig, firewall):
-    nodes = rig.start_nodes(24, times=patient_times(lasting_problem=1, problem_look=1))
-    side, condemned = {node for node in nodes if node.node_id <= 12}, set()
+@pytest.mark.parametrize("half", [6, soak(12)])
+def test_an_even_partition_condemns_nobody(rig, firewall, half):
+    """From twelve nodes on, the four regular probes of a node cannot show that it misses over a third."""
+    nodes = rig.start_nodes(2 * half, times=patient_times(lasting_problem=1, problem_look=1))
+    side, condemned = {node for node in nodes if node.node_id <= half}, set()
     rig.store.internal.tap(lambda news: condemned.update(find_unreachable_nodes(news.snapshot)))
     firewall.blocks = lambda sender, receiver: (sender in side) != (receiver in side)
-    rig.wait_for(lambda now: all(len(now.unreached_by(node_id)) >= 5 for node_id in (1, 5, 13, 17)))
+    rig.wait_for(lambda now: all(len(now.unreached_by(node_id)) >= 5 for node_id in (1, 5, half + 1, half + 5)))
     assert not condemned
     assert "cannot reach over a third of the nodes, such as" in rig.do("health")
 

@@ -152,8 +152,8 @@ class Collector:
 
 
 @pytest.mark.xdist_group("max-size")  # It is slow, so it must start early.
-@pytest.mark.parametrize("hours_in_max_size", [4, soak(10)])
-def test_small_disks_take_five_times_their_capacity(hours_in_max_size, etcd_cluster, etcd_prefix, tmp_path):
+@pytest.mark.parametrize(("capacities", "hours_in_max_size"), [(2, 4), soak(5, 4), soak(5, 10)])
+def test_small_disks_take_more_than_their_capacity(capacities, hours_in_max_size, etcd_cluster, etcd_prefix, tmp_path):
     """Through a restart of each node, and without any command. The nodes keep their grace period of a day."""
     with ExitStack() as stack:
         cluster = stack.enter_context(NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path))
@@ -167,7 +167,7 @@ def test_small_disks_take_five_times_their_capacity(hours_in_max_size, etcd_clus
         cluster.store.create_database("db", replicas=REPLICAS, max_size=MAX_SIZE)
         collector = Collector(cluster.store, nodes, disks.values(), MAX_SIZE // hours_in_max_size)
 
-        total = 5 * NODES * DISK_BYTES
+        total = capacities * NODES * DISK_BYTES
         for number, node in enumerate(nodes, start=1):
             collector.write_until(total * number // (NODES + 1))
             with collector.hour():
