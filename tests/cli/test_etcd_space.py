@@ -18,6 +18,7 @@ from etcdmeta.report.record_space import find_record_warnings
 from etcdmeta.store.ledger import decode_entry
 from etcdmeta.store.operations import make_operation_id
 from etcdmeta.testing.stores import serve_agent
+from tests.sizes import soak
 
 QUOTA = 8 << 20
 LARGE = "x" * 60_000
@@ -150,10 +151,10 @@ DAILY_BURSTS = [day * 24 * HOUR + at for day in range(10) for at in BURST[:300]]
 @pytest.mark.parametrize(
     ("changes", "others"),
     [
-        pytest.param(BURST, (), id="burst"),
+        soak(BURST, (), id="burst"),
         pytest.param(BURST, range(10 * SECOND, HOUR, SECOND), id="burst before other commands"),
         pytest.param(DAILY_BURSTS, (), id="daily bursts"),
-        pytest.param(STEADY, (), id="steady"),
+        soak(STEADY, (), id="steady"),
         pytest.param(STEADY, STEADY, id="steady among other commands"),
     ],
 )

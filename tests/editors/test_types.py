@@ -15,8 +15,13 @@ from etcdmeta.cache.changes import INDEX_KINDS, ChangeKind
 from etcdmeta.model.states import AnyOwnerStatus, AnyPrivilege, AnySubscriptionMode, Privilege, SubscriptionMode
 from etcdmeta.records.codec import RECORD_TYPES
 from etcdmeta.records.keys import RecordKind
+from etcdmeta.store.async_methods import AsyncMethods
 from tests.docs.pages import ROOT
 from tests.editors.async_stub import STUB, write_stub
+from tests.sizes import soak
+
+ORDINARY_METHODS = set(vars(AsyncMethods)) - {"open", "snapshot", "create_database", "update_record"}
+"""The stub declares each like one of those four: as a class method, a plain method, a coroutine, or with overloads."""
 
 
 @pytest.mark.long
@@ -32,7 +37,8 @@ def test_the_type_checker_finds_each_planted_mistake_and_nothing_else(tmp_path):
 
 
 @pytest.mark.long
-def test_an_editor_shows_the_arguments_and_the_text_of_each_asynchronous_method(tmp_path, monkeypatch):
+@pytest.mark.parametrize("left_out", [ORDINARY_METHODS, soak(set())], ids=["each kind", "all"])
+def test_an_editor_shows_the_arguments_and_the_text_of_each_asynchronous_method(tmp_path, monkeypatch, left_out):
     import jedi
 
     monkeypatch.setattr(jedi.settings, "cache_directory", str(tmp_path))
@@ -40,7 +46,7 @@ def test_an_editor_shows_the_arguments_and_the_text_of_each_asynchronous_method(
     assert len(methods) > 60
     head = "from etcdmeta import AsyncMetaStore\nasync def main():\n  async with AsyncMetaStore.open() as store:\n"
     settings = {"project": jedi.Project(ROOT), "environment": jedi.InterpreterEnvironment()}
-    for name in methods:
+    for name in sorted(set(methods) - left_out):
         typed = "AsyncMetaStore.open(" if name == "open" else f"store.{name}("
         signatures = jedi.Script(f"{head}    {typed}", **settings).get_signatures()
         assert signatures, name

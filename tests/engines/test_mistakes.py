@@ -22,8 +22,9 @@ def tmp_path():
 
 
 @pytest.mark.long
+@pytest.mark.soak
 class TestAppendEngine(AppendTests):
-    pass
+    """In CI, the manual's log store passes each of these tests, in tests/docs/test_engine_tests.py."""
 
 
 class Planted(AppendTests):

@@ -241,6 +241,7 @@ def test_the_python_client_writes_as_one_user_and_curl_reads_as_another(install)
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_a_user_drops_several_hosts_in_one_request(install):
     site = install(2)
     site.start()
