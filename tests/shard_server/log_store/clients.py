@@ -38,28 +38,35 @@ def make_row(week, number):
 
 
 class Clients:
-    """Each writes through all nodes in turn. Now and then it requires that a search fails or is complete."""
+    """Each writes through all nodes in turn. Now and then it requires that a search fails or is complete.
 
-    def __init__(self, cluster):
+    ``pause``: the seconds between two writes of a client.
+    """
+
+    def __init__(self, cluster, pause=0.02):
         self.acknowledged, self.searches = set(), 0
         self.may_miss = False
         """Whether searches may be incomplete, as the manual says for the time after a restore of etcd."""
-        self._cluster = cluster
-        self._numbers, self._weeks = itertools.count(FIRST_NUMBERS), 0
+        self._cluster, self._pause = cluster, pause
+        self._numbers, self._weeks = itertools.count(FIRST_NUMBERS), []
         self._locks = [threading.Lock() for _ in range(2)]
         self._is_ending = threading.Event()
         self._running = []
 
     def _make_rows(self, number):
-        return [make_row(week, number) for week in range(self._weeks)]
+        return [make_row(week, number) for week in self._weeks]
 
-    def add_week(self):
-        """Fills a new shard group. From now on, each write also has a row for it."""
-        rows = [make_row(self._weeks, number) for number in range(FIRST_NUMBERS)]
+    def add_week(self, week=None):
+        """Fills a new shard group. From now on, each write also has a row for it.
+
+        ``week`` counts from `START`. By default it is the next one.
+        """
+        week = len(self._weeks) if week is None else week
+        rows = [make_row(week, number) for number in range(FIRST_NUMBERS)]
         with self.paused():
             self._cluster.nodes[0].write(rows)
             self.acknowledged.update(rows)
-            self._weeks += 1
+            self._weeks.append(week)
 
     @contextmanager
     def running(self):
@@ -73,7 +80,7 @@ class Clients:
 
     def _run(self, lock):
         for node in itertools.cycle(self._cluster.nodes):
-            if self._is_ending.wait(0.02):
+            if self._is_ending.wait(self._pause):
                 return
             number = next(self._numbers)
             with lock, tolerating_outages():
@@ -93,10 +100,14 @@ class Clients:
         with self._locks[0], self._locks[1]:
             yield
 
+    def wait_for_writes(self, count):
+        goal = len(self.acknowledged) + count * len(self._weeks)
+        wait_until(lambda: self._raise_findings() or len(self.acknowledged) >= goal)
+
     def wait_for_more(self):
         """Waits for so many writes that each shard has had some, and for a search."""
-        goal, searches = len(self.acknowledged) + 30 * self._weeks, self.searches
-        wait_until(lambda: self._raise_findings() or len(self.acknowledged) >= goal)
+        searches = self.searches
+        self.wait_for_writes(30)
         wait_until(lambda: self._raise_findings() or self.may_miss or self.searches > searches)
 
     # --- The checks
@@ -105,7 +116,7 @@ class Clients:
         rows = {row for number in range(first, end) for row in self._make_rows(number)}
         required = {row for row in rows if row in self.acknowledged}
         found = set()
-        for week in range(self._weeks):
+        for week in self._weeks:
             found |= node.search(START + week * WEEK + first, START + week * WEEK + end)
         require_rows(f"a search through {node}", found, required, allowed=rows)
 

@@ -31,9 +31,12 @@ _HTTP = build_opener(ProxyHandler({}))
 
 
 class LogStore(ExitStack):
-    """A cluster with the database ``logs``, for use in ``with``. A busy machine causes no mark in it."""
+    """A cluster with the database ``logs``, for use in ``with``. A busy machine causes no mark in it.
 
-    def __init__(self, etcd_factory, folder):
+    ``services`` replace the nodes' own: by name, a function that makes one. ``server_options`` go to `ShardServer`.
+    """
+
+    def __init__(self, etcd_factory, folder, *, services=None, **server_options):
         super().__init__()
         self.folder, self.nodes = folder, []
         authority = certs.Authority()
@@ -43,7 +46,8 @@ class LogStore(ExitStack):
         self._login = {"user": "root", "password": PASSWORD}
         self._login |= {"cacert": str(tls.client_ca), "cert": str(tls.cert), "key": str(tls.key)}
         settings = {"endpoints": self.etcd.endpoints, "tls": tls, "ttl": 5, "timeout": TIMEOUT, **self._login}
-        (folder / "settings").write_bytes(pickle.dumps((settings, make_times(first_retry=0.2, longest_retry=1))))
+        server_options["times"] = make_times(first_retry=0.2, longest_retry=1)
+        (folder / "settings").write_bytes(pickle.dumps((settings, server_options, services or {})))
         for file, block in read_log_store().items():
             (folder / file).write_text(block.text)
         self.open_store()
@@ -132,6 +136,11 @@ class LogNode:
 
     def search(self, start, end):
         return {tuple(row) for row in json.loads(self._send(f"/logs?start={start}&end={end}"))}
+
+    def list_answers(self, start, end):
+        """Returns the rows of all shards in a list. Unlike a search, it keeps duplicates."""
+        answers = self._send(f"/answers?start={start}&end={end}").splitlines()
+        return [tuple(row) for answer in answers for row in json.loads(answer)]
 
     def read_files(self, shard_id):
         """Returns the shard's rows, while nothing writes them. Opening the node's own files could mend or harm them."""
