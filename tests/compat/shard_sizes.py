@@ -1,4 +1,4 @@
-"""Policies with a shard size, a max size or a node selector, beside release 0.6.0. ``scripts/compat`` runs this."""
+"""A policy's shard size, max size, node selector and moves by age, beside 0.6.0. ``scripts/compat`` runs this."""
 
 import re
 import time
@@ -13,6 +13,7 @@ from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.demo.shard_files import find_shard_paths
 from etcdmeta.demo.writer import ask_node
 from etcdmeta.model.durations import DAY, HOUR, SECOND, Duration
+from etcdmeta.model.plans import PlanKind, PlanState
 from etcdmeta.model.retention import group_window
 from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.sized_node import LEAST_LENGTH, SIZED_PROGRAM
@@ -34,6 +35,8 @@ def test_nodes_pass_through_short_groups_beside_a_release(old, new):
     ):
         steps = Steps(old, new, store, nodes)
         steps.start_with_the_release_as_leader()
+        steps.set_a_move_by_age()
+        steps.move_an_old_group_of_the_release()
         steps.set_the_size()
         steps.set_a_max_size()
         steps.exceed_the_max_size()
@@ -117,8 +120,46 @@ class Steps:
         assert (answer.status, answer.text.splitlines()) == (200, [make_lines([at], note)[at]])
 
     def start_with_the_release_as_leader(self):
-        self.start({self.older: "all", self.newer: "none"})
+        self.start({self.older: "all", self.newer: "tiering"})
         self.store.create_database("mixed", replicas=1, group_duration=self.group_duration)
+
+    def set_a_move_by_age(self):
+        """On a database of its own. Only today's node matches."""
+        self.store.label_node(self.newer.id, {"price": "low"})
+        self.store.create_database("ageing", replicas=1)
+        alter = "rp alter ageing.autogen --move-after 7d --move-to price=low"
+        client = replace(self.new, endpoints=(f"agent://{self.older.agent}",))
+        (refused,) = client.run(alter, check=False)
+        assert refused.code != 0
+        assert re.search(r"caller (is )?newer than the agent", refused.err)
+        policy = self.store.read_consistent().policy("ageing")
+        assert (policy.move_after, policy.move_to) == (0, {})
+
+        (altered,) = self.new.run(alter)
+        assert f"n{self.older.id} runs an earlier release, which has no service tiering" in altered.err
+        self.old.run("rp alter ageing.autogen --shards-per-group 2")
+        policy = self.store.read_consistent().policy("ageing")
+        assert (policy.shards_per_group, policy.move_after, policy.move_to) == (2, WEEK, {"price": "low"})
+
+    def move_an_old_group_of_the_release(self):
+        """The release creates the group on both nodes. Today's node starts the plan, and only the release runs it."""
+        ageing = MixedNodes(self.store, "ageing", [self.older, self.newer])
+        ageing.write(self.older, make_lines(range(20), "ageing"))
+        self.store.wait_for(lambda snapshot: any(plan.has_ended for plan in snapshot.plans()), SECONDS)
+        snapshot = self.store.read_consistent()
+        (plan,) = snapshot.plans()
+        (move,) = snapshot.plan_moves(plan.id)
+        assert (plan.kind, plan.state) == (PlanKind.TIERING, PlanState.DONE)
+        assert (move.from_node, move.to_node) == (self.older.id, self.newer.id)
+        assert {owner.node_id for shard in ageing.shards() for owner in shard.owners} == {self.newer.id}
+        ageing.check_reads()
+
+        lines = "plan list", f"plan show {plan.id}"
+        for result in self.old.run(*lines):
+            assert [(item["kind"], item["state"]) for item in result.json["items"]] == [("tiering", "done")]
+        for result in replace(self.old, output="table").run(*lines):
+            assert re.search(r"tiering.* done", result.out)
+            assert result.err == ""
 
     def set_the_size(self):
         client = replace(self.new, endpoints=(f"agent://{self.older.agent}",))

@@ -1,4 +1,4 @@
-"""Today's reference node, whose shard groups can be as short as a second. It acts on their sizes at once."""
+"""Today's reference node, whose shard groups can be as short as a second. It acts on sizes and ages at once."""
 
 from dataclasses import replace
 from functools import partial
@@ -11,6 +11,7 @@ from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.reference import main
 from etcdmeta.services.precreation import PrecreationService
 from etcdmeta.services.retention import RetentionService
+from etcdmeta.services.tiering import TieringService
 
 SIZED_PROGRAM = ("-m", __name__)
 LEAST_LENGTH = SECOND
@@ -38,6 +39,7 @@ def shorten_times(least_length, pause):
 
 if __name__ == "__main__":
     shorten_times(LEAST_LENGTH, PAUSE)
+    agent.SERVICE_CLASSES["tiering"] = partial(TieringService, interval=PAUSE, delay=0)
     agent.MissingServices = look_often
     object.__setattr__(DEFAULT_TIMES, "problem_look", PAUSE)
     main()
