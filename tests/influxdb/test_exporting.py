@@ -7,6 +7,7 @@ import pytest
 from etcdmeta.cache.metadata import ClusterMetadata
 from etcdmeta.errors import Refused
 from etcdmeta.influxdb import Dialect, export_data, read_metadata
+from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import ShardOwner, User
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.records import keys
@@ -48,6 +49,12 @@ def test_a_snapshot_is_exported_and_read_again(world: SimulatedCluster) -> None:
     assert default.name == "autogen"
     same, _ = export_data(metadata_of(world), Dialect.V0_9_6)
     assert same.SerializeToString() == data.SerializeToString()
+
+
+def test_a_move_by_age_is_named_as_a_loss(world: SimulatedCluster) -> None:
+    world.alter_policy(move_after=Duration.parse("7d"), move_to={"disk": "hdd"})
+    _, (loss,) = export_data(metadata_of(world), Dialect.V0_9_6)
+    assert loss.kind == "policy's move by age"
 
 
 def test_owners_that_do_not_serve_are_left_out(world: SimulatedCluster) -> None:

@@ -145,8 +145,11 @@ def test_patterns_give_the_plain_result(random, deleted, part):
         assert snapshot.owner_counts() == Counter(o.node_id for s in plain if not s.is_deleted for o in s.owners)
 
 
-def scattered_cluster(random, selectors=({},)):
-    """Nearly all owners are active, on any nodes. Each node may be special in one way."""
+def scattered_cluster(random, selectors=({},), move_after=0):
+    """Nearly all owners are active, on any nodes. Each node may be special in one way.
+
+    With a ``move_after`` of up to a week, most policies have both old and recent groups.
+    """
     cluster, node_ids = ClusterBuilder(), range(1, random.choice([5, 9]))
     zones = random.choice([[""], ["a", "b"], ["a", "a", "b", "c", ""]])
     for node in node_ids:
@@ -166,7 +169,8 @@ def scattered_cluster(random, selectors=({},)):
             problems = tuple(StorageProblem(kind=StorageProblemKind(kind), since=NOW - DAY) for kind in kinds)
             cluster.put(keys.liveness(node), Liveness(node_id=node, instance=1, since=1, storage_problems=problems))
     for path in POLICIES:
-        cluster.policy(*path, replicas=random.choice([2, 3, 3, 5]), node_selector=random.choice(selectors))
+        rule = {"move_after": move_after, "move_to": random.choice(selectors)} if move_after else {}
+        cluster.policy(*path, replicas=random.choice([2, 3, 3, 5]), node_selector=random.choice(selectors), **rule)
 
     def some_owners():
         nodes = random.sample(node_ids, random.choice([1, 2, 3, 3, 3, 4]))
@@ -180,11 +184,15 @@ def scattered_cluster(random, selectors=({},)):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("selectors", [({},), SELECTORS], ids=["all nodes", "node selectors"])
+@pytest.mark.parametrize(
+    ("selectors", "move_after"),
+    [(({},), 0), (SELECTORS, 0), (SELECTORS, WEEK)],
+    ids=["all nodes", "node selectors", "moves by age"],
+)
 @settings(max_examples=examples(20), phases=[Phase.generate], deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.randoms(use_true_random=True), st.slices(90))
-def test_kinds_give_the_plain_result_for_scattered_owners(selectors, random, part):
-    snapshot = scattered_cluster(random, selectors)
+def test_kinds_give_the_plain_result_for_scattered_owners(selectors, move_after, random, part):
+    snapshot = scattered_cluster(random, selectors, move_after)
     builder = ShardStatusBuilder.of(snapshot, NOW)
     plain, fast = evaluate_each(snapshot, builder, False), evaluate_statuses(snapshot, builder)
     assert (list(fast), fast[part]) == (plain, plain[part])
@@ -197,8 +205,10 @@ def test_kinds_give_the_plain_result_for_scattered_owners(selectors, random, par
     assert list(listing.make_dicts()) == [make_status_item(snapshot, status).to_dict() for status in plain]
 
     def pattern(status):
-        unmatched = builder.find_unmatched(snapshot.policy(status.database, status.policy).record)
-        return status.wanted, unmatched, *((o.node_id, o.status) for o in status.owners)
+        policy = snapshot.policy(status.database, status.policy).record
+        is_old = policy.is_old(snapshot.group(status.group_id).effective_end, NOW)
+        unmatched = builder.find_unmatched(policy, is_old=is_old)
+        return status.wanted, is_old, unmatched, *((o.node_id, o.status) for o in status.owners)
 
     def is_on_node(status):
         return any(o.node_id == 2 for o in status.owners)
@@ -232,6 +242,22 @@ def test_outlines_show_a_node_as_misplaced_only_for_the_policies_that_it_does_no
     snapshot = cluster.snapshot()
     outlines = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, NOW)).outlines()
     assert {status.shard_id: status.misplaced for status in outlines} == {1: 1, 2: 1, 11: 0, 12: 0}
+
+
+@pytest.mark.parametrize(("now", "misplaced"), [(NOW - 1, {2, 12, 22}), (NOW, {2, 11, 21})])
+def test_the_age_of_its_group_decides_which_copy_is_misplaced(now, misplaced):
+    """The shards that end in 1 are on the fast node. The second and the third group end a week before `NOW`."""
+    cluster = ClusterBuilder()
+    cluster.node(1, labels={"disk": "ssd"})
+    cluster.node(2, labels={"disk": "hdd"})
+    cluster.policy(*POLICIES[0], replicas=1, node_selector={"disk": "ssd"}, move_after=WEEK, move_to={"disk": "hdd"})
+    cluster.group(1, POLICIES[0], NOW, {1: [owner(1)], 2: [owner(2)]})
+    cluster.group(2, POLICIES[0], NOW - 2 * WEEK, {11: [owner(1)], 12: [owner(2)]})
+    cluster.group(3, POLICIES[0], NOW - WEEK, {21: [owner(1)], 22: [owner(2)]}, truncated_at=NOW - WEEK)
+    snapshot = cluster.snapshot()
+    statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, now))
+    assert {status.shard_id for status in statuses if status.misplaced} == misplaced
+    assert {status.shard_id for status in statuses.outlines() if status.misplaced} == misplaced
 
 
 @pytest.mark.parametrize(

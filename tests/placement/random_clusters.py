@@ -94,6 +94,18 @@ class RandomCluster:
         for policy_id, policy in self.policies.items():
             self.policies[policy_id] = policy.model_copy(update={"node_selector": selector})
 
+    def add_tiers(self, seed):
+        """Lets most policies move their groups after one to three hours. This changes no node and no shard."""
+        draw = random.Random(seed)
+        for policy_id, policy in self.policies.items():
+            if move_to := draw.choice(SELECTORS):
+                rule = {"move_after": Duration(draw.randint(1, 3) * HOUR), "move_to": move_to}
+                self.policies[policy_id] = policy.model_copy(update=rule)
+
+    def is_old(self, shard):
+        move_after = self.policies[shard.policy_id].move_after
+        return bool(move_after) and (shard.hour + 1) * HOUR + move_after <= NOW
+
     def _bytes_on(self, node):
         """Other files take as much as five shards. The shards of the present hour and the next are still empty."""
         written = (shard for shard in self.shards.values() if shard.hour * HOUR < NOW)
@@ -155,6 +167,7 @@ class RandomCluster:
         """The nodes that can get a copy."""
         return {node.id for node in self.nodes.values() if node.takes_shards} - self.down
 
-    def find_matching(self, policy_id):
-        selector = self.policies[policy_id].node_selector
+    def find_matching(self, policy_id, *, is_old=False):
+        policy = self.policies[policy_id]
+        selector = policy.move_to if is_old else policy.node_selector
         return {node.id for node in self.nodes.values() if all(node.labels.get(k) == v for k, v in selector.items())}

@@ -90,6 +90,8 @@ class ClusterBuilder:
         duration: str = "INF",
         group_duration: str = "7d",
         node_selector: Mapping[str, str] | None = None,
+        move_after: int = 0,
+        move_to: Mapping[str, str] | None = None,
     ) -> RetentionPolicy:
         new = database not in self._databases
         database_id = self._databases.setdefault(database, len(self._databases) + 1)
@@ -101,6 +103,8 @@ class ClusterBuilder:
             duration=Duration.parse(duration),
             group_duration=Duration.parse(group_duration),
             node_selector=node_selector or {},
+            move_after=Duration(move_after),
+            move_to=move_to or {},
         )
         if new:
             record = Database(id=database_id, name=database, default_policy_id=policy.id)

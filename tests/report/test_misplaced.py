@@ -3,6 +3,7 @@
 import pytest
 
 from etcdmeta.commands.node_selector_notices import warn_of_node_selectors
+from etcdmeta.model.durations import DAY, HOUR, Duration
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.placement import plan_decommission
 from etcdmeta.report.listing import SnapshotInfo
@@ -12,7 +13,7 @@ from etcdmeta.report.plan_view import describe_draft
 from etcdmeta.report.shard_explain import ShardHistory, explain_shard
 from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
 from tests.placement.disks import NOON
-from tests.placement.mixed_cluster import MixedCluster
+from tests.placement.mixed_cluster import MixedCluster, TieredCluster
 
 
 def evaluate(cluster):
@@ -97,3 +98,65 @@ def test_the_share_of_a_node_that_is_down_goes_only_to_matching_nodes():
     stop(cluster, 2)
     plan = describe_draft(cluster.snapshot, cluster.rebalance())
     assert {node.node_id: node.share for node in plan.balance.nodes} == {1: 4, 3: 1}
+
+
+# --- Old shards
+
+
+def test_an_old_shard_is_left_to_the_service_and_a_recent_one_to_a_rebalance():
+    cluster = TieredCluster("sh")
+    cluster.add_shards([1])
+    assert list_commands(cluster) == ["etcdmeta shard explain 10"]
+    explanation = explain(cluster)
+    assert explanation.next == ["etcdmeta health"]
+    for text in ("with disk=hdd for groups older than 1w", "n1 is misplaced", "service tiering", "take a copy: n2."):
+        assert text in " ".join(explanation.why)
+    cluster.add_shard(2, day=-1)
+    assert list_commands(cluster) == ["etcdmeta plan rebalance"]
+
+
+def test_a_free_node_for_an_old_shard_is_no_reason_to_advise_a_rebalance():
+    cluster = TieredCluster("ssh", replicas=2)
+    cluster.add_shards([1, 2])
+    recent = cluster.add_shard(1, 3, day=-1)
+    cluster.report_disk(2, 840, database=0)
+    assert list_commands(cluster) == [f"etcdmeta shard explain {recent}"]
+
+
+@pytest.mark.parametrize(
+    ("used", "fields", "places"),
+    [
+        (750, {}, "can take a copy: n2."),
+        (751, {}, "n2 (its disk would be more than 85 % full)"),
+        (0, {"maintenance_until": NOON + HOUR}, "n2 (in maintenance)"),
+        (0, {"state": "draining"}, "n2 (draining)"),
+        (0, {"copies_failed_at": NOON}, "n2 (copies to it have failed"),
+    ],
+)
+def test_explain_agrees_with_the_planner_on_the_nodes_that_can_take_an_old_shard(used, fields, places):
+    cluster = TieredCluster("sh")
+    cluster.add_shards([1])
+    cluster.report_sizes({10: 100})
+    cluster.report_disk(2, used, database=0)
+    cluster.change_node(2, **fields)
+    assert places in explain(cluster).why[-1]
+    assert bool(cluster.plan().moves) == ("n2 (" not in places)
+
+
+def test_explain_says_that_a_group_which_expires_soon_stays():
+    cluster = TieredCluster("sh")
+    cluster.alter_policy(duration=Duration(10 * DAY))
+    cluster.add_shard(1, day=-10)
+    explanation = explain(cluster)
+    assert explanation.why[-1] == "The group expires soon, so it does not move by itself."
+    assert explanation.next == []
+
+
+@pytest.mark.parametrize(("disks", "command"), [("hhhs", "node remove 1"), ("hhhsh", "node replace 1 5")])
+def test_only_a_cheap_node_is_a_spare_for_one_with_old_shards(disks, command):
+    cluster = TieredCluster(disks, replicas=2)
+    cluster.add_shards([1, 2], [1, 3])
+    stop(cluster, 1)
+    commands = [step.command for step in advise_on_lost_node(cluster.snapshot, cluster.snapshot.node(1), NOON)]
+    assert f"etcdmeta {command}" in commands
+    assert "etcdmeta node replace 1 4" not in commands
