@@ -29,21 +29,26 @@ START = 1_700_006_400 + 17 * MINUTE
 TIMEOUT = 60.0
 QUIET_INTERVALS = {"ledger": DAY, "stuck": DAY, "repair": DAY}
 """These scan everything, so they run less often than in an agent. Repair does so only while all is well."""
+TIMED_SERVICES = {"retention", "repair", "tiering"}
+"""These measure delays, so they need the simulated clock."""
 
 
 class Machine(NamedTuple):
     disk_bytes: int = 10**12
     weight: float = 1.0
+    labels: dict[str, str] | None = None
 
 
 class SimulatedCluster:
     """``seconds`` count from the start. ``notes``: requests for an operator. ``count_bytes``: see `Disks`.
 
     ``up`` and ``full`` are ids of nodes. The latter have reached a quota, which the reports of their disks do not show.
+    ``services``: the names of those that the agents run.
     """
 
-    def __init__(self, machines, count_bytes=lambda _group, _now: 0):
+    def __init__(self, machines, count_bytes=lambda _group, _now: 0, services=tuple(SERVICE_CLASSES)):
         self.seconds = 0
+        self._services, self._labels = services, {}
         self.up, self.full, self.notes, self.counts = set(), set(), [], Counter()
         self.etcd = LocalCluster(clock=self.monotonic)
         self.store = MetaStore(LocalStrategy(self.etcd), clock=self, timeout=TIMEOUT)
@@ -68,6 +73,7 @@ class SimulatedCluster:
     def add_node(self, machine):
         node = len(self.disks) + 1
         self.disks[node] = Disk(machine.disk_bytes)
+        self._labels[node] = machine.labels or {}
         self.start(node)
         self.store.execute(SetGateUse(node_id=node, uses_gate=True))
         self.store.set_node_weight(node, machine.weight)
@@ -75,7 +81,8 @@ class SimulatedCluster:
 
     def start(self, node):
         identity = hashlib.sha256(bytes(node)).digest()
-        self.store.execute(JoinNode(host=f"db-{node}:8088", identity_hash=identity, cluster_id=1, epoch=1))
+        host, labels = f"db-{node}:8088", self._labels[node]
+        self.store.execute(JoinNode(host=host, identity_hash=identity, labels=labels, cluster_id=1, epoch=1))
         self.up.add(node)
         self.report()
         self._is_busy = True
@@ -155,9 +162,9 @@ class SimulatedCluster:
         self._fence = Fence(keys.leader("all"), self._write(Put(key, b""), is_watched=False), "the leader lock")
         self._leader = min(self.up)
         self._last_pass = {
-            make(**{"monotonic": self.monotonic} if name in {"retention", "repair"} else {}): -DAY
+            make(**{"monotonic": self.monotonic} if name in TIMED_SERVICES else {}): -DAY
             for name, make in SERVICE_CLASSES.items()
-            if name != "plans"
+            if name in self._services and name != "plans"
         }
         self._applier = PlanApplier(self.store, lambda: self._fence, clock=self, monotonic=self.monotonic)
         self._rounds = self._applier.rounds()
@@ -174,12 +181,15 @@ class SimulatedCluster:
 
     def _miss_writes(self, node, reason):
         """Marks the node at its hot shards, as routers do."""
+        groups = filter(None, (db.default_policy.group_at(self.now()) for db in self.store.latest().databases()))
+        self._mark_missed_writes(node, [shard for group in groups for shard in group.shards], reason)
+
+    def _mark_missed_writes(self, node, shards, reason):
         snapshot, marks = self.store.latest(), []
-        for group in filter(None, (db.default_policy.group_at(self.now()) for db in snapshot.databases())):
-            for shard in group.shards:
-                others = [o.node_id for o in shard.serving_owners(snapshot) if o.node_id != node]
-                if (owner := shard.owner(node)) and owner.in_write_set and others:
-                    marks.append((shard.id, owner.attempt, others[0]))
+        for shard in shards:
+            others = [o.node_id for o in shard.serving_owners(snapshot) if o.node_id != node]
+            if (owner := shard.owner(node)) and owner.in_write_set and others:
+                marks.append((shard.id, owner.attempt, others[0]))
         for first in range(0, len(marks), 30):
             self.store.execute(MarkMissedWrites(node_id=node, marks=marks[first : first + 30], reason=reason))
         self._is_busy |= bool(marks) or node not in self.up
@@ -190,7 +200,7 @@ class SimulatedCluster:
             catching_up.failed.on_publication(publication)
 
     def _work(self):
-        """The applier and the nodes take turns until they must wait. Copies take no time."""
+        """The applier and the nodes take turns until they must wait."""
         for node in self.up - self._copiers.keys():
             running = RequestedCopies(self.store, node)
             context = JobContext(self.store, node, None, monotonic=self.monotonic)
@@ -205,7 +215,9 @@ class SimulatedCluster:
         self._is_busy = (
             any(count for node, count in snapshot.owner_counts().items() if node not in self.up)
             or any(plan.is_active for plan in snapshot.plans())
-            or any(catching_up.failed.find_all() for _, catching_up in self._copiers.values())
+            or any(
+                running.find_all() or catching_up.failed.find_all() for running, catching_up in self._copiers.values()
+            )
         )
 
     def _copy(self, node, running, catching_up):
@@ -214,8 +226,14 @@ class SimulatedCluster:
         for copy in running.find_all():
             fields = {"shard_id": copy.shard.id, "node_id": node, "attempt": copy.attempt}
             fails = node in self.full or copy.source not in self.up
+            if not fails and not self._has_arrived(copy, node):
+                continue
             self.store.execute(FailOwner(**fields, reason="no space left") if fails else FinishCopy(**fields))
             self.counts["failed copies" if fails else "copies"] += 1
+
+    def _has_arrived(self, _copy, _node):
+        """Whether the node has all bytes of a running copy. Here, copies take no time."""
+        return True
 
     def count_keys(self):
         """The numbers of ledger entries and of all other keys. Compacts etcd first, as its auto-compaction would."""

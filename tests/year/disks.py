@@ -7,6 +7,7 @@ from etcdmeta.model.disks import LOW_WATERMARK
 from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.leftover_files_rules import DEFAULT_GRACE, Fate, Origin, find_leftovers, make_batches
+from etcdmeta.model.max_size import find_deleted_for_size
 
 CLEARLY_HAS_ROOM = LOW_WATERMARK - 0.1
 """A planner may pass over a node that is closer to the watermark, because it only estimates the sizes of shards."""
@@ -62,7 +63,8 @@ class Disks(dict):
                     owned[owner.node_id].add(shard.id)
                     if shard.id not in self[owner.node_id].owned:
                         added.append((shard, owner.node_id))
-                    if owner.serves:
+                    # A copy takes all its room from the beginning.
+                    if owner.serves or (owner.status == "copying" and owner.node_id in up):
                         self[owner.node_id].files[shard.id] = size
         for node, disk in self.items():
             disk.owned = owned[node]
@@ -75,7 +77,8 @@ class Disks(dict):
     def _check_target(self, snapshot, shard, node, working):
         if (usage := snapshot.disk_usage(node)) is None or usage.fraction <= LOW_WATERMARK:
             return
-        reports = {other: snapshot.disk_usage(other) for other in working if not shard.owner(other)}
+        alike = (other for other in working if snapshot.node(other).labels == snapshot.node(node).labels)
+        reports = {other: snapshot.disk_usage(other) for other in alike if not shard.owner(other)}
         with_room = [
             other
             for other, report in reports.items()
@@ -91,7 +94,8 @@ class Disks(dict):
         waiting = [shard_id for shard_id, origin in origins.items() if origin is not Origin.DELETED]
         disk.delete_at = {shard_id: disk.delete_at.get(shard_id, now + DEFAULT_GRACE) for shard_id in waiting}
         expired = [shard_id for shard_id, time in disk.delete_at.items() if time <= now]
-        for shard_id in origins.keys() & {*expired, *record.due}:
+        without_grace = find_deleted_for_size(snapshot, origins.keys() - waiting)
+        for shard_id in origins.keys() & {*expired, *record.due, *without_grace}:
             del disk.files[shard_id], origins[shard_id]
         batches = make_batches({shard_id: Fate(disk.delete_at.get(shard_id)) for shard_id in origins})
         if batches != record.batches:

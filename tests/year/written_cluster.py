@@ -5,6 +5,7 @@ from collections import Counter, deque
 from operator import attrgetter
 from typing import NamedTuple
 
+from etcdmeta.agent.config import SERVICE_CLASSES
 from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.model.durations import SECOND
@@ -34,8 +35,8 @@ class WrittenCluster(SimulatedCluster):
     ``deleted``: the groups that retention has deleted, in that order. Their records may be gone.
     """
 
-    def __init__(self, machines, start_seconds=0, **settings):
-        super().__init__(machines)
+    def __init__(self, machines, start_seconds=0, services=tuple(SERVICE_CLASSES), **settings):
+        super().__init__(machines, lambda group, _now: self.count_bytes(group), services)
         self.seconds = start_seconds
         self.report()
         self._work()
@@ -57,21 +58,28 @@ class WrittenCluster(SimulatedCluster):
         return sum(self.bytes[shard.id] for shard in group.shards)
 
     def run_with_load(self, seconds, load, ahead=0):
-        """``load(seconds)``: the bytes a second of each series. ``ahead``: the seconds by which one host's clock is.
-
-        The services run just before each report, so they always see the oldest sizes that a small cluster can have.
-        """
-        for _ in range(seconds // REPORT_SECONDS):
-            minutes = range(self.seconds, self.seconds + REPORT_SECONDS, MINUTE)
+        """``load(seconds)``: the bytes a second of each series. ``ahead``: the seconds by which one host's clock is."""
+        end = self.seconds + seconds
+        while self.seconds < end:
+            step_end = min(end, self.seconds + self._choose_step())
+            minutes = range(self.seconds, step_end, MINUTE)
             sizes = {self.now() + (at - self.seconds) * SECOND: round(load(at) * MINUTE) for at in minutes}
             points = [Point(time, series, size) for time, size in sizes.items() if size for series in range(SERIES)]
             self._write_present(points)
             if ahead:
                 self.write([Point(self.now() + ahead * SECOND, 0, 1)])
-            self.seconds += REPORT_SECONDS
-            self._run_services()
-            self._report_liveness()
-            self._report_sizes()
+            self.seconds = step_end
+            self._end_step()
+
+    def _choose_step(self):
+        """Returns the seconds of the next step, which must be whole minutes."""
+        return REPORT_SECONDS
+
+    def _end_step(self):
+        """The services run just before each report, so they see the oldest sizes that a small cluster can have."""
+        self._run_services()
+        self._report_liveness()
+        self._report_sizes()
 
     def write(self, points):
         """Routes the points as a node does, and stores their bytes. Returns the ids of their shards."""
@@ -120,6 +128,9 @@ class WrittenCluster(SimulatedCluster):
             for shard in group.shards:
                 if shard.id not in self.bytes:
                     self._store_bytes(shard, 0)
+        self._send_sizes()
+
+    def _send_sizes(self):
         epoch, commands = self.store.latest().position.epoch, []
         for node in sorted(self.up):
             commands += ReportSizes.split(node, epoch, self._changed_pages[node], self._copy_sizes[node])
