@@ -15,7 +15,7 @@ from etcdmeta.model.node_preferences import (
     NodePreferences,
     TierLookup,
     Unmatched,
-    count_tier_owners,
+    count_owners_by_age,
     find_young_groups,
     list_ages,
 )
@@ -249,7 +249,7 @@ def _describe_lost_matches(
     text, count = f"n{node_id} no longer matches {_name_tiers(tiers)}", 0
     for tier in tiers:
         policy = snapshot.policy(tier.database, tier.settings.name)
-        count += count_tier_owners(policy, now, is_old=tier.is_old).get(node_id, 0)
+        count += count_owners_by_age(policy, now)[tier.is_old].get(node_id, 0)
     if not count:
         return text
     return f"{text}, so {count:,} of its copies {'is' if count == 1 else 'are'} misplaced; {consequence}"

@@ -438,7 +438,6 @@ class AbortPlan(Command):
     """
 
     NAME: ClassVar[str] = "abort plan"
-    KEPT_IN_LEDGER: ClassVar[bool] = True
 
     plan_id: int
     reason: str = ""
@@ -457,7 +456,8 @@ class AbortPlan(Command):
             if before is not None and node.state == state != before:
                 set_node_state(builder, node, before)
         transaction = _change_state(builder, plan, after, context.now, note=self.reason)
-        return replace(transaction, notices=tuple(describe_return_of_moves(snapshot, plan, context.now)))
+        notices = describe_return_of_moves(snapshot, plan, context.now)
+        return replace(transaction, notices=tuple(notices), lasting=_is_kept_in_ledger(plan))
 
 
 _MAX_SUBJECTS_WITH_REPORTS = 16

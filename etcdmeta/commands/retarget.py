@@ -14,7 +14,7 @@ from etcdmeta.commands.shard import ShardEdit
 from etcdmeta.errors import InvalidInput, MoveBlocked, PlanConflict
 from etcdmeta.model.moves import nodes_in_active_moves
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, PlanKind, PlanState
-from etcdmeta.model.retargeting import RetargetCause, find_giving_up, find_retargeting
+from etcdmeta.model.retargeting import RetargetCause, find_giving_up, find_lost_nodes, find_retargeting
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.records import keys
@@ -63,6 +63,8 @@ class RetargetMoves(Command):
         nodes: set[int] = set()
         failing: set[int] = set()
         absent = {node.id for node in snapshot.nodes() if not snapshot.capabilities(node.id).is_reachable}
+        if is_tiering:  # Its moves are also given up for other reasons, and that must not cost a complete copy.
+            absent &= find_lost_nodes(snapshot, context.now)
         builder = TransactionBuilder().require_unchanged_range(*keys.PLANS_RANGE, snapshot.revision)
         edits: dict[int, ShardEdit] = {}
         for number, target in dict(self.targets).items():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import Final
 
 from etcdmeta.commands.node_selector_notices import describe_sizes
@@ -31,12 +31,10 @@ def describe_tiering(
         return []
     name = format_policy(database, settings.name)
     before = None if existing is None else existing.record
-    is_new_rule = before is None or (before.move_after, before.move_to) != (settings.move_after, settings.move_to)
-    if _expires_before_move(settings):
-        was_known = before is not None and not is_new_rule and _expires_before_move(before)
-        return [] if was_known else [_describe_early_expiry(name, settings)]
-    if not is_new_rule:
+    if before is not None and _has_same_effect(before, settings):
         return []
+    if _expires_before_move(settings):
+        return [_describe_early_expiry(name, settings)]
     notices = [] if existing is None else [_describe_extent(existing, name, settings, now)]
     if not settings.node_selector:
         notices.append(f"new groups of {name} use all nodes, also those for old shards; --nodes keeps them off those")
@@ -47,6 +45,12 @@ def describe_tiering(
             "tiering, and can send an old shard to any node if its target fails, so upgrade all nodes"
         )
     return notices
+
+
+def _has_same_effect(before: RetentionPolicy, after: RetentionPolicy) -> bool:
+    """Whether the rule is the same, and no new duration makes its moves begin or end."""
+    is_same_rule = (before.move_after, before.move_to) == (after.move_after, after.move_to)
+    return is_same_rule and _expires_before_move(before) == _expires_before_move(after)
 
 
 def _expires_before_move(settings: RetentionPolicy) -> bool:
@@ -73,7 +77,7 @@ def _describe_extent(policy: PolicyView, name: str, settings: RetentionPolicy, n
     copies = [size for shard, size in zip(due, sizes, strict=True) for _ in range(_count_moves(shard, targets))]
     if not copies:
         return f"{pluralize(len(due), 'shard')} of {name} should move now, but no matching node is free"
-    fit = _describe_fit(snapshot, targets, copies, one_copy=sum(filter(None, sizes)))
+    fit = _describe_fit(snapshot, _count_takeable_bytes(due, sizes, targets), copies)
     return (
         f"{pluralize(len(copies), 'copy', 'copies')} of {name} ({describe_sizes(copies)}) will move to "
         f"{show_node_selector(settings.move_to)}, beginning in about {TIERING_DELAY.influxql()}; {fit}"
@@ -90,18 +94,30 @@ def _find_size(snapshot: Snapshot, shard: DueShard) -> int | None:
     return max((size for size in sizes if size is not None), default=None)
 
 
-def _describe_fit(snapshot: Snapshot, targets: Set[int], copies: Sequence[int | None], *, one_copy: int) -> str:
-    """Returns whether the targets have room for copies of these sizes. ``one_copy``: the bytes of their shards."""
-    disks = {node_id: snapshot.disk_usage(node_id) for node_id in sorted(targets)}
-    if unreported := [node_id for node_id, disk in disks.items() if disk is None]:
+def _count_takeable_bytes(due: Sequence[DueShard], sizes: Sequence[int | None], targets: Set[int]) -> dict[int, int]:
+    """Returns for each target the known bytes of the shards that it does not own. It can take one copy of each."""
+    takeable = dict.fromkeys(sorted(targets), sum(filter(None, sizes)))
+    for shard, size in zip(due, sizes, strict=True):
+        for node_id in targets & shard.owners:
+            takeable[node_id] -= size or 0
+    return takeable
+
+
+def _describe_fit(snapshot: Snapshot, takeable: Mapping[int, int], copies: Sequence[int | None]) -> str:
+    """Returns whether the targets have room for copies of these sizes. ``takeable``: see `_count_takeable_bytes`."""
+    rooms = {
+        node_id: max(0, int(LOW_WATERMARK * disk.total_bytes) - disk.used_bytes)
+        for node_id in takeable
+        if (disk := snapshot.disk_usage(node_id))
+    }
+    if unreported := takeable.keys() - rooms.keys():
         return f"whether they fit is unknown, because the free space on {name_nodes(unreported)} is not reported"
-    rooms = [max(0, int(LOW_WATERMARK * disk.total_bytes) - disk.used_bytes) for disk in filter(None, disks.values())]
-    # A node takes at most one copy of each shard, so a large disk cannot make up for a small one.
-    missing = sum(filter(None, copies)) - sum(min(room, one_copy) for room in rooms)
-    limit = f"up to {100 * LOW_WATERMARK:.0f} % of the disks of {name_nodes(disks)}"
+    # A large disk cannot make up for a small one, because it takes no second copy of a shard.
+    missing = sum(filter(None, copies)) - sum(min(room, takeable[node_id]) for node_id, room in rooms.items())
+    limit = f"up to {100 * LOW_WATERMARK:.0f} % of the disks of {name_nodes(rooms)}"
     if missing > 0:
         return f"they do not fit: {format_size(missing)} are missing {limit}, and the copies without room will stay"
-    free = f"{format_size(sum(rooms))} are free {limit}"
+    free = f"{format_size(sum(rooms.values()))} are free {limit}"
     return f"whether they fit is unknown: {free}" if None in copies else f"they fit: {free}"
 
 

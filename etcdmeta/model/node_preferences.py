@@ -59,15 +59,15 @@ def find_young_groups(policy: PolicyView, now: int, settings: RetentionPolicy | 
     return policy.group_ids_ending_after(now - settings.move_after) if settings.has_tiering else policy.group_ids()
 
 
-def count_tier_owners(policy: PolicyView, now: int, *, is_old: bool) -> Mapping[int, int]:
-    """Returns how many shards of one tier each node owns. This reads no old group, because most groups are old."""
+def count_owners_by_age(policy: PolicyView, now: int) -> dict[bool, Mapping[int, int]]:
+    """Returns for each of `list_ages` how many shards each node owns. This reads no old group, because most are old."""
     snapshot = policy.snapshot
     total = snapshot.owner_counts_by_policy().get((policy.database.id, policy.id), {})
     if not policy.record.has_tiering:
-        return {} if is_old else total
+        return {False: total}
     rows = (snapshot.tables.groups[group_id] for group_id in find_young_groups(policy, now))
     young = snapshot.decoder.count_owners(value for value, *_ in rows)
-    return Counter(total) - Counter(young) if is_old else young
+    return {False: young, True: Counter(total) - Counter(young)}
 
 
 def count_owners_by_pool(
@@ -77,8 +77,7 @@ def count_owners_by_pool(
     counts = defaultdict[Unmatched, Counter[int]](Counter)
     counts[ALL_MATCH].update(snapshot.owner_counts())
     for policy in snapshot.policies_with_node_selector():
-        for is_old in list_ages(policy.record):
-            owners = count_tier_owners(policy, now, is_old=is_old)
+        for is_old, owners in count_owners_by_age(policy, now).items():
             counts[ALL_MATCH].subtract(owners)
             counts[preferences.find_unmatched(policy.record, is_old=is_old)].update(owners)
     return counts

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 
 from etcdmeta.model.clocks import find_reported_time
 from etcdmeta.model.entities import ZONE_LABEL, Node, Zone
-from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched, count_tier_owners, list_ages
+from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched, count_owners_by_age
 from etcdmeta.model.snapshot import Snapshot
 
 K = TypeVar("K")
@@ -58,8 +58,7 @@ def find_shares(
     shares = dict.fromkeys(weights, 0.0)
     for database_id, policy_id in snapshot.owner_counts_by_policy():
         policy = snapshot.database_by_id(database_id).policy_by_id(policy_id)
-        for is_old in list_ages(policy.record):
-            owners = count_tier_owners(policy, now, is_old=is_old)
+        for is_old, owners in count_owners_by_age(policy, now).items():
             unmatched = preferences.find_unmatched(policy.record, is_old=is_old)
             if weights.keys() - unmatched:
                 owner_counts[max(1, policy.replicas), unmatched] += sum(owners.values())

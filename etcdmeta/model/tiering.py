@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from etcdmeta.model.durations import DAY, MINUTE, Duration
 from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.max_size import GroupSize, measure_usage
-from etcdmeta.model.node_preferences import NodePreferences, count_tier_owners
+from etcdmeta.model.node_preferences import NodePreferences, count_owners_by_age
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.timeindex import Span
@@ -44,8 +44,10 @@ def find_due_shards(policy: PolicyView, now: int, settings: RetentionPolicy | No
     if not rule.has_tiering:
         return []
     unmatched = NodePreferences(snapshot.nodes()).find_unmatched(rule, is_old=True)
-    if settings is None and unmatched.isdisjoint(count_tier_owners(policy, now, is_old=True)):
-        return []  # This is the usual case, and it reads none of the old groups.
+    if settings is None:
+        owners_of_old_shards = count_owners_by_age(policy, now)[True]
+        if unmatched.isdisjoint(owners_of_old_shards):
+            return []  # This is the usual case, and it reads none of the old groups.
     due = []
     for span in _find_moving_groups(policy, rule, now):
         value, *_ = snapshot.tables.groups[span.id]

@@ -16,7 +16,7 @@ from etcdmeta.placement.obstacles import find_obstacles
 
 MAX_SHARDS_PER_PLAN: Final = 100
 MAX_BLOCKED_PLANS: Final = 3
-"""With so many of one kind, a service starts no plan that would be blocked, too."""
+"""With so many of its own, ``repair`` sends no further shards to the nodes that block them, and ``tiering`` waits."""
 
 
 def find_absent_nodes(snapshot: Snapshot) -> set[int]:

@@ -8,22 +8,27 @@ from typing import Final, NamedTuple
 
 from etcdmeta.model.disks import LOW_WATERMARK
 from etcdmeta.model.durations import HOUR
+from etcdmeta.model.health import is_copy_advancing
 from etcdmeta.model.labels import show_node_selector
 from etcdmeta.model.names import format_policy, name_nodes, pluralize
 from etcdmeta.model.node_preferences import NodePreferences
-from etcdmeta.model.plans import PlanKind, PlanState
+from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.tiering import TIERING_DELAY, DueShard, find_due_shards
-from etcdmeta.placement.active_plans import ActivePlanChanges
-from etcdmeta.placement.automatic_plans import MAX_SHARDS_PER_PLAN, EarlierPlans, describe_outage, find_earlier_plans
-from etcdmeta.placement.misplaced_copies import MISPLACED_OWNER_STAYS, NO_MATCHING_NODE, NO_ROOM_ON_MATCHING_NODES
-from etcdmeta.placement.tiering import NEEDS_REPAIR, plan_tiering
+from etcdmeta.placement.automatic_plans import EarlierPlans, describe_outage, find_earlier_plans
+from etcdmeta.placement.misplaced_copies import NO_MATCHING_NODE, NO_ROOM_ON_MATCHING_NODES
+from etcdmeta.placement.obstacles import find_obstacles
+from etcdmeta.placement.tiering import NEEDS_REPAIR, OWNER_IS_EXPECTED_TO_GO, find_planned_shards, plan_tiering
 
 OVERDUE_AFTER: Final = HOUR
 """How long after its group has become old a shard may still be on its way."""
+STALLED_AFTER: Final = HOUR
+"""Overdue shards are stuck if the plan or the owners for which they wait have not changed for so long."""
 _MAX_NAMED_POLICIES: Final = 3
-_LASTING_REASONS: Final = (NEEDS_REPAIR, NO_MATCHING_NODE, NO_ROOM_ON_MATCHING_NODES, MISPLACED_OWNER_STAYS)
-"""The planner's other reasons pass by themselves, or belong to another plan."""
+_MAX_PLANNED_SHARDS: Final = 1000
+"""For all policies together. A new rule can make all shards overdue, and the oldest ones suffice for the cause."""
+_LASTING_REASONS: Final = (NEEDS_REPAIR, NO_MATCHING_NODE, NO_ROOM_ON_MATCHING_NODES, OWNER_IS_EXPECTED_TO_GO)
+"""The planner's other reasons usually pass by themselves, or belong to another plan."""
 
 
 class OverdueMoves(NamedTuple):
@@ -60,25 +65,34 @@ def _find_overdue_shards(policy: PolicyView, now: int) -> list[DueShard]:
     return [shard for shard in find_due_shards(policy, now) if shard.old_since + OVERDUE_AFTER <= now]
 
 
+class _Cause(NamedTuple):
+    """Why shards are overdue, with the way out. For ``is_stuck``, see `OverdueMoves`."""
+
+    text: str
+    is_stuck: bool = True
+
+
 class _Causes:
     """Finds the cause for each policy. ``overdue`` has the overdue shards of each."""
 
     def __init__(self, snapshot: Snapshot, overdue: Sequence[Sequence[DueShard]], now: int) -> None:
-        self._snapshot = snapshot
+        self._snapshot, self._now = snapshot, now
         self._plans = find_earlier_plans(snapshot, PlanKind.TIERING, now)
-        self._busy_shards = ActivePlanChanges(snapshot).busy_shards
-        self._of_cluster = _describe_halt(snapshot, self._plans, now)
+        self._plan_of_shard = find_planned_shards(snapshot)
+        self._causes_of_plans: dict[int, _Cause] = {}
+        self._halt = _describe_halt(snapshot, self._plans, now)
         self._left_out: Mapping[int, str] = {}
-        if not self._of_cluster:
-            # A new rule can make all shards overdue. The later ones get their turn when these have moved.
-            oldest = [shard.id for shards in overdue for shard in shards[:MAX_SHARDS_PER_PLAN]]
+        if not self._halt:
+            count = max(1, _MAX_PLANNED_SHARDS // len(overdue))
+            oldest = [shard.id for shards in overdue for shard in shards[:count]]
             self._left_out = dict(plan_tiering(snapshot, oldest, now).left_out)
 
     def describe(self, policy: PolicyView, shards: Sequence[DueShard]) -> OverdueMoves:
-        obstacle = self._of_cluster or self._describe_reason(policy, shards) or self._describe_stopped_plan(shards)
+        obstacle = self._halt or self._describe_reason(policy, shards)
+        cause = _Cause(obstacle) if obstacle else self._find_wait(shards)
         subject = f"{pluralize(len(shards), 'shard')} of {format_policy(policy.database.name, policy.name)}"
-        problem = f"the move of {subject} to {show_node_selector(policy.move_to)} is overdue"
-        return OverdueMoves(f"{problem}: {obstacle or self._describe_wait(shards)}", len(shards), bool(obstacle))
+        text = f"the move of {subject} to {show_node_selector(policy.move_to)} is overdue: {cause.text}"
+        return OverdueMoves(text, len(shards), cause.is_stuck)
 
     def _describe_reason(self, policy: PolicyView, shards: Sequence[DueShard]) -> str:
         """Returns the most frequent reason for which the planner leaves out these shards, or ""."""
@@ -90,7 +104,7 @@ class _Causes:
         explain = f"`etcdmeta shard explain {example}`"
         if reason == NEEDS_REPAIR:
             return f"a copy is lost or missing, and a repair comes first; see {explain}"
-        if reason == MISPLACED_OWNER_STAYS:
+        if reason == OWNER_IS_EXPECTED_TO_GO:
             return f"a copy is on a node that is draining or in maintenance; see {explain}"
         if reason == NO_ROOM_ON_MATCHING_NODES:
             return (
@@ -99,29 +113,47 @@ class _Causes:
             )
         return _describe_lack_of_nodes(policy, explain)
 
-    def _describe_stopped_plan(self, shards: Sequence[DueShard]) -> str:
-        """Returns a text if one of these shards belongs to a plan that is paused, or to a blocked one of this kind."""
-        blocked = {plan.id for plan in self._plans.blocked}
-        for plan_id in self._list_plans_of(shards):
-            if plan_id in blocked:
-                return _describe_blocked(plan_id)
-            if self._snapshot.plan(plan_id).state == PlanState.PAUSED:
-                return _describe_paused(plan_id)
-        return ""
-
-    def _describe_wait(self, shards: Sequence[DueShard]) -> str:
-        plan_ids = self._list_plans_of(shards)
+    def _find_wait(self, shards: Sequence[DueShard]) -> _Cause:
+        """Returns what these shards wait for, without a lasting reason of the planner. A stuck wait comes first."""
+        plan_ids = sorted({self._plan_of_shard[shard.id] for shard in shards if shard.id in self._plan_of_shard})
         if self._plans.awaited is not None:
             plan_ids.append(self._plans.awaited.id)
-        if plan_ids:
-            return f"plan {plan_ids[0]} has not ended yet; see `etcdmeta plan show {plan_ids[0]}`"
-        return (
-            f"the service tiering has not started a plan yet; if that lasts much longer than "
+        waits = [self._find_wait_for_plan(plan_id) for plan_id in plan_ids]
+        unplanned = (shard.id for shard in shards if shard.id not in self._plan_of_shard)
+        waits += [self._find_wait_for_owners(shard_id) for shard_id in unplanned if shard_id in self._left_out]
+        no_plan = (
+            "the service tiering has not started a plan yet; if that lasts much longer than "
             f"{TIERING_DELAY.influxql()}, see `etcdmeta agent status`"
         )
+        return max(waits, key=lambda wait: wait.is_stuck, default=_Cause(no_plan, is_stuck=False))
 
-    def _list_plans_of(self, shards: Sequence[DueShard]) -> list[int]:
-        return sorted({self._busy_shards[shard.id] for shard in shards if shard.id in self._busy_shards})
+    def _find_wait_for_owners(self, shard_id: int) -> _Cause:
+        text = f"{self._left_out[shard_id]}; see `etcdmeta shard explain {shard_id}`"
+        return _Cause(text, is_stuck=not self._has_changed_lately(shard_id))
+
+    def _find_wait_for_plan(self, plan_id: int) -> _Cause:
+        if plan_id not in self._causes_of_plans:  # The shards of many policies can wait for one plan.
+            self._causes_of_plans[plan_id] = self._assess_plan(self._snapshot.plan(plan_id))
+        return self._causes_of_plans[plan_id]
+
+    def _assess_plan(self, plan: MovePlan) -> _Cause:
+        snapshot, show = self._snapshot, f"`etcdmeta plan show {plan.id}`"
+        if plan.state == PlanState.PAUSED:
+            return _Cause(_describe_paused(plan.id))
+        if find_obstacles(snapshot, plan, self._now):
+            return _Cause(_describe_blocked(plan.id))
+        is_new = self._now - plan.changed_at < STALLED_AFTER
+        if is_new or any(self._has_changed_lately(move.shard_id) for move in snapshot.plan_moves(plan.id)):
+            return _Cause(f"plan {plan.id} has not ended yet; see {show}", is_stuck=False)
+        return _Cause(f"plan {plan.id} has made no progress for an hour; see {show} and `etcdmeta agent status`")
+
+    def _has_changed_lately(self, shard_id: int) -> bool:
+        """Whether an owner of the shard has got its status within `STALLED_AFTER`, or its copy advances."""
+        shard = self._snapshot.find_shard(shard_id)
+        return shard is not None and any(
+            self._now - (owner.since or 0) < STALLED_AFTER or is_copy_advancing(self._snapshot, shard, owner, self._now)
+            for owner in shard.owners
+        )
 
 
 def _describe_halt(snapshot: Snapshot, plans: EarlierPlans, now: int) -> str:

@@ -117,7 +117,6 @@ def find_snapshot_warnings(snapshot: Snapshot, now: int) -> Iterator[str]:
     from etcdmeta.commands.max_size_notices import warn_of_max_sizes
     from etcdmeta.commands.shard_size_notices import warn_of_shard_sizes
     from etcdmeta.model.expiry import classify_expired
-    from etcdmeta.placement.overdue_moves import find_overdue_moves
     from etcdmeta.services.retention import cap_reached_message, max_groups_per_pass
 
     is_read_only = snapshot.cluster is not None and snapshot.cluster.read_only and not snapshot.has_unaccepted_restore
@@ -134,4 +133,3 @@ def find_snapshot_warnings(snapshot: Snapshot, now: int) -> Iterator[str]:
         yield cap_reached_message(left, most)
     yield from warn_of_shard_sizes(snapshot, now)
     yield from warn_of_max_sizes(snapshot, now)
-    yield from (overdue.text for overdue in find_overdue_moves(snapshot, now) if overdue.is_stuck)

@@ -175,8 +175,8 @@ def explain_misplaced(snapshot: Snapshot, status: ShardStatus, now: int) -> Iter
         return
     if is_old:
         yield (
-            "The service tiering moves such a copy when all owners are active on nodes that are up, and its own node "
-            "is neither draining nor in maintenance."
+            "The service tiering moves such a copy when all owners are active on nodes that work, and that are "
+            "neither draining nor in maintenance."
         )
     elif not all(_can_move(snapshot, owner) for owner in misplaced):
         yield "A rebalance moves only active copies, from nodes that are up and not draining."

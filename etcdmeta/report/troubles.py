@@ -283,11 +283,10 @@ def _node_selectors(facts: Facts) -> Iterator[Trouble]:
         yield Trouble(TroubleKind.PLACEMENT, Health.OK, words)
 
 
-def _waiting_moves(facts: Facts) -> Iterator[Trouble]:
-    """Names old shards that only wait for their plan, as after a new rule. `check` warns of those that are stuck."""
+def _overdue_moves(facts: Facts) -> Iterator[Trouble]:
+    """Names the old shards that have not moved. Only those that are stuck are a risk, of which `check` warns."""
     for overdue in find_overdue_moves(facts.snapshot, facts.now) if facts.health else ():
-        if not overdue.is_stuck:
-            yield Trouble(TroubleKind.PLACEMENT, Health.OK, overdue.text)
+        yield Trouble(TroubleKind.RISK if overdue.is_stuck else TroubleKind.PLACEMENT, Health.OK, overdue.text)
 
 
 def _underused_nodes(facts: Facts) -> Iterator[Trouble]:
@@ -410,7 +409,7 @@ _FINDERS = (
     _plans,
     _jobs,
     _node_selectors,
-    _waiting_moves,
+    _overdue_moves,
     _idle_nodes,
     _underused_nodes,
     _warnings,

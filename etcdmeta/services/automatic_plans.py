@@ -8,8 +8,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Hashable
 
+from etcdmeta.commands.base import require_readable_range
 from etcdmeta.commands.plan import StartPlan
 from etcdmeta.placement.layout import PlanDraft
+from etcdmeta.records import keys
 from etcdmeta.services.base import PassContext
 from etcdmeta.store.command_methods import proposal_command
 
@@ -55,6 +57,8 @@ class Delays:
 
 def start_plan(context: PassContext, draft: PlanDraft, reason: str) -> int:
     """Stores the draft and starts it, both as the leader. Logs its warnings, and returns the id of the plan."""
+    # `StartPlan` would refuse it for the same reason, and each pass would leave a plan behind.
+    require_readable_range(context.store.latest(), *keys.PLANS_RANGE, "cannot check whether a new plan has conflicts")
     create = proposal_command(draft, context.store.actor, reason=reason)
     plan_id = int(context.store.execute(create, fence=context.require_fence()).result["plan_id"])
     for notice in context.store.execute(StartPlan(plan_id=plan_id), fence=context.require_fence()).notices:

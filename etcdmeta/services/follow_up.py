@@ -17,6 +17,7 @@ from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import PlanDraft, plan_decommission, plan_replacement
+from etcdmeta.placement.active_plans import ActivePlanChanges
 from etcdmeta.store import Fence, MetaStore
 
 log = logging.getLogger(__name__)
@@ -70,6 +71,8 @@ def follow_up_before_end(store: MetaStore, plan: MovePlan, fence: Fence | None) 
     """
     if plan.state != PlanState.RUNNING:
         return None
+    if tiering := _find_tiering_in_the_way(store.latest(), plan):
+        return tiering
     alike = _find_alike(store.latest(), plan)
     is_follow_up = any(other.id < plan.id and other.is_active for other in alike)
     was_aborted = any(
@@ -101,6 +104,20 @@ def _find_alike(snapshot: Snapshot, plan: MovePlan) -> list[MovePlan]:
         return []
     started = (other for other in snapshot.plans() if other.prior_states)
     return [other for other in started if other.id != plan.id and purpose(other) == purpose(plan)]
+
+
+def _find_tiering_in_the_way(snapshot: Snapshot, plan: MovePlan) -> MovePlan | None:
+    """An active plan of the service ``tiering`` with shards that this plan must still take off its nodes.
+
+    No operator has started it, so the drain waits for it, instead of ending without these shards.
+    """
+    if plan.kind not in _DRAINING_KINDS:
+        return None
+    for shard_id, plan_id in ActivePlanChanges(snapshot).busy_shards.items():
+        other = snapshot.plan(plan_id)
+        if other.kind == PlanKind.TIERING and any(map(snapshot.shard(shard_id).owner, plan.subjects)):
+            return other
+    return None
 
 
 def _plan_again(snapshot: Snapshot, plan: MovePlan, zone_label: str, now: int) -> PlanDraft | None:

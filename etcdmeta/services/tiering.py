@@ -8,7 +8,7 @@ Without such a policy it does nothing. It is as careful as the automatic repair:
 - It makes only the copies that fit on the disks. The others follow when there is room.
 - Nothing moves while more than a third of the nodes are down or unreachable, or the cluster is held or read-only.
 
-Each pass also gives up the moves that are in the way of a repair, or that the policy no longer wants.
+Each pass also gives up the moves that are in the way of a repair or a drain, or that the policy no longer wants.
 """
 
 from __future__ import annotations
@@ -24,10 +24,9 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tiering import TIERING_DELAY, find_due_shards
-from etcdmeta.placement.active_plans import ActivePlanChanges
 from etcdmeta.placement.automatic_plans import MAX_SHARDS_PER_PLAN, describe_outage, find_earlier_plans
 from etcdmeta.placement.overdue_moves import find_overdue_moves
-from etcdmeta.placement.tiering import find_moves_to_give_up, plan_tiering
+from etcdmeta.placement.tiering import find_moves_to_give_up, find_planned_shards, plan_tiering
 from etcdmeta.services.automatic_plans import Delays, start_plan
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
 
@@ -81,19 +80,19 @@ class TieringService(ClusterService):
         draft = plan_tiering(snapshot, ready, now, max_shards=self._max_shards)
         if not draft.moves:
             return ""
+        plan_id = start_plan(context, draft, "old shards (automatic move)")
         shard_ids = {move.shard_id for move in draft.moves}
         for shard_id in shard_ids:
             self._delays.restart(shard_id)  # If its move is given up or aborted, it is not tried again at once.
-        plan_id = start_plan(context, draft, "old shards (automatic move)")
         moves, shards = pluralize(len(draft.moves), "move"), pluralize(len(shard_ids), "old shard")
         return f"started plan {plan_id}: {moves} of {shards}"
 
 
 def _list_unplanned_shards(snapshot: Snapshot, now: int) -> list[int]:
-    """Returns the ids of the due shards that no active plan moves. Those that have been old longest come first."""
+    """Returns the ids of the due shards that are part of no active plan. Those that became old first come first."""
     due = [shard for policy in snapshot.policies_with_tiering() for shard in find_due_shards(policy, now)]
-    busy_shards = ActivePlanChanges(snapshot).busy_shards if due else {}
-    return [shard.id for shard in sorted(due, key=lambda shard: shard.old_since) if shard.id not in busy_shards]
+    planned = find_planned_shards(snapshot) if due else {}
+    return [shard.id for shard in sorted(due, key=lambda shard: shard.old_since) if shard.id not in planned]
 
 
 def _tidy_plan(context: PassContext, plan: MovePlan) -> int:

@@ -125,6 +125,25 @@ def test_a_new_rule_says_how_many_bytes_will_move_and_whether_they_fit(sizes, us
 
 
 @pytest.mark.parametrize(
+    ("owners", "sizes", "used"),
+    [
+        ([[1, 3], [1, 3]], {10: 100, 20: 100}, [200, 850]),
+        ([[1, 3], [1, 4]], {10: 100, 20: 100}, [0, 850]),
+    ],
+    ids=["the node with room owns them", "the node with room owns one"],
+)
+def test_room_on_a_node_that_owns_the_shard_already_does_not_make_its_other_copy_fit(owners, sizes, used):
+    cluster = make_cluster()
+    cluster.add_shards(*owners)
+    cluster.report_sizes(sizes)
+    for node, used_bytes in enumerate(used, 3):
+        cluster.report_disk(node, used_bytes, database=0)
+    notices = say(cluster, **RULE)
+    assert len(cluster.plan().moves) < 2
+    assert "they do not fit" in notices
+
+
+@pytest.mark.parametrize(
     ("disks", "day", "texts"),
     [
         ("sshh", -7, ["no copy of metrics.autogen has to move yet"]),
@@ -176,6 +195,16 @@ def test_a_duration_that_leaves_no_time_for_the_move_is_named_once():
     assert warning not in say(cluster, shards_per_group=2)
     assert warning not in say(cluster, duration=Duration(9 * DAY))
     assert warning in say(cluster, duration=Duration(WEEK))
+
+
+def test_a_longer_duration_that_lets_the_moves_begin_says_what_will_move():
+    cluster = make_cluster()
+    cluster.add_shard(1, 2, day=-8)
+    alter(cluster, duration=Duration(8 * DAY), **RULE)
+    assert cluster.list_due_shards() == []
+    notices = say(cluster, duration=Duration(30 * DAY))
+    assert cluster.list_due_shards() != []
+    assert "2 copies of metrics.autogen (size unknown) will move" in notices
 
 
 @pytest.mark.parametrize("settings", [OFF, {"move_after": Duration(30 * DAY)}], ids=["off", "later"])

@@ -2,13 +2,16 @@
 
 import pytest
 
-from etcdmeta.commands.plan import PausePlan
+from etcdmeta.commands.plan import AdvanceMove, PausePlan
 from etcdmeta.model.durations import DAY, HOUR, WEEK, Duration
 from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.placement import PlanDraft
 from etcdmeta.placement.overdue_moves import find_overdue_moves
 from etcdmeta.records import keys
-from etcdmeta.report.health_check import find_snapshot_warnings
+from etcdmeta.report.cluster_health import ClusterHealth
+from etcdmeta.report.troubles import find_health_troubles
+from etcdmeta.report.verdicts import TroubleKind
+from tests.cli.commands.test_health import CURRENT, ONE
 from tests.commands.conftest import MONDAY
 from tests.model.snapshots import make_group
 from tests.placement.disks import NOON
@@ -21,6 +24,13 @@ def make_cluster():
     cluster = TieredCluster("sssshh", replicas=2)
     cluster.add_shards([1, 2])
     return cluster
+
+
+def list_risks(cluster):
+    """Returns the warnings that make `check` fail."""
+    health = ClusterHealth(ONE, CURRENT)
+    troubles = find_health_troubles(health, cluster.snapshot, NOON)
+    return [trouble.words for trouble in troubles if trouble.kind is TroubleKind.RISK]
 
 
 def change_cluster(cluster, **fields):
@@ -103,7 +113,7 @@ def test_a_move_that_is_stuck_is_a_warning_with_its_cause(cause):
     (overdue,) = find_overdue_moves(cluster.snapshot, NOON)
     assert cause in overdue.text
     assert overdue.is_stuck
-    assert overdue.text in find_snapshot_warnings(cluster.snapshot, NOON)
+    assert list_risks(cluster) == [overdue.text]
 
 
 def test_three_blocked_plans_are_the_cause_also_for_the_shards_of_another_policy():
@@ -128,7 +138,27 @@ def test_shards_that_only_wait_for_their_plan_are_not_stuck():
     (during,) = find_overdue_moves(cluster.snapshot, NOON)
     assert "plan 1 has not ended yet" in during.text
     assert (before.is_stuck, during.is_stuck, during.shards) == (False, False, 2)
-    assert list(find_snapshot_warnings(cluster.snapshot, NOON)) == []
+    assert list_risks(cluster) == []
+
+
+@pytest.mark.parametrize(("copy_began", "is_stuck"), [(None, True), (NOON, True), (NOON + 1, False)])
+def test_a_plan_is_stuck_after_an_hour_without_progress(copy_began, is_stuck):
+    cluster = make_cluster()
+    cluster.start(cluster.plan())
+    if copy_began:
+        cluster.now = copy_began
+        cluster.run(AdvanceMove(plan_id=1, number=0))
+    (overdue,) = find_overdue_moves(cluster.snapshot, NOON + HOUR)
+    assert (overdue.is_stuck, "has made no progress" in overdue.text) == (is_stuck, is_stuck)
+
+
+@pytest.mark.parametrize(("since", "is_stuck"), [(NOON - HOUR, True), (NOON - HOUR + 1, False)])
+def test_an_owner_that_keeps_leaving_is_named_as_the_cause(since, is_stuck):
+    cluster = TieredCluster("ssshh", replicas=2)
+    cluster.add_shards([1, 2, owner(3, "leaving", since=since)])
+    (overdue,) = find_overdue_moves(cluster.snapshot, NOON)
+    assert overdue.text.endswith("an owner is copying, catching up or leaving; see `etcdmeta shard explain 10`")
+    assert overdue.is_stuck == is_stuck
 
 
 def test_of_many_policies_the_stuck_ones_are_named_first_and_the_rest_is_counted():

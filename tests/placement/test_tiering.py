@@ -19,8 +19,8 @@ from etcdmeta.placement import (
     plan_replacement,
     plan_replication,
 )
-from etcdmeta.placement.misplaced_copies import MISPLACED_OWNER_STAYS, NO_MATCHING_NODE, NO_ROOM_ON_MATCHING_NODES
-from etcdmeta.placement.tiering import NEEDS_REPAIR, OWNER_IS_BUSY, plan_tiering
+from etcdmeta.placement.misplaced_copies import NO_MATCHING_NODE, NO_ROOM_ON_MATCHING_NODES
+from etcdmeta.placement.tiering import NEEDS_REPAIR, OWNER_IS_BUSY, OWNER_IS_EXPECTED_TO_GO, plan_tiering
 from tests.commands.conftest import MONDAY
 from tests.placement.disks import NOON
 from tests.placement.mixed_cluster import TieredCluster
@@ -216,12 +216,12 @@ def test_a_node_in_trouble_gets_no_copy_and_no_fast_node_takes_its_place(trouble
 
 
 @pytest.mark.parametrize("trouble", ["draining", "maintenance"])
-def test_a_copy_stays_on_a_node_that_an_operator_works_on(trouble):
+def test_a_shard_stays_while_an_operator_works_on_one_of_its_nodes(trouble):
     cluster = TieredCluster("sshh", replicas=2)
     cluster.add_shards([1, 2])
     TROUBLES[trouble](cluster, 1)
     draft = cluster.plan()
-    assert ([move.from_node for move in draft.moves], dict(draft.left_out)) == ([2], {10: MISPLACED_OWNER_STAYS})
+    assert ([move.from_node for move in draft.moves], dict(draft.left_out)) == ([], {10: OWNER_IS_EXPECTED_TO_GO})
 
 
 @pytest.mark.parametrize(

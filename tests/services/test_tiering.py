@@ -11,11 +11,12 @@ from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.plan import AdvanceMove
 from etcdmeta.commands.shard import FailOwner
 from etcdmeta.commands.sizes import ReportSizes
-from etcdmeta.errors import Fenced
+from etcdmeta.errors import Fenced, RecordUnreadable
 from etcdmeta.model.durations import DAY, HOUR, Duration
-from etcdmeta.model.entities import DiskUsage, Liveness
+from etcdmeta.model.entities import DiskUsage, Liveness, StorageProblem, StorageProblemKind
 from etcdmeta.model.moves import move_state
 from etcdmeta.model.plans import Move, PlanKind, PlanLimits
+from etcdmeta.placement import plan_decommission
 from etcdmeta.placement.obstacles import find_blocked_plans
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -102,6 +103,11 @@ class Tiers(Scene):
         self.store.execute_all(list(ReportSizes.split(1, self.store.latest().position.epoch, [0], {1: 100})))
         disk = DiskUsage(used_bytes=1000 - free, free_bytes=free)
         liveness = Liveness(node_id=node, instance=node, since=1, disk=disk)
+        self.world.put_record(keys.liveness(node), encode_record(liveness))
+
+    def lose_disk(self, node):
+        problem = StorageProblem(kind=StorageProblemKind.MISSING, since=1)
+        liveness = Liveness(node_id=node, instance=node, since=1, storage_problems=(problem,))
         self.world.put_record(keys.liveness(node), encode_record(liveness))
 
     def set_held(self, is_held):
@@ -276,6 +282,65 @@ def test_a_blocked_plan_does_not_hold_up_other_shards_but_three_do(make_tiers):
     assert tiers.tier().startswith("started plan 4:")
 
 
+@local_and_etcd
+def test_no_plan_is_stored_that_could_not_start(tiers):
+    tiers.world.put_record(keys.plan(7), b"\xff")
+    with pytest.raises(RecordUnreadable):
+        tiers.tier_with_delay()
+    assert not tiers.store.read_consistent().plans()
+
+
+@local_and_etcd
+def test_only_the_plans_of_operators_are_kept_in_the_history_for_years(tiers):
+    tiers.start()
+    tiers.store.abort_plan(1)
+    tiers.run()
+    start_plan(tiers.store, make_draft(Move(2, 1, 3)))
+    tiers.store.abort_plan(2)
+    tiers.run()
+    entries = [entry for entry in tiers.store.history() if entry.command.endswith(" plan")]
+    lasting = [(entry.result["plan_id"], entry.lasting) for entry in entries]
+    assert lasting == [(1, False)] * 4 + [(2, True)] * 4
+
+
+# --- Beside other plans
+
+
+@local_and_etcd
+def test_a_shard_that_an_active_plan_has_moved_waits_for_the_end_of_that_plan(tiers):
+    """Otherwise the finished move to the fast node would begin again, and the two plans would never end."""
+    tiers.start()
+    tiers.run()
+    start_plan(tiers.store, make_draft(Move(1, 5, 1), Move(2, 1, 3)))
+    tiers.full = {3}
+    tiers.run()
+    tiers.store.pause_plan(2)
+    assert tiers.get_owners() == active_on(1, 6)
+    assert tiers.tier_with_delay() == ""
+    assert "plan 2 is paused" in tiers.read_notes()
+    tiers.store.abort_plan(2)
+    tiers.run()
+    assert tiers.tier_with_delay().startswith("started plan 3:")
+
+
+@local_and_etcd
+@pytest.mark.parametrize("is_paused", [False, True], ids=["running", "paused"])
+def test_a_drain_ends_only_when_the_shards_of_such_a_plan_have_left_too(tiers, is_paused):
+    tiers.start()
+    if is_paused:
+        tiers.store.pause_plan(1)
+    else:
+        tiers.full = {5, 6}  # The plan must outlast the drain's own move.
+    start_plan(tiers.store, plan_decommission(tiers.store.latest(), [1], now=NOW))
+    tiers.run(seconds=1)
+    assert tiers.store.latest().plan(2).note.startswith("waits for plan 1")
+    assert tiers.tier() == ("gave up 2 moves" if is_paused else "")
+    tiers.full = set()
+    tiers.run(3)
+    snapshot = tiers.store.latest()
+    assert (snapshot.plan(2).state, snapshot.owner_counts().get(1, 0)) == ("done", 0)
+
+
 # --- Clocks
 
 
@@ -360,6 +425,29 @@ def test_after_the_loss_of_a_node_the_repair_comes_first_and_the_moves_follow(ti
     tiers.run()
     assert tiers.result() == active_on(5, 6)
     assert tiers.result(2).keys() < {1, 3, 4}
+
+
+@local_and_etcd
+@pytest.mark.parametrize("trouble", [Tiers.kill, Tiers.lose_disk])
+def test_a_complete_copy_that_cannot_be_read_stays_but_replaces_no_other(tiers, trouble):
+    tiers.start()
+    tiers.advance_to("leaving")
+    trouble(tiers, 5)
+    assert tiers.tier() == "gave up 2 moves"
+    tiers.run()
+    assert tiers.tier_with_delay() == ""
+    assert tiers.result() == active_on(1, 2, 5)
+    assert "a repair comes first" in tiers.read_notes()
+
+
+@local_and_etcd
+def test_a_move_to_a_node_that_has_lost_its_disk_is_given_up(tiers):
+    tiers.start()
+    tiers.advance_to("copying")
+    tiers.lose_disk(5)
+    assert tiers.tier() == "gave up 1 move"
+    tiers.run()
+    assert tiers.result() == active_on(1, 6)
 
 
 @local_and_etcd
