@@ -115,6 +115,8 @@ def test_only_weights_shard_counts_and_sizes_that_are_set_have_keys(content: byt
     [
         ("nodes.0.weight", (0, -1, 10_001, True, "heavy", "nan", None)),
         ("nodes.0.agentWeight", (0, True)),
+        ("databases.0.policies.0.moveAfter", ("-1h", "soon", 2**63, True, None)),
+        ("databases.0.policies.0.moveTo", ("disk=hdd", None)),
         ("databases.0.policies.0.shardsPerGroup", (-1, 1001, 1.5, True, "auto")),
     ],
 )

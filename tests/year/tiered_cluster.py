@@ -275,7 +275,7 @@ class TieredCluster(WrittenCluster):
         self.notes.clear()
         self.counts["steps with a warning"] += bool(stuck)
         if stuck or self.counts["steps"] % WARNING_STEPS == 0:
-            assert list(find_snapshot_warnings(snapshot, now)) == stuck
+            assert not list(find_snapshot_warnings(snapshot, now)), "another rule of the policy is not kept"
 
     def check_keys(self):
         """Nothing but the groups and the ledger may grow. The simulated year checks the ledger."""
