@@ -16,6 +16,7 @@ from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.entities import NodeProblem, NodeProblemKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.services.election import LeaderRecord, read_leaders
+from etcdmeta.services.plans import PlanService
 from etcdmeta.services.precreation import PrecreationService
 from etcdmeta.services.retention import RetentionService
 from etcdmeta.services.tiering import TieringService
@@ -32,7 +33,7 @@ class _Look(NamedTuple):
     vacant: Sequence[str] = ()
     rollover_obstacle: str = ""
     max_size_obstacle: str = ""
-    lacks_tiering: bool = False
+    tiering_obstacle: str = ""
 
 
 class MissingServices:
@@ -46,7 +47,7 @@ class MissingServices:
         self._missing: list[str] = []
         self._rollover_obstacle = ""
         self._max_size_obstacle = ""
-        self._lacks_tiering = False
+        self._tiering_obstacle = ""
 
     def find_problems(self) -> Iterator[NodeProblem]:
         if missing := self._missing:
@@ -55,10 +56,8 @@ class MissingServices:
             yield NodeProblem(kind=NodeProblemKind.NO_ROLLOVER, detail=obstacle)
         if obstacle := self._max_size_obstacle:
             yield NodeProblem(kind=NodeProblemKind.MAX_SIZE_IGNORED, detail=obstacle)
-        if self._lacks_tiering:
-            yield NodeProblem(
-                kind=NodeProblemKind.NO_TIERING, detail=f"no agent runs the service {TieringService.name}"
-            )
+        if obstacle := self._tiering_obstacle:
+            yield NodeProblem(kind=NodeProblemKind.NO_TIERING, detail=obstacle)
 
     async def run(self) -> None:
         """Runs until it is cancelled. One look without a leader may only have met an election."""
@@ -68,7 +67,7 @@ class MissingServices:
             self._missing = [name for name in look.vacant if name in before.vacant]
             self._rollover_obstacle = look.rollover_obstacle if before.rollover_obstacle else ""
             self._max_size_obstacle = look.max_size_obstacle if before.max_size_obstacle else ""
-            self._lacks_tiering = look.lacks_tiering and before.lacks_tiering
+            self._tiering_obstacle = look.tiering_obstacle if before.tiering_obstacle else ""
             before = look
             await asyncio.sleep(self._times.lasting_problem)
 
@@ -84,7 +83,7 @@ class MissingServices:
             vacant=[name for name in self._names if name not in leaders],
             rollover_obstacle=_find_rollover_obstacle(snapshot, leaders),
             max_size_obstacle=_find_max_size_obstacle(snapshot, leaders),
-            lacks_tiering=TieringService.name not in leaders and any(snapshot.policies_with_tiering()),
+            tiering_obstacle=_find_tiering_obstacle(snapshot, leaders),
         )
 
 
@@ -101,6 +100,12 @@ def _find_max_size_obstacle(snapshot: Snapshot, leaders: Mapping[str, LeaderReco
     """Returns why the leader of retention would ignore a max size. A missing leader is a problem of its own."""
     obstacle = _describe_older_leader(RetentionService.name, leaders)
     return obstacle if obstacle and any(snapshot.policies_with_max_size()) else ""
+
+
+def _find_tiering_obstacle(snapshot: Snapshot, leaders: Mapping[str, LeaderRecord | None]) -> str:
+    """Returns why nobody would move an old shard. Empty if somebody would, or no policy needs that."""
+    vacant = [name for name in (TieringService.name, PlanService.name) if name not in leaders]
+    return f"no agent runs the service {vacant[0]}" if vacant and any(snapshot.policies_with_tiering()) else ""
 
 
 def _describe_older_leader(service: str, leaders: Mapping[str, LeaderRecord | None]) -> str:

@@ -24,6 +24,7 @@ from etcdmeta.model.snapshot import PolicyView, Snapshot
 
 _MAX_NAMED_POLICIES: Final = 3
 _REBALANCE: Final = "`etcdmeta plan rebalance`"
+_BY_TIERING: Final = "the service tiering moves them if a matching node is free"
 
 
 class _Subject(NamedTuple):
@@ -194,11 +195,12 @@ def _describe_too_few(tier: _Subject, matching: Sequence[Node]) -> Iterator[str]
     replicas, selector = tier.settings.replicas, show_node_selector(tier.selector)
     if len(matching) >= replicas:
         return
+    get = "keep" if tier.is_old else "get"
     if matching:
         nodes = f"only {pluralize(len(matching), 'joined node')} {'matches' if len(matching) == 1 else 'match'}"
-        problem = f"{tier.name} wants {replicas} copies, but {nodes} {selector}, so other nodes get the rest"
+        problem = f"{tier.name} wants {replicas} copies, but {nodes} {selector}, so other nodes {get} the rest"
     else:
-        problem = f"no joined node matches {selector}, so other nodes get all copies of {tier.name}"
+        problem = f"no joined node matches {selector}, so other nodes {get} all copies of {tier.name}"
     flag = "--move-to" if tier.is_old else "--nodes"
     yield f"{problem}; label more nodes or change {flag}; `etcdmeta node list -o wide` shows the labels"
 
@@ -237,7 +239,7 @@ def describe_new_labels(snapshot: Snapshot, node: Node, labels: Mapping[str, str
         notices.append(f"n{node.id} now matches {_name_tiers(gained)}; {_REBALANCE} gives it its share")
     for is_old in (False, True):
         if lost := [tier for tier in changed if tier.is_old == is_old and tier.find_unmatched(after)]:
-            consequence = "the service tiering moves them" if is_old else f"no shard moves until you run {_REBALANCE}"
+            consequence = _BY_TIERING if is_old else f"no shard moves until you run {_REBALANCE}"
             notices.append(_describe_lost_matches(snapshot, node.id, lost, consequence, now))
     return notices
 

@@ -15,6 +15,8 @@ from etcdmeta.model.node_preferences import NodePreferences, TierLookup
 from etcdmeta.model.plans import MovePlan, PlanKind
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.tiering import TIERING_DELAY, DueShard, find_due_shards, find_least_stay
+from etcdmeta.placement.automatic_plans import find_absent_nodes, find_earlier_plans
+from etcdmeta.placement.overdue_moves import describe_halt
 from etcdmeta.quoting import quote_arguments
 
 _MAX_NAMED_POLICIES: Final = 3
@@ -36,6 +38,9 @@ def describe_tiering(
     if _expires_before_move(settings):
         return [_describe_early_expiry(name, settings)]
     notices = [] if existing is None else [_describe_extent(existing, name, settings, now)]
+    notices += _describe_delays(snapshot, now)
+    if settings.node_selector == settings.move_to:
+        notices.append(f"--nodes and --move-to of {name} are the same, so the age of a group changes nothing")
     if not settings.node_selector:
         notices.append(f"new groups of {name} use all nodes, also those for old shards; --nodes keeps them off those")
     notices += _describe_missing_gates(snapshot)
@@ -80,7 +85,7 @@ def _describe_extent(policy: PolicyView, name: str, settings: RetentionPolicy, n
     fit = _describe_fit(snapshot, _count_takeable_bytes(due, sizes, targets), copies)
     return (
         f"{pluralize(len(copies), 'copy', 'copies')} of {name} ({describe_sizes(copies)}) will move to "
-        f"{show_node_selector(settings.move_to)}, beginning in about {TIERING_DELAY.influxql()}; {fit}"
+        f"{show_node_selector(settings.move_to)}, in {TIERING_DELAY.influxql()} at the earliest; {fit}"
     )
 
 
@@ -119,6 +124,14 @@ def _describe_fit(snapshot: Snapshot, takeable: Mapping[int, int], copies: Seque
         return f"they do not fit: {format_size(missing)} are missing {limit}, and the copies without room will stay"
     free = f"{format_size(sum(rooms.values()))} are free {limit}"
     return f"whether they fit is unknown: {free}" if None in copies else f"they fit: {free}"
+
+
+def _describe_delays(snapshot: Snapshot, now: int) -> Iterator[str]:
+    """Yields what keeps all old shards from moving at present, or else which nodes can keep some."""
+    if halt := describe_halt(snapshot, find_earlier_plans(snapshot, PlanKind.TIERING, now), now):
+        yield f"no shard moves for now: {halt}"
+    elif absent := find_absent_nodes(snapshot):
+        yield f"the moves from and to {name_nodes(absent)} wait, because such a node must be up and reachable"
 
 
 def _describe_missing_gates(snapshot: Snapshot) -> Iterator[str]:

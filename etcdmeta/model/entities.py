@@ -683,7 +683,7 @@ class NodeProblemKind(StrEnum):
     MAX_SIZE_IGNORED = "max-size-ignored"
     """A policy has a max size, but an earlier release leads the service retention."""
     NO_TIERING = "no-tiering"
-    """A policy moves its old shards, but the service tiering has no leader."""
+    """A policy moves its old shards, but the service tiering or plans has no leader."""
 
 
 MAX_NAMED_IDS = 5

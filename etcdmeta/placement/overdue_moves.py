@@ -8,14 +8,17 @@ from typing import Final, NamedTuple
 
 from etcdmeta.model.disks import LOW_WATERMARK
 from etcdmeta.model.durations import HOUR
+from etcdmeta.model.entities import NodeProblemKind
 from etcdmeta.model.health import is_copy_advancing
 from etcdmeta.model.labels import show_node_selector
+from etcdmeta.model.moves import is_settled
 from etcdmeta.model.names import format_policy, name_nodes, pluralize
 from etcdmeta.model.node_preferences import NodePreferences
+from etcdmeta.model.node_problems import list_problems
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.tiering import TIERING_DELAY, DueShard, find_due_shards
-from etcdmeta.placement.automatic_plans import EarlierPlans, describe_outage, find_earlier_plans
+from etcdmeta.placement.automatic_plans import EarlierPlans, describe_outage, find_absent_nodes, find_earlier_plans
 from etcdmeta.placement.misplaced_copies import NO_MATCHING_NODE, NO_ROOM_ON_MATCHING_NODES
 from etcdmeta.placement.obstacles import find_obstacles
 from etcdmeta.placement.tiering import NEEDS_REPAIR, OWNER_IS_EXPECTED_TO_GO, find_planned_shards, plan_tiering
@@ -80,7 +83,7 @@ class _Causes:
         self._plans = find_earlier_plans(snapshot, PlanKind.TIERING, now)
         self._plan_of_shard = find_planned_shards(snapshot)
         self._causes_of_plans: dict[int, _Cause] = {}
-        self._halt = _describe_halt(snapshot, self._plans, now)
+        self._halt = describe_halt(snapshot, self._plans, now)
         self._left_out: Mapping[int, str] = {}
         if not self._halt:
             count = max(1, _MAX_PLANNED_SHARDS // len(overdue))
@@ -142,6 +145,9 @@ class _Causes:
             return _Cause(_describe_paused(plan.id))
         if find_obstacles(snapshot, plan, self._now):
             return _Cause(_describe_blocked(plan.id))
+        targets = {move.to_node for move in snapshot.plan_moves(plan.id) if not is_settled(snapshot, plan, move)}
+        if absent := targets & find_absent_nodes(snapshot):
+            return _Cause(f"plan {plan.id} waits for {name_nodes(absent)} to answer again; see {show}")
         is_new = self._now - plan.changed_at < STALLED_AFTER
         if is_new or any(self._has_changed_lately(move.shard_id) for move in snapshot.plan_moves(plan.id)):
             return _Cause(f"plan {plan.id} has not ended yet; see {show}", is_stuck=False)
@@ -156,12 +162,16 @@ class _Causes:
         )
 
 
-def _describe_halt(snapshot: Snapshot, plans: EarlierPlans, now: int) -> str:
-    """Returns why the service starts no plan for any policy, or ""."""
+def describe_halt(snapshot: Snapshot, plans: EarlierPlans, now: int) -> str:
+    """Returns why no old shard of any policy can move, or "". ``plans``: those of the kind ``tiering``."""
     if snapshot.is_held:
         return "the cluster is held after a restore; see `etcdmeta cluster files`"
     if snapshot.cluster is not None and snapshot.cluster.read_only:
         return "the cluster is read-only"
+    for node_id in snapshot.tables.live_node_ids:
+        for problem in list_problems(snapshot, node_id):
+            if problem.kind == NodeProblemKind.NO_TIERING:
+                return f"{problem.detail}; start one with --services all"
     if plans.awaited is not None and plans.awaited.state == PlanState.PAUSED:
         return _describe_paused(plans.awaited.id)
     if outage := describe_outage(snapshot, now):

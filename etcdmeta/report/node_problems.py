@@ -135,7 +135,7 @@ class ReportedProblem:
             case NodeProblemKind.MAX_SIZE_IGNORED:
                 return "Upgrade the agent that leads the service retention."
             case NodeProblemKind.NO_TIERING:
-                return "Let an agent run the service tiering, as with --services all. Upgrade it if it is older."
+                return "Let an agent of this release run the services tiering and plans, as with --services all."
         return f"Read the log of {reporters}."
 
     def _describe_step_for_versions(self) -> str:

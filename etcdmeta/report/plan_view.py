@@ -28,7 +28,7 @@ from etcdmeta.model.moves import (
     move_state,
 )
 from etcdmeta.model.names import format_policy, pluralize
-from etcdmeta.model.plans import ENDED_PLAN_STATES, Move, MovePlan, PlanLimits, PlanState, name_kind
+from etcdmeta.model.plans import ENDED_PLAN_STATES, Move, MovePlan, PlanKind, PlanLimits, PlanState, name_kind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.layout import LeftOutShard, PlanDraft
 from etcdmeta.placement.obstacles import find_obstacles
@@ -305,6 +305,8 @@ def _evaluate_move(
     if shard is None:
         return MoveCondition.GONE, f"shard {move.shard_id} was deleted"
     if not move.from_node and not move.to_node:
+        if plan.kind == PlanKind.TIERING:
+            return MoveCondition.LEFT, "it was given up; a later plan moves the shard if it is still due"
         return MoveCondition.LEFT, "its target stopped taking shards, and the shard can stay as it is"
     if plan.has_ended and plan.state != PlanState.DONE:
         return MoveCondition.LEFT, ""

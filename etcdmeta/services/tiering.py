@@ -2,7 +2,8 @@
 
 Without such a policy it does nothing. It is as careful as the automatic repair:
 
-- A shard moves only after it has been due for five minutes. Its age comes from several clocks.
+- A shard moves only after it has been due for five minutes, with the same matching nodes.
+- Its age comes from several clocks.
 - There is one plan at a time, with a limited number of shards. While that is paused, no other one begins. A plan that
   is blocked does not keep other shards from moving, but three such plans do.
 - It makes only the copies that fit on the disks. The others follow when there is room.
@@ -21,6 +22,7 @@ from etcdmeta.commands.plan import AbortPlan
 from etcdmeta.commands.retarget import RetargetMoves
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.names import pluralize
+from etcdmeta.model.node_preferences import TierLookup
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tiering import TIERING_DELAY, find_due_shards
@@ -71,7 +73,10 @@ class TieringService(ClusterService):
         """Starts a plan if shards are ready and nothing speaks against it. Returns what it did, or ""."""
         snapshot = context.store.latest()
         self._delays.begin_pass(context)
-        ready = [shard_id for shard_id in _list_unplanned_shards(snapshot, now) if self._delays.is_over(shard_id)]
+        # With the unmatched nodes in it, the delay also begins again when a label or the rule names other targets.
+        unmatched_of = TierLookup(snapshot, now).find_unmatched
+        due = _list_unplanned_shards(snapshot, now)
+        ready = [shard_id for shard_id in due if self._delays.is_over((shard_id, unmatched_of(shard_id)))]
         if not ready or describe_outage(snapshot, now):
             return ""
         earlier = find_earlier_plans(snapshot, PlanKind.TIERING, now)
@@ -82,8 +87,8 @@ class TieringService(ClusterService):
             return ""
         plan_id = start_plan(context, draft, "old shards (automatic move)")
         shard_ids = {move.shard_id for move in draft.moves}
-        for shard_id in shard_ids:
-            self._delays.restart(shard_id)  # If its move is given up or aborted, it is not tried again at once.
+        for shard_id in shard_ids:  # A move that is given up or aborted must not be tried again at once.
+            self._delays.restart((shard_id, unmatched_of(shard_id)))
         moves, shards = pluralize(len(draft.moves), "move"), pluralize(len(shard_ids), "old shard")
         return f"started plan {plan_id}: {moves} of {shards}"
 

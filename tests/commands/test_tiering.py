@@ -1,5 +1,7 @@
 """The move by age of a policy: how it is set and turned off, what the commands say about it, and its plans."""
 
+import re
+
 import pytest
 
 from etcdmeta.commands.node import LabelNode
@@ -120,7 +122,7 @@ def test_a_new_rule_says_how_many_bytes_will_move_and_whether_they_fit(sizes, us
         cluster.report_disk(node, used_bytes, database=0)
     matches, notice = alter(cluster, **RULE).notices
     assert matches == "2 of 4 joined nodes match disk=hdd: n3, n4"
-    assert notice.startswith(f"4 copies of metrics.autogen ({extent}) will move to disk=hdd, beginning in about 5m; ")
+    assert notice.startswith(f"4 copies of metrics.autogen ({extent}) will move to disk=hdd, in 5m at the earliest; ")
     assert fit in notice
 
 
@@ -179,6 +181,17 @@ def test_a_new_rule_warns_of_nodes_without_a_gate(run):
     assert warning in " ".join(run(cluster, **RULE).notices)
 
 
+def test_a_new_rule_says_what_would_keep_it_from_working():
+    cluster = make_cluster()
+    assert not re.search("for now|wait|are the same", say(cluster.copy(), **RULE))
+    assert "are the same, so the age" in say(cluster.copy(), **RULE, node_selector=HDD)
+    assert "other nodes keep all copies" in say(cluster.copy(), **RULE | {"move_to": {"disk": "hhd"}})
+    cluster.change_node(4, reports_liveness=True)
+    assert "the moves from and to n4 wait" in say(cluster.copy(), **RULE)
+    cluster.change_node(3, reports_liveness=True)
+    assert "no shard moves for now: 2 of 4 nodes are down" in say(cluster, **RULE)
+
+
 def test_a_new_rule_warns_of_an_earlier_release():
     cluster = make_cluster()
     cluster.report_liveness(2, version="0.6.0")
@@ -224,7 +237,8 @@ def test_a_new_label_says_which_copies_move_by_themselves():
     gained, lost = cluster.run(LabelNode(node_id=3, labels=SSD)).notices
     assert gained.startswith("n3 now matches the recent part of metrics.autogen")
     assert lost.endswith(
-        "old part of metrics.autogen, so 2 of its copies are misplaced; the service tiering moves them"
+        "old part of metrics.autogen, so 2 of its copies are misplaced; "
+        "the service tiering moves them if a matching node is free"
     )
 
 

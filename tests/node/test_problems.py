@@ -264,6 +264,8 @@ def test_no_agent_runs_the_services(rig, tmp_path):
         rig.store.create_database("tiered", move_after="7d", move_to="disk=hdd")
         wait_for_screen(rig, "health", 0, "old shards do not move: no agent runs the service tiering")
         assert rig.run("check --any-version").code == 0
+        with Agent(replace(config, services=("tiering",))):
+            wait_for_screen(rig, "health", 0, "old shards do not move: no agent runs the service plans")
         with Agent(replace(config, services=("all",))):  # It has no node, and so no liveness record.
             rig.wait_for(lambda snapshot: not snapshot.liveness(1).problems)
 

@@ -4,6 +4,7 @@ import pytest
 
 from etcdmeta.commands.plan import AdvanceMove, PausePlan
 from etcdmeta.model.durations import DAY, HOUR, WEEK, Duration
+from etcdmeta.model.entities import NodeProblem, NodeProblemKind
 from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.placement import PlanDraft
 from etcdmeta.placement.overdue_moves import find_overdue_moves
@@ -56,6 +57,11 @@ def pause(cluster, kind):
     cluster.run(PausePlan(plan_id=plan_id))
 
 
+def lose_target(cluster):
+    cluster.start(cluster.plan())
+    stop_now(cluster, 5)
+
+
 def block_plans(cluster, shards):
     """Starts a plan for each of these shards, of which node 3 keeps failing to send a copy."""
     failed = owner(5, "failed", source=3, faulty_source=3, retries=50, attempt=1)
@@ -89,6 +95,7 @@ def test_the_warning_ends_if_the_shard_is_no_longer_due(change):
     assert find_overdue_moves(cluster.snapshot, NOON) == []
 
 
+NO_PLANS = NodeProblem(kind=NodeProblemKind.NO_TIERING, detail="no agent runs the service plans")
 CAUSES = {
     "the cluster is held after a restore": lambda cluster: change_cluster(cluster, held=True),
     "the cluster is read-only": lambda cluster: change_cluster(cluster, read_only=True),
@@ -98,6 +105,8 @@ CAUSES = {
     "plan 1 is blocked; `etcdmeta plan show 1`": lambda cluster: block_plans(cluster, [20]),
     "a repair comes first; see `etcdmeta shard explain 10`": for_nodes(TieredCluster.stop, 1),
     "a node that is draining or in maintenance": for_nodes(TieredCluster.change_node, 1, state="draining"),
+    "plan 1 waits for n5 to answer again": lose_target,
+    "no agent runs the service plans; start one": for_nodes(TieredCluster.report_liveness, 1, problems=(NO_PLANS,)),
     "would be more than 85 % full": for_nodes(TieredCluster.report_disk, 5, 6, used=860),
     "no joined node matches; label more nodes": for_nodes(TieredCluster.change_node, 5, 6, labels=SSD),
     "each shard has 2 copies, and only n6 matches": for_nodes(TieredCluster.change_node, 5, state="draining"),

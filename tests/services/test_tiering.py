@@ -190,6 +190,14 @@ def test_a_label_that_is_lost_for_a_moment_moves_nothing(tiers):
 
 
 @local_and_etcd
+def test_the_delay_begins_again_when_other_nodes_match(tiers):
+    tiers.alter(move_to={"disk": "hhd"})
+    assert tiers.tier_with_delay() == ""
+    tiers.alter(move_to=HDD)
+    assert tiers.tier_with_delay().startswith("started plan 1:")
+
+
+@local_and_etcd
 def test_a_new_leader_waits_from_the_beginning(tiers, new_context):
     assert tiers.tier() == ""
     new_context.release()

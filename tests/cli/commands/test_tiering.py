@@ -6,6 +6,7 @@ import time
 import pytest
 
 from etcdmeta import MetaStore
+from etcdmeta.commands.retarget import RetargetMoves
 from etcdmeta.model.durations import DAY, WEEK
 from etcdmeta.model.plans import Move, PlanKind
 from tests.cli.commands.test_node_selector import run  # noqa: F401
@@ -163,6 +164,8 @@ def test_the_screens_of_plans_name_the_kind(etcd_cli, run, store):
     assert all("tiering" in run(line) for line in ("plan list", "plan show 1"))
     (plan,) = etcd_cli("plan", "show", "1", "-o", "json").items
     assert (plan["kind"], plan["balance"]["misplacedMoved"]) == ("tiering", 1)
+    store.execute(RetargetMoves(plan_id=1, targets=((0, 0),)))
+    assert "it was given up; a later plan" in run("plan show 1 -o wide")
 
 
 @pytest.mark.parametrize("name", ["autogen", "it's a.b"])
