@@ -132,7 +132,9 @@ class _Causes:
 
     def _find_wait_for_owners(self, shard_id: int) -> _Cause:
         text = f"{self._left_out[shard_id]}; see `etcdmeta shard explain {shard_id}`"
-        return _Cause(text, is_stuck=not self._has_changed_lately(shard_id))
+        # The status of an owner that catches up can be as old as its outage. If it fails, the reason is a repair.
+        is_catching_up = any(owner.is_catching_up for owner in self._snapshot.shard(shard_id).owners)
+        return _Cause(text, is_stuck=not (is_catching_up or self._has_changed_lately(shard_id)))
 
     def _find_wait_for_plan(self, plan_id: int) -> _Cause:
         if plan_id not in self._causes_of_plans:  # The shards of many policies can wait for one plan.

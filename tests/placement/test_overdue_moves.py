@@ -170,6 +170,13 @@ def test_an_owner_that_keeps_leaving_is_named_as_the_cause(since, is_stuck):
     assert overdue.is_stuck == is_stuck
 
 
+def test_a_shard_is_not_stuck_while_a_node_that_was_down_for_hours_is_about_to_catch_up():
+    cluster = TieredCluster("sshh", replicas=2)
+    cluster.add_shards([1, owner(2, "failed", since=NOON - 9 * HOUR, attempt=1, catch_up_attempt=1)])
+    (overdue,) = find_overdue_moves(cluster.snapshot, NOON)
+    assert ("catching up" in overdue.text, overdue.is_stuck) == (True, False)
+
+
 def test_of_many_policies_the_stuck_ones_are_named_first_and_the_rest_is_counted():
     cluster = make_cluster()
     for number in range(2, 6):
