@@ -326,7 +326,9 @@ class SmallFiles(ParquetStorage):
         return super().take_compaction_step(shard_id)
 
     def list_unfinished(self, shard_id):
-        return sorted(self.temporary_path(shard_id).rglob("*.parquet*"))
+        with suppress(FileNotFoundError):  # The node deletes the folder after a merge, also while it is listed.
+            return sorted(self.temporary_path(shard_id).rglob("*.parquet*"))
+        return []
 
 
 class BlockTrial:

@@ -27,7 +27,7 @@ VARIABLE_PARTS = (
     (r"generation \d+", "generation N"),
     (r'"temperature", \d+, "-3", \d+', '"temperature", VERSION, "-3", CHECKSUM'),
     (r" +[\d.]+ (?:Ki)?B\b", " BYTES"),
-    (r"\b\d{16}\b", "VERSION"),
+    (r"(?<!cluster )\b\d{16}\b", "VERSION"),  # One in a thousand cluster ids has as many digits.
     (r"^means +n\d", "means LEADER"),
     (r" +SIZE$", " SIZE"),
     (r"passed +\d+\.\d s", "passed"),
