@@ -115,31 +115,23 @@ class CreateDatabase(Command):
         if policy is None:
             options = self.model_dump(exclude={"name"}, exclude_none=True)
             return ["no default policy"] if options else []
-        differences = []
-        if self.policy is not None and self.policy != policy.name:
-            differences.append(f"the name {policy.name!r}")
-        if self.duration is not None and self.duration != policy.duration:
-            differences.append(f"duration {policy.duration.influxql()}")
-        if self.replicas is not None and self.replicas != policy.replicas:
-            differences.append(f"replication factor {policy.replicas}")
-        if (
-            self.group_duration is not None
-            and normalise_group_duration(self.group_duration, policy.duration) != policy.group_duration
-        ):
-            differences.append(f"shard group duration {policy.group_duration.influxql()}")
-        if self.shards_per_group is not None and self.shards_per_group != policy.shards_per_group:
-            differences.append(f"shards per group {policy.shards_per_group or 'auto'}")
-        if self.shard_size is not None and self.shard_size != policy.shard_size:
-            differences.append(f"shard size {format_size_setting(policy.shard_size)}")
-        if self.max_size is not None and self.max_size != policy.max_size:
-            differences.append(f"max size {format_size_setting(policy.max_size)}")
-        if self.node_selector is not None and self.node_selector != policy.node_selector:
-            differences.append(f"node selector {show_node_selector(policy.node_selector)}")
-        if self.move_after is not None and self.move_after != policy.move_after:
-            differences.append(f"move after {format_move_after(policy.move_after)}")
-        if self.move_to is not None and self.move_to != policy.move_to:
-            differences.append(f"move to {show_node_selector(policy.move_to)}")
-        return differences
+        group_duration = self.group_duration
+        if group_duration is not None:
+            group_duration = normalise_group_duration(group_duration, policy.duration)
+        # Each row has the requested value, the existing one, and the words for the existing one.
+        settings = (
+            (self.policy, policy.name, f"the name {policy.name!r}"),
+            (self.duration, policy.duration, f"duration {policy.duration.influxql()}"),
+            (self.replicas, policy.replicas, f"replication factor {policy.replicas}"),
+            (group_duration, policy.group_duration, f"shard group duration {policy.group_duration.influxql()}"),
+            (self.shards_per_group, policy.shards_per_group, f"shards per group {policy.shards_per_group or 'auto'}"),
+            (self.shard_size, policy.shard_size, f"shard size {format_size_setting(policy.shard_size)}"),
+            (self.max_size, policy.max_size, f"max size {format_size_setting(policy.max_size)}"),
+            (self.node_selector, policy.node_selector, f"node selector {show_node_selector(policy.node_selector)}"),
+            (self.move_after, policy.move_after, f"move after {format_move_after(policy.move_after)}"),
+            (self.move_to, policy.move_to, f"move to {show_node_selector(policy.move_to)}"),
+        )
+        return [words for requested, existing, words in settings if requested not in (None, existing)]
 
 
 class DropDatabase(Command):

@@ -314,7 +314,7 @@ def _delete_oldest_ended(builder: TransactionBuilder, snapshot: Snapshot, undoes
 
 
 def _is_kept_in_ledger(plan: MovePlan) -> bool:
-    """Whether its creation, start and end are lasting entries. Hourly moves by age would push all others out."""
+    """Whether the ledger keeps the plan's entries for years. Hourly moves by age would push all others out."""
     return plan.kind != PlanKind.TIERING
 
 

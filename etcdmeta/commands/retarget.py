@@ -13,10 +13,11 @@ from etcdmeta.commands.node import record_failed_copies
 from etcdmeta.commands.shard import ShardEdit
 from etcdmeta.errors import InvalidInput, MoveBlocked, PlanConflict
 from etcdmeta.model.moves import nodes_in_active_moves
-from etcdmeta.model.plans import MOVES_PER_PAGE, Move, PlanKind, PlanState
-from etcdmeta.model.retargeting import RetargetCause, find_giving_up, find_lost_nodes, find_retargeting
+from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan, PlanKind, PlanState
+from etcdmeta.model.retargeting import RetargetCause, Retargeting, find_giving_up, find_lost_nodes, find_retargeting
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
+from etcdmeta.placement.automatic_plans import find_absent_nodes
 from etcdmeta.records import keys
 from etcdmeta.records.codec import replace_moves
 
@@ -51,29 +52,19 @@ class RetargetMoves(Command):
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
         plan = snapshot.plan(self.plan_id)
-        is_tiering = plan.kind == PlanKind.TIERING
-        if plan.state != PlanState.RUNNING and not (is_tiering and plan.state == PlanState.PAUSED):
-            raise PlanConflict(
-                f"cannot change the moves of plan {plan.id}: the plan is {plan.state}",
-                value=str(plan.state),
-                rule="moves get new targets only while their plan is running",
-            )
+        _require_changeable(plan)
         in_moves, after = nodes_in_active_moves(snapshot), Counter(plan.after)
         pages: defaultdict[int, dict[int, Move]] = defaultdict(dict)
         nodes: set[int] = set()
         failing: set[int] = set()
-        absent = {node.id for node in snapshot.nodes() if not snapshot.capabilities(node.id).is_reachable}
-        if is_tiering:  # Its moves are also given up for other reasons, and that must not cost a complete copy.
-            absent &= find_lost_nodes(snapshot, context.now)
+        lost = _find_lost_targets(snapshot, plan, context.now)
         builder = TransactionBuilder().require_unchanged_range(*keys.PLANS_RANGE, snapshot.revision)
         edits: dict[int, ShardEdit] = {}
         for number, target in dict(self.targets).items():
             move = snapshot.find_move(plan.id, number)
             if move is None:
                 raise InvalidInput(f"plan {plan.id} has no move {number}", value=number)
-            change = find_retargeting(snapshot, plan, move, absent)
-            if change is None and is_tiering and not target:
-                change = find_giving_up(snapshot, move)
+            change = _find_change(snapshot, plan, move, target, lost)
             if change is None:
                 continue
             if change.cause is not RetargetCause.TARGET_LEAVES:
@@ -108,6 +99,36 @@ class RetargetMoves(Command):
             builder.put(keys.plan_moves(plan.id, page), replace_moves(stored, moves))
         summary = f"plan {plan.id}: changed {count} move{'s' * (count != 1)} that could not continue as planned"
         return builder.involve_nodes(nodes).build(summary, result)
+
+
+def _require_changeable(plan: MovePlan) -> None:
+    """Raises `PlanConflict` unless the plan is running, or is a paused one of the kind ``tiering``."""
+    is_paused_tiering = plan.kind == PlanKind.TIERING and plan.state == PlanState.PAUSED
+    if plan.state != PlanState.RUNNING and not is_paused_tiering:
+        raise PlanConflict(
+            f"cannot change the moves of plan {plan.id}: the plan is {plan.state}",
+            value=str(plan.state),
+            rule="moves get new targets only while their plan is running",
+        )
+
+
+def _find_lost_targets(snapshot: Snapshot, plan: MovePlan, now: int) -> set[int]:
+    """Returns the nodes that count as lost, so that a move to one of them may drop even a complete copy."""
+    absent = find_absent_nodes(snapshot)
+    if plan.kind != PlanKind.TIERING:
+        return absent
+    # Its moves are also given up for other reasons, which must not cost the copy on a node that has just gone down.
+    return absent & find_lost_nodes(snapshot, now)
+
+
+def _find_change(
+    snapshot: Snapshot, plan: MovePlan, move: Move, target: int, lost: Collection[int]
+) -> Retargeting | None:
+    """Returns how the move changes for this new target, or None if it stays as it is."""
+    change = find_retargeting(snapshot, plan, move, lost)
+    if change is None and plan.kind == PlanKind.TIERING and not target:
+        return find_giving_up(snapshot, move)
+    return change
 
 
 def _change_owners(edit: ShardEdit, shard_id: int, dropped: int, staying: int) -> None:

@@ -127,7 +127,7 @@ def _describe_fit(snapshot: Snapshot, takeable: Mapping[int, int], copies: Seque
 
 
 def _describe_delays(snapshot: Snapshot, now: int) -> Iterator[str]:
-    """Yields what keeps all old shards from moving at present, or else which nodes can keep some."""
+    """Yields a notice if the moves cannot begin now, or if some must wait for nodes that are down."""
     if halt := describe_halt(snapshot, find_earlier_plans(snapshot, PlanKind.TIERING, now), now):
         yield f"no shard moves for now: {halt}"
     elif absent := find_absent_nodes(snapshot):
@@ -135,7 +135,7 @@ def _describe_delays(snapshot: Snapshot, now: int) -> Iterator[str]:
 
 
 def _describe_missing_gates(snapshot: Snapshot) -> Iterator[str]:
-    """Yields the warning of a drain (`etcdmeta.model.ungated`), for all the moves to come."""
+    """Yields a warning if a node has no gate, so that a move can lose points: see `etcdmeta.model.ungated`."""
     if ungated := [node.id for node in snapshot.nodes() if not node.uses_gate]:
         yield (
             f"points written during the move of a shard can be lost, backfill included: the database on "
@@ -147,7 +147,7 @@ def _describe_missing_gates(snapshot: Snapshot) -> Iterator[str]:
 
 
 def describe_undo_of_tiering(snapshot: Snapshot, undoes: int, now: int) -> list[str]:
-    """Returns `describe_return_of_moves` for the plan that another one ``undoes``. That id is 0 for most plans."""
+    """Returns a notice if the service will reverse an undo. ``undoes``: the id of the undone plan, or 0."""
     undone = snapshot.find_plan(undoes) if undoes else None
     return [] if undone is None else describe_return_of_moves(snapshot, undone, now)
 

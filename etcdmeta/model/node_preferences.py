@@ -93,13 +93,9 @@ class Tier(NamedTuple):
     is_old: bool
     unmatched: Unmatched
 
-    @property
-    def selector(self) -> Mapping[str, str]:
-        return self.policy.record.selector_of(is_old=self.is_old)
-
 
 class _PolicyTiers(NamedTuple):
-    """Both tiers are the same one if the policy's groups do not move."""
+    """The tiers of one policy, and the ids of its groups that are not old. Without a rule, both tiers are the same."""
 
     young: Tier
     old: Tier
@@ -115,14 +111,14 @@ class TierLookup:
         self._of_policy: Callable[[int, int], _PolicyTiers | None] = cache(self._read_policy)
 
     def of_group(self, group_id: int) -> Tier | None:
-        """Returns None if the group's policy was dropped."""
+        """Returns the tier of a group, or None if its policy was dropped."""
         _, _, _, database_id, policy_id = self._snapshot.tables.groups[group_id]
         if (tiers := self._of_policy(database_id, policy_id)) is None:
             return None
         return tiers.young if group_id in tiers.young_groups else tiers.old
 
     def of_shard(self, shard_id: int) -> Tier | None:
-        """Returns None if the shard does not exist."""
+        """Returns the tier of a shard, or None if the shard does not exist."""
         group_id = self._snapshot.tables.shards.get(shard_id)
         return None if group_id is None else self.of_group(group_id)
 

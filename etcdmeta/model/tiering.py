@@ -90,7 +90,7 @@ def _find_expiring_by_age(policy: PolicyView, settings: RetentionPolicy, now: in
 
 
 def _find_expiring_by_size(policy: PolicyView, settings: RetentionPolicy, now: int) -> set[int]:
-    """Assumes that the policy gets as many bytes in the coming time as it has got in the last one of that length."""
+    """Returns the ids of the groups that the max size deletes soon, if the writes continue at their recent rate."""
     if not settings.max_size:
         return set()
     usage = measure_usage(policy, now, settings.max_size)
