@@ -53,6 +53,26 @@ def replace_file(path: Path, content: bytes) -> None:
         file.write(content)
 
 
+def write_durably(path: str, content: bytes) -> None:
+    """Creates or overwrites a file, whose content then survives a power failure. Its name may not. Raises OSError."""
+    _write_and_sync(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666), content)
+
+
+def append_durably(path: str, content: bytes) -> None:
+    """Extends a file that exists. A crash or an error may leave a part of the content. Raises OSError."""
+    _write_and_sync(os.open(path, os.O_WRONLY | os.O_APPEND), content)
+
+
+def _write_and_sync(descriptor: int, content: bytes) -> None:
+    try:
+        rest = memoryview(content)
+        while rest:
+            rest = rest[os.write(descriptor, rest) :]
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def create_folder(path: Path, mode: int = 0o777) -> None:
     """Creates a folder and its parents if they are missing, so that they survive a power failure. Raises OSError."""
     missing_parents = [parent for parent in path.parents if not parent.exists()]
@@ -73,11 +93,16 @@ def create_folder(path: Path, mode: int = 0o777) -> None:
 
 def sync_folder(path: Path) -> None:
     """Makes the names of new files in a folder survive a power failure. Raises OSError."""
-    folder = os.open(path, os.O_RDONLY)
+    sync_file(path)
+
+
+def sync_file(path: Path | str) -> None:
+    """Makes the content of a file survive a power failure. Raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(folder)
+        os.fsync(descriptor)
     finally:
-        os.close(folder)
+        os.close(descriptor)
 
 
 def is_out_of_space(error: BaseException) -> bool:

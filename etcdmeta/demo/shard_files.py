@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import zlib
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -15,6 +16,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 LIST_NAME = "files.list"
+JOURNAL_NAME = "files.journal"
 UNREADABLE = (sqlite3.Error, OSError, UnicodeDecodeError, pa.ArrowException)
 """What the functions here raise for a locked or broken file."""
 
@@ -50,7 +52,7 @@ def read_shard_file(path: Path, lock_timeout: float = 30.0) -> set[str]:
 
 def read_parquet_values(folder: Path) -> dict[Key, str]:
     """The newest value of each key."""
-    contents = [content for name, content in read_listed_files(folder).items() if name != LIST_NAME]
+    contents = [content for name, content in read_listed_files(folder).items() if name.endswith(".parquet")]
     if not contents:
         return {}
     tables = [pq.ParquetFile(pa.BufferReader(content)).read(use_threads=False) for content in contents]
@@ -60,9 +62,9 @@ def read_parquet_values(folder: Path) -> dict[Key, str]:
 
 
 def read_listed_files(folder: Path) -> dict[str, bytes]:
-    """The list and its files at one moment, by their names. Missing files are left out."""
-    while (listing := _read_if_present(folder / LIST_NAME)) is not None:
-        names = [word for word in listing.decode().split() if word.endswith(".parquet")]
+    """The list, its journal and its files at one moment, by their names. Missing files are left out."""
+    while listing := _read_listing(folder):
+        names = _find_listed_names(listing)
         files = {}
         for name in names:
             # The node lists a file before it gives it its final name.
@@ -70,9 +72,35 @@ def read_listed_files(folder: Path) -> dict[str, bytes]:
             if content is not None:
                 files[name] = content
         # If the list has changed, a compaction may have replaced the missing files.
-        if len(files) == len(names) or _read_if_present(folder / LIST_NAME) == listing:
-            return {LIST_NAME: listing, **files}
+        if len(files) == len(names) or _read_listing(folder) == listing:
+            return listing | files
     return {}
+
+
+def _read_listing(folder: Path) -> dict[str, bytes]:
+    """The list and its journal, by their names. Without a list, the result is empty."""
+    # In this order, a list that is replaced meanwhile has all changes of the journal.
+    journal, listed = _read_if_present(folder / JOURNAL_NAME), _read_if_present(folder / LIST_NAME)
+    if listed is None:
+        return {}
+    return {LIST_NAME: listed} if journal is None else {LIST_NAME: listed, JOURNAL_NAME: journal}
+
+
+def _find_listed_names(listing: dict[str, bytes]) -> list[str]:
+    """The Parquet files of the list, after those changes of the journal that match their checksums."""
+    names = {word for word in listing[LIST_NAME].decode().split() if word.endswith(".parquet")}
+    checksum, change = zlib.crc32(listing[LIST_NAME]), list[list[str]]()
+    for line in listing.get(JOURNAL_NAME, b"").splitlines(keepends=True):
+        if line == b"crc32 %08x\n" % checksum:
+            names.update(words[0] for words in change if words[0] != "remove")
+            names.difference_update(words[1] for words in change if words[0] == "remove")
+            change = []
+        elif line.startswith(b"crc32"):
+            break
+        else:
+            change.append(line.decode(errors="replace").split())
+        checksum = zlib.crc32(line, checksum)
+    return sorted(names)
 
 
 def _read_if_present(*paths: Path) -> bytes | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shutil
 import sqlite3
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -12,7 +13,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, NodeAlreadyRunning, ShardDamaged
+from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.parquet.file_list import LIST_NAME
+from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.replication.gate_file import GateFile
 
 HEAL_FIRST = "start the node with this release until `etcdmeta health` shows no damage, then stop it and try again"
@@ -59,6 +62,27 @@ def lock_shards(data_dir: Path) -> Iterator[Path]:
     with closing(gate):
         give_to_owner_of(folder, folder / "gate.lock")
         yield folder
+
+
+def convert_folders(data_dir: Path, convert_shard: Callable[[ShardFolder], bool]) -> int:
+    """Passes each Parquet shard to ``convert_shard``. Returns for how many that has returned True."""
+    with lock_shards(data_dir) as shards:
+        storage = ParquetStorage(shards)
+        converted = 0
+        for shard_id in sorted(storage.parquet_shards()):
+            shutil.rmtree(storage.temporary_path(shard_id), ignore_errors=True)
+            if storage.shard_path(shard_id).exists():
+                with explaining_damage(shard_id):
+                    converted += _convert_folder(ShardFolder(storage.shard_path(shard_id), shard_id), convert_shard)
+        return converted
+
+
+def _convert_folder(folder: ShardFolder, convert_shard: Callable[[ShardFolder], bool]) -> bool:
+    try:
+        return convert_shard(folder)
+    finally:
+        for path in folder.path.iterdir():
+            give_to_owner_of(folder.path, path)
 
 
 def _find_shards(data_dir: Path) -> Path:

@@ -6,15 +6,15 @@ before you start the node.
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from etcdmeta.node.data.batches import Batch, keep_times
-from etcdmeta.reference.conversion import Conversion, explaining_damage, give_to_owner_of, lock_shards, report
+from etcdmeta.reference.conversion import Conversion, convert_folders, report
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.parquet.data_file import COMPACTED, count_fitting_rows
-from etcdmeta.reference.parquet.file_list import FORMAT_WITH_BLOCKS, Block
+from etcdmeta.reference.parquet.file_list import Block
+from etcdmeta.reference.parquet.list_format import FORMAT_WITHOUT_BLOCKS
 from etcdmeta.reference.parquet.selecting import AllFiles
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.slicing import Slicer
@@ -24,33 +24,21 @@ from etcdmeta.reference.parquet.steps import finish
 
 def convert(data_dir: Path) -> int:
     """Returns the number of converted shards. Raises `EtcdMetaError` and OSError."""
-    with lock_shards(data_dir) as shards:
-        storage = ParquetStorage(shards)
-        converted = 0
-        for shard_id in sorted(storage.parquet_shards()):
-            shutil.rmtree(storage.temporary_path(shard_id), ignore_errors=True)
-            if storage.shard_path(shard_id).exists():
-                with explaining_damage(shard_id):
-                    converted += _convert_shard(ShardFolder(storage.shard_path(shard_id), shard_id), storage.file_bytes)
-        return converted
+    return convert_folders(data_dir, _convert_shard)
 
 
-def _convert_shard(folder: ShardFolder, file_bytes: int) -> bool:
+def _convert_shard(folder: ShardFolder) -> bool:
     """Returns whether that was needed."""
-    if folder.file_list.format != FORMAT_WITH_BLOCKS:
+    if folder.state.stored.format == FORMAT_WITHOUT_BLOCKS:
         return False
     folder.require_files(known_damage=())
+    folder.clean_up()
     # Older releases could read the files of a block, but would decode all of them for every few pages.
     blocks = [block for block in folder.file_list.blocks if len(block.files) > 1]
-    try:
-        folder.clean_up()
-        for number, block in enumerate(blocks, start=1):
-            report(f"shard {folder.shard_id}: block {number} of {len(blocks)}")
-            folder.add(_cut_by_time(folder, block, file_bytes), COMPACTED, replaced=block.files)
-        folder.dissolve_blocks()
-    finally:
-        for path in folder.path.iterdir():
-            give_to_owner_of(folder.path, path)
+    for number, block in enumerate(blocks, start=1):
+        report(f"shard {folder.shard_id}: block {number} of {len(blocks)}")
+        folder.add(_cut_by_time(folder, block, ParquetStorage.file_bytes), COMPACTED, replaced=block.files)
+    folder.dissolve_blocks()
     return True
 
 

@@ -89,7 +89,7 @@ def test_cell(cell, cluster, rng, monkeypatch):
         DigestTrial(cell, cluster, rng).run()
         return
     if cell.file in BLOCK_FILES:
-        monkeypatch.setattr("etcdmeta.reference.parquet.storage._QUIET_SECONDS", math.inf)
+        monkeypatch.setattr("etcdmeta.reference.parquet.open_shard._QUIET_SECONDS", math.inf)
         BlockTrial(cell, cluster, rng).run()
         return
     kind = TombstoneTrial if cell.file in TOMBSTONE_FILES else Trial

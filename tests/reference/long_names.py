@@ -62,7 +62,7 @@ def store(folder, writes):
         earlier.merge(SHARD, rows)
     storage = ParquetStorage(folder)
     with (
-        patch("etcdmeta.reference.parquet.storage._QUIET_SECONDS", 0),
+        patch("etcdmeta.reference.parquet.open_shard._QUIET_SECONDS", 0),
         patch.object(block_building, "is_large", lambda *_: True),
     ):
         while storage.take_compaction_step(SHARD):

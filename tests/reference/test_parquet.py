@@ -32,7 +32,7 @@ from etcdmeta.reference.storage import Storage
 from tests.sizes import examples, soak
 
 SHARD = 7
-QUIET_SECONDS = "etcdmeta.reference.parquet.storage._QUIET_SECONDS"
+QUIET_SECONDS = "etcdmeta.reference.parquet.open_shard._QUIET_SECONDS"
 
 
 @pytest.fixture(autouse=True)

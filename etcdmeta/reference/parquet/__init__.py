@@ -1,7 +1,8 @@
 """`ParquetStorage` keeps each shard as a folder of immutable Parquet files.
 
-In reading order: `storage` has the class. `shard_folder` changes the files of one shard so that a crash loses nothing.
-`file_list`, `data_file` and `block_index` are the formats, and `checked_file` gives the last two their checksums.
+In reading order: `storage` has the class, and `open_shard` what it knows about one shard. `shard_folder` changes that
+shard's files so that a crash loses nothing. `file_list` names them, and `stored_list` keeps that list on the disk.
+`list_format`, `data_file` and `block_index` are the formats, and `checked_file` gives the last two their checksums.
 
 A write adds a file. `compaction` merges small files during later writes, and `overwritten` finds those that are mostly
 obsolete. In the background, `block_building` merges large files into *blocks*, in which the rows of a series lie
@@ -10,7 +11,8 @@ together. `block_plans` says which, and `block_merging` streams their rows. `era
 
 `scanning` reads in the order of times, with `slicing`, `sorting` and `first_row`. `selecting` asks the indexes where a
 selection may have rows, and `searching` finds them there. `listing` lists series. `querying` reads the rows of a query,
-while `pins` keeps its files on the disk. `time_samples`, `compressed_rows` and `heap_holes` serve several of these.
+while `pins` keeps its files on the disk. `row_caches`, `time_samples`, `compressed_rows` and `heap_holes` serve several
+of these.
 """
 
 from etcdmeta.reference.parquet.storage import ParquetStorage

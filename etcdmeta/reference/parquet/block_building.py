@@ -15,6 +15,7 @@ from contextlib import suppress
 from itertools import pairwise, starmap
 from pathlib import Path
 
+from etcdmeta.durable_files import write_durably
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import KEY_COLUMNS, Batch, join_batches
 from etcdmeta.node.data.windows import TimeRange
@@ -25,7 +26,7 @@ from etcdmeta.reference.parquet.compaction import claim_room, is_large
 from etcdmeta.reference.parquet.data_file import COMPACTED, GROUP_BYTES, DataFile, encode_file
 from etcdmeta.reference.parquet.file_list import Block, ListedFile
 from etcdmeta.reference.parquet.heap_holes import limit_holes
-from etcdmeta.reference.parquet.shard_folder import ShardFolder, StagedBlock, StagedFile, write_durably
+from etcdmeta.reference.parquet.shard_folder import ShardFolder, StagedBlock, StagedFile
 from etcdmeta.reference.parquet.sorting import BY_SERIES, is_sorted_by_series, sort_newest
 from etcdmeta.reference.parquet.time_samples import TimeSample
 
@@ -106,7 +107,7 @@ class BlockBuilder:
         """Rewrites each loose file that cannot be read as a stream, such as that of one large write."""
         for place, block in enumerate(self._inputs):
             file, *_ = block.files
-            if file in self._folder.file_list.loose:
+            if file.name in self._folder.file_list.loose_by_name:
                 if not _can_stream(self._folder.load(file), file):
                     rows = sort_newest(self._folder.read(file), BY_SERIES)
                     self._inputs[place] = Block(tuple(self._folder.add([rows], COMPACTED, replaced=[file])))

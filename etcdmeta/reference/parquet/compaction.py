@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from itertools import pairwise
 from operator import attrgetter
@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from etcdmeta.agent.disk_space import read_space
 from etcdmeta.node.data.batches import Batch
-from etcdmeta.reference.parquet.data_file import COMPACTED, measure_memory
-from etcdmeta.reference.parquet.file_list import ListedFile
+from etcdmeta.reference.parquet.data_file import COMPACTED, FileStyle, measure_memory
+from etcdmeta.reference.parquet.file_list import EMPTY_LIST, FileList, ListedFile
 from etcdmeta.reference.parquet.overwritten import OverwrittenRows, read_remaining_rows
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.sorting import BY_SERIES, BY_TIME, sort_newest
@@ -35,14 +35,16 @@ _claims_lock = threading.Lock()
 
 
 class _Files(NamedTuple):
-    """The files that a write may replace."""
+    """The files of the list ``listed`` that a write may replace, if it must leave those that ``untouched`` names."""
 
+    listed: FileList
+    untouched: Set[str]
     small: list[ListedFile]
     large: list[ListedFile]
 
 
 class Compactor:
-    """Compacts one shard. ``file_bytes`` is the size of a full file.
+    """Adds the files of one shard's writes, and compacts them. ``file_bytes`` is the size of a full file.
 
     A shard can have thousands of large files, and few writes change them. So they are searched only after a change.
     """
@@ -50,26 +52,39 @@ class Compactor:
     def __init__(self, file_bytes: int) -> None:
         self._file_bytes = file_bytes
         self._overwritten = OverwrittenRows()
-        self._files_without_overlap: list[ListedFile] = []
+        self._files = _Files(EMPTY_LIST, untouched=frozenset(), small=[], large=[])
+        self._overlapping: list[ListedFile] = []
+        """Of the large files, two that should be merged."""
 
-    def compact(self, folder: ShardFolder, untouched: Collection[str], new_files: int) -> None:
+    def compact(self, folder: ShardFolder, untouched: Set[str], new_files: int) -> None:
         """Does the steps that go with a write of ``new_files`` files. It leaves the files that ``untouched`` names."""
-        files = self._find_files(folder, untouched)
-        if merged := self._merge(folder, files):
-            new_files += len(merged)
-            files = self._find_files(folder, untouched)
+        new_files += len(self._merge(folder, self._find_files(folder, untouched)))
         for _ in range(_PURGES_PER_FILE * new_files):
-            if self._purge(folder, files.large):
-                files = self._find_files(folder, untouched)
+            self._purge(folder, self._find_files(folder, untouched).large)
 
-    def _find_files(self, folder: ShardFolder, untouched: Collection[str]) -> _Files:
-        files = _Files(small=[], large=[])
+    def add(
+        self, folder: ShardFolder, batches: Iterable[Batch], style: FileStyle, replaced: Sequence[ListedFile] = ()
+    ) -> list[ListedFile]:
+        """Does `ShardFolder.add`. After a change of only small files, `compact` need not go through the others."""
+        files, listed = self._files, folder.file_list
+        added = folder.add(batches, style, replaced)
+        if files.listed is listed and not any(is_large(file, self._file_bytes) for file in (*added, *replaced)):
+            kept = [file for file in files.small if file not in replaced]
+            self._files = files._replace(listed=folder.file_list, small=kept + added)
+        return added
+
+    def _find_files(self, folder: ShardFolder, untouched: Set[str]) -> _Files:
         listed = folder.file_list
+        if self._files.listed is listed and self._files.untouched == untouched:
+            return self._files
+        files = _Files(listed, untouched, small=[], large=[])
         # A file that is a block by itself has only got an index.
         indexed = (file for block in listed.blocks if len(block.files) == 1 for file in block.files)
         for file in (*indexed, *listed.loose):
             if file.name not in untouched:
                 (files.large if is_large(file, self._file_bytes) else files.small).append(file)
+        self._overlapping = _find_overlap(sorted(files.large, key=attrgetter("first_time")), self._file_bytes)
+        self._files = files
         return files
 
     def _merge(self, folder: ShardFolder, files: _Files) -> list[ListedFile]:
@@ -80,7 +95,7 @@ class Compactor:
         for chosen in filter(None, self._propose_merges(files)):
             with claim_room(folder.path, chosen) as has_room:
                 if has_room:
-                    return folder.add(_merge_files(folder, chosen, self._file_bytes), COMPACTED, replaced=chosen)
+                    return self.add(folder, _merge_files(folder, chosen, self._file_bytes), COMPACTED, replaced=chosen)
         return []
 
     def _propose_merges(self, files: _Files) -> Iterator[list[ListedFile]]:
@@ -90,25 +105,17 @@ class Compactor:
         for tier in _find_full_tiers(small, self._file_bytes):
             yield tier[: 3 * _FILES_PER_TIER]
             yield tier[:_FILES_PER_TIER]
-        if files.large != self._files_without_overlap:
-            overlapping = _find_overlap(sorted(files.large, key=attrgetter("first_time")), self._file_bytes)
-            if not overlapping:
-                self._files_without_overlap = files.large
-            yield overlapping
+        yield self._overlapping
 
-    def _purge(self, folder: ShardFolder, large: Sequence[ListedFile]) -> bool:
-        """Takes the overwritten rows out of one large file, if that is due. Small files lose theirs in a merge.
-
-        Returns whether it has replaced a file.
-        """
+    def _purge(self, folder: ShardFolder, large: Sequence[ListedFile]) -> None:
+        """Takes the overwritten rows out of one large file, if that is due. Small files lose theirs in a merge."""
         due = self._overwritten.find_purge(folder, large, self._file_bytes)
         if due is None:
-            return False
+            return
         with claim_room(folder.path, [due.file]) as has_room:
             if has_room:
                 rows = sort_newest([read_remaining_rows(folder, due)], BY_SERIES)
                 folder.add([rows] if rows else [], COMPACTED, replaced=[due.file])
-            return has_room
 
 
 def is_large(file: ListedFile, file_bytes: int) -> bool:

@@ -72,8 +72,11 @@ class OverwrittenRows:
         """For these, nothing is left to do. Most writes do not change the large files."""
 
     def find_purge(self, folder: ShardFolder, files: Sequence[ListedFile], file_bytes: int) -> Purge | None:
-        """The file with the most overwritten rows, if it is due. Reads at most one file."""
-        if files == self._settled_files:
+        """The file with the most overwritten rows, if it is due. Reads at most one file.
+
+        Pass the same object as ``files`` until they change.
+        """
+        if files is self._settled_files:
             return None
         self._forget_all_but(files)
         unsampled = [file for file in _find_crowded(files, self._find_usual_depth()) if file not in self._samples]

@@ -1,6 +1,6 @@
 """Keeps the files that queries read on the disk, although a compaction replaces them. Neither waits for the other.
 
-A query adds its pin and then reads the list. A compaction replaces the list and then looks for pins. So the query sees
+A query adds its pin and then reads the list. A compaction changes the list and then looks for pins. So the query sees
 the new list, or the compaction sees the pin.
 """
 

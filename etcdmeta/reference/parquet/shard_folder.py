@@ -1,12 +1,12 @@
 """`ShardFolder`: reads and changes the files of one shard.
 
-A change takes effect when the list is replaced. Until then, the names of its files end in ``.new``. So ``*.parquet``
+A change takes effect when the list has it. Until then, the names of its files end in ``.new``. So ``*.parquet``
 never matches an incomplete file, and each file that the list lacks can be explained:
 
 - with ``.new``, it is left from a change that did not take effect,
 - with ``.old``, a compaction or an erasure has replaced it while a query needed it,
 - with a number that the list has passed, and with all listed files there, it was replaced,
-- otherwise an older list was put back, which is damage.
+- otherwise an older list was put back, or its journal was cut, which is damage.
 
 An index has no rows, so its loss is no damage. It gets its final name at once, and is garbage unless the list has it.
 """
@@ -19,10 +19,11 @@ import os
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from etcdmeta.durable_files import sync_folder
+from etcdmeta.durable_files import sync_folder, write_durably
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import Batch, join_batches
 from etcdmeta.reference.parquet.block_index import BlockIndex, StagedIndex
@@ -31,18 +32,17 @@ from etcdmeta.reference.parquet.data_file import DataFile, EncodedFile, FileStyl
 from etcdmeta.reference.parquet.file_list import (
     DATA_SUFFIX,
     EMPTY_LIST,
-    FORMAT_WITH_BLOCKS,
-    FORMAT_WITHOUT_BLOCKS,
     INDEX_SUFFIX,
+    JOURNAL_NAME,
     LIST_NAME,
     Block,
     FileList,
     FileName,
     ListedFile,
-    decode_list,
-    encode_list,
 )
+from etcdmeta.reference.parquet.list_format import FORMAT_WITH_JOURNAL, FORMAT_WITHOUT_BLOCKS, encode_list
 from etcdmeta.reference.parquet.pins import is_pinned
+from etcdmeta.reference.parquet.stored_list import NEW_LIST_NAME, StoredList, read_list, replace_list
 
 _NEW = ".new"
 _OLD = ".old"
@@ -65,19 +65,31 @@ class StagedBlock(NamedTuple):
     staged_index: StagedIndex
 
 
+class FolderState(NamedTuple):
+    """A shard's list, and the names by which its folder is known to differ from that.
+
+    ``unlisted`` files wait for `ShardFolder.clean_up`, and ``unrenamed`` ones are listed, but still end in ``.new``.
+    """
+
+    stored: StoredList
+    unlisted: frozenset[str] = frozenset()
+    unrenamed: frozenset[str] = frozenset()
+    missing: frozenset[str] = frozenset()
+
+
 class ShardFolder:
     """Serves one call of the storage, so that each call sees what is on the disk. Raises `ShardDamaged` and OSError.
 
     Only the methods from `clean_up` on change files. The others may overlap a change if their files are pinned.
     `ReadAhead` keeps an object between calls without a pin, so it expects that a file may be gone.
-    ``expected`` is the `file_list` of an earlier call. It only saves time.
+    ``known`` is the `state` that an earlier call has left.
 
-    A caller that ``is_selecting`` only reads a few files, and notices if one of these is missing. So the thousands of
-    others are not compared with the list, unless that differs from the expected one.
+    A caller that ``uses_few_files`` notices if one of these is missing. So the thousands of others are not compared
+    with the list, unless that is no longer the known one.
     """
 
     def __init__(
-        self, path: Path, shard_id: int, expected: FileList = EMPTY_LIST, *, is_selecting: bool = False
+        self, path: Path, shard_id: int, known: FolderState | None = None, *, uses_few_files: bool = False
     ) -> None:
         self.path = path
         self._prefix = f"{path}/"
@@ -88,46 +100,40 @@ class ShardFolder:
         self.known_damage: Collection[str] = ()
         """Those for which earlier calls have, as far as the caller knows."""
         self._checked: set[ListedFile] = set()
-        self._list = expected
         self.missing_indexes: set[str] = set()
-        self._unlisted: set[str] = set()
-        self._unrenamed: set[str] = set()
-        self._missing: set[str] = set()
-        if not (is_selecting and expected.files and self._has_list(expected)):
-            self._compare_with_list()
+        if uses_few_files and known is not None and known.stored.is_current():
+            self.state = known
+        else:
+            self.state = self._compare_with_list(known)
 
-    def _read_list(self) -> FileList:
-        with noticing_damage(self.shard_id, f"its file {LIST_NAME}"):
-            return decode_list(self.shard_id, (self.path / LIST_NAME).read_bytes(), self._list)
+    def open_again(self) -> None:
+        """Looks at the disk anew. After an error in a change, nothing else may be done before that."""
+        self.state = self._compare_with_list(self.state)
 
-    def _has_list(self, expected: FileList) -> bool:
-        with suppress(ShardDamaged):  # The comparison names the cause more exactly.
-            found = self._read_list()
-            return found.files is expected.files and found.next_number == expected.next_number
-        return False
-
-    def _compare_with_list(self) -> None:
+    def _compare_with_list(self, known: FolderState | None) -> FolderState:
         # In this order, a query or another process does not take the node's latest file for a sign of an older list.
         present = _list_names(self.path, self.shard_id)
-        self._list = self._read_list()
-        self.missing_indexes = self._list.indexes - present
-        self._unlisted = present - self._list.names - self._list.indexes - {LIST_NAME}
-        absent = self._list.names - present
-        self._unrenamed = {name for name in absent if name + _NEW in present}
+        stored = read_list(self.path, self.shard_id, None if known is None else known.stored)
+        listed, indexes = stored.listed, stored.listed.indexes
+        self.missing_indexes = indexes - present
+        unlisted = frozenset(present - listed.names - indexes - {LIST_NAME, JOURNAL_NAME})
+        absent = listed.names - present
+        unrenamed = frozenset(name for name in absent if name + _NEW in present)
         # A write may have added files since the folder was listed.
-        self._missing = {name for name in absent if not self._exists(name)}
-        for name in filter(None, map(FileName.parse, self._unlisted)):
+        missing = frozenset(name for name in absent if not self._exists(name))
+        for name in filter(None, map(FileName.parse, unlisted)):
             # The numbers begin anew when a shard is created again, so a list from before that can have greater ones.
-            if name.number >= self._list.next_number or self._missing:
-                raise ShardDamaged(f"its file {LIST_NAME} is older than its file {name}", value=self.shard_id)
+            if name.number >= listed.next_number or missing:
+                raise ShardDamaged(f"{_describe_list(stored)} is older than its file {name}", value=self.shard_id)
+        return FolderState(stored, unlisted, unrenamed, missing)
 
     @property
     def file_list(self) -> FileList:
-        return self._list
+        return self.state.stored.listed
 
     @property
     def files(self) -> tuple[ListedFile, ...]:
-        return self._list.files
+        return self.file_list.files
 
     def read(self, file: ListedFile) -> list[Batch]:
         return self.load(file).read()
@@ -185,7 +191,7 @@ class ShardFolder:
 
     def require_files(self, known_damage: Collection[str]) -> None:
         """Raises for missing files, except for those with these names."""
-        if missing := self._missing.difference(known_damage):
+        if missing := self.state.missing.difference(known_damage):
             self.damaged |= missing
             raise ShardDamaged(f"its file {min(missing)} is missing", value=self.shard_id)
 
@@ -200,48 +206,56 @@ class ShardFolder:
         raise ShardDamaged(f"its file {name} is missing", value=self.shard_id)
 
     def _locate(self, file: ListedFile) -> str:
-        return self._prefix + (file.name + _NEW if file.name in self._unrenamed else file.name)
+        return self._prefix + (file.name + _NEW if file.name in self.state.unrenamed else file.name)
 
     def clean_up(self) -> None:
         """Finishes or undoes a change that was interrupted, and deletes unpinned old files. Call it before a change."""
-        self._delete_old_files()
-        replaced = [name for name in self._unlisted if FileName.parse(name, INDEX_SUFFIX)]
-        for name in filter(_is_data_file, self._unlisted):
+        unlisted, unrenamed = self.state.unlisted, self.state.unrenamed
+        self.state = self.state._replace(unlisted=frozenset(), unrenamed=frozenset())
+        self._delete_old_files(unlisted)
+        replaced = [name for name in unlisted if FileName.parse(name, INDEX_SUFFIX)]
+        for name in filter(_is_data_file, unlisted):
             if not name.endswith(_NEW):
                 replaced.append(name)
-            elif name.removesuffix(_NEW) not in self._unrenamed:
+            elif name.removesuffix(_NEW) not in unrenamed:
                 os.unlink(self._prefix + name)
-        if self._unrenamed or replaced:
-            self._finish(self._unrenamed, replaced)
-        self._unrenamed, self._unlisted = set(), set()
+        if unrenamed or replaced:
+            self.state.stored.sync()
+            self._finish(unrenamed, replaced)
 
     def has_old_files(self) -> bool:
         """Whether files are left that were replaced while a query needed them."""
         return bool(_find_old_files(_list_names(self.path, self.shard_id)))
 
-    def _delete_old_files(self) -> None:
-        for name in _find_old_files(self._unlisted):
-            if not is_pinned(self.path, name):
-                os.unlink(self._prefix + name + _OLD)
+    def _delete_old_files(self, unlisted: Iterable[str]) -> None:
+        for name in _find_old_files(unlisted):
+            if is_pinned(self.path, name):
+                self._note_old_file(name)
+            else:
+                with suppress(FileNotFoundError):
+                    os.unlink(self._prefix + name + _OLD)
 
-    # --- Changes. Each is durable when it returns. After an error, open the folder again.
+    def _note_old_file(self, name: str) -> None:
+        self.state = self.state._replace(unlisted=self.state.unlisted | {name + _OLD})
+
+    # --- Changes. Each is durable when it returns. After an error, call `open_again`.
 
     def add(
         self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()
     ) -> list[ListedFile]:
         """Adds a loose file for each batch, and deletes ``replaced``. Returns the new lines of the list."""
         with self._undoing_on_error():
-            numbered = enumerate(batches, self._list.next_number)
+            numbered = enumerate(batches, self.file_list.next_number)
             added = [self._write_data_file(number, rows, style) for number, rows in numbered]
-            self._commit(self._list.remove(replaced).add(added), added, replaced)
+            self._commit(self.file_list.remove(replaced).add(added), added, replaced)
         return added
 
     def rewrite(self, file: ListedFile, rows: Batch, style: FileStyle) -> ListedFile:
         """Replaces a file by one with some of its rows, in their order. That takes its place in its block."""
         with self._undoing_on_error():
-            added = self._write_data_file(self._list.next_number, rows, style)
-            changed = self._list.remove([file]).add([added])
-            for block in self._list.blocks:
+            added = self._write_data_file(self.file_list.next_number, rows, style)
+            changed = self.file_list.remove([file]).add([added])
+            for block in self.file_list.blocks:
                 if file in block.files:
                     changed = changed.set_block(Block(tuple(added if each == file else each for each in block.files)))
             self._commit(changed, [added], [file])
@@ -251,7 +265,7 @@ class ShardFolder:
         """Moves the files of the blocks into the folder, and deletes ``replaced``."""
         self._allow_blocks()
         with self._undoing_on_error():
-            changed, added = self._list.remove(replaced), []
+            changed, added = self.file_list.remove(replaced), []
             for block in blocks:
                 files = [self._move_in(number, file) for number, file in enumerate(block.files, changed.next_number)]
                 changed = self._write_index(changed.add(files), files, block.staged_index)
@@ -265,8 +279,8 @@ class ShardFolder:
         if earlier is not None:
             self._allow_blocks()
         with self._undoing_on_error():
-            file = self._write_encoded(self._list.next_number, encoded)
-            changed = self._list.add([file])
+            file = self._write_encoded(self.file_list.next_number, encoded)
+            changed = self.file_list.add([file])
             if earlier is not None and index is not None:
                 changed = self._write_index(changed, [*earlier, file], index)
             elif earlier is not None:
@@ -277,29 +291,33 @@ class ShardFolder:
         """Gives a block a new index. A loose file becomes a block by that, so it must be sorted like one."""
         self._allow_blocks()
         with self._undoing_on_error():
-            self._commit(self._write_index(self._list, block.files, index))
+            self._commit(self._write_index(self.file_list, block.files, index))
 
     def dissolve_blocks(self) -> None:
         """Makes all files loose, and gives the list the format for that. The indexes are gone before it has that."""
         with self._undoing_on_error():
-            self._commit(self._list._replace(blocks=(), loose=self.files))
-            sync_folder(self.path)
-            self._commit(self._list._replace(format=FORMAT_WITHOUT_BLOCKS))
+            self._commit(self.file_list.dissolve_blocks())
+        self.convert_list(FORMAT_WITHOUT_BLOCKS)
+
+    def convert_list(self, list_format: str) -> None:
+        """Gives the list another format. The next change gives it the latest one."""
+        with self._undoing_on_error():
+            self.state = self.state._replace(stored=replace_list(self.path, self.shard_id, self.file_list, list_format))
 
     def _allow_blocks(self) -> None:
-        if self._list.format != FORMAT_WITH_BLOCKS:
-            with self._undoing_on_error():
-                self._commit(self._list._replace(format=FORMAT_WITH_BLOCKS))
+        if self.state.stored.format == FORMAT_WITHOUT_BLOCKS:
+            self.convert_list(FORMAT_WITH_JOURNAL)
 
     @contextmanager
     def _undoing_on_error(self) -> Iterator[None]:
         try:
             yield
         except Exception:
-            # The list on the disk decides what is garbage, because a rename that fails may have happened all the same.
+            # The list on the disk decides what is garbage, because a step that fails may have happened all the same.
             with suppress(OSError, ShardDamaged):
-                Path(self._prefix + LIST_NAME + _NEW).unlink(missing_ok=True)
-                ShardFolder(self.path, self.shard_id).clean_up()
+                Path(self._prefix + NEW_LIST_NAME).unlink(missing_ok=True)
+                self.open_again()
+                self.clean_up()
             raise
 
     def _write_data_file(self, number: int, rows: Batch, style: FileStyle) -> ListedFile:
@@ -324,33 +342,36 @@ class ShardFolder:
             _move(index.path, self._prefix + name)
         else:
             write_durably(self._prefix + name, index.content)
-        return listed.set_block(Block(tuple(files), name))._replace(next_number=listed.next_number + 1)
+        return replace(listed.set_block(Block(tuple(files), name)), next_number=listed.next_number + 1)
 
-    def _commit(self, changed: FileList, added: Iterable[ListedFile] = (), replaced: Iterable[ListedFile] = ()) -> None:
-        new_list = self._prefix + LIST_NAME + _NEW
-        write_durably(new_list, encode_list(self.shard_id, changed))
-        sync_folder(self.path)
-        os.replace(new_list, self._prefix + LIST_NAME)
-        obsolete = [*(self._list.indexes - changed.indexes), *(file.name for file in replaced)]
-        self._list = changed
+    def _commit(
+        self, changed: FileList, added: Sequence[ListedFile] = (), replaced: Collection[ListedFile] = ()
+    ) -> None:
+        obsolete = [file.name for file in replaced]
+        if changed.blocks is not self.file_list.blocks:
+            obsolete += self.file_list.indexes - changed.indexes
+        self.state = self.state._replace(stored=self.state.stored.store(changed, added, replaced))
         self._finish([file.name for file in added], obsolete)
 
-    def _finish(self, added: Iterable[str], obsolete: Iterable[str]) -> None:
-        """A power failure may undo these steps. `clean_up` then repeats them."""
-        sync_folder(self.path)  # the list must be durable before anything that follows from it
+    def _finish(self, added: Collection[str], obsolete: Iterable[str]) -> None:
+        """The list must be durable. If a crash interrupts these steps, `clean_up` repeats them."""
         for name in added:
             os.replace(self._prefix + name + _NEW, self._prefix + name)
+        if added:
+            # Only with its final name does a file show that a journal which lacks it was cut, and not torn by a crash.
+            sync_folder(self.path)
         for name in obsolete:
             with suppress(FileNotFoundError):
                 if name.endswith(DATA_SUFFIX) and is_pinned(self.path, name):
                     os.replace(self._prefix + name, self._prefix + name + _OLD)
+                    self._note_old_file(name)
                 else:
                     os.unlink(self._prefix + name)
 
 
 def make_empty_folder(path: Path, shard_id: int) -> None:
     path.mkdir()
-    write_durably(f"{path}/{LIST_NAME}", encode_list(shard_id, EMPTY_LIST))
+    write_durably(f"{path}/{LIST_NAME}", encode_list(shard_id, EMPTY_LIST, FORMAT_WITHOUT_BLOCKS))
     sync_folder(path)
 
 
@@ -391,6 +412,12 @@ def _list_names(path: Path, shard_id: int) -> set[str]:
         return set(os.listdir(path))
 
 
+def _describe_list(stored: StoredList) -> str:
+    if stored.format == FORMAT_WITH_JOURNAL:
+        return f"its list in {LIST_NAME} and {JOURNAL_NAME}"
+    return f"its file {LIST_NAME}"
+
+
 def _find_old_files(names: Iterable[str]) -> list[str]:
     """Returns the names that they had while they were listed."""
     former_names = (name.removesuffix(_OLD) for name in names if name.endswith(_OLD))
@@ -416,14 +443,3 @@ def _move(staged: Path, path: str) -> None:
             raise
         # The shard's folder is a link to another disk.
         write_durably(path, staged.read_bytes())
-
-
-def write_durably(path: str, content: bytes) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
-    try:
-        rest = memoryview(content)
-        while rest:
-            rest = rest[os.write(descriptor, rest) :]
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -1,0 +1,215 @@
+"""`OpenShard`: all that a storage knows about one shard between two calls, and the changes that need it."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from time import monotonic
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from etcdmeta.durable_files import is_out_of_space, sync_folder
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.node.data.batches import Batch
+from etcdmeta.node.data.selection import Selection
+from etcdmeta.reference.parquet.block_building import BlockBuilder, delete_staging, find_job
+from etcdmeta.reference.parquet.compaction import Compactor
+from etcdmeta.reference.parquet.data_file import FRESH
+from etcdmeta.reference.parquet.erasing import Eraser
+from etcdmeta.reference.parquet.file_list import FileList
+from etcdmeta.reference.parquet.pins import pin_files
+from etcdmeta.reference.parquet.row_caches import RowCaches
+from etcdmeta.reference.parquet.selecting import SelectedFiles
+from etcdmeta.reference.parquet.shard_folder import FolderState, ShardFolder
+
+log = logging.getLogger("etcdmeta.node")
+
+_QUIET_SECONDS = 25.0
+"""After so long without a write, the last files of a shard become a block, although they do not fill it."""
+
+
+class ShardPaths(NamedTuple):
+    """The folder of a shard, a folder whose contents never count, and the file that it would have in SQLite."""
+
+    folder: Path
+    temporary: Path
+    sqlite: str
+
+
+class OpenShard:
+    """Serves one shard until it is dropped or set aside. Only `open_pinned` and `select` may overlap other calls.
+
+    ``file_bytes`` is the size of a full file. ``written_at`` counts as the time of the last write until there is one.
+    """
+
+    def __init__(self, shard_id: int, paths: ShardPaths, caches: RowCaches, file_bytes: int, written_at: float) -> None:
+        self.id = shard_id
+        self.paths = paths
+        self._caches = caches
+        self._file_bytes = file_bytes
+        self._written_at = written_at
+        self._state: FolderState | None = None
+        """As the last call has left the folder. After an error that is unknown."""
+        self._known_damage: set[str] = set()
+        """Files whose damage a caller was told of. Writes avoid them, because a shard's only copy must take writes."""
+        self._bad_indexes: set[str] = set()
+        self._compactor = Compactor(file_bytes)
+        self._builder: BlockBuilder | None = None
+        self._eraser: Eraser | None = None
+
+    @property
+    def last_list(self) -> FileList | None:
+        """The list that the last call has left, without a look at the disk."""
+        state = self._state
+        return None if state is None else state.stored.listed
+
+    def has_known_files(self) -> bool:
+        """Returns whether the disk still has `last_list`, and that has files."""
+        state = self._state
+        return state is not None and not state.stored.listed.is_empty and state.stored.is_current()
+
+    # --- Opening the folder
+
+    @contextmanager
+    def open(self, *, uses_few_files: bool = False) -> Iterator[ShardFolder]:
+        """Opens it for reading. See `ShardFolder`."""
+        with self._open(uses_few_files=uses_few_files) as folder:
+            self._state = folder.state
+            yield folder
+
+    @contextmanager
+    def open_pinned(self) -> Iterator[ShardFolder]:
+        """Opens it for a call that overlaps others. That may see a change in its middle, so its state is not kept."""
+        with pin_files(self.paths.folder) as pin, self._open(uses_few_files=True) as folder:
+            pin.names = folder.file_list.names
+            yield folder
+
+    @contextmanager
+    def open_to_change(self, *, uses_few_files: bool = False) -> Iterator[ShardFolder]:
+        with self._open(uses_few_files=uses_few_files) as folder, self._changing(folder):
+            folder.require_files(self._known_damage)
+            folder.clean_up()
+            yield folder
+
+    @contextmanager
+    def _changing(self, folder: ShardFolder) -> Iterator[None]:
+        try:
+            yield
+        except BaseException:
+            self._state = None
+            raise
+        self._state = folder.state
+
+    @contextmanager
+    def _open(self, *, uses_few_files: bool) -> Iterator[ShardFolder]:
+        if os.path.lexists(self.paths.sqlite) and os.path.lexists(self.paths.folder):
+            # Release 0.3.0 does not see the folder. If it has run here, each of the two may lack rows of the other.
+            raise ShardDamaged("it has both Parquet files and a SQLite file", value=self.id)
+        try:
+            folder = ShardFolder(self.paths.folder, self.id, self._state, uses_few_files=uses_few_files)
+        except ShardDamaged:
+            self._state = None  # A write would otherwise pass the damage if the ends of the list are intact.
+            raise
+        folder.known_damage = self._known_damage
+        try:
+            yield folder
+        except ShardDamaged:
+            self._known_damage.update(folder.damaged)
+            raise
+
+    def select(self, folder: ShardFolder, selection: Selection) -> SelectedFiles:
+        return SelectedFiles(folder, selection, self._bad_indexes, self._caches.small_files)
+
+    def check_files(self) -> None:
+        """See `ColumnStorage.check_files`."""
+        with self.open() as folder:
+            folder.check_sizes()
+            # After a crash, other programs should find all files as *.parquet, even if the shard gets no more writes.
+            with suppress(OSError), self._changing(folder):  # The check must work on a full disk. A write tries again.
+                folder.clean_up()
+
+    # --- Writing
+
+    def merge(self, rows: Batch) -> None:
+        """See `ColumnStorage.merge`."""
+        pages = [rows.slice(start, FRESH.group_rows) for start in range(0, len(rows), FRESH.group_rows)]
+        with self.open_to_change(uses_few_files=True) as folder:
+            if pages:
+                # Compaction comes first, so that damage that it finds does not fail a write that is already durable.
+                self._try_to_compact(folder, new_files=len(pages))
+                self._compactor.add(folder, pages, FRESH)
+                self._written_at = monotonic()
+
+    def _try_to_compact(self, folder: ShardFolder, new_files: int) -> None:
+        untouched = set(self._known_damage)
+        if self._builder is not None:
+            untouched.update(file.name for file in self._builder.files)
+        try:
+            self._compactor.compact(folder, untouched, new_files)
+        except (OSError, MemoryError, pa.ArrowException) as error:
+            level = logging.DEBUG if is_out_of_space(error) else logging.WARNING  # the node reports a full disk
+            log.log(level, "cannot compact shard %d, and its next write tries again: %r", self.id, error)
+            folder.open_again()
+            folder.clean_up()
+
+    # --- Erasing
+
+    def erase_rows(self, keys: pa.RecordBatch) -> bool:
+        """See `ColumnStorage.erase_rows`."""
+        # An error discards the collected keys, as a crash does. The node then begins again.
+        eraser, self._eraser = self._eraser or Eraser(self._file_bytes), None
+        with self.open_to_change() as folder:
+            must_repeat = eraser.erase(folder, keys)
+        if keys or must_repeat:
+            self._eraser = eraser
+            return must_repeat
+        return self._finish_erasure(folder)
+
+    def _finish_erasure(self, folder: ShardFolder) -> bool:
+        """Returns whether a query still needs a file that was replaced."""
+        self._caches.forget(self.id)
+        self._builder = None  # Its unfinished block may have the erased values.
+        delete_path(self.paths.temporary)
+        # Otherwise a power failure could bring deleted files back, also those of a block that was given up earlier.
+        sync_folder(self.paths.temporary.parent)
+        sync_folder(folder.path)
+        return folder.has_old_files()
+
+    # --- Making blocks
+
+    def take_compaction_step(self) -> bool:
+        """See `ColumnStorage.take_compaction_step`."""
+        # An error discards the unfinished block, as a crash does.
+        builder, self._builder = self._builder, None
+        try:
+            with self.open_to_change() as folder:
+                builder = builder or self._begin_block(folder)
+                if builder is not None and builder.take_step(folder):
+                    self._builder = builder
+        finally:
+            if self._builder is None:
+                delete_staging(self._staging_path)
+        return builder is not None  # After the end of a job, the next call looks for another one.
+
+    def _begin_block(self, folder: ShardFolder) -> BlockBuilder | None:
+        delete_staging(self._staging_path)  # A crash may have left files there.
+        is_quiet = monotonic() - self._written_at >= _QUIET_SECONDS
+        job = find_job(folder, self._known_damage, self._bad_indexes, self._file_bytes, is_quiet=is_quiet)
+        return None if job is None else BlockBuilder(job, self._staging_path, self._file_bytes)
+
+    @property
+    def _staging_path(self) -> Path:
+        return self.paths.temporary / "next-block"
+
+
+def delete_path(path: Path) -> None:
+    """Deletes a folder with its contents, a file or a link, if there is one."""
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
