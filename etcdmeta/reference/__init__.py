@@ -9,6 +9,7 @@ names that are not public. ``etcdmeta help duckdb`` has a database to copy.
 - `storage` keeps the shards of earlier releases, one SQLite file for each, by the `schema`. `statements` moves its
   rows, `digests` speeds up copies, and `damage` and `sqlite_pages` deal with damaged files. `to_sqlite` converts
   Parquet shards to such files. `sqlite_wipe` zeroes their unused bytes after a deletion.
+- `without_journal` and `without_blocks` convert Parquet shards for earlier releases, with the help of `conversion`.
 - `front` serves ``/write``, ``/read``, ``/aggregate`` and the lists of names to clients. It reads their `parameters`,
   and receives `bodies` and `arrow_bodies`. `parsing` combines the fast `simple_lines` with the plain `line_protocol`.
   `questions` asks the cluster for aggregates and lists. `formatting` writes the answers.
