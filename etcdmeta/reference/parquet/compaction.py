@@ -22,6 +22,7 @@ from etcdmeta.reference.parquet.file_list import EMPTY_LIST, FileList, ListedFil
 from etcdmeta.reference.parquet.overwritten import OverwrittenRows, read_remaining_rows
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.sorting import BY_SERIES, BY_TIME, sort_newest
+from etcdmeta.reference.parquet.written_rows import WrittenRows
 
 _FILES_PER_TIER = 8
 _PURGES_PER_FILE = 2
@@ -49,8 +50,9 @@ class Compactor:
     A shard can have thousands of large files, and few writes change them. So they are searched only after a change.
     """
 
-    def __init__(self, file_bytes: int) -> None:
+    def __init__(self, file_bytes: int, written_rows: WrittenRows) -> None:
         self._file_bytes = file_bytes
+        self._written_rows = written_rows
         self._overwritten = OverwrittenRows()
         self._files = _Files(EMPTY_LIST, untouched=frozenset(), small=[], large=[])
         self._overlapping: list[ListedFile] = []
@@ -67,7 +69,7 @@ class Compactor:
     ) -> list[ListedFile]:
         """Does `ShardFolder.add`. After a change of only small files, `compact` need not go through the others."""
         files, listed = self._files, folder.file_list
-        added = folder.add(batches, style, replaced)
+        added = folder.add(batches, style, replaced, self._written_rows)
         if files.listed is listed and not any(is_large(file, self._file_bytes) for file in (*added, *replaced)):
             kept = [file for file in files.small if file not in replaced]
             self._files = files._replace(listed=folder.file_list, small=kept + added)
@@ -95,7 +97,7 @@ class Compactor:
         for chosen in filter(None, self._propose_merges(files)):
             with claim_room(folder.path, chosen) as has_room:
                 if has_room:
-                    return self.add(folder, _merge_files(folder, chosen, self._file_bytes), COMPACTED, replaced=chosen)
+                    return self.add(folder, self._merge_files(folder, chosen), COMPACTED, replaced=chosen)
         return []
 
     def _propose_merges(self, files: _Files) -> Iterator[list[ListedFile]]:
@@ -106,6 +108,24 @@ class Compactor:
             yield tier[: 3 * _FILES_PER_TIER]
             yield tier[:_FILES_PER_TIER]
         yield self._overlapping
+
+    def _merge_files(self, folder: ShardFolder, files: Sequence[ListedFile]) -> Iterator[Batch]:
+        """Yields the rows of one file. If they are too many, it yields the earlier and the later half."""
+        batches = [batch for file in files for batch in self._read(folder, file)]
+        if sum(file.memory_bytes for file in files) > self._file_bytes:
+            rows = sort_newest(batches, BY_TIME)  # without the overwritten rows, they may fit after all
+            split = len(rows) // 2 if measure_memory(rows) > self._file_bytes else 0
+            batches = [rows[split:]]
+            if split:
+                yield sort_newest([rows[:split]], BY_SERIES)
+        yield sort_newest(batches, BY_SERIES)
+
+    def _read(self, folder: ShardFolder, file: ListedFile) -> list[Batch]:
+        written = self._written_rows.take(folder.shard_id, file)
+        if written is None:
+            return folder.read(file)
+        folder.check_bytes(file, written.checksum)  # A disk that changes files must not go unnoticed.
+        return [written.rows]
 
     def _purge(self, folder: ShardFolder, large: Sequence[ListedFile]) -> None:
         """Takes the overwritten rows out of one large file, if that is due. Small files lose theirs in a merge."""
@@ -137,18 +157,6 @@ def claim_room(path: Path, replaced: Iterable[ListedFile], factor: int = _ROOM_F
     finally:
         with _claims_lock:
             _claims.remove(claimed_bytes)
-
-
-def _merge_files(folder: ShardFolder, files: Sequence[ListedFile], file_bytes: int) -> Iterator[Batch]:
-    """Yields the rows of one file. If they are too many, it yields the earlier and the later half."""
-    batches = [batch for file in files for batch in folder.read(file)]
-    if sum(file.memory_bytes for file in files) > file_bytes:
-        rows = sort_newest(batches, BY_TIME)  # without the overwritten rows, they may fit after all
-        split = len(rows) // 2 if measure_memory(rows) > file_bytes else 0
-        batches = [rows[split:]]
-        if split:
-            yield sort_newest([rows[:split]], BY_SERIES)
-    yield sort_newest(batches, BY_SERIES)
 
 
 def _fill_file(small: Sequence[ListedFile], file_bytes: int) -> list[ListedFile]:

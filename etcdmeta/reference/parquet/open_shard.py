@@ -58,7 +58,7 @@ class OpenShard:
         self._known_damage: set[str] = set()
         """Files whose damage a caller was told of. Writes avoid them, because a shard's only copy must take writes."""
         self._bad_indexes: set[str] = set()
-        self._compactor = Compactor(file_bytes)
+        self._compactor = Compactor(file_bytes, caches.written_rows)
         self._builder: BlockBuilder | None = None
         self._eraser: Eraser | None = None
 

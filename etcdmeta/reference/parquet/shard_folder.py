@@ -43,6 +43,7 @@ from etcdmeta.reference.parquet.file_list import (
 from etcdmeta.reference.parquet.list_format import FORMAT_WITH_JOURNAL, FORMAT_WITHOUT_BLOCKS, encode_list
 from etcdmeta.reference.parquet.pins import is_pinned
 from etcdmeta.reference.parquet.stored_list import NEW_LIST_NAME, StoredList, read_list, replace_list
+from etcdmeta.reference.parquet.written_rows import WrittenRows
 
 _NEW = ".new"
 _OLD = ".old"
@@ -241,12 +242,16 @@ class ShardFolder:
     # --- Changes. Each is durable when it returns. After an error, call `open_again`.
 
     def add(
-        self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()
+        self,
+        batches: Iterable[Batch],
+        style: FileStyle,
+        replaced: Collection[ListedFile] = (),
+        written_rows: WrittenRows | None = None,
     ) -> list[ListedFile]:
         """Adds a loose file for each batch, and deletes ``replaced``. Returns the new lines of the list."""
         with self._undoing_on_error():
             numbered = enumerate(batches, self.file_list.next_number)
-            added = [self._write_data_file(number, rows, style) for number, rows in numbered]
+            added = [self._write_data_file(number, rows, style, written_rows) for number, rows in numbered]
             self._commit(self.file_list.remove(replaced).add(added), added, replaced)
         return added
 
@@ -320,8 +325,14 @@ class ShardFolder:
                 self.clean_up()
             raise
 
-    def _write_data_file(self, number: int, rows: Batch, style: FileStyle) -> ListedFile:
-        return self._write_encoded(number, encode_file(self.shard_id, rows, style))
+    def _write_data_file(
+        self, number: int, rows: Batch, style: FileStyle, written_rows: WrittenRows | None = None
+    ) -> ListedFile:
+        encoded = encode_file(self.shard_id, rows, style)
+        file = self._write_encoded(number, encoded)
+        if written_rows is not None:
+            written_rows.keep(self.shard_id, file, rows, encoded.content)
+        return file
 
     def _write_encoded(self, number: int, encoded: EncodedFile) -> ListedFile:
         file = encoded.describe(number)
