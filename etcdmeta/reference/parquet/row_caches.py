@@ -15,7 +15,7 @@ class RowCaches:
         self.scanner = Scanner(file_bytes)
         self.read_ahead = ReadAhead(self.scanner)
         self.small_files = SmallFiles(file_bytes)
-        self.written_rows = WrittenRows()
+        self.written_rows = WrittenRows(max_bytes=file_bytes)
 
     def forget(self, shard_id: int) -> None:
         self.scanner.forget(shard_id)

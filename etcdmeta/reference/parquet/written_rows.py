@@ -12,8 +12,7 @@ from typing import NamedTuple
 from etcdmeta.node.data.batches import Batch
 from etcdmeta.reference.parquet.file_list import ListedFile
 
-_MAX_FILES = 500
-_MAX_BYTES = 40_000
+_MAX_BYTES_OF_ONE = 40_000
 """The memory of one file's rows."""
 
 
@@ -30,20 +29,21 @@ class _Key(NamedTuple):
 
 
 class WrittenRows:
-    """Serves all shards of a storage, from any thread."""
+    """Serves all shards of a storage, from any thread. Together they keep at most ``max_bytes`` of rows."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_bytes: int) -> None:
+        self._max_files = max_bytes // _MAX_BYTES_OF_ONE
         self._files: dict[_Key, WrittenFile] = {}
         """The oldest one is first."""
         self._lock = threading.Lock()
 
     def keep(self, shard_id: int, file: ListedFile, rows: Batch, content: bytes) -> None:
         """Keeps the rows that were written as this file with this content, unless they are too many."""
-        if rows.get_total_buffer_size() > _MAX_BYTES:
+        if rows.get_total_buffer_size() > _MAX_BYTES_OF_ONE:
             return
         with self._lock:
             self._files[_Key(shard_id, file)] = WrittenFile(rows, zlib.crc32(content))
-            if len(self._files) > _MAX_FILES:
+            if len(self._files) > self._max_files:
                 del self._files[next(iter(self._files))]
 
     def take(self, shard_id: int, file: ListedFile) -> WrittenFile | None:
