@@ -17,6 +17,7 @@ from etcdmeta.node.data.pages import count_text_bytes
 _CHECKSUM_BYTES = 4
 _MAX_TEXT_BYTES = 500_000_000
 """With each name spelled out. No body in JSON can have more."""
+_TEXT_COLUMNS = 3
 _MESSAGES = ("schema", "dictionary", "dictionary", "record batch")
 _WRITING = pa.ipc.IpcWriteOptions(use_threads=False)
 _READING = pa.ipc.IpcReadOptions(use_threads=False)
@@ -68,7 +69,9 @@ def decode_batch(body: bytes) -> Batch:
         batch = _read_stream(stream)
     if has_nulls(batch) or pc.min(pc.binary_length(batch["series"].dictionary)).as_py() == 0:
         raise _refusal("they have no null, and no empty series")
-    if count_text_bytes(batch) > _MAX_TEXT_BYTES:
+    # No series, field or value is longer than the body. For a small one, that bound saves half of the decoding.
+    most_text_bytes = len(batch) * _TEXT_COLUMNS * len(body)
+    if most_text_bytes > _MAX_TEXT_BYTES and count_text_bytes(batch) > _MAX_TEXT_BYTES:
         raise _refusal(f"their texts have at most {_MAX_TEXT_BYTES:,} bytes, counting the names once for each row")
     return batch
 
