@@ -1,4 +1,4 @@
-"""The CPU time and the memory of other processes, as Linux counts them or a profiler sees them."""
+"""The CPU time, the written bytes and the memory of processes, as Linux counts them or a profiler sees them."""
 
 import ctypes
 import re
@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from etcdmeta.demo.nodes import NodeProcess
 
@@ -29,6 +30,23 @@ def _find_cpu_clock(pid: int) -> int:
     if error := _LIBC.clock_getcpuclockid(pid, ctypes.byref(clock)):
         raise OSError(error, f"cannot read the CPU time of process {pid}")
     return clock.value
+
+
+class WrittenBytes(NamedTuple):
+    """The bytes ``passed`` to calls of write, and the whole pages that the kernel sends ``to_disk`` for a process."""
+
+    passed: int
+    to_disk: int
+
+
+def read_written_bytes(*pids: int) -> WrittenBytes:
+    """Since the processes have started."""
+
+    def add_up(name: str) -> int:
+        counters = (Path(f"/proc/{pid}/io").read_text() for pid in pids)
+        return sum(int(re.search(rf"^{name}: (\d+)", text, re.MULTILINE)[1]) for text in counters)
+
+    return WrittenBytes(passed=add_up("wchar"), to_disk=add_up("write_bytes"))
 
 
 @contextmanager

@@ -41,6 +41,7 @@ from tests.benchmarks.measure import FULL, QUICK, Result, Scale
 from tests.benchmarks.old_shards import blocks, dashboard, dead_hosts, many_series, moves, scans, week
 from tests.benchmarks.old_shards import goals as old_shards
 from tests.benchmarks.report import as_json, as_line, as_markdown
+from tests.benchmarks.small_writes import fleet_pace, many_files
 from tests.benchmarks.small_writes import goals as small_writes
 
 BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
@@ -54,6 +55,8 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "writes": writes.run,
     "ingest": ingest.run,
     "small_writes": small_writes.run,
+    "fleet_pace": fleet_pace.run,
+    "many_files": many_files.run,
     "queries": queries.run_regular,
     "fleet_queries": queries.run_fleet,
     "series_queries": queries.run_many_series,

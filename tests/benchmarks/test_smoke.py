@@ -40,6 +40,7 @@ ROWS[70] = 9
 ROWS[72] = 17
 ROWS[76] = 5
 ROWS[98] = 2
+ROWS[123] = 7
 ROWS[45] = 1  # `shards_between`, row 46, needs the history too
 
 _SPREAD = {

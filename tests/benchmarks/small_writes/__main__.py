@@ -1,4 +1,4 @@
-"""Runs single cases of `scripts/bench --only small_writes`, for tuning and profiling."""
+"""Runs single cases of `scripts/bench --only small_writes`, or `fleet_pace`, for tuning and profiling."""
 
 import argparse
 import shlex
@@ -7,8 +7,12 @@ from functools import partial
 
 from tests.benchmarks.processes import attach
 from tests.benchmarks.report import as_line
-from tests.benchmarks.small_writes.goals import CASES, summarize
+from tests.benchmarks.small_writes import goals
+from tests.benchmarks.small_writes.figures import summarize
+from tests.benchmarks.small_writes.fleet_pace import fleet_pace
 from tests.benchmarks.small_writes.runs import Runs
+
+CASES = goals.CASES | {"fleet_pace": fleet_pace}
 
 
 def main() -> None:
@@ -31,7 +35,7 @@ def main() -> None:
     runs = Runs(options.seconds, alone=options.alone, python_arguments=options.python, observe=observe)
     for name in options.cases:
         for figure in CASES[name](runs):
-            print(as_line(summarize([figure])), flush=True)
+            print(as_line(summarize(goals.ROW, [figure])), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,14 +1,12 @@
 """The goals for small writes. Each case is a function that yields the figures of one round."""
 
-import statistics
-from collections.abc import Generator, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Generator, Iterator
 
-from etcdmeta.model.names import pluralize
 from tests.benchmarks import fleet
-from tests.benchmarks.measure import Pair, Result, Scale, Spread, format_amount, ratio
+from tests.benchmarks.measure import Result, Scale
 from tests.benchmarks.overload import FILLING_PART
 from tests.benchmarks.small_writes.client import Pace
+from tests.benchmarks.small_writes.figures import Figure, make_amount, summarize_rounds
 from tests.benchmarks.small_writes.runs import Cost, Runs
 from tests.benchmarks.small_writes.servers import Setup
 from tests.compat.versions import V0_4
@@ -20,23 +18,6 @@ OPERATIONS_PER_SECOND = 80
 CONNECTIONS = 128
 SCHEDULED_RATE = 200
 OVERLOAD_FACTOR = 4
-
-
-class Figure(NamedTuple):
-    """Of one round. With ``is_ratio``, it is divided by ``baseline``, which is None if that was not measured."""
-
-    what: str
-    setting: str
-    unit: str
-    ours: float
-    baseline: float | None = None
-    goal: float | None = None
-    at_least: bool = False
-    is_ratio: bool = True
-
-
-def make_amount(what: str, setting: str, unit: str, value: float, goal: float | None = None) -> Figure:
-    return Figure(what, setting, unit, value, goal=goal, is_ratio=False)
 
 
 def compare(runs: Runs, title: str, setup: Setup, pace: Pace, goal: float) -> Generator[Figure, None, Cost]:
@@ -79,7 +60,7 @@ def schedule(runs: Runs) -> Iterator[Figure]:
 def one_connection(runs: Runs) -> Iterator[Figure]:
     pace = runs.make_pace(1)
     ours = yield from compare(runs, "one node", Setup(), pace, goal=15)
-    theirs = runs.of_release(V0_4, pace)
+    theirs = runs.of_release(V0_4, pace, Setup())
     latencies = ours.median_milliseconds, theirs and theirs.median_milliseconds
     yield Figure(f"median latency ÷ {V0_4}", f"one node, {pace}", "ms", *latencies, goal=1)
 
@@ -116,20 +97,6 @@ CASES = {
 }
 
 
-def summarize(rounds: Sequence[Figure]) -> Result:
-    """Joins the rounds of one figure."""
-    first = rounds[0]
-    setting = f"{first.setting}, {pluralize(len(rounds), 'round')}"
-    ours = [figure.ours for figure in rounds]
-    if not first.is_ratio:
-        return Result(ROW, first.what, setting, Spread.of(ours), first.unit, first.goal, first.at_least)
-    if first.baseline is None:
-        amount = format_amount(statistics.median(ours), first.unit)
-        return Result(ROW, first.what, setting, None, "×", first.goal, first.at_least, ours=amount)
-    pairs = [Pair(figure.ours, figure.baseline) for figure in rounds]
-    return ratio(ROW, first.what, setting, pairs, unit=first.unit, goal=first.goal, at_least=first.at_least)
-
-
 def measure_round(scale: Scale) -> list[Figure]:
     runs = Runs(scale.operations / OPERATIONS_PER_SECOND, max_connections=scale.groups)
     return [figure for case in CASES.values() for figure in case(runs)]
@@ -137,4 +104,4 @@ def measure_round(scale: Scale) -> list[Figure]:
 
 def run(scale: Scale) -> Iterator[Result]:
     rounds = [measure_round(scale) for _ in range(min(scale.rounds, MAX_ROUNDS))]
-    return map(summarize, zip(*rounds, strict=True))
+    return summarize_rounds(ROW, rounds)

@@ -13,7 +13,7 @@ from tests.benchmarks import fleet
 from tests.benchmarks.ingest.baselines import Influxd
 from tests.benchmarks.ingest.client import wait_until_idle
 from tests.benchmarks.load import ANSWER_TIMEOUT, Answer
-from tests.benchmarks.processes import read_cpu_seconds
+from tests.benchmarks.processes import read_cpu_seconds, read_written_bytes
 from tests.benchmarks.releases import find_release
 from tests.benchmarks.small_writes.client import Pace, send
 from tests.benchmarks.small_writes.servers import Server, Setup, serve_with_influxd, serve_with_nodes
@@ -25,10 +25,11 @@ WARM_UP_REQUESTS = 2
 
 
 class Cost(NamedTuple):
-    """Of one load. The CPU time is that of all the server's processes, until they are idle again."""
+    """Of one load. The CPU time and the bytes are those of all the server's processes, until they are idle again."""
 
     answers: Sequence[Answer]
     cpu_seconds: float
+    disk_bytes: int
 
     @property
     def acknowledged(self) -> list[Answer]:
@@ -48,6 +49,10 @@ class Cost(NamedTuple):
         return 1000 * self.cpu_seconds / len(self.acknowledged)
 
     @property
+    def disk_bytes_per_request(self) -> float:
+        return self.disk_bytes / len(self.acknowledged)
+
+    @property
     def requests_per_second(self) -> float:
         return len(self.acknowledged) / (max(answer.ended_at for answer in self.answers) - self.began_at)
 
@@ -55,6 +60,12 @@ class Cost(NamedTuple):
     def median_milliseconds(self) -> float:
         """Of the acknowledged requests."""
         return 1000 * statistics.median(answer.seconds for answer in self.acknowledged)
+
+    @property
+    def p99_milliseconds(self) -> float:
+        """The latency that 99 % of the acknowledged requests do not exceed."""
+        latencies = sorted(answer.seconds for answer in self.acknowledged)
+        return 1000 * latencies[math.ceil(0.99 * len(latencies)) - 1]
 
 
 class Reports:
@@ -98,9 +109,10 @@ class Feed:
         count = round(pace.rate * seconds) if pace.rate else pace.connections + round(MAX_RATE * seconds)
         requests = target.prepare(self._reports.take(self._next_report, count))
         with self._observe(pids):
-            cpu_before = read_cpu_seconds(*pids)
+            cpu_before, bytes_before = read_cpu_seconds(*pids), read_written_bytes(*pids).to_disk
             answers = send(target, requests, pace, seconds)
-            cost = Cost(answers, wait_until_idle(*pids) - cpu_before)
+            cpu_seconds = wait_until_idle(*pids) - cpu_before
+            cost = Cost(answers, cpu_seconds, read_written_bytes(*pids).to_disk - bytes_before)
         assert cost.acknowledged, f"no request was acknowledged; the first answer: {answers[0]}"
         self._next_report += count if pace.rate else len(answers)
         self._sent += len(answers)
@@ -160,12 +172,12 @@ class Runs:
                 self._costs_of_influxd[pace, has_password] = Feed(server, self._reports).measure(pace, self.seconds)
         return self._costs_of_influxd[pace, has_password]
 
-    def of_release(self, commit: str, pace: Pace) -> Cost | None:
-        """One node. None if the repository lacks its history, or if it is not wanted."""
+    def of_release(self, commit: str, pace: Pace, setup: Setup) -> Cost | None:
+        """None if the repository lacks its history, or if it is not wanted."""
         if self.alone:
             return None
         with find_release(commit) as source:
             if source is None:
                 return None
-            with serve_with_nodes(Setup(source=source)) as server:
+            with serve_with_nodes(setup._replace(source=source)) as server:
                 return Feed(server, self._reports).measure(pace, self.seconds)
