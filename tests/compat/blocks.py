@@ -1,30 +1,79 @@
-"""A shard of release 0.5.0 gets blocks by itself, and goes back as the manual says. ``scripts/compat`` runs this."""
+"""Shards get blocks and journals by themselves, and go back as the manual says. ``scripts/compat`` runs this."""
 
 import re
 from dataclasses import replace
 
+import pytest
+
 from etcdmeta import MetaStore
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded import Cluster
+from etcdmeta.node.data.rows import FIRST_KEY
+from etcdmeta.reference.parquet import ParquetStorage
+from tests.compat.going_back import find_conversion
 from tests.compat.mixed_nodes import MixedNodes, make_lines
-from tests.compat.versions import ROOT, SECONDS, V0_5
+from tests.compat.versions import SECONDS, V0_4, V0_5, V0_6
+from tests.reference.test_parquet import contents, row, write
+from tests.reference.test_parquet_journal import tear_an_append
+from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 BLOCK_PROGRAM = ("-m", "tests.compat.block_node")
-OPEN_SHARD = """if 1:
+OPEN_SHARDS = """if 1:
     import sys
     from etcdmeta.errors import ShardUnavailable
     from etcdmeta.reference.parquet import ParquetStorage
     storage = ParquetStorage(sys.argv[1])
-    try:
-        storage.check_files(*storage.shards())
-    except ShardUnavailable as error:
-        print(error)"""
+    for shard_id in storage.shards():
+        try:
+            storage.check_files(shard_id)
+        except ShardUnavailable as error:
+            print(type(error).__name__, error)"""
+READ_AND_WRITE = """if 1:
+    import sys
+    from etcdmeta.node.data.batches import from_rows
+    from etcdmeta.node.data.rows import FIRST_KEY, Row
+    from etcdmeta.reference.parquet import ParquetStorage
+    storage = ParquetStorage(sys.argv[1])
+    for shard_id in storage.shards():
+        storage.merge(shard_id, from_rows([Row(50, "cpu", "v", 1, "1i")]))
+        print(storage.scan(shard_id, FIRST_KEY, 100, 100)["time"].to_pylist())"""
 
 
-def find_conversion():
-    _, section = (ROOT / "etcdmeta/docs/changes.md").read_text().split("### Go back to 0.5.0")
-    return re.search(r"`python -m (\S+) DATA_DIR`", section)[1]
+def check_refusals(old, shards, count):
+    """A release would heal a damaged shard, and so discard it. It must leave one in a later format alone."""
+    before = contents(shards)
+    refusals = old.python("-c", OPEN_SHARDS, shards).splitlines()
+    assert len(refusals) == count
+    for refusal in refusals:
+        assert re.match("ShardUnavailable .*'etcdmeta parquet 3'.*run the release that wrote it", refusal)
+    assert contents(shards) == before
+
+
+@pytest.mark.parametrize("release", [soak(V0_4), soak(V0_5), V0_6])
+def test_a_release_refuses_journals_until_they_are_converted(release, old, new):
+    """Of two shards, one has an intact journal. In the other, a crash has torn the last append."""
+    storage, shard_ids = ParquetStorage(new.directory / "shards"), (1, 2)
+
+    def read_times(shard_id):
+        return ParquetStorage(storage.folder).scan(shard_id, FIRST_KEY, 100, 100)["time"].to_pylist()
+
+    for shard_id in shard_ids:
+        storage.create(shard_id)
+        for time in range(3):
+            write(storage, [row(time)], shard_id)
+    tear_an_append(storage, 2)
+    check_refusals(old, storage.folder, count=2)
+
+    assert new.python("-m", find_conversion(release), storage.folder).startswith("Converted shards: 2.")
+    assert old.python("-c", READ_AND_WRITE, storage.folder).splitlines() == 2 * ["[0, 1, 2, 50]"]
+
+    upgraded = ParquetStorage(storage.folder)
+    for shard_id in shard_ids:
+        for time in (60, 70):
+            write(upgraded, [row(time)], shard_id)
+        assert (upgraded.shard_path(shard_id) / "files.journal").read_bytes()
+        assert read_times(shard_id) == [0, 1, 2, 50, 60, 70]
 
 
 def test_an_upgraded_shard_gets_blocks_and_can_go_back(new, check_out):
@@ -57,8 +106,8 @@ def test_an_upgraded_shard_gets_blocks_and_can_go_back(new, check_out):
         cluster.check_lists(node)
 
         node.stop()
-        assert "run the release that wrote it" in old.python("-c", OPEN_SHARD, node.shards)
-        assert new.python("-m", find_conversion(), node.folder).startswith("Converted shards: 1.")
+        check_refusals(old, node.shards, count=1)
+        assert new.python("-m", find_conversion(V0_5), node.folder).startswith("Converted shards: 1.")
         assert not list(node.shards.rglob("*index"))
 
         start(old)

@@ -8,6 +8,7 @@ import pytest
 from etcdmeta import MetaStore, admin
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded import Cluster
+from tests.compat.going_back import convert_for
 from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.versions import SECONDS, V0_5
 from tests.rigs.digests import wait_for_digests
@@ -60,6 +61,7 @@ def test_going_back_and_upgrading_again_loses_no_point(has_etcd, own_etcd, new, 
         target.stop()
         trial.write_to_one_window(source, hour=4, offset=1)  # It marks the target, so later writes need no etcd.
         source.stop()
+        convert_for(V0_5, source)
 
         if not has_etcd:
             own_etcd.kill(0)
@@ -77,6 +79,8 @@ def test_going_back_and_upgrading_again_loses_no_point(has_etcd, own_etcd, new, 
         if has_etcd:  # Today's node, with digests, also catches up from the release.
             trial.wait_for_digests(target)
             target.stop()
+            source.stop()
+            convert_for(V0_5, source)
             trial.start(old, source)
             trial.write_to_one_window(source, hour=1, offset=3)
             trial.start(new, target, program=DIGEST_PROGRAM)

@@ -6,6 +6,7 @@ from etcdmeta import MetaStore
 from etcdmeta.copies.grace_file import read_periods, write_periods
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded import Cluster
+from tests.compat.going_back import convert_for
 from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.versions import SECONDS, V0_6
 from tests.store.worlds import wait_until
@@ -50,6 +51,7 @@ def test_the_period_begins_again_if_a_release_has_owned_the_shard(new, check_out
         period = run_until_listed()
         write_periods(path, read_periods(path)._replace(periods=[period._replace(seconds=GRACE)]))
 
+        convert_for(V0_6, node)
         start(old, node)
         move(other, node)
         cluster.write(node, make_lines(range(100, 200), "back"))

@@ -12,9 +12,11 @@ from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.node.data.rows import Row, compute_checksum
 from etcdmeta.reference.schema import TIME_CHECK
 from tests.compat.counting_node import count_stored_rows, counting_program
+from tests.compat.going_back import convert_for
 from tests.compat.mixed_nodes import MixedNodes, make_lines, open_sqlite, read_parquet
 from tests.compat.upgrade import Upgrade
 from tests.compat.versions import REFERENCE_PROGRAM, ROOT, SECONDS, V0_2, V0_3, V0_4, V0_5, V0_6
+from tests.compat.whole_file_node import whole_file_program
 from tests.docs.pages import read_blocks
 from tests.sizes import soak
 
@@ -90,6 +92,7 @@ class Steps:
     has_parquet = False
 
     def __init__(self, release, old, new, store, nodes):
+        self.release = release
         self.old, self.new, self.store, self.nodes = old, new, store, nodes
         self.older, self.newer = nodes
         self.has_checksums = release != V0_2
@@ -100,8 +103,10 @@ class Steps:
 
     def launch(self, node, version):
         options = "--endpoints", version.endpoints[0], "--cluster", version.cluster, "--ttl", "60", "--grace", "3600"
-        program = counting_program(version) if self.has_checksums else REFERENCE_PROGRAM
-        version.start_node(node, *options, program=program)
+        version.start_node(node, *options, program=self.choose_program(version))
+
+    def choose_program(self, version):
+        return counting_program(version) if self.has_checksums else REFERENCE_PROGRAM
 
     def restart(self, node, version):
         identity = node.id
@@ -238,6 +243,19 @@ class ParquetSteps(Steps):
 
     has_parquet = True
 
+    @property
+    def has_whole_files(self):
+        return self.release not in (V0_4, V0_5)
+
+    def choose_program(self, version):
+        return whole_file_program(version) if self.has_whole_files else super().choose_program(version)
+
+    def copy_both_ways(self):
+        """A node that refused the other's files would copy the rows, so equal rows alone prove little."""
+        super().copy_both_ways()
+        for node in self.nodes:
+            assert ("in whole files" in node.output()) == self.has_whole_files
+
     def delete_through_both(self):
         """Each deletion reaches both shards, so each version stores a tombstone that the other has made."""
         self.backups_before = {node: self.cluster.back_up(node) for node in self.nodes}
@@ -250,6 +268,8 @@ class ParquetSteps(Steps):
         absences = (self.newer, self.old, self.older), (self.older, self.new, self.newer)
         for number, (absent, version, present) in enumerate(absences):
             absent.stop()
+            if version is self.old:
+                convert_for(self.release, absent)
             self.cluster.delete(present, range(500 + 10 * number, 505 + 10 * number))
             self.restart(absent, version)
             self.cluster.check_files()

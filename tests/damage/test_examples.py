@@ -10,10 +10,9 @@ import pytest
 
 from etcdmeta import errors
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
-from etcdmeta.demo.shard_files import LIST_NAME
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
-from tests.damage import faults
+from tests.damage import faults, shard_faults
 from tests.damage.checked_shards import VALUE_BYTES, CheckedShard, time_of
 from tests.damage.reference_node import ReferenceNode, on_both_storages
 from tests.damage.shard_faults import put_back_image, take_image
@@ -96,6 +95,8 @@ def test_the_only_copy_refuses_only_reads_that_touch_the_damage(cluster, storage
         soak("parquet", "deleted", POINTS - DAMAGED_POINT - 1),
         soak("list", "deleted", 0),
         soak("list", "read errors", 0),
+        soak("journal", "deleted", 0),
+        soak("journal", "read errors", 0),
         soak("sqlite", "changed byte", 1),
         ("sqlite", "block of zeros", faults.BLOCK_BYTES // VALUE_BYTES),
         soak("sqlite", "cut in half", POINTS * 2 // 3),
@@ -105,8 +106,9 @@ def test_a_repair_of_the_only_copy_keeps_all_that_is_readable(cluster, rng, file
     shard, node = make_shard(cluster, 1, Storage if file == "sqlite" else ParquetStorage)
     if fault == "changed byte":
         shard.change_value(node, DAMAGED_POINT, rng)
-    elif file == "list":
-        faults.inflict(fault, node.path(shard) / LIST_NAME, rng)
+    elif file in ("list", "journal"):
+        shard.write(node, [POINTS])  # The journal begins with a shard's second write.
+        shard_faults.inflict(file, fault, node.path(shard), rng, older=None)
     else:
         faults.inflict(fault, node.file(shard), rng)
     with pytest.raises(errors.ShardUnavailable):

@@ -73,6 +73,7 @@ CELLS_OF_CI = {
     Cell("index", OLDER_VERSION, is_running=False),
     Cell("unfinished block", "changed byte", is_running=True),
     Cell("list", "emptied", is_running=True),
+    Cell("journal", "cut in half", is_running=True),
     Cell("sqlite", "changed byte", is_running=True),
     Cell("tombstones", OLDER_VERSION, is_running=False),
     Cell("digests", OLDER_VERSION, is_running=False),

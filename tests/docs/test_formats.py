@@ -12,11 +12,12 @@ import pyarrow.parquet as pq
 import pytest
 
 from etcdmeta import AgentConfig
+from etcdmeta.demo.shard_files import read_listed_files
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.node import DatabaseNode, DataPoint, Selection
 from etcdmeta.records.pb import records_pb2
 from etcdmeta.reference.parquet import ParquetStorage
-from etcdmeta.reference.parquet.file_list import decode_list
+from etcdmeta.reference.parquet.stored_list import read_list
 from etcdmeta.replication.gate_file import GateFile
 from tests.docs.pages import ROOT, read_blocks
 
@@ -93,8 +94,14 @@ def check_gate_file(path):
 def check_shard(folder):
     *lines, last = (folder / "files.list").read_text().splitlines(keepends=True)
     assert last == f"crc32 {zlib.crc32(''.join(lines).encode()):08x}\n"
-    assert lines[:2] == ["etcdmeta parquet 1\n", "shard 1\n"]
-    [(name, disk_bytes, _memory_bytes, first_time, last_time)] = map(str.split, lines[3:])
+    assert lines[:2] == ["etcdmeta parquet 3\n", "shard 1\n"]
+    [first_line] = lines[3:]
+    # The deletion has replaced the file of the write.
+    added, removed, end = (folder / "files.journal").read_text().splitlines(keepends=True)
+    assert removed == f"remove {first_line.split()[0]}\n"
+    assert end == f"crc32 {zlib.crc32(''.join([*lines, last, added, removed]).encode()):08x}\n"
+    name, disk_bytes, _memory_bytes, first_time, last_time = added.split()
+    assert lines[2] == f"next {int(name.partition('-')[0])}\n"
     content = (folder / name).read_bytes()
     assert (int(disk_bytes), int(first_time), int(last_time)) == (len(content), 1, 1)
     footer = json.loads(pq.read_metadata(folder / name).metadata[b"etcdmeta"])
@@ -110,6 +117,14 @@ def test_a_gate_reads_the_example_of_its_file(tmp_path):
     assert (floor.node_id, floor.generation, file.starts) == (2, 1284, 3)
 
 
-def test_the_storage_reads_the_example_of_its_list():
-    listed = decode_list(7, find_example("etcdmeta parquet 2").encode())
+def test_the_storage_reads_the_examples_of_its_list_and_its_journal(tmp_path):
+    (tmp_path / "files.list").write_text(find_example("etcdmeta parquet 3"))
+    listed = read_list(tmp_path, 7).listed
     assert (listed.next_number, len(listed.loose), [len(block.files) for block in listed.blocks]) == (16, 1, [2])
+
+    (tmp_path / "files.journal").write_text(find_example("remove 00000013"))
+    changed = read_list(tmp_path, 7).listed
+    assert (changed.next_number, [file.number for file in changed.loose], changed.blocks) == (18, [17], listed.blocks)
+    for name in listed.names | changed.names:
+        (tmp_path / name).touch()
+    assert read_listed_files(tmp_path).keys() == {"files.list", "files.journal", *changed.names}

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from tests.damage.faults import FAULTS
 from tests.damage.shard_faults import SHARD_FILES
-from tests.points_campaign.foreign_block import FOREIGN_BLOCK
+from tests.points_campaign.foreign_block import FOREIGN_BLOCK, REPLACED_FILES
 from tests.points_campaign.tombstone_files import TOMBSTONES
 
 FILES_BY_LANE = {
@@ -51,7 +51,7 @@ def make_decks(seed):
     """By the name of the lane."""
     cells = {lane: _combine(files, FAULTS) for lane, files in FILES_BY_LANE.items()}
     cells["shard-file"] += _combine(["sqlite"], ["changed byte"])  # what it does depends most on its place
-    cells["foreign-block"] = _combine(SHARD_FILES, [FOREIGN_BLOCK])
+    cells["foreign-block"] = _combine(REPLACED_FILES, [FOREIGN_BLOCK])
     cells["stalled-reader"] = [cell for cell in _combine(SHARD_FILES, _UNDER_A_READER) if cell.is_running]
     return {lane: Deck(cells[lane], f"{seed} {lane}") for lane in cells}
 

@@ -3,7 +3,6 @@
 import tempfile
 from pathlib import Path
 
-from etcdmeta.demo.shard_files import LIST_NAME
 from etcdmeta.model.durations import DAY
 from etcdmeta.node.data.batches import from_rows
 from etcdmeta.node.data.rows import Row, compute_checksum
@@ -13,13 +12,15 @@ from tests.damage.faults import BLOCK_BYTES, put_back
 from tests.damage.shard_faults import choose_file, put_back_image, take_image
 
 FOREIGN_BLOCK = "foreign block"
+REPLACED_FILES = ("parquet", "list", "sqlite")
+"""A journal of another shard would bring no rows. It is like a journal with a changed byte."""
 OTHER_SHARD = 1_000_000
 _ROWS = 10
 _TIME_BYTES = 8
 
 
 def insert_foreign_block(file, shard, points, dice):
-    """``file``: one of `SHARD_FILES`. ``points``: those in the shard. Returns what it did, for a log.
+    """``file``: one of `REPLACED_FILES`. ``points``: those in the shard. Returns what it did, for a log.
 
     Nobody has sent the foreign rows, so the checker finds each one that reaches a read or another file. Half of the
     blocks have the times of the rows that they replace, so that they need not be out of order.
@@ -32,7 +33,7 @@ def insert_foreign_block(file, shard, points, dice):
         place = _replace_leaf(shard, times[first], _make_leaf(rows))
     elif file == "parquet":
         place = choose_file(file, shard, dice)
-        (content,) = (content for name, content in _make_image(rows).items() if name != LIST_NAME)
+        (content,) = (content for name, content in _make_image(rows).items() if name.endswith(".parquet"))
         put_back(place, content)
     else:
         place = shard

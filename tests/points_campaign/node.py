@@ -35,7 +35,7 @@ from etcdmeta.node.storage import forms, shards
 from etcdmeta.node.storage.erasure import Erasure
 from etcdmeta.reference import damage, main, schema
 from etcdmeta.reference.front import Front
-from etcdmeta.reference.parquet import ParquetStorage, shard_folder
+from etcdmeta.reference.parquet import ParquetStorage, shard_folder, stored_list
 from etcdmeta.reference.parquet.data_file import DataFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.storage import Storage
@@ -166,8 +166,9 @@ def overlook_lost_files():
 
     def open_folder(original, folder, *arguments, **options):
         original(folder, *arguments, **options)
-        folder._list = folder._list.remove([file for file in folder.files if file.name in folder._missing])
-        folder._missing.clear()
+        state = folder.state
+        listed = folder.file_list.remove([file for file in folder.files if file.name in state.missing])
+        folder.state = state._replace(stored=state.stored._replace(listed=listed), missing=frozenset())
 
     wrap(Storage, "_transaction", begin)
     wrap(ShardFolder, "__init__", open_folder)
@@ -194,7 +195,7 @@ def trust_every_block():
             return read(OTHER_SHARD, *arguments)
 
     wrap(schema, "read_name", lambda *_: 0)
-    wrap(shard_folder, "decode_list", read_as_any_shard)
+    wrap(stored_list, "parse_list", read_as_any_shard)
     wrap(shard_folder, "DataFile", read_as_any_shard)
     wrap(DataFile, "_load_footer", lambda _, file, _name: file._load(0, len(file._content)))
 

@@ -79,12 +79,12 @@ def test_each_owner_needs_each_point(checker, tmp_path):
 def test_only_the_newest_values_in_listed_parquet_files_count(checker):
     put(checker, 2, [10])
     put(checker, 2, [10], value="0i")
-    listing = checker.folders[2] / "1" / shard_files.LIST_NAME
-    before = listing.read_bytes()
+    journal = checker.folders[2] / "1" / shard_files.JOURNAL_NAME
+    before = journal.read_bytes()
     put(checker, 2, [20])
     checker.check_running()
     assert checker.findings == []
-    listing.write_bytes(before)
+    journal.write_bytes(before)
     checker.check_running()
     assert "node 2 serves shard 1 without 1" in take_findings(checker)
     min(checker.folders[1].glob("1/*.parquet")).unlink()

@@ -33,6 +33,7 @@ from tests.sizes import examples, soak
 
 SHARD = 7
 QUIET_SECONDS = "etcdmeta.reference.parquet.open_shard._QUIET_SECONDS"
+SPARE_JOURNAL_BYTES = "etcdmeta.reference.parquet.stored_list._SPARE_JOURNAL_BYTES"
 
 
 @pytest.fixture(autouse=True)

@@ -52,6 +52,20 @@ def list_path(storage):
     return storage.shard_path(SHARD) / "files.list"
 
 
+def journal_path(storage):
+    return storage.shard_path(SHARD) / "files.journal"
+
+
+def read_listing(storage):
+    """Returns the contents of the list and of its journal, by their paths."""
+    return {path: path.read_bytes() for path in (list_path(storage), journal_path(storage))}
+
+
+def put_back_listing(listing):
+    for path, content in listing.items():
+        path.write_bytes(content)
+
+
 def recover(storage):
     return sorted({each for batch in storage.recover(SHARD) for each in to_checked_rows(batch)})
 
@@ -69,12 +83,16 @@ def assert_damaged(storage, match=None):
 def assert_no_garbage(storage):
     names = {path.name for path in storage.shard_path(SHARD).iterdir()}
     listed = ShardFolder(storage.shard_path(SHARD), SHARD).file_list
-    assert names == {"files.list", *listed.names, *listed.indexes}
+    assert names == {"files.list", "files.journal", *listed.names, *listed.indexes}
 
 
 @pytest.mark.parametrize("fault", FILE_FAULTS)
 def test_a_damaged_list_costs_no_row(storage, fault, rng):
     inflict(fault, list_path(storage), rng)
+    assert_damaged(ParquetStorage(storage.folder), "files.list")
+    if fault == "changed byte":  # In a shard that is open, a write looks only at the end of the list.
+        with pytest.raises(ShardDamaged, match=r"files\.list"):
+            read(storage)
     assert_damaged(storage, "files.list")
     assert recover(storage) == ROWS
 
@@ -126,19 +144,19 @@ def test_each_changed_byte_is_noticed_and_other_row_groups_are_recovered(tmp_pat
 @pytest.mark.parametrize("earlier_writes", [0, 1], ids=["its files are compacted", "its files exist"])
 def test_an_older_list_is_damage(storage, earlier_writes):
     write(storage, ROWS[:earlier_writes])
-    older = list_path(storage).read_bytes()
+    older = read_listing(storage)
     write(storage, [row(8)])
-    list_path(storage).write_bytes(older)
+    put_back_listing(older)
     assert_damaged(storage, "is older than")
     assert recover(storage) == [*ROWS, row(8)]
 
 
 def test_a_list_from_before_the_shard_was_dropped_is_damage(storage):
-    older = list_path(storage).read_bytes()
+    older = read_listing(storage)
     storage.drop(SHARD)
     storage.create(SHARD)
     write(storage, [row(100)])
-    list_path(storage).write_bytes(older)
+    put_back_listing(older)
     with pytest.raises(ShardDamaged, match="is older than"):
         read(storage, key_before(50))
 
@@ -170,7 +188,7 @@ def test_a_shard_of_both_kinds_is_damaged_and_all_rows_are_recovered(storage):
 
 
 def test_a_later_format_is_refused_but_is_not_damage(storage):
-    body = b"etcdmeta parquet 3\n"
+    body = b"etcdmeta parquet 4\n"
     list_path(storage).write_bytes(body + b"crc32 %08x\n" % zlib.crc32(body))
     with pytest.raises(ShardUnavailable, match="run the release that wrote it") as raised:
         read(storage)
@@ -255,7 +273,7 @@ def test_a_crash_leaves_a_whole_shard_or_none(storage, method):
         assert contents(image) == {}
 
 
-OPERATIONS_OF_A_CHANGE = 6
+OPERATIONS_OF_A_CHANGE = 5
 
 
 @pytest.mark.parametrize("failing", [n if n % 3 == 2 else soak(n) for n in range(2 * OPERATIONS_OF_A_CHANGE)])
@@ -320,6 +338,7 @@ def test_files_that_have_piled_up_are_merged_in_steps_that_fit(tmp_path, monkeyp
 
 
 def test_two_compactions_do_not_count_on_the_same_room(storage, tmp_path, monkeypatch):
+    storage = ParquetStorage(storage.folder)  # After a restart, a compaction must read its files.
     other = ParquetStorage(shutil.copytree(storage.folder, tmp_path / "other"))
     room_for_one = 5 * sum(file.disk_bytes for file in listed_files(storage))
     monkeypatch.setattr(compaction, "read_space", lambda _: SimpleNamespace(free_bytes=room_for_one))

@@ -1,5 +1,6 @@
 """Selections and queries in `ParquetStorage`, also while the shard's files change."""
 
+import itertools
 import os
 import pkgutil
 from concurrent.futures import CancelledError
@@ -21,6 +22,7 @@ from etcdmeta.reference.parquet import ParquetStorage, scanning
 from tests.damage.faults import inflict
 from tests.reference.test_parquet import (
     SHARD,
+    SPARE_JOURNAL_BYTES,
     data_files,
     make_storage,
     no_fsync,  # noqa: F401 - a fixture
@@ -35,6 +37,8 @@ from tests.reference.test_parquet_faults import (
     before_file_operations,
     crash_images,
     list_path,
+    put_back_listing,
+    read_listing,
 )
 
 COLUMNS = ["time", "series", "field", "value"]
@@ -101,10 +105,10 @@ def test_they_notice_damage_in_what_they_read_even_after_an_answer(storage, faul
 
 
 def test_a_query_notices_an_older_list(storage):
-    older = list_path(storage).read_bytes()
+    older = read_listing(storage)
     with storage.open_rows(make_query(), COLUMNS):
         write(storage, [row(8)])
-    list_path(storage).write_bytes(older)
+    put_back_listing(older)
     with pytest.raises(ShardDamaged, match="is older than"):
         count(storage)
 
@@ -125,28 +129,48 @@ def test_an_open_query_keeps_only_its_own_files_and_no_descriptor(storage):
 
 
 @pytest.mark.long
-def test_a_query_can_run_at_each_step_of_a_compaction(storage):
-    counts = set()
+@pytest.mark.parametrize("is_folded", [False, True], ids=["append", "fold"])
+def test_a_query_can_run_at_each_step_of_a_compaction(storage, monkeypatch, is_folded):
+    counts, listed = set(), list_path(storage).read_bytes()
+    if is_folded:
+        monkeypatch.setattr(SPARE_JOURNAL_BYTES, 0)
     with before_file_operations(lambda: counts.add(count(storage))):
         write(storage, [row(8)])
     assert counts == {8, 9}
+    assert (list_path(storage).read_bytes() != listed) == is_folded
+
+
+OPENING_STEPS = {
+    "the folder": ("os.listdir", 1),
+    "the journal": ("pathlib.Path.read_bytes", 1),
+    "the list": ("pathlib.Path.read_bytes", 2),
+    "the end of the list": ("os.pread", 1),
+    "the end of the journal": ("os.pread", 2),
+}
+"""For each thing that a query reads first, the function and the number of its call."""
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("step", ["os.listdir", "pathlib.Path.read_bytes"])
-def test_a_compaction_can_follow_each_step_that_opens_a_query(storage, step):
+@pytest.mark.parametrize("is_folded", [False, True], ids=["append", "fold"])
+@pytest.mark.parametrize(("step", "call"), OPENING_STEPS.values(), ids=OPENING_STEPS)
+def test_a_compaction_can_follow_each_step_that_opens_a_query(storage, monkeypatch, step, call, is_folded):
     """Only a storage that does not know the list yet looks at the whole folder."""
+    original, calls, listed = pkgutil.resolve_name(step), itertools.count(1), list_path(storage).read_bytes()
+    if is_folded:
+        monkeypatch.setattr(SPARE_JOURNAL_BYTES, 0)
 
-    def run_and_compact(path):
-        patched.undo()
-        result = pkgutil.resolve_name(step)(path)
-        write(storage, ROWS[:1])
+    def run_and_compact(*arguments):
+        result = original(*arguments)
+        if next(calls) == call:
+            patched.undo()
+            write(storage, ROWS[:1])
         return result
 
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(step, run_and_compact)
-        assert count(storage if step == "pathlib.Path.read_bytes" else ParquetStorage(storage.folder)) == 8
+        assert count(storage if step == "os.pread" else ParquetStorage(storage.folder)) == 8
     assert len(data_files(storage)) == 2
+    assert (list_path(storage).read_bytes() != listed) == is_folded
 
 
 @pytest.mark.long

@@ -5,15 +5,18 @@ import itertools
 import math
 import os
 import threading
+from contextlib import suppress
+from functools import partial
 from unittest.mock import Mock, patch
 
 import pytest
 
 from etcdmeta.agent.datadir import DataDirectory, find_identity
-from etcdmeta.reference.parquet import block_plans, compaction
+from etcdmeta.reference import without_journal
+from etcdmeta.reference.parquet import ParquetStorage, block_plans, compaction
 from etcdmeta.replication import Gate
 from etcdmeta.replication.markers import MarkerFolder
-from tests.reference.test_parquet import QUIET_SECONDS, compact, listed_blocks, make_storage, read
+from tests.reference.test_parquet import QUIET_SECONDS, SHARD, compact, listed_blocks, make_storage, read, write
 from tests.reference.test_parquet_blocks import (
     FILE_BYTES,
     ONE_HOST,
@@ -25,6 +28,14 @@ from tests.reference.test_parquet_blocks import (
 )
 from tests.reference.test_parquet_erasure import erase, find_secrets, keys_of
 from tests.reference.test_parquet_faults import assert_no_garbage, before_file_operations, list_path
+from tests.reference.test_parquet_journal import (
+    NEW_ROW,
+    WRITES,
+    check_after_crash,
+    check_interrupted_conversion,
+    prepare_write,
+    read_plainly,
+)
 from tests.reference.test_parquet_queries import select
 from tests.rigs.memory_storage import MemoryStorage
 from tests.simulation.world.disk import Disk
@@ -124,7 +135,7 @@ def test_a_storage_that_cannot_sync_its_existing_folder_starts_with_a_warning(di
     assert f"cannot sync {disk.folder}: Input/output error" in caplog.text
 
 
-# --- Blocks of the reference storage
+# --- The files of the reference storage
 
 
 def sync_everything(disk):
@@ -157,6 +168,60 @@ def list_power_failures(disk, work):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("kind", WRITES)
+def test_a_power_failure_at_any_step_of_a_write_loses_no_row(disk, monkeypatch, kind):
+    storage, rows = prepare_write(kind, disk.folder / "shards", monkeypatch)
+    during = list_power_failures(disk, lambda: write(storage, [NEW_ROW]))
+    afterwards = list_power_failures(disk, lambda: None)
+    for image in during:
+        disk.put_back(image)
+        check_after_crash(storage.folder, [*rows, NEW_ROW] if image in afterwards else rows)
+    assert all(image in during for image in afterwards)
+
+
+class Kill(BaseException):
+    """The storage undoes nothing after it."""
+
+
+@pytest.mark.long
+def test_a_power_failure_loses_no_row_while_a_restart_finishes_what_a_kill_has_left(disk, monkeypatch):
+    """The journal of the killed process may have a change that is not durable yet."""
+    storage, rows = prepare_write("compaction", disk.folder / "shards", monkeypatch)
+    before, images, is_written = disk.take_image(), {}, False
+
+    def kill_at(step):
+        if next(steps) == step:
+            raise Kill
+
+    for step in itertools.count():
+        disk.put_back(before)
+        steps = itertools.count()
+        with suppress(Kill), before_file_operations(partial(kill_at, step), names=["fsync"]):
+            write(ParquetStorage(storage.folder), [NEW_ROW])
+            is_written = True
+        if is_written:
+            break
+        found = list_power_failures(disk, lambda: ParquetStorage(storage.folder).check_files(SHARD))
+        images |= {repr(image): image for image in found}
+    assert images
+    for image in images.values():
+        disk.put_back(image)
+        assert read(ParquetStorage(storage.folder)) in (rows, [*rows, NEW_ROW])
+        assert read_plainly(storage) in (rows, [*rows, NEW_ROW])
+
+
+def test_a_power_failure_at_any_step_of_the_conversion_loses_no_row(disk, monkeypatch):
+    storage, rows = prepare_write("append", disk.folder / "shards", monkeypatch)
+    during = list_power_failures(disk, lambda: without_journal.convert(storage.folder))
+    afterwards = list_power_failures(disk, lambda: None)
+    for image in during:
+        disk.put_back(image)
+        if image in afterwards:
+            assert list_path(storage).read_text().startswith("etcdmeta parquet 2\n")
+        check_interrupted_conversion(storage.folder, rows)
+
+
+@pytest.mark.long
 def test_a_power_failure_at_any_step_of_a_compaction_loses_no_row(disk, monkeypatch):
     monkeypatch.setattr(block_plans, "_FILES_PER_BLOCK", 2)
     monkeypatch.setattr(QUIET_SECONDS, math.inf)
@@ -169,7 +234,7 @@ def test_a_power_failure_at_any_step_of_a_compaction_loses_no_row(disk, monkeypa
         restarted = make_storage(storage.folder, FILE_BYTES)
         assert read(restarted) == rows
         if list(storage.folder.rglob("*index")):  # Release 0.5.0 must refuse the shard.
-            assert "parquet 2" in list_path(restarted).read_text()
+            assert list_path(restarted).read_text().startswith("etcdmeta parquet 3\n")
         if number % 3 == 0:
             assert not compact(restarted)
             assert select(restarted, ONE_HOST) == of_one_host(rows)
