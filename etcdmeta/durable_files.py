@@ -63,6 +63,15 @@ def append_durably(path: str, content: bytes) -> None:
     _write_and_sync(os.open(path, os.O_WRONLY | os.O_APPEND), content)
 
 
+def rewrite_durably(path: Path) -> None:
+    """Makes the content of a file survive a power failure, even if an earlier fsync has failed. Raises OSError.
+
+    Linux forgets which pages such an fsync has not written, so the file is overwritten with its own bytes.
+    """
+    content = path.read_bytes()
+    _write_and_sync(os.open(path, os.O_WRONLY), content)
+
+
 def _write_and_sync(descriptor: int, content: bytes) -> None:
     try:
         rest = memoryview(content)
@@ -93,16 +102,11 @@ def create_folder(path: Path, mode: int = 0o777) -> None:
 
 def sync_folder(path: Path) -> None:
     """Makes the names of new files in a folder survive a power failure. Raises OSError."""
-    sync_file(path)
-
-
-def sync_file(path: Path | str) -> None:
-    """Makes the content of a file survive a power failure. Raises OSError."""
-    descriptor = os.open(path, os.O_RDONLY)
+    folder = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        os.fsync(folder)
     finally:
-        os.close(descriptor)
+        os.close(folder)
 
 
 def is_out_of_space(error: BaseException) -> bool:

@@ -17,7 +17,7 @@ import pytest
 
 import etcdmeta
 from etcdmeta.demo.shard_files import read_listed_files, read_parquet_values
-from etcdmeta.durable_files import sync_file, sync_folder
+from etcdmeta.durable_files import rewrite_durably, sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import from_rows
 from etcdmeta.node.data.rows import FIRST_KEY
@@ -100,7 +100,7 @@ def tear_an_append(storage, shard_id=SHARD):
     newest.rename(f"{newest}.new")
     journal = storage.shard_path(shard_id) / "files.journal"
     os.truncate(journal, journal.stat().st_size - LAST_LINE_BYTES // 2)
-    sync_file(journal)
+    rewrite_durably(journal)
     sync_folder(journal.parent)
 
 
@@ -369,6 +369,66 @@ def test_the_first_write_after_a_query_deletes_the_files_that_it_has_kept(tmp_pa
     assert_no_garbage(storage)
 
 
+def test_a_write_deletes_no_replaced_file_if_the_one_that_replaced_it_is_missing(tmp_path):
+    rows = [row(time) for time in range(8)]
+    storage = make_shard(tmp_path, rows)
+    replaced = {path: path.read_bytes() for path in data_files(storage)}
+    write(storage, [NEW_ROW])
+    compacted, _ = data_files(storage)
+    for path, content in replaced.items():  # A crash has undone their deletion.
+        path.write_bytes(content)
+    restarted = restart(storage)
+    assert read(restarted) == [*rows, NEW_ROW]
+    compacted.unlink()
+    with pytest.raises(ShardDamaged):
+        write(restarted, [LATER_ROW])
+    assert recover(restarted) == [*rows, NEW_ROW]
+
+
+def test_a_query_takes_no_empty_journal_for_that_of_an_earlier_list(tmp_path):
+    """The query begins while a write compacts, and the list is replaced between its looks at the two files."""
+    storage = make_shard(tmp_path, [row(time) for time in range(8)])
+    open_folder(storage).convert_list("etcdmeta parquet 3")
+    storage.check_files(SHARD)
+    write(restart(storage), [NEW_ROW])  # Like a write that is still running, it leaves the known list as it is.
+
+    def read_and_replace_list(*arguments):
+        patched.undo()
+        content = os.pread(*arguments)
+        open_folder(storage).convert_list("etcdmeta parquet 3")
+        return content
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(os, "pread", read_and_replace_list)
+        assert count(storage) == 9
+
+
+# --- The rows that a compaction takes from memory
+
+
+def test_a_compaction_decodes_no_file_that_was_just_written_and_makes_the_same_file(tmp_path):
+    series = ["cpu", "mem", "cpu,host=a"]
+    rows = [row(time % 3, series[time % 2], "ab"[time // 4], version=time, value=f"{time}i") for time in range(8)]
+    written = from_rows([*rows, row(9, series[-1])])
+    storage = make_storage(tmp_path / "running")
+    for number in range(len(rows)):
+        storage.merge(SHARD, written.slice(number, 1))  # Its dictionaries have unused names.
+    restarted = ParquetStorage(shutil.copytree(storage.folder, tmp_path / "restarted"))
+    write(restarted, [NEW_ROW])
+    with patch.object(ShardFolder, "read", side_effect=AssertionError):
+        write(storage, [NEW_ROW])
+    assert len(data_files(storage)) == 2
+    assert [path.read_bytes() for path in data_files(storage)] == [path.read_bytes() for path in data_files(restarted)]
+
+
+def test_a_compaction_notices_damage_although_it_has_the_rows_in_memory(tmp_path, rng):
+    storage = make_shard(tmp_path, [row(time) for time in range(8)])
+    damaged, *_ = data_files(storage)
+    inflict("changed byte", damaged, rng)
+    with pytest.raises(ShardDamaged, match=damaged.name):
+        write(storage, [NEW_ROW])
+
+
 # --- Crashes and full disks
 
 WRITES = ("append", "compaction", "fold", "after a torn append", "in format 1", "in format 2")
@@ -469,6 +529,46 @@ def test_a_write_can_be_repeated_if_only_a_part_of_its_change_fits(storage):
     for each in (NEW_ROW, LATER_ROW):
         write(storage, [each])
     assert read(restart(storage)) == [*ROWS, NEW_ROW, LATER_ROW]
+
+
+def test_a_change_is_written_again_if_the_fsync_of_the_journal_has_failed(tmp_path):
+    """Linux takes the pages for clean after such a failure, so another fsync succeeds without writing them."""
+    rows = [row(time) for time in range(8)]
+    storage = make_shard(tmp_path, rows)
+    journal, lost = journal_path(storage), set()
+    durable_bytes, failures = journal.stat().st_size, [OSError(errno.ENOSPC, "No space left on device")]
+
+    def is_journal(descriptor):
+        return os.path.samestat(os.fstat(descriptor), journal.stat())
+
+    def fail_once(descriptor):
+        if is_journal(descriptor) and failures:
+            lost.update(range(durable_bytes, journal.stat().st_size))
+            raise failures.pop()
+
+    def note_write(descriptor, content, write_bytes=os.write):
+        size = write_bytes(descriptor, content)
+        if is_journal(descriptor):
+            end = os.lseek(descriptor, 0, os.SEEK_CUR)
+            lost.difference_update(range(end - size, end))
+        return size
+
+    with patch.object(os, "fsync", fail_once), patch.object(os, "write", note_write):
+        write(storage, [NEW_ROW])
+    assert not failures
+    journal.write_bytes(bytes(0 if offset in lost else byte for offset, byte in enumerate(journal.read_bytes())))
+    assert read(restart(storage)) == [*rows, NEW_ROW]
+
+
+def test_the_regular_check_tidies_up_after_a_crash_so_that_queries_are_quick_again(storage):
+    tear_an_append(storage)
+    (storage.shard_path(SHARD) / "files.list.new").touch()
+    restarted = restart(storage)
+    restarted.check_files(SHARD)
+    assert_no_garbage(restarted)
+    with patch.object(os, "listdir", side_effect=AssertionError):
+        assert count(restarted) == len(ROWS)
+    assert restarted.has_checked_queried_files(SHARD)
 
 
 # --- Going back

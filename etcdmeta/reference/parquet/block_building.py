@@ -152,7 +152,7 @@ def find_job(
     intact = [block for block in listed.list_as_blocks() if not any(file.name in known_damage for file in block.files)]
     small_files = {Block((file,)) for file in listed.loose if not is_large(file, file_bytes)}
     blocks = [block for block in intact if block not in small_files]
-    # Small files are left to the writes while those go on. A shard that has nothing else keeps the older format.
+    # Small files are left to the writes while those go on. A shard that has nothing else needs no block.
     takes_small_files = is_quiet and bool(blocks)
     for merge in propose_merges(intact if takes_small_files else blocks, file_bytes, is_quiet=is_quiet):
         if _has_room(folder, merge.files):

@@ -88,8 +88,8 @@ class Block:
 class FileList:
     """All files that the shard has ever had have a number below ``next_number``. A *loose* file is in no block.
 
-    To add or remove a loose file takes the same time in a list of any length. The properties go through all files at
-    their first use, so a write must not use them.
+    To add or remove a loose file takes the same time in a list of any length. The cached properties go through all
+    files at their first use, so a change of only small files must not use them.
     """
 
     next_number: int

@@ -132,6 +132,7 @@ class OpenShard:
             # After a crash, other programs should find all files as *.parquet, even if the shard gets no more writes.
             with suppress(OSError), self._changing(folder):  # The check must work on a full disk. A write tries again.
                 folder.clean_up()
+                folder.renew_torn_journal()
 
     # --- Writing
 

@@ -77,6 +77,11 @@ class FolderState(NamedTuple):
     unrenamed: frozenset[str] = frozenset()
     missing: frozenset[str] = frozenset()
 
+    @property
+    def has_replaced_files(self) -> bool:
+        """Whether a crash has left any. They may be deleted only while all listed files are there."""
+        return any(map(FileName.parse, self.unlisted))
+
 
 class ShardFolder:
     """Serves one call of the storage, so that each call sees what is on the disk. Raises `ShardDamaged` and OSError.
@@ -102,7 +107,7 @@ class ShardFolder:
         """Those for which earlier calls have, as far as the caller knows."""
         self._checked: set[ListedFile] = set()
         self.missing_indexes: set[str] = set()
-        if uses_few_files and known is not None and known.stored.is_current():
+        if uses_few_files and known is not None and not known.has_replaced_files and known.stored.is_current():
             self.state = known
         else:
             self.state = self._compare_with_list(known)
@@ -214,6 +219,8 @@ class ShardFolder:
         unlisted, unrenamed = self.state.unlisted, self.state.unrenamed
         self.state = self.state._replace(unlisted=frozenset(), unrenamed=frozenset())
         self._delete_old_files(unlisted)
+        if NEW_LIST_NAME in unlisted:
+            os.unlink(self._prefix + NEW_LIST_NAME)
         replaced = [name for name in unlisted if FileName.parse(name, INDEX_SUFFIX)]
         for name in filter(_is_data_file, unlisted):
             if not name.endswith(_NEW):
@@ -229,15 +236,18 @@ class ShardFolder:
         return bool(_find_old_files(_list_names(self.path, self.shard_id)))
 
     def _delete_old_files(self, unlisted: Iterable[str]) -> None:
+        kept = []
         for name in _find_old_files(unlisted):
             if is_pinned(self.path, name):
-                self._note_old_file(name)
+                kept.append(name)
             else:
                 with suppress(FileNotFoundError):
                     os.unlink(self._prefix + name + _OLD)
+        self._note_old_files(kept)
 
-    def _note_old_file(self, name: str) -> None:
-        self.state = self.state._replace(unlisted=self.state.unlisted | {name + _OLD})
+    def _note_old_files(self, names: Collection[str]) -> None:
+        if names:
+            self.state = self.state._replace(unlisted=self.state.unlisted.union(name + _OLD for name in names))
 
     # --- Changes. Each is durable when it returns. After an error, call `open_again`.
 
@@ -309,6 +319,11 @@ class ShardFolder:
         with self._undoing_on_error():
             self.state = self.state._replace(stored=replace_list(self.path, self.shard_id, self.file_list, list_format))
 
+    def renew_torn_journal(self) -> None:
+        """Does what the next change would. Until then, each call compares the whole folder with the list."""
+        if self.state.stored.has_torn_journal:
+            self.convert_list(FORMAT_WITH_JOURNAL)
+
     def _allow_blocks(self) -> None:
         if self.state.stored.format == FORMAT_WITHOUT_BLOCKS:
             self.convert_list(FORMAT_WITH_JOURNAL)
@@ -320,7 +335,6 @@ class ShardFolder:
         except Exception:
             # The list on the disk decides what is garbage, because a step that fails may have happened all the same.
             with suppress(OSError, ShardDamaged):
-                Path(self._prefix + NEW_LIST_NAME).unlink(missing_ok=True)
                 self.open_again()
                 self.clean_up()
             raise
@@ -371,13 +385,15 @@ class ShardFolder:
         if added:
             # Only with its final name does a file show that a journal which lacks it was cut, and not torn by a crash.
             sync_folder(self.path)
+        kept = []
         for name in obsolete:
             with suppress(FileNotFoundError):
                 if name.endswith(DATA_SUFFIX) and is_pinned(self.path, name):
                     os.replace(self._prefix + name, self._prefix + name + _OLD)
-                    self._note_old_file(name)
+                    kept.append(name)
                 else:
                     os.unlink(self._prefix + name)
+        self._note_old_files(kept)
 
 
 def make_empty_folder(path: Path, shard_id: int) -> None:

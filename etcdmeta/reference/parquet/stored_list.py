@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from etcdmeta.durable_files import append_durably, sync_file, sync_folder, write_durably
+from etcdmeta.durable_files import append_durably, rewrite_durably, sync_folder, write_durably
 from etcdmeta.reference.parquet.checked_file import noticing_damage
 from etcdmeta.reference.parquet.file_list import JOURNAL_NAME, LIST_NAME, FileList, ListedFile
 from etcdmeta.reference.parquet.list_format import (
@@ -50,11 +50,17 @@ class StoredList(NamedTuple):
     journal_end: TextEnd
     can_append: bool
 
+    @property
+    def has_torn_journal(self) -> bool:
+        """Whether a crash has left the journal incomplete, or missing. Such a list is never current."""
+        return self.format == FORMAT_WITH_JOURNAL and not self.can_append
+
     def is_current(self) -> bool:
-        """Returns whether both files still end as they did. An older or cut one does not. This reads a few bytes."""
-        if not _has_end(f"{self.path}/{LIST_NAME}", self.list_end):
+        """Returns whether both files still end as they did, and so are neither older nor cut. It reads a few bytes."""
+        # In the other order, the empty journal of a list that is replaced meanwhile could pass for the known one.
+        if self.format == FORMAT_WITH_JOURNAL and not _has_end(f"{self.path}/{JOURNAL_NAME}", self.journal_end):
             return False
-        return self.format != FORMAT_WITH_JOURNAL or _has_end(f"{self.path}/{JOURNAL_NAME}", self.journal_end)
+        return _has_end(f"{self.path}/{LIST_NAME}", self.list_end)
 
     def store(self, changed: FileList, added: Iterable[ListedFile], removed: Iterable[ListedFile]) -> StoredList:
         """Makes the names in the folder durable, and then the list that has ``added`` and ``removed`` these files."""
@@ -71,7 +77,7 @@ class StoredList(NamedTuple):
         """Makes it durable. A process that was killed, or has met an error, may have left it otherwise."""
         sync_folder(self.path)
         with suppress(FileNotFoundError):
-            sync_file(f"{self.path}/{JOURNAL_NAME}")
+            rewrite_durably(self.path / JOURNAL_NAME)
 
 
 def read_list(path: Path, shard_id: int, known: StoredList | None = None) -> StoredList:
