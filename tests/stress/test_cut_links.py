@@ -15,6 +15,7 @@ from etcdmeta.node.data.file_choice import BegunFile
 from etcdmeta.node.repair.fetching import RowFetch
 from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.reference.parquet import ParquetStorage
+from etcdmeta.reference.parquet.compaction import Compactor
 from etcdmeta.reference.storage import Storage
 from tests.agent import certs
 from tests.rigs.cut_links import proxied_port
@@ -29,10 +30,7 @@ PART_ROWS = 200
 
 
 class Files(ParquetStorage):
-    """Each write stays a file of its own."""
-
-    def _try_to_compact(self, folder, **_):
-        return folder
+    """Each write stays a file of its own, because the fixture `start` turns the compaction in writes off."""
 
     def take_compaction_step(self, _shard_id):
         return False
@@ -93,6 +91,7 @@ class Scene:
 @pytest.fixture
 def start(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
     monkeypatch.setattr("os.fsync", lambda _: None)
+    monkeypatch.setattr(Compactor, "compact", lambda *_: None)
     with ExitStack() as stack:
 
         def start(storage, *, page_rows=50, config=(), **times):
