@@ -287,6 +287,8 @@ def test_a_failed_compaction_does_not_fail_the_write_and_a_failed_write_can_be_r
         write(storage, [row(8)])
     assert read(storage) == [*ROWS, row(8)]
     assert_no_garbage(storage)
+    write(storage, [row(9)])
+    assert read(storage) == [*ROWS, row(8), row(9)]
 
 
 def test_on_a_full_disk_failures_leave_nothing_and_shards_are_read_and_dropped(storage):

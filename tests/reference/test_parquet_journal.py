@@ -4,14 +4,16 @@ A *fold* replaces the list by one that has the changes of the journal. tests/sim
 """
 
 import errno
+import gc
 import itertools
 import os
 import shutil
 import sys
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import DEFAULT, patch
 
+import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
@@ -20,6 +22,7 @@ from etcdmeta.demo.shard_files import read_listed_files, read_parquet_values
 from etcdmeta.durable_files import rewrite_durably, sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import from_rows
+from etcdmeta.node.data.row_arrow import encode_batch
 from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.reference import without_blocks, without_journal
 from etcdmeta.reference.parquet import ParquetStorage
@@ -344,6 +347,17 @@ def test_a_write_passes_a_missing_file_but_no_reader_of_that_file_does(storage, 
     assert recover(storage) == [ROWS[0], ROWS[2], NEW_ROW]
 
 
+def test_a_compaction_leaves_out_a_file_whose_damage_a_read_has_found_since_the_last_write(tmp_path, rng):
+    rows = [row(time) for time in range(8)]
+    storage = make_shard(tmp_path, rows)
+    damaged, *_ = data_files(storage)
+    inflict("changed byte", damaged, rng)
+    with pytest.raises(ShardDamaged, match=damaged.name):
+        read(storage)
+    write(storage, [NEW_ROW])
+    assert recover(storage) == [*rows[1:], NEW_ROW]
+
+
 def test_the_files_of_a_query_count_as_unchecked_if_an_empty_image_has_replaced_them(tmp_path):
     storage = make_storage(tmp_path)
     empty = take_image(storage.shard_path(SHARD))
@@ -419,6 +433,26 @@ def test_a_compaction_decodes_no_file_that_was_just_written_and_makes_the_same_f
         write(storage, [NEW_ROW])
     assert len(data_files(storage)) == 2
     assert [path.read_bytes() for path in data_files(storage)] == [path.read_bytes() for path in data_files(restarted)]
+
+
+def test_a_dropped_shard_leaves_no_rows_in_memory(tmp_path):
+    gc.collect()  # The garbage of other tests must not hide a difference.
+    before = pa.total_allocated_bytes()
+    storage = make_shard(tmp_path)
+    assert pa.total_allocated_bytes() > before
+    storage.drop(SHARD)
+    assert pa.total_allocated_bytes() <= before
+
+
+def test_a_writer_may_reuse_the_memory_of_its_rows(tmp_path):
+    """Arrow does not copy the arrays of NumPy, for example."""
+    storage, rows = make_storage(tmp_path), [row(time, series=f"cpu{time}") for time in range(9)]
+    for each in rows:
+        memory = bytearray(encode_batch(from_rows([each])))
+        storage.merge(SHARD, pa.ipc.open_stream(pa.py_buffer(memory)).read_next_batch())
+        memory[:] = bytes(len(memory))
+    assert len(data_files(storage)) == 2
+    assert read(storage) == rows
 
 
 def test_a_compaction_notices_damage_although_it_has_the_rows_in_memory(tmp_path, rng):
@@ -516,14 +550,28 @@ def test_a_write_can_be_repeated_if_the_disk_is_full_at_any_step(tmp_path, monke
     assert failing > 3
 
 
-def test_a_write_can_be_repeated_if_only_a_part_of_its_change_fits(storage):
+def tearing_the_next_append(storage):
     def write_a_part(descriptor, content, write_bytes=os.write):
-        if not os.path.samestat(os.fstat(descriptor), journal_path(storage).stat()):
+        if not errors or not os.path.samestat(os.fstat(descriptor), journal_path(storage).stat()):
             return write_bytes(descriptor, content)
         write_bytes(descriptor, content[:10])
-        raise OSError(errno.ENOSPC, "No space left on device")
+        raise errors.pop()
 
-    with patch.object(os, "write", write_a_part), pytest.raises(OSError, match="No space"):
+    errors = [OSError(errno.ENOSPC, "No space left on device")]
+    return patch.object(os, "write", write_a_part)
+
+
+def test_a_write_appends_nothing_to_a_torn_compaction_whose_undoing_has_failed_too(tmp_path):
+    rows = [row(time) for time in range(8)]
+    storage = make_shard(tmp_path, rows)
+    results = itertools.chain([OSError(errno.EMFILE, "Too many open files")], itertools.repeat(DEFAULT))
+    with tearing_the_next_append(storage), patch.object(os, "listdir", wraps=os.listdir, side_effect=results):
+        write(storage, [NEW_ROW])
+    assert read(restart(storage)) == [*rows, NEW_ROW]
+
+
+def test_a_write_can_be_repeated_if_only_a_part_of_its_change_fits(storage):
+    with tearing_the_next_append(storage), pytest.raises(OSError, match="No space"):
         write(storage, [NEW_ROW])
     assert_no_garbage(storage)
     for each in (NEW_ROW, LATER_ROW):
@@ -593,6 +641,13 @@ def test_a_conversion_puts_the_journal_into_the_list_and_can_be_repeated(storage
     assert contents(storage.folder) == converted
 
     write(restarted, [NEW_ROW])
+    assert (read_format(storage), read(restart(storage))) == ("etcdmeta parquet 3", [*ROWS, NEW_ROW])
+
+
+def test_no_change_goes_to_the_empty_journal_that_an_interrupted_conversion_has_left(storage):
+    without_journal.convert(storage.folder)
+    journal_path(storage).touch()
+    write(restart(storage), [NEW_ROW])
     assert (read_format(storage), read(restart(storage))) == ("etcdmeta parquet 3", [*ROWS, NEW_ROW])
 
 

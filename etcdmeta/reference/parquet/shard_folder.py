@@ -127,10 +127,10 @@ class ShardFolder:
         unrenamed = frozenset(name for name in absent if name + _NEW in present)
         # A write may have added files since the folder was listed.
         missing = frozenset(name for name in absent if not self._exists(name))
-        for name in filter(None, map(FileName.parse, unlisted)):
+        for name in filter(None, map(FileName.parse, sorted(unlisted))):
             # The numbers begin anew when a shard is created again, so a list from before that can have greater ones.
             if name.number >= listed.next_number or missing:
-                raise ShardDamaged(f"{_describe_list(stored)} is older than its file {name}", value=self.shard_id)
+                raise ShardDamaged(_describe_older_list(stored, name), value=self.shard_id)
         return FolderState(stored, unlisted, unrenamed, missing)
 
     @property
@@ -439,10 +439,10 @@ def _list_names(path: Path, shard_id: int) -> set[str]:
         return set(os.listdir(path))
 
 
-def _describe_list(stored: StoredList) -> str:
+def _describe_older_list(stored: StoredList, newer: FileName) -> str:
     if stored.format == FORMAT_WITH_JOURNAL:
-        return f"its list in {LIST_NAME} and {JOURNAL_NAME}"
-    return f"its file {LIST_NAME}"
+        return f"its list ({LIST_NAME} with {JOURNAL_NAME}) has lost a part, or is older than its file {newer}"
+    return f"its file {LIST_NAME} is older than its file {newer}"
 
 
 def _find_old_files(names: Iterable[str]) -> list[str]:

@@ -9,6 +9,8 @@ import threading
 import zlib
 from typing import NamedTuple
 
+import pyarrow as pa
+
 from etcdmeta.node.data.batches import Batch
 from etcdmeta.reference.parquet.file_list import ListedFile
 
@@ -41,8 +43,10 @@ class WrittenRows:
         """Keeps the rows that were written as this file with this content, unless they are too many."""
         if rows.get_total_buffer_size() > _MAX_BYTES_OF_ONE:
             return
+        # The rows may lie in the writer's own memory, such as an array of NumPy, which it is free to reuse.
+        written = WrittenFile(rows.copy_to(pa.default_cpu_memory_manager()), zlib.crc32(content))
         with self._lock:
-            self._files[_Key(shard_id, file)] = WrittenFile(rows, zlib.crc32(content))
+            self._files[_Key(shard_id, file)] = written
             if len(self._files) > self._max_files:
                 del self._files[next(iter(self._files))]
 
