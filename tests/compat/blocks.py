@@ -31,13 +31,17 @@ OPEN_SHARDS = """if 1:
             print(type(error).__name__, error)"""
 READ_AND_WRITE = """if 1:
     import sys
-    from etcdmeta.node.data.batches import from_rows
-    from etcdmeta.node.data.rows import FIRST_KEY, Row
+    import pyarrow as pa
+    from etcdmeta.node import RowKey
     from etcdmeta.reference.parquet import ParquetStorage
     storage = ParquetStorage(sys.argv[1])
     for shard_id in storage.shards():
-        storage.merge(shard_id, from_rows([Row(50, "cpu", "v", 1, "1i")]))
-        print(storage.scan(shard_id, FIRST_KEY, 100, 100)["time"].to_pylist())"""
+        first = storage.scan(shard_id, RowKey(-1, "", ""), 100, 1)
+        storage.merge(shard_id, first.set_column(0, first.schema.field("time"), pa.array([50])))
+        times = [-1]
+        while page := storage.scan(shard_id, RowKey(times[-1], "z", ""), 100, 100):
+            times += page["time"].to_pylist()
+        print(times[1:])"""
 
 
 def check_refusals(old, shards, count):
