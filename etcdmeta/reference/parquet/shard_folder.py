@@ -79,7 +79,7 @@ class FolderState(NamedTuple):
 
     @property
     def has_replaced_files(self) -> bool:
-        """Whether a crash has left any. They may be deleted only while all listed files are there."""
+        """Whether a crash has left files that were replaced. They may go only while all listed files are there."""
         return any(map(FileName.parse, self.unlisted))
 
 
@@ -320,7 +320,7 @@ class ShardFolder:
             self.state = self.state._replace(stored=replace_list(self.path, self.shard_id, self.file_list, list_format))
 
     def renew_torn_journal(self) -> None:
-        """Does what the next change would. Until then, each call compares the whole folder with the list."""
+        """Replaces the list if its journal is torn. Until then, each call compares the whole folder with the list."""
         if self.state.stored.has_torn_journal:
             self.convert_list(FORMAT_WITH_JOURNAL)
 
