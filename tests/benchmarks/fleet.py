@@ -2,7 +2,7 @@
 
 1,000 hosts report every 10 s, each at its own second, and miss 3 % of their reports. A report has five lines in three
 measurements, with 23 values: percentages as floats with all their digits, large counters, and constants. Three of the
-lines belong to pods, whose names change now and then.
+lines belong to pods, whose names change now and then. In a variant, the clock of one host in 100 is behind.
 """
 
 from collections.abc import Iterator
@@ -18,20 +18,26 @@ MISSED_SHARE = 0.03
 PODS_PER_HOST = 3
 REPORTS_PER_POD = 200
 """On average, until a pod with another name replaces it."""
+HOSTS_PER_LATE_HOST = 100
 _SECOND = 10**9
 _GIB = 2**30
 _REGIONS = ("us-east", "us-west", "eu-west", "eu-central", "ap-south")
 _APPS = ("api", "auth", "billing", "cart", "frontend", "mailer", "search", "worker")
 
 
-def make_reports(seed: int = 1, start: int = START, reports_per_pod: int = REPORTS_PER_POD) -> Iterator[bytes]:
-    """Yields reports without end, in the order of their times. The same seed always gives the same reports."""
+def make_reports(
+    seed: int = 1, start: int = START, reports_per_pod: int = REPORTS_PER_POD, lateness: int = 0
+) -> Iterator[bytes]:
+    """Yields reports without end, in the order of their times. The same seed always gives the same reports.
+
+    The clocks of the late hosts are ``lateness`` nanoseconds behind.
+    """
     rng = Random(seed)
     hosts = sorted((_Host(number, rng, reports_per_pod) for number in range(HOSTS)), key=lambda host: host.offset)
     for interval_start in count(start, INTERVAL):
         for host in hosts:
             if rng.random() >= MISSED_SHARE:
-                yield host.report(interval_start + host.offset)
+                yield host.report(interval_start + host.offset - (lateness if host.is_late else 0))
 
 
 def make_bodies(reports: int, lines_per_request: int = LINES_PER_REPORT, seed: int = 1) -> list[bytes]:
@@ -44,6 +50,7 @@ def make_bodies(reports: int, lines_per_request: int = LINES_PER_REPORT, seed: i
 class _Host:
     def __init__(self, number: int, rng: Random, reports_per_pod: int) -> None:
         self.offset = rng.randrange(0, INTERVAL, _SECOND)
+        self.is_late = number % HOSTS_PER_LATE_HOST == 0
         self._reports_per_pod = reports_per_pod
         self._rng = rng
         self._tags = f"host=host-{number:04d},region={rng.choice(_REGIONS)}"

@@ -38,7 +38,7 @@ from tests.benchmarks.ingest import deletions, last_value, queries, query_memory
 from tests.benchmarks.ingest import goals as ingest
 from tests.benchmarks.many_agents import goals as many_agents
 from tests.benchmarks.measure import FULL, QUICK, Result, Scale
-from tests.benchmarks.old_shards import blocks, dashboard, dead_hosts, many_series, moves, scans, week
+from tests.benchmarks.old_shards import blocks, dashboard, dead_hosts, disorder, many_series, moves, scans, week
 from tests.benchmarks.old_shards import goals as old_shards
 from tests.benchmarks.report import as_json, as_line, as_markdown
 from tests.benchmarks.small_writes import fleet_pace, many_files
@@ -78,6 +78,8 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "old_shards_dashboard": dashboard.run,
     "old_shards_series": many_series.run,
     "old_shards_deletions": dead_hosts.run,
+    "old_shards_late_hosts": disorder.run_late_hosts,
+    "old_shards_old_deletion": disorder.run_old_deletion,
     "old_shards_week": week.run,
     "large_rows": large_rows.run,
     "shard_server_copy": shard_server.run_copy,

@@ -97,6 +97,8 @@ GOALS_OF_READING = {
     "old_shards_dashboard": 8,
     "old_shards_series": 2,
     "old_shards_deletions": 2,
+    "old_shards_late_hosts": 2,
+    "old_shards_old_deletion": 1,
     "old_shards_week": 0,
 }
 """Benchmark → number of its goals. Each starts its own nodes, so one test for all would risk its timeout."""

@@ -42,18 +42,20 @@ PROGRAMS = {"Parquet": REFERENCE_PROGRAM, "DuckDB": ("-c", _RUN_DUCKDB)}
 class OldShard(NamedTuple):
     """So many ``hours`` of the fleet, in one of the `PROGRAMS`.
 
-    With ``series``, it has so many of the regular load instead, with one field.
+    With ``series``, it has so many of the regular load instead, with one field. For ``lateness``, see `make_reports`.
     """
 
     storage: str
     hours: float
     start: int = START
     series: int = 0
+    lateness: int = 0
 
     def __str__(self) -> str:
         if self.series:
             return f"{self.storage}, {self.series:,} series with {self.intervals} values each"
-        return f"{self.storage}, {self.hours:g} hours of the fleet"
+        late_hosts = f", with hosts that are {self.lateness / HOUR:g} hours late" if self.lateness else ""
+        return f"{self.storage}, {self.hours:g} hours of the fleet{late_hosts}"
 
     @property
     def intervals(self) -> int:
@@ -67,12 +69,14 @@ class OldShard(NamedTuple):
     @property
     def size(self) -> str:
         """For the names of folders."""
-        return f"{self.series}x{self.intervals}" if self.series else f"{self.hours:g}"
+        if self.series:
+            return f"{self.series}x{self.intervals}"
+        return f"{self.hours:g}-late" if self.lateness else f"{self.hours:g}"
 
     def make_bodies(self) -> Iterator[bytes]:
         if self.series:
             return iterate_bodies(Load(self.series * self.intervals, hosts=self.series, fields=1, start=self.start))
-        return islice(make_intervals(self.start), self.intervals)
+        return islice(make_intervals(self.start, self.lateness), self.intervals)
 
     def find_folder(self, source: Path) -> Path:
         """``source``: the folder with the package that writes the files. The baselines cannot read blocks."""
@@ -87,9 +91,9 @@ class WriteCost(NamedTuple):
     p99_milliseconds: float
 
 
-def make_intervals(start: int = START) -> Iterator[bytes]:
+def make_intervals(start: int = START, lateness: int = 0) -> Iterator[bytes]:
     """Yields ten seconds of the fleet at a time, without end."""
-    reports = fleet.make_reports(start=start, reports_per_pod=REPORTS_PER_POD)
+    reports = fleet.make_reports(start=start, reports_per_pod=REPORTS_PER_POD, lateness=lateness)
     while True:
         yield b"".join(islice(reports, REPORTS_PER_INTERVAL))
 

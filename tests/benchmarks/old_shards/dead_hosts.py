@@ -50,14 +50,14 @@ def measure_deletion(shard: OldShard, query: str) -> Cost:
             return sum(pq.read_metadata(file).num_rows for file in node.shards.glob("*/*.parquet"))
 
         stored, cpu_before = count_stored(), read_cpu_seconds(pid_of(node))
-        deleted = _delete(node.host, query)
+        deleted = delete(node.host, query)
         until_answer = read_cpu_seconds(pid_of(node)) - cpu_before
         until_rest = wait_until_at_rest(pid_of(node)) - cpu_before
         assert stored - count_stored() == deleted > 0
     return Cost(until_answer, until_rest)
 
 
-def _delete(address: str, query: str) -> int:
+def delete(address: str, query: str) -> int:
     """Returns the number of deleted values."""
     with connect(address) as connection:
         connection.timeout = TIMEOUT

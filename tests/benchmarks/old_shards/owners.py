@@ -63,7 +63,7 @@ class Owners:
         self.probes: dict[ReferenceNode, str] = {}
         """The address of each node's HTTP port."""
         self.next_time = shard.end
-        self._intervals = make_intervals(shard.end)
+        self._intervals = make_intervals(shard.end, shard.lateness)
         self.store = store
         self.shard_id = 0
         self.shard = shard
@@ -92,10 +92,13 @@ class Owners:
         self.next_time += INTERVAL
         return next(self._intervals)
 
+    def write_interval(self) -> None:
+        ask(self.nodes[0].host, WRITE, self.take_interval())
+
     def _fill_half_a_window(self, windows: Windows) -> None:
         """The newest window is always compared. So shards of all ages get the amount that it has on average."""
         while not 0 <= (self.next_time - windows.start) % windows.width - windows.width // 2 < INTERVAL:
-            ask(self.nodes[0].host, WRITE, self.take_interval())
+            self.write_interval()
 
     def launch(self, *nodes: ReferenceNode) -> None:
         for node in nodes:
@@ -110,16 +113,19 @@ class Owners:
 
     def miss_ten_seconds(self, end: Callable[[ReferenceNode], None]) -> float:
         """``end`` stops or kills the node, directly after a write."""
-        ask(self.nodes[0].host, WRITE, self.take_interval())
-        return self._restart(end, self.take_interval())
+        self.write_interval()
+        return self._restart(end, [self.take_interval()])
+
+    def miss_intervals(self, count: int) -> float:
+        return self._restart(ReferenceNode.stop, [self.take_interval() for _ in range(count)])
 
     def miss_late_points(self) -> float:
         step = (self.shard.end - START) // LATE_POINTS
         times = range(START + step // 2, self.shard.end, step)
-        return self._restart(ReferenceNode.stop, b"".join(b"late,host=a value=1 %d\n" % time for time in times))
+        return self._restart(ReferenceNode.stop, [b"".join(b"late,host=a value=1 %d\n" % time for time in times)])
 
     def miss_nothing(self) -> float:
-        return self._restart(ReferenceNode.stop, b"")
+        return self._restart(ReferenceNode.stop, [])
 
     def verify(self) -> float:
         """Each owner compares all its rows, as it does after a start. That also shows whether the copies are equal."""
@@ -129,15 +135,15 @@ class Owners:
         assert not result.differences, result
         return read_cpu_seconds(*map(pid_of, self.nodes)) - cpu_before
 
-    def _restart(self, end: Callable[[ReferenceNode], None], missed: bytes) -> float:
+    def _restart(self, end: Callable[[ReferenceNode], None], missed: Sequence[bytes]) -> float:
         *others, away = self.nodes
 
         def is_serving(snapshot) -> bool:
             return snapshot.shard(self.shard_id).owner(away.id).serves
 
         end(away)
-        if missed:
-            ask(others[0].host, WRITE, missed)
+        for body in missed:
+            ask(others[0].host, WRITE, body)
             assert not is_serving(self.store.read_consistent())
         cpu_before = read_cpu_seconds(*map(pid_of, others))
         self.launch(away)
