@@ -500,6 +500,60 @@ def test_an_unfinished_block_does_not_count_if_rows_are_erased(uncompacted, is_f
     assert not find_secrets(uncompacted)
 
 
+def count_steps_to_first_block(storage, erased):
+    """After each step, an erasure takes the next of these lists of rows."""
+    for steps, rows in enumerate(erased, 1):
+        storage.take_compaction_step(SHARD)
+        erase(storage, keys_of(rows))
+        if listed_blocks(storage):
+            return steps
+    return math.inf
+
+
+@pytest.mark.parametrize("erased", [[], [row(-1)]], ids=["no key", "no row"])
+def test_erasures_that_change_no_file_cost_a_block_no_step(uncompacted, tmp_path, erased):
+    undisturbed = make_storage(shutil.copytree(uncompacted.folder, tmp_path / "undisturbed"), FILE_BYTES)
+    needed = next(steps for steps in range(1, 100) if compact(undisturbed, 1) and listed_blocks(undisturbed))
+    assert needed > 5
+    assert count_steps_to_first_block(uncompacted, [erased] * needed) <= needed
+
+
+def test_erasures_that_change_its_files_end_only_the_first_try_of_a_block(uncompacted):
+    secrets = [each for each in FEW_ROWS if "secret" in each.series]
+    assert count_steps_to_first_block(uncompacted, [secrets[:1], secrets[1:]]) == 2
+    assert read(uncompacted) == [each for each in FEW_ROWS if each not in secrets]
+    assert not find_secrets(uncompacted)
+
+
+def test_an_erasure_goes_on_if_the_block_that_it_waits_for_fails(uncompacted):
+    secrets = [each for each in FEW_ROWS if "secret" in each.series]
+    assert count_steps_to_first_block(uncompacted, [secrets[:1]]) == math.inf
+    stage_a_file(uncompacted)
+    with patch.object(ShardFolder, "add_blocks", side_effect=OSError(errno.ENOSPC, "full")):
+        erase(uncompacted, keys_of(secrets))
+    assert not listed_blocks(uncompacted)
+    assert not find_secrets(uncompacted)
+
+
+def test_an_erasure_that_keeps_an_unfinished_block_deletes_the_other_temporary_files(uncompacted):
+    stage_a_file(uncompacted)
+    (other := uncompacted.temporary_path(SHARD) / "other").touch()
+    erase(uncompacted, keys_of([]))
+    assert not other.exists()
+    assert list(uncompacted.temporary_path(SHARD).rglob("*.parquet*"))
+
+
+def test_an_erasure_without_keys_makes_no_scan_decode_a_block_again(storage):
+    def count_decoded(between_pages):
+        fresh = make_storage(storage.folder, FILE_BYTES)
+        with counting_decoded_rows() as counts:
+            for _ in pages(fresh, limit=100):
+                between_pages(fresh)
+        return sum(counts)
+
+    assert count_decoded(lambda fresh: erase(fresh, keys_of([]))) == count_decoded(lambda _: None)
+
+
 @pytest.mark.parametrize("method", ["drop", "set_aside"])
 def test_an_unfinished_block_does_not_reach_the_next_copy(uncompacted, method):
     stage_a_file(uncompacted)

@@ -45,6 +45,7 @@ class BlockBuilder:
 
     def __init__(self, job: Merge | Block, staging: Path, file_bytes: int) -> None:
         self._inputs = list(job.inputs if isinstance(job, Merge) else [job])
+        self.is_merge = isinstance(job, Merge)
         self._staging = staging
         self._file_bytes = file_bytes
         self._staged_files = 0
@@ -55,9 +56,13 @@ class BlockBuilder:
         """Its inputs. Writes should leave them, or the job would have to begin again."""
         return [file for block in self._inputs for file in block.files]
 
+    def has_inputs(self, folder: ShardFolder) -> bool:
+        """Returns whether none was replaced. The unfinished files then have only rows that listed ones have, too."""
+        return folder.file_list.names.issuperset(file.name for file in self.files)
+
     def take_step(self, folder: ShardFolder) -> bool:
         """Returns whether the job goes on. It ends early if an input was replaced, or if the disk lacks room."""
-        if not folder.file_list.names.issuperset(file.name for file in self.files):
+        if not self.has_inputs(folder):
             return False
         self._folder = folder
         limit_holes()

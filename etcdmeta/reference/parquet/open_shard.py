@@ -31,6 +31,8 @@ log = logging.getLogger("etcdmeta.node")
 
 _QUIET_SECONDS = 25.0
 """After so long without a write, the last files of a shard become a block, although they do not fill it."""
+_STEP_SECONDS = 0.1
+"""The node takes a shorter call of an erasure for one that waits, and pauses after it."""
 
 
 class ShardPaths(NamedTuple):
@@ -61,6 +63,10 @@ class OpenShard:
         self._compactor = Compactor(file_bytes, caches.written_rows)
         self._builder: BlockBuilder | None = None
         self._eraser: Eraser | None = None
+        self._may_have_erased = False
+        """Whether the storage has got keys since the end of the last erasure."""
+        self._has_lost_merge = False
+        """Whether an erasure has ended the last merge into a block."""
 
     @property
     def last_list(self) -> FileList | None:
@@ -162,6 +168,9 @@ class OpenShard:
 
     def erase_rows(self, keys: pa.RecordBatch) -> bool:
         """See `ColumnStorage.erase_rows`."""
+        if keys and self._work_on_overdue_merge():
+            return True
+        self._may_have_erased |= bool(keys)
         # An error discards the collected keys, as a crash does. The node then begins again.
         eraser, self._eraser = self._eraser or Eraser(self._file_bytes), None
         with self.open_to_change() as folder:
@@ -171,17 +180,50 @@ class OpenShard:
             return must_repeat
         return self._finish_erasure(folder)
 
+    def _work_on_overdue_merge(self) -> bool:
+        """Returns whether it has done so. If each erasure could end a merge, regular ones would prevent all blocks."""
+        if not (self._has_lost_merge and self._is_merging()):
+            return False
+        deadline = monotonic() + _STEP_SECONDS
+        try:
+            while self._is_merging() and monotonic() < deadline:
+                self.take_compaction_step()
+        except (OSError, MemoryError, pa.ArrowException) as error:
+            log.warning("cannot make a block of shard %d, and tries again after its erasure: %r", self.id, error)
+        return True
+
     def _finish_erasure(self, folder: ShardFolder) -> bool:
         """Returns whether a query still needs a file that was replaced."""
-        self._caches.forget(self.id)
-        self._builder = None  # Its unfinished block may have the erased values.
-        delete_path(self.paths.temporary)
-        # Otherwise a power failure could bring deleted files back, also those of a block that was given up earlier.
-        sync_folder(self.paths.temporary.parent)
+        if self._may_have_erased:
+            self._caches.forget(self.id)
+        if self._builder is not None and not self._builder.has_inputs(folder):
+            self._has_lost_merge |= self._builder.is_merge
+            self._builder = None  # Its unfinished block may have the erased values.
+        self._delete_temporary_files()
         sync_folder(folder.path)
-        return folder.has_old_files()
+        if folder.has_old_files():
+            return True
+        self._may_have_erased = False
+        return False
+
+    def _delete_temporary_files(self) -> None:
+        """Leaves only those of the unfinished block.
+
+        Without the syncs, a power failure could bring deleted files back, also those of a block that was given up.
+        """
+        temporary = self.paths.temporary
+        if self._builder is None or not self._staging_path.exists():
+            delete_path(temporary)
+        else:
+            for path in set(temporary.iterdir()) - {self._staging_path}:
+                delete_path(path)
+            sync_folder(temporary)
+        sync_folder(temporary.parent)
 
     # --- Making blocks
+
+    def _is_merging(self) -> bool:
+        return self._builder is not None and self._builder.is_merge
 
     def take_compaction_step(self) -> bool:
         """See `ColumnStorage.take_compaction_step`."""
@@ -192,6 +234,8 @@ class OpenShard:
                 builder = builder or self._begin_block(folder)
                 if builder is not None and builder.take_step(folder):
                     self._builder = builder
+                elif builder is not None and builder.is_merge:
+                    self._has_lost_merge = False
         finally:
             if self._builder is None:
                 delete_staging(self._staging_path)
