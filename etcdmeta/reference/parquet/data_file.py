@@ -24,6 +24,7 @@ from etcdmeta.node.data.batches import (
 )
 from etcdmeta.reference.parquet.checked_file import CheckedFile, CheckedWriter
 from etcdmeta.reference.parquet.file_list import DATA_SUFFIX, FileName, ListedFile
+from etcdmeta.reference.parquet.gaps import find_gaps
 from etcdmeta.reference.parquet.group_sizes import widen_groups
 
 GROUP_BYTES = 300_000
@@ -85,11 +86,12 @@ class EncodedFile(NamedTuple):
     memory_bytes: int
     first_time: int
     last_time: int
+    gaps: str
 
     def describe(self, number: int) -> ListedFile:
         """Returns its line in the list, if it gets this number."""
         name = str(FileName(number, self.checksum))
-        return ListedFile(name, len(self.content), self.memory_bytes, self.first_time, self.last_time)
+        return ListedFile(name, len(self.content), self.memory_bytes, self.first_time, self.last_time, self.gaps)
 
 
 def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
@@ -128,7 +130,11 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
         columns = _prepare_group(group)
         writer.add_group(pa.Table.from_arrays(list(columns.values()), schema=schema))
         memory_bytes += sum(column.nbytes for name, column in columns.items() if name != "value")
-    return EncodedFile(*writer.finish(), memory_bytes, *time_range(rows))
+    first_time, last_time = time_range(rows)
+    gaps = find_gaps(rows["time"], first_time, last_time)
+    # A node that adopts the file takes the gaps from its footer, and so need not decode it.
+    finished = writer.finish(gaps=gaps) if gaps else writer.finish()
+    return EncodedFile(*finished, memory_bytes, first_time, last_time, gaps)
 
 
 def _choose_group_rows(rows: Batch, style: FileStyle) -> int:
@@ -240,6 +246,11 @@ class DataFile(CheckedFile):
     @property
     def total_rows(self) -> int:
         return int(self._footer.metadata.num_rows)
+
+    @property
+    def gaps(self) -> str:
+        """See `ListedFile`."""
+        return str(self._footer.notes.get("gaps", ""))
 
     def read(self) -> list[Batch]:
         """All rows, in the order of the file."""

@@ -39,13 +39,17 @@ class FileName(NamedTuple):
 
 
 class ListedFile(NamedTuple):
-    """One line of the list. ``memory_bytes`` is the size of the file's rows, by `measure_memory`."""
+    """One line of the list. ``memory_bytes`` is the size of the file's rows, by `measure_memory`.
+
+    ``gaps`` is the result of `find_gaps`, or empty if that is not known.
+    """
 
     name: str
     disk_bytes: int
     memory_bytes: int
     first_time: int
     last_time: int
+    gaps: str = ""
 
     @property
     def duration(self) -> int:

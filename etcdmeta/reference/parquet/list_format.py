@@ -24,12 +24,16 @@ from etcdmeta.reference.parquet.file_list import (
     FileName,
     ListedFile,
 )
+from etcdmeta.reference.parquet.gaps import are_gaps
 
 FORMAT_WITHOUT_BLOCKS = "etcdmeta parquet 1"
 FORMAT_WITH_BLOCKS = "etcdmeta parquet 2"
 """A release that knows no blocks would erase rows, and leave their series in an index. It refuses this format."""
 FORMAT_WITH_JOURNAL = "etcdmeta parquet 3"
-"""A release that knows no journal would take the list for an older one, and so for damage. It refuses this format."""
+"""A release that knows no journal would take the list for an older one, and so for damage. It refuses this format.
+
+Only this one has the gaps of files.
+"""
 _FORMATS = (FORMAT_WITHOUT_BLOCKS, FORMAT_WITH_BLOCKS, FORMAT_WITH_JOURNAL)
 _BLOCK_WORD = "block"
 _REMOVE_WORD = "remove"
@@ -65,7 +69,8 @@ class TextEnd(NamedTuple):
 
 def encode_list(shard_id: int, listed: FileList, list_format: str) -> bytes:
     head = f"{list_format}\nshard {shard_id}\nnext {listed.next_number}\n".encode()
-    lines = b"".join([head, *map(_format_file, listed.files), *map(_format_block, listed.blocks)])
+    files = listed.files if list_format == FORMAT_WITH_JOURNAL else [file._replace(gaps="") for file in listed.files]
+    lines = b"".join([head, *map(_format_file, files), *map(_format_block, listed.blocks)])
     return lines + _format_checksum(zlib.crc32(lines))
 
 
@@ -162,15 +167,17 @@ def _format_checksum(checksum: int) -> bytes:
 
 @lru_cache(_CACHED_LINES)
 def _format_file(file: ListedFile) -> bytes:
-    return f"{file.name} {file.disk_bytes} {file.memory_bytes} {file.first_time} {file.last_time}\n".encode()
+    gaps = f" {file.gaps}" if file.gaps else ""
+    return f"{file.name} {file.disk_bytes} {file.memory_bytes} {file.first_time} {file.last_time}{gaps}\n".encode()
 
 
 @lru_cache(_CACHED_LINES)
 def _parse_file(line: str) -> ListedFile:
-    name, disk_bytes, memory_bytes, first_time, last_time = line.split(" ")
-    if FileName.parse(name) is None:
-        raise ValueError(name)
-    return ListedFile(name, int(disk_bytes), int(memory_bytes), int(first_time), int(last_time))
+    name, disk_bytes, memory_bytes, first_time, last_time, *rest = line.split(" ")
+    (gaps,) = rest or [""]
+    if FileName.parse(name) is None or not are_gaps(gaps):
+        raise ValueError(line)
+    return ListedFile(name, int(disk_bytes), int(memory_bytes), int(first_time), int(last_time), gaps)
 
 
 def _is_block(line: str) -> bool:

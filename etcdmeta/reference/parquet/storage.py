@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from time import monotonic
@@ -124,6 +124,11 @@ class ParquetStorage(ColumnStorage):
         if not (files_hold_rows(self, "merge", "scan") and self._has_folder(shard_id)):
             return None
         return whole_files.list_whole_files(self._read_list(shard_id))
+
+    def list_whole_file_gaps(self, shard_id: int) -> Mapping[WholeFile, Sequence[tuple[int, int]]]:
+        if not self._has_folder(shard_id):  # A subclass may keep this shard elsewhere.
+            return {}
+        return whole_files.list_whole_file_gaps(self._read_list(shard_id))
 
     def check_whole_file(self, shard_id: int, file: WholeFile) -> int | None:
         loaded = self._load_whole_file(shard_id, file)

@@ -18,10 +18,12 @@ from typing import NamedTuple
 from etcdmeta.errors import PointsRefused, ShardDamaged
 from etcdmeta.model.bounded_json import is_within_limits
 from etcdmeta.node import WholeFile, WholeFiles
+from etcdmeta.node.data.windows import TimeRange
 from etcdmeta.reference.parquet.block_index import BlockIndex
 from etcdmeta.reference.parquet.checked_file import CheckedBytes, noticing_damage
 from etcdmeta.reference.parquet.data_file import DataFile, EncodedFile
 from etcdmeta.reference.parquet.file_list import INDEX_SUFFIX, Block, FileList, FileName, ListedFile
+from etcdmeta.reference.parquet.gaps import are_gaps, parse_gaps
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 
 FORMAT = "etcdmeta parquet 2"
@@ -45,6 +47,10 @@ def list_whole_files(listed: FileList) -> WholeFiles:
     loose = sorted(listed.loose, key=attrgetter("memory_bytes"))
     in_blocks = [file for block in sorted(listed.blocks, key=attrgetter("memory_bytes")) for file in block.files]
     return WholeFiles(FORMAT, list(map(_describe, loose + in_blocks)))
+
+
+def list_whole_file_gaps(listed: FileList) -> dict[WholeFile, Sequence[TimeRange]]:
+    return {_describe(file): _list_gaps(file) for file in listed.files if file.gaps}
 
 
 def find_listed(listed: FileList, file: WholeFile) -> ListedFile | None:
@@ -73,11 +79,14 @@ def adopt_whole_file(folder: ShardFolder, file: WholeFile, content: bytes) -> No
             raise ValueError("the header is too long")
         header = _Header(**json.loads(content[:start]))
         rows, rest = content[start : start + file.size], content[start + file.size :]
-        DataFile(shard_id, str(FileName(0, checksum)), io.BytesIO(rows)).check()
+        loaded = DataFile(shard_id, str(FileName(0, checksum)), io.BytesIO(rows))
+        loaded.check()
+        if not are_gaps(loaded.gaps):  # They would make the list unreadable.
+            raise ValueError(loaded.gaps)
         index = None if header.index_checksum is None else _check_index(shard_id, rest, header.index_checksum)
     except (ShardDamaged, ValueError, TypeError, KeyError) as error:
         raise PointsRefused(f"the file is damaged, or is not one of shard {shard_id}", value=shard_id) from error
-    encoded = EncodedFile(rows, checksum, header.memory_bytes, file.first_time, file.last_time)
+    encoded = EncodedFile(rows, checksum, header.memory_bytes, file.first_time, file.last_time, loaded.gaps)
     if header.earlier is None:
         folder.adopt(encoded)
         return
@@ -101,6 +110,11 @@ def _identify(files: Sequence[ListedFile]) -> list[str]:
 def _check_index(shard_id: int, content: bytes, checksum: int) -> CheckedBytes:
     BlockIndex(shard_id, str(FileName(0, checksum, INDEX_SUFFIX)), io.BytesIO(content)).check()
     return CheckedBytes(content, checksum)
+
+
+@lru_cache(_CACHED_FILES)
+def _list_gaps(file: ListedFile) -> Sequence[TimeRange]:
+    return tuple(parse_gaps(file.gaps, file.first_time))
 
 
 @lru_cache(_CACHED_FILES)

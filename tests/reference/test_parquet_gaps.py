@@ -1,0 +1,51 @@
+"""The gaps in the times of a Parquet file: that they have no row, and that they stay known."""
+
+from itertools import pairwise
+
+import pyarrow as pa
+from hypothesis import given
+from hypothesis import strategies as st
+
+from etcdmeta.model.durations import HOUR, MINUTE, SECOND
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node.data.whole_files import remove_name
+from etcdmeta.reference.parquet.gaps import are_gaps, find_gaps, parse_gaps
+from etcdmeta.reference.parquet.list_format import FORMAT_WITH_BLOCKS
+from etcdmeta.reference.parquet.shard_folder import ShardFolder
+from tests.reference.test_parquet import SHARD, make_storage, no_fsync, row, write  # noqa: F401 - a fixture
+from tests.reference.test_parquet_erasure import erase, keys_of
+
+TIMES = st.integers(MIN_TIME, MAX_TIME) | st.integers(-HOUR, HOUR) | st.integers(-9, 9).map(lambda n: n * MINUTE)
+
+
+@given(st.lists(TIMES, min_size=1))
+def test_no_row_is_in_a_gap_and_each_long_gap_is_found(times):
+    first, last = min(times), max(times)
+    text = find_gaps(pa.array(times, pa.int64()), first, last)
+    assert are_gaps(text)
+    gaps = parse_gaps(text, first)
+    assert all(first < start < end <= last for start, end in gaps)
+    assert not any(start <= time < end for time in times for start, end in gaps)
+    for earlier, later in pairwise(sorted(times)):
+        if later - earlier >= max(MINUTE, (last - first) // 2048) + 2 * SECOND:
+            assert any(start <= earlier + SECOND and end > later - SECOND for start, end in gaps)
+
+
+def list_known_gaps(storage):
+    return list(map(list, storage.list_whole_file_gaps(SHARD).values()))
+
+
+def test_gaps_outlast_a_restart_a_copy_and_an_erasure_but_not_an_older_list(tmp_path):
+    storage, target = make_storage(tmp_path / "source"), make_storage(tmp_path / "target")
+    write(storage, [row(0), row(HOUR), row(2 * HOUR)])
+    write(storage, [row(2 * HOUR + 1), row(2 * HOUR + MINUTE)])
+    expected = [[(SECOND, HOUR), (HOUR + SECOND, 2 * HOUR)]]
+    assert list_known_gaps(make_storage(storage.folder)) == expected
+    for file in storage.list_whole_files(SHARD).files:
+        target.adopt_whole_file(SHARD, remove_name(file), storage.read_whole_file(SHARD, file))
+    assert list_known_gaps(target) == expected
+
+    erase(storage, keys_of([row(HOUR)]))
+    assert list_known_gaps(make_storage(storage.folder)) == [[(SECOND, 2 * HOUR)]]
+    ShardFolder(storage.shard_path(SHARD), SHARD).convert_list(FORMAT_WITH_BLOCKS)
+    assert list_known_gaps(make_storage(storage.folder)) == []
