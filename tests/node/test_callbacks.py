@@ -46,8 +46,8 @@ def test_a_merge_is_not_acknowledged(tmp_path, caplog, kind, function):
         (MemoryStorage, "drop", CheckedShard.set_aside),
         (MemoryStorage, "set_aside", CheckedShard.set_aside),
         (MemoryStorage, "drop_set_aside", CheckedShard.drop_set_aside),
-        (MemoryStorage, "erase_rows", lambda shard: shard.erase(ROWS)),
-        (ParquetStorage, "erase_rows", lambda shard: shard.erase(ROWS)),
+        (MemoryStorage, "erase_rows", lambda shard: shard.erase(ROWS, ROWS)),
+        (ParquetStorage, "erase_rows", lambda shard: shard.erase(ROWS, ROWS)),
         (ParquetStorage, "check_files", CheckedShard.check_each_file),
     ],
 )

@@ -1,10 +1,22 @@
 """Which files a copy gets, and what their fingerprints and pages show."""
 
+from itertools import pairwise
+
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.node.data.file_choice import FileRequest, choose_files
-from etcdmeta.node.data.whole_files import NO_FILES, WholeFile, WholeFiles, make_fingerprints, remove_name
+from etcdmeta.node.data.whole_files import (
+    NO_FILES,
+    Fingerprints,
+    WholeFile,
+    WholeFiles,
+    find_windows,
+    make_fingerprints,
+    remove_name,
+)
 from etcdmeta.node.data.windows import Windows
 from etcdmeta.node.storage.file_export import SentFile
 from etcdmeta.node.wire import file_encoding
@@ -45,6 +57,31 @@ def test_files_travel_where_the_target_has_little(present, needed, files, left):
 def test_a_few_missed_points_come_as_rows():
     choice = choose_files([EARLY, make_file("new", 4, 4, 0.1)], make_request([make_file("own", 0, 2)], needed=[4]))
     assert (choice.files, choice.left) == ([], {4})
+
+
+def test_a_file_travels_if_the_windows_that_are_not_needed_are_in_its_gap():
+    request = make_request([make_file("own", 0, 4)], needed=[0, 5])
+    assert choose_files([WIDE, make_file("new", 5, 5)], request).left == {0, 5}
+    choice = choose_files([WIDE, make_file("new", 5, 5)], request, {WIDE: [(5, 55)]})
+    assert (WIDE in choice.files, choice.left) == (True, set())
+    assert request.find_times(WIDE) == WINDOWS.join_neighbours([0, 5])
+
+
+@given(st.sets(st.integers(-15, 95), min_size=1), st.randoms())
+def test_a_file_reaches_into_exactly_the_windows_of_its_rows(times, random):
+    file = WholeFile("", b"", 1, min(times), max(times))
+    gaps = [(earlier + 1, later) for earlier, later in pairwise(sorted(times))]
+    gaps += [(start, random.randint(start, end)) for start, end in gaps]  # A storage may list gaps that overlap.
+    random.shuffle(gaps)
+    reached = [index for run in find_windows(file, WINDOWS, {file: gaps}) for index in run]
+    assert reached == sorted(set(map(WINDOWS.index_at, times)))
+
+
+def test_gaps_leave_the_wide_fingerprints_as_older_releases_make_them():
+    ours = Fingerprints.of(WholeFiles("test", [EARLY, WIDE]), WINDOWS, {WIDE: [(5, 55)]})
+    assert ours.wide[1].hex() == "d9b5d972237ce8a51f09fd2e45e1bd26"  # Commit d184e961 has computed it.
+    without = make_fingerprints(WholeFiles("test", [EARLY]), WINDOWS)
+    assert [index for index in ALL if ours.narrow[index] != without[index]] == [0, 5]
 
 
 def test_a_fingerprint_stands_for_the_files_of_its_window():

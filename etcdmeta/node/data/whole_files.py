@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import operator
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate
-from typing import NamedTuple
+from types import MappingProxyType
+from typing import NamedTuple, TypeAlias
 
-from etcdmeta.node.data.windows import DIGEST_BYTES, EMPTY_DIGEST, TimeRange, Windows
+from etcdmeta.node.data.windows import DIGEST_BYTES, Windows
 
 MIN_BYTES = 1_000_000
 """The rows of fewer bytes are copied or compared in a moment, and each file and window has a cost of its own."""
@@ -46,19 +47,39 @@ class WholeFiles(NamedTuple):
     files: Sequence[WholeFile]
 
 
+FileGaps: TypeAlias = Mapping[WholeFile, Sequence[tuple[int, int]]]
+"""See `ColumnStorage.list_whole_file_gaps`."""
+NO_GAPS: FileGaps = MappingProxyType({})
+
+
+class Fingerprints(NamedTuple):
+    """Those of all windows. Two nodes have equal rows in a window if one of each node's two is equal.
+
+    A ``wide`` one stands for the files whose times include a part of the window. Each release knows these.
+    A ``narrow`` one leaves out the files that have a gap there, so a late point changes it only for its own window.
+    """
+
+    wide: Sequence[bytes]
+    narrow: Sequence[bytes]
+
+    @classmethod
+    def of(cls, listed: WholeFiles, windows: Windows, gaps: FileGaps) -> Fingerprints:
+        wide = make_fingerprints(listed, windows)
+        return cls(wide, make_fingerprints(listed, windows, gaps) if gaps else wide)
+
+    def has(self, index: int, fingerprint: bytes | None) -> bool:
+        return fingerprint in (self.wide[index], self.narrow[index])
+
+    def choose_for(self, other: Fingerprints, index: int) -> bytes:
+        """Returns the one that the other node has, too, if there is one."""
+        return self.narrow[index] if other.has(index, self.narrow[index]) else self.wide[index]
+
+
 class CheckedWindow(NamedTuple):
     """What one node has just found in a window. None means unknown."""
 
     fingerprint: bytes | None = None
     digest: bytes | None = None
-
-    def is_within(self, other: CheckedWindow) -> bool:
-        """Returns whether the other node is known to have all these rows."""
-        if self.digest == EMPTY_DIGEST:
-            return True
-        if self.fingerprint is not None and self.fingerprint == other.fingerprint:
-            return True
-        return self.digest is not None and self.digest == other.digest
 
 
 class OfferedDigest(NamedTuple):
@@ -83,18 +104,29 @@ def is_tiny(size: float) -> bool:
     return size < MIN_BYTES
 
 
-def find_windows(file: WholeFile, windows: Windows) -> range:
-    """Returns those into which the file reaches."""
-    return windows.find_overlapping(TimeRange(file.first_time, file.last_time + 1))
+def find_windows(file: WholeFile, windows: Windows, gaps: FileGaps = NO_GAPS) -> list[range]:
+    """Returns those into which the file reaches, in order. A window that lies within one of its gaps is left out."""
+    runs, first = [], windows.index_at(file.first_time)
+    for start, end in sorted(gaps.get(file, ())):
+        if end - start >= windows.width:
+            runs.append(range(first, windows.index_at(start - 1) + 1))
+            first = max(first, runs[-1].stop, windows.index_at(end))
+    runs.append(range(first, windows.index_at(file.last_time) + 1))
+    return list(filter(None, runs))
 
 
-def make_fingerprints(listed: WholeFiles, windows: Windows) -> list[bytes]:
+def list_windows(files: Iterable[WholeFile], windows: Windows, gaps: FileGaps = NO_GAPS) -> set[int]:
+    """Returns those into which one of the files reaches."""
+    return set().union(*{run for file in files for run in find_windows(file, windows, gaps)})
+
+
+def make_fingerprints(listed: WholeFiles, windows: Windows, gaps: FileGaps = NO_GAPS) -> list[bytes]:
     """Returns one for each window, which stands for the files that reach into it. Equal ones prove equal rows."""
     changes = [0] * (windows.total + 1)
     for number, file in {_hash_file(listed.format, file): file for file in listed.files}.items():
-        reached = find_windows(file, windows)
-        changes[reached.start] ^= number
-        changes[reached.stop] ^= number
+        for run in find_windows(file, windows, gaps):
+            changes[run.start] ^= number
+            changes[run.stop] ^= number
     return [number.to_bytes(DIGEST_BYTES) for number in accumulate(changes[:-1], operator.xor)]
 
 

@@ -64,8 +64,14 @@ class GuardedFiles:
         if check is None:
             return
 
+        own, asked = check.fingerprints, request.fingerprints
+
         def wants_digest(index: int) -> bool:
-            return request.fingerprints[index] not in (NO_FILES, check.fingerprints[index])
+            return asked.narrow[index] != NO_FILES and not asked.has(index, own.choose_for(asked, index))
+
+        def describe(index: int) -> CheckedWindow:
+            result = check.results[index]
+            return result if result.fingerprint is None else result._replace(fingerprint=own.choose_for(asked, index))
 
         while not check.is_done:
             known, began = len(check.results), clock.monotonic()
@@ -73,7 +79,7 @@ class GuardedFiles:
                 await files.continue_check(shard_id, check, request.windows.total, wants_digest)
             if (damage := check.unexplained_damage) is not None:
                 raise ShardDamaged(f"shard {shard_id} is damaged: {damage}", value=shard_id)
-            yield check.results[known:] or WORKING
+            yield list(map(describe, range(known, len(check.results)))) or WORKING
             if not request.is_urgent:
                 await self._rest(clock.monotonic() - began)
 

@@ -66,10 +66,20 @@ async def compare_files(shards: LocalShards, peers: Peers, job: ShareJob, window
     await shards.digests.write_file()
     differing = [
         index
-        for index, ours in enumerate(check.results)
-        if not all(ours.is_within(answer.results[index]) for answer in answers)
+        for index in range(windows.total)
+        if not all(_is_within(check, index, answer.results[index]) for answer in answers)
     ]
     return FileComparison(windows.join_neighbours(differing))
+
+
+def _is_within(check: WindowCheck, index: int, theirs: CheckedWindow) -> bool:
+    """Returns whether an owner is known to have all rows that this node has in the window."""
+    ours = check.results[index]
+    if ours.digest == EMPTY_DIGEST:
+        return True
+    if ours.fingerprint is not None and check.fingerprints.has(index, theirs.fingerprint):
+        return True
+    return ours.digest is not None and ours.digest == theirs.digest
 
 
 async def _check_alongside(shards: LocalShards, check: WindowCheck, answers: Sequence[_Answer], job: ShareJob) -> bool:
@@ -77,14 +87,14 @@ async def _check_alongside(shards: LocalShards, check: WindowCheck, answers: Seq
 
     def wants_digest(index: int) -> bool:
         theirs = (answer.results[index] for answer in answers)
-        own = check.fingerprints[index]
-        return any(each.fingerprint != own and each.digest not in (None, EMPTY_DIGEST) for each in theirs)
+        with_other_files = (each for each in theirs if not check.fingerprints.has(index, each.fingerprint))
+        return any(each.digest not in (None, EMPTY_DIGEST) for each in with_other_files)
 
     while not check.is_done:
         for answer in answers:
             if not await answer.wait_for(len(check.results), job):
                 return False
-        stop = min([len(check.fingerprints), *(len(answer.results) for answer in answers)])
+        stop = min([len(check.fingerprints.wide), *(len(answer.results) for answer in answers)])
         rows = 0
         with suppress(ShardDamaged):
             rows = await shards.files.continue_check(job.shard_id, check, stop, wants_digest)

@@ -66,14 +66,15 @@ class FileFetch:
         if present is None:
             return ranges
         needed = frozenset(index for times in ranges for index in self._windows.find_overlapping(times))
-        request = FileRequest(present._replace(files=list(map(remove_name, present.files))), self._windows, needed)
+        unnamed = present._replace(files=list(map(remove_name, present.files)))
+        request = FileRequest(unnamed, self._windows, needed, knows_gaps=True)
         if self._begun is not None:
             request = request._replace(begun=await run_in_thread(_describe_beginning, self._begun))
         if self._rules.checks_own_copy and not self._resumption.has_checked_own_files:
             await self._check_own_files(present)
             self._resumption.has_checked_own_files = True
         with self._shards.files.receiving(self._shard_id):
-            end = await self._receive(self._ask(request, has_tombstones=has_tombstones))
+            end = await self._receive(self._ask(request, has_tombstones=has_tombstones), request)
             if end is None:
                 self._require_answer()
         if end is None:
@@ -119,7 +120,7 @@ class FileFetch:
                 return
             await asyncio.sleep(self._times.choose_busy_pause(refusals))
 
-    async def _receive(self, parts: ExportedFiles) -> ExportEnd | None:
+    async def _receive(self, parts: ExportedFiles, request: FileRequest) -> ExportEnd | None:
         end = None
         reporting = asyncio.ensure_future(self._keep_reporting())
         async with AsyncExitStack() as stack:
@@ -127,7 +128,7 @@ class FileFetch:
             await stack.enter_async_context(aclosing(parts))
             async for part in parts:
                 if isinstance(part, SentFile):
-                    await self._take(part)
+                    await self._take(part, request)
                 elif isinstance(part, ExportEnd):
                     end = part
                 else:
@@ -143,19 +144,19 @@ class FileFetch:
                 if self._reports.file_bytes > earlier_bytes:
                     await self._reports.report_files()
 
-    async def _take(self, sent: SentFile) -> None:
+    async def _take(self, sent: SentFile, request: FileRequest) -> None:
         self._resumption.has_got_files = True
         if sent.skipped and self._begun is not None:
             sent = sent._replace(content=self._begun.content + sent.content, skipped=0)
         if not sent.is_cut:
-            await self._adopt(sent)
+            await self._adopt(sent, request)
         elif self._resumption.has_room_for_cut_file:
             self._resumption.cut_file = sent
             self._headway.note_files(sent.bytes_to_come + sent.file.size, begun_bytes=len(sent.content))
 
-    async def _adopt(self, sent: SentFile) -> None:
+    async def _adopt(self, sent: SentFile, request: FileRequest) -> None:
         try:
-            await self._shards.files.adopt(self._shard_id, sent, makes_room=self._rules.makes_room)
+            await self._shards.files.adopt(self._shard_id, sent, request, makes_room=self._rules.makes_room)
         except PointsRefused as error:
             raise SourceFailed(f"{self._source.host} sent a file that cannot be adopted: {error.message}") from error
         self._resumption.file_bytes += sent.file.size

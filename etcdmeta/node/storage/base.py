@@ -273,6 +273,15 @@ class ColumnStorage(BaseStorage):
         """
         raise NotImplementedError
 
+    def list_whole_file_gaps(self, shard_id: int) -> Mapping[WholeFile, Sequence[tuple[int, int]]]:  # noqa: ARG002
+        """Return the long gaps in the times of the listed files, without reading them. You may leave out any.
+
+        A gap is a pair ``start, end`` between a file's first and last time. The file must have no row with
+        ``start <= time < end``, because copies and verifications trust that. Without gaps, one late point in a file
+        makes the next verification decode all other files of the times in between.
+        """
+        return {}
+
     def row_storage(self, shard_id: int) -> ShardStorage | None:  # noqa: ARG002 - overrides use it
         """Return the storage that has this shard as rows, if it is from before you changed to columns.
 

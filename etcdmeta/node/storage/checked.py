@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
@@ -21,7 +21,8 @@ from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.rows import Row, RowKey
 from etcdmeta.node.data.selection import EVERYTHING, Selection
-from etcdmeta.node.data.whole_files import WholeFile, WholeFiles
+from etcdmeta.node.data.whole_files import FileGaps, WholeFile, WholeFiles
+from etcdmeta.node.data.windows import TimeRange
 from etcdmeta.node.storage.base import ColumnStorage
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.forms import ColumnShard, RowShard, ValidRows
@@ -219,13 +220,15 @@ class CheckedShard:
             self.form().merge(rows)
         self._note_stored(rows.get_total_buffer_size(), *time_range(rows))
 
-    def adopt_whole_file(self, file: WholeFile, content: bytes) -> None:
-        """The file may have deleted rows. So their erasure begins again, and until its end queries use scans."""
+    def adopt_whole_file(self, file: WholeFile, content: bytes, times: Sequence[TimeRange]) -> None:
+        """Adds a file whose rows are all within these ``times``.
+
+        It may have deleted rows. So their erasure begins again, and until its end queries use scans.
+        """
         self.open()
         self.state.adoptions += 1
-        files = self.state.files
-        files.erased_before_adoption = max(files.erased_before_adoption, self.tombstones().note_unerased())
-        self.catalog.digests.forget_file_windows(self.id, file)
+        self.tombstones().note_unerased(TimeRange(file.first_time, file.last_time + 1))
+        self.catalog.digests.forget_times(self.id, times)
         with self.freeing_space(), self.noticing_damage():
             run_callback("adopt_whole_file", self._require_columns().adopt_whole_file, self.id, file, content)
         self._note_stored(file.size, file.first_time, file.last_time)
@@ -247,12 +250,17 @@ class CheckedShard:
         self.state.files.presence = Presence.EMPTY
         self.catalog.recorded.remove(self.id)
 
-    def erase(self, rows: Batch) -> bool:
-        """See `RowShard.erase`."""
-        self.catalog.digests.forget_windows(self.id, rows)
+    def erase(self, keys: Batch, deleted: Batch) -> bool:
+        """See `RowShard.erase`. ``deleted`` are the rows that scans will no longer return.
+
+        The other keys have newer rows, and remove only what these have overwritten. That changes no digest.
+        """
+        self.catalog.digests.forget_windows(self.id, deleted)
         self.state.changes += 1
+        if deleted:
+            self.state.erased_pages += 1
         with self.freeing_space(), self.noticing_damage():
-            return self.form().erase(rows)
+            return self.form().erase(keys)
 
     # --- Work in the background that changes no row
 
@@ -326,6 +334,10 @@ class CheckedShard:
             return None
         with self.noticing_damage(is_reading=True):
             return run_callback("list_whole_files", form.storage.list_whole_files, self.id)
+
+    def list_whole_file_gaps(self) -> FileGaps:
+        with self.noticing_damage(is_reading=True):
+            return run_callback("list_whole_file_gaps", self._require_columns().list_whole_file_gaps, self.id)
 
     def check_whole_file(self, file: WholeFile) -> int | None:
         with self.noticing_damage(is_reading=True):

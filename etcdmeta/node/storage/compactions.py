@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from etcdmeta import clock
 from etcdmeta.dataplane.storage.calls import StorageCalls
@@ -14,6 +15,7 @@ from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
+from etcdmeta.node.storage.deletions import LocalDeletions
 from etcdmeta.node.storage.rests import rest_after_step
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.throttle import Throttle
@@ -25,9 +27,10 @@ _IDLE_SHARDS_PER_ROUND = 20
 class LocalCompactions:
     """Has one call running at a time. Shards take turns, so several may have unfinished work."""
 
-    def __init__(self, catalog: ShardCatalog, calls: StorageCalls, times: NodeTimes) -> None:
+    def __init__(self, catalog: ShardCatalog, calls: StorageCalls, deletions: LocalDeletions, times: NodeTimes) -> None:
         self._catalog = catalog
         self._calls = calls
+        self._deletions = deletions
         self._times = times
         self._finished_at: dict[int, int] = {}
         """The shards that had nothing left to do, with their count of changes then, in the order of asking."""
@@ -78,11 +81,12 @@ class LocalCompactions:
         """Returns whether it has stopped at the deadline."""
         shard = CheckedShard(self._catalog, shard_id)
         call = Call("take_compaction_step", shard_id, Purpose.BACKGROUND, ends_at_hang=True)
+        take_step = partial(self._calls.run, call, shard.take_compaction_step)
         changes, first_began = shard.known.changes, clock.monotonic()
         began = first_began
         try:
             while not self._is_in_transfer(shard_id):
-                if not await self._calls.run(call, shard.take_compaction_step):
+                if not await self._deletions.run_between_erasures(shard_id, take_step):
                     self._finished_at[shard_id] = changes
                     break
                 await rest_after_step(clock.monotonic() - began, is_busy, self._times)

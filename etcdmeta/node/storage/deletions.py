@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
 
 from etcdmeta import clock
@@ -122,6 +122,18 @@ class LocalDeletions:
         if task.cancelled():
             raise make_stopping_refusal()
         task.result()
+
+    async def run_between_erasures(self, shard_id: int, take_step: Callable[[], Awaitable[bool]]) -> bool:
+        """Takes a step of work in the background, which returns False at its end, and while rows are not erased.
+
+        After a short erasure, it tries again at once. Otherwise each deletion would cost that work a whole round.
+        """
+        if await take_step():
+            return True
+        if (erasure := self._erasures.get(shard_id)) is None:
+            return False
+        await asyncio.wait([erasure], timeout=self._times.check)
+        return erasure.done() and await take_step()
 
     def _start_erasure(self, shard_id: int) -> asyncio.Task[None]:
         if shard_id not in self._erasures:

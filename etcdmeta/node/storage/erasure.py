@@ -39,7 +39,7 @@ class Erasure:
         self._file = shard.tombstones()
         self._tombstones = TombstoneSet(self._file.list_unerased())
         self._adoptions = shard.known.adoptions
-        self._is_repetition = len(self._file.all) <= shard.known.files.erased_before_adoption
+        self._adopted = self._file.adopted
         self._steps = self._erase_shard()
 
     def take_step(self) -> Step:
@@ -47,8 +47,8 @@ class Erasure:
         is_dropped = shard.known.tombstones is not self._file
         if is_dropped or not self._tombstones:
             return Step.DONE
-        if shard.known.adoptions != self._adoptions:
-            return Step.DONE  # It may have passed the times of the new file, so another erasure must follow.
+        if shard.known.adoptions != self._adoptions or self._file.adopted != self._adopted:
+            return Step.DONE  # Deleted rows may be in times that it has passed or left out, so another one must follow.
         if shard.has_failed or shard.catalog.rescued.has(shard.id):
             raise ShardDamaged("its deleted rows are erased when it has healed", value=shard.id)
         shard.open()
@@ -67,31 +67,43 @@ class Erasure:
                     yield from self._look_for_kept_row()
                 last_deleted = last_key(deleted)
             if keys := self._find_keys(page):
-                yield from self._erase(keys)
-        yield from self._erase(NO_ROWS)
+                yield from self._erase(keys, deleted)
+        yield from self._erase(NO_ROWS, NO_ROWS)
         if last_deleted is not None:
             yield from self._require_erased(last_deleted)
         # Nobody can tell which rows damaged files have, so these go as a whole.
-        if not self._is_repetition:
+        if self._adopted is None or self._adopted.erased_before < len(self._tombstones):
             shard.unfinished_rescue.unlink(missing_ok=True)
             shard.drop_set_aside()
         self._file.note_erased(list(self._tombstones))
         yield Step.DONE
 
     def _plan_searches(self) -> Generator[Step, None, list[Search]]:
+        wanted = self._list_wanted()
         if not self._shard.catalog.note_storage(self._shard.form().storage).selects:
-            return plan_searches(self._tombstones, limit=1)  # Each search would read all rows.
-        if not self._adoptions:
-            return plan_searches(self._tombstones, _MAX_SEARCHES)
+            return plan_searches(wanted, limit=1)  # Each search would read all rows.
+        if self._adopted is None:
+            return plan_searches(wanted, _MAX_SEARCHES)
         # The source of adopted files has usually erased the rows of all tombstones, and there may be very many.
         with_rows = []
-        for tombstone in self._tombstones:
-            for page in self._scan(*plan_searches([tombstone], limit=1)):
+        for search in wanted:
+            for page in self._scan(*plan_searches([search], limit=1)):
                 yield Step.GOES_ON
-                if page is not WORKING and tombstone.selection.filter(page):
-                    with_rows.append(tombstone)
+                if page is not WORKING and search.selection.filter(page):
+                    with_rows.append(search)
                     break
         return plan_searches(with_rows, _MAX_SEARCHES)
+
+    def _list_wanted(self) -> list[Search]:
+        """Returns where the rows of each tombstone can be. For one that was erased before, only in adopted files."""
+        wanted = [Search(each.selection, each.start, each.end) for each in self._tombstones]
+        if self._adopted is None:
+            return wanted
+        count, times = self._adopted
+        again = (
+            Search(each.selection, max(each.start, times.start), min(each.end, times.end)) for each in wanted[:count]
+        )
+        return [search for search in again if search.start < search.end] + wanted[count:]
 
     def _look_for_kept_row(self) -> Iterator[Step]:
         """Lets the shard become empty, unless it keeps a row. An erasure must not hide the loss of such rows."""
@@ -136,11 +148,11 @@ class Erasure:
         versions = self._tombstones.find_versions(page)
         return replace_column(page, "version", versions).filter(versions.is_valid())
 
-    def _erase(self, keys: Batch) -> Iterator[Step]:
+    def _erase(self, keys: Batch, deleted: Batch) -> Iterator[Step]:
         has_more = True
         while has_more:
             began = clock.monotonic()
-            has_more = self._shard.erase(keys)
+            has_more = self._shard.erase(keys, deleted)
             is_waiting = has_more and clock.monotonic() - began < REPEAT_SECONDS
             yield Step.WAITS if is_waiting else Step.GOES_ON
 

@@ -12,7 +12,6 @@ from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, count_until, join_batches, keep_newest, last_key
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.selection import CheckedKeys, Selection
-from etcdmeta.node.data.tombstones import Tombstone
 
 _MAX_JOINED_NAMES = 20_000
 """A storage prepares a selection for each page, while writes wait. With more names, the search omits the condition."""
@@ -34,13 +33,13 @@ class _Shape(NamedTuple):
     has_series: bool
 
 
-def plan_searches(tombstones: Iterable[Tombstone], limit: int) -> list[Search]:
-    """Returns a search for each shape. If those are more than ``limit``, it returns a single one."""
-    by_shape = defaultdict[_Shape, list[Tombstone]](list)
-    for tombstone in tombstones:
-        selection = tombstone.selection
+def plan_searches(wanted: Iterable[Search], limit: int) -> list[Search]:
+    """Joins those of single tombstones into one for each shape, or into one for all if that exceeds ``limit``."""
+    by_shape = defaultdict[_Shape, list[Search]](list)
+    for search in wanted:
+        selection = search.selection
         shape = _Shape(selection.measurement, frozenset(selection.tags), selection.series is not None)
-        by_shape[shape].append(tombstone)
+        by_shape[shape].append(search)
     if len(by_shape) > limit:
         return [_enclose(list(chain.from_iterable(by_shape.values())))]
     return list(map(_enclose, by_shape.values()))
@@ -74,9 +73,9 @@ def _take_complete(waiting: dict[Iterator[Batch | Working], Batch]) -> Batch:
     return complete[0] if len(complete) == 1 else keep_newest(join_batches(complete))
 
 
-def _enclose(tombstones: Sequence[Tombstone]) -> Search:
-    """The search has only those conditions that all the tombstones have, each with all their values."""
-    selections = [tombstone.selection for tombstone in tombstones]
+def _enclose(searches: Sequence[Search]) -> Search:
+    """The result has only those conditions that all the searches have, each with all their values."""
+    selections = [search.selection for search in searches]
     measurements = {each.measurement for each in selections}
     tag_names = set.intersection(*(set(each.tags) for each in selections))
     tags = {name: _unite([each.tags[name] for each in selections]) for name in sorted(tag_names)}
@@ -87,8 +86,8 @@ def _enclose(tombstones: Sequence[Tombstone]) -> Search:
         series=None if series is None else CheckedKeys(series),
         fields=_unite([each.fields for each in selections]),
     )
-    start = min(tombstone.start for tombstone in tombstones)
-    end = max(tombstone.end for tombstone in tombstones)
+    start = min(search.start for search in searches)
+    end = max(search.end for search in searches)
     return Search(selection, max(MIN_TIME, start), min(MAX_TIME, end))
 
 

@@ -7,19 +7,22 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from etcdmeta.errors import ShardUnavailable
-from etcdmeta.node.data.file_choice import FileRequest, choose_files, list_windows, select_files
+from etcdmeta.node.data.file_choice import FileRequest, choose_files, select_files
 from etcdmeta.node.data.pages import PAGE_BYTES
 from etcdmeta.node.data.whole_files import (
     NO_FILES,
+    NO_GAPS,
+    FileGaps,
     OfferedDigest,
     WholeFile,
     WholeFiles,
     count_bytes,
+    list_windows,
     make_fingerprints,
     remove_name,
 )
 from etcdmeta.node.storage.checked import CheckedShard
-from etcdmeta.node.storage.file_listing import list_all_rows_as_files
+from etcdmeta.node.storage.file_listing import list_all_rows_as_files, list_valid_gaps
 
 _MAX_GROWTH = 2
 """Writes could replace files faster than they are sent. Beyond so many times the chosen bytes, rows are compared."""
@@ -61,6 +64,8 @@ class FileExport:
         self._waiting: deque[WholeFile] = deque()
         self._waiting_bytes = self._allowed_bytes = self._row_bytes = 0
         self._left: set[int] = set()
+        self._gaps = NO_GAPS
+        """Those of the files as they were last listed."""
         self._steps = self._export()
 
     def take_step(self) -> Sequence[SentFile | ExportEnd]:
@@ -72,7 +77,8 @@ class FileExport:
         listed = list_all_rows_as_files(self._shard)
         if listed is None or listed.format != self._request.present.format:
             return
-        choice = choose_files(listed.files, self._request)
+        self._gaps = self._list_gaps()
+        choice = choose_files(listed.files, self._request, self._gaps)
         self._left, self._row_bytes = choice.left, choice.left_bytes
         self._wait_for(choice.files)
         self._allowed_bytes = _MAX_GROWTH * self._waiting_bytes
@@ -106,13 +112,14 @@ class FileExport:
         replaced = set(self._waiting).difference(files)
         if not replaced:
             raise ShardUnavailable("read_whole_file() has returned None for a file that is still listed")
-        affected = list_windows(replaced, windows) - self._left
+        affected = list_windows(replaced, windows, self._gaps) - self._left
+        self._gaps = self._list_gaps()
         lacking = [file for file in files if remove_name(file) not in self._at_target]
         chosen = set(self._waiting) - replaced
-        with_successors = chosen.union(select_files(lacking, self._request, affected))
+        with_successors = chosen.union(select_files(lacking, self._request, affected, self._gaps))
         if count_bytes(with_successors) <= self._allowed_bytes:
             chosen = with_successors
-        if left := affected & list_windows(set(lacking) - chosen, windows):
+        if left := affected & list_windows(set(lacking) - chosen, windows, self._gaps):
             self._left |= left
             self._row_bytes += count_bytes(replaced)
         self._wait_for([file for file in files if file in chosen])
@@ -124,7 +131,7 @@ class FileExport:
         known = self._shard.catalog.digests.find(self._shard.id)
         if known is None or known.windows != self._request.windows:
             return []
-        fingerprints = make_fingerprints(self._list_again(), known.windows)
+        fingerprints = make_fingerprints(self._list_again(), known.windows, self._list_gaps())
         offers = []
         for index in sorted(self._request.needed):
             fingerprint, digest = fingerprints[index], known.find_saved(index)
@@ -132,6 +139,9 @@ class FileExport:
                 is_noted = known.find_noted(index, fingerprint) is not None
                 offers.append(OfferedDigest(index, fingerprint, digest, is_noted))
         return offers
+
+    def _list_gaps(self) -> FileGaps:
+        return list_valid_gaps(self._shard) if self._request.knows_gaps else NO_GAPS
 
     def _list_again(self) -> WholeFiles:
         listed = self._shard.list_whole_files()

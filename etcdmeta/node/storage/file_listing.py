@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.rows import FIRST_KEY, key_before
-from etcdmeta.node.data.whole_files import WholeFile, WholeFiles, count_bytes, is_tiny
+from etcdmeta.node.data.whole_files import FileGaps, WholeFile, WholeFiles, count_bytes, is_tiny
 from etcdmeta.node.storage.abilities import StorageAbilities
 from etcdmeta.node.storage.checked import CheckedShard
 
@@ -19,8 +19,17 @@ def list_valid_files(shard: CheckedShard) -> WholeFiles | None:
     """Like `CheckedShard.list_whole_files`. Raises `ShardUnavailable` for a mistake of the storage's author."""
     listed = shard.list_whole_files()
     if listed is not None and (mistake := _find_mistake(shard.catalog.abilities, listed)):
-        raise ShardUnavailable(mistake, value=shard.id, remedy="see `etcdmeta help api ColumnStorage`")
+        raise _blame_author(shard, mistake)
     return listed
+
+
+def list_valid_gaps(shard: CheckedShard) -> FileGaps:
+    """Like `list_valid_files`, for the gaps of the files that were listed in this turn."""
+    gaps = shard.list_whole_file_gaps()
+    if not _are_within_files(gaps):
+        rule = "pairs of start and end, with first_time < start <= end <= last_time"
+        raise _blame_author(shard, f"list_whole_file_gaps() must map each WholeFile to {rule}")
+    return gaps
 
 
 def list_all_rows_as_files(shard: CheckedShard) -> WholeFiles | None:
@@ -37,6 +46,17 @@ def list_all_rows_as_files(shard: CheckedShard) -> WholeFiles | None:
         log.warning("shard %d has rows outside of the times of list_whole_files(), so its files are not used", shard.id)
         return None
     return listed
+
+
+def _blame_author(shard: CheckedShard, mistake: str) -> ShardUnavailable:
+    return ShardUnavailable(mistake, value=shard.id, remedy="see `etcdmeta help api ColumnStorage`")
+
+
+def _are_within_files(gaps: FileGaps) -> bool:
+    try:
+        return all(file.first_time < start <= end <= file.last_time for file in gaps for start, end in gaps[file])
+    except (AttributeError, TypeError, ValueError):
+        return False
 
 
 def _find_mistake(abilities: StorageAbilities, listed: object) -> str:

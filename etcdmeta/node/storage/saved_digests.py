@@ -8,13 +8,11 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 
 from etcdmeta import clock
 from etcdmeta.node.data.batches import Batch
 from etcdmeta.node.data.digests import find_runs
-from etcdmeta.node.data.whole_files import WholeFile, find_windows
-from etcdmeta.node.data.windows import DIGEST_BYTES, EMPTY_DIGEST, WindowDigests, Windows
+from etcdmeta.node.data.windows import DIGEST_BYTES, EMPTY_DIGEST, TimeRange, WindowDigests, Windows
 from etcdmeta.node.storage.digest_file import DigestFile, Entry
 
 _NO_DIGEST = bytes(DIGEST_BYTES)
@@ -28,7 +26,7 @@ class ShardDigests:
         self.joined = bytearray(windows.total * DIGEST_BYTES)
         """The saved digests, with zeros for a window that has none."""
         self.fingerprints = bytearray(len(self.joined))
-        """Those of the files from which the digests were made, with zeros where that is not known."""
+        """The narrow ones of the files from which the digests were made, with zeros where that is not known."""
         self.empty_from = windows.total
         """The windows from this one on have no rows. That is not saved, so that appending rows needs no fsync."""
         self.changed_at: dict[int, float] = {}
@@ -159,9 +157,9 @@ class SavedDigests:
         """Call it before the storage stores or erases these rows."""
         self._forget_windows(shard_id, lambda windows: windows.find_indexes(rows))
 
-    def forget_file_windows(self, shard_id: int, file: WholeFile) -> None:
-        """Call it before the storage adopts this file."""
-        self._forget_windows(shard_id, partial(find_windows, file))
+    def forget_times(self, shard_id: int, times: Sequence[TimeRange]) -> None:
+        """Call it before the storage adopts a file with rows of these times."""
+        self._forget_windows(shard_id, lambda windows: sorted(set().union(*map(windows.find_overlapping, times))))
 
     def _forget_windows(self, shard_id: int, find_indexes: Callable[[Windows], Sequence[int]]) -> None:
         self._revoke_unknown_digests()

@@ -41,8 +41,6 @@ class FilesState:
     """Valid rows are in a wrong place. Those may be another shard's, so no row can be trusted."""
     rescue_bytes: int = 0
     """How much space the valid rows need at least, if a salvage has found that they do not fit on the disk."""
-    erased_before_adoption: int = 0
-    """The rows of so many tombstones can only be in adopted files, and so are in none that was set aside."""
 
     @property
     def has_failed(self) -> bool:
@@ -72,6 +70,8 @@ class ShardState:
     """How often it has begun to adopt a file, which may have deleted rows."""
     changes: int = 0
     """How often it has stored or erased rows."""
+    erased_pages: int = 0
+    """How often it has told the storage to erase a row that scans returned."""
     stored_bytes: int = 0
     """What the stored rows took in memory."""
     newest_time: int = MIN_TIME

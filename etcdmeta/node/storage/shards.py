@@ -101,9 +101,9 @@ class LocalShards:
         )
         self.queries = QueryCalls(storage, self._calls, times)
         self.deletions = LocalDeletions(self._catalog, self._calls, times, supervisor or Supervisor())
-        self.digests = LocalDigests(self._catalog, self._calls)
+        self.digests = LocalDigests(self._catalog, self._calls, self.deletions)
         self.files = LocalFiles(self._catalog, self._calls)
-        self.compactions = LocalCompactions(self._catalog, self._calls, times)
+        self.compactions = LocalCompactions(self._catalog, self._calls, self.deletions, times)
         self.sizes = LocalSizes(self._catalog, "shard_bytes", require_disk, times)
         self._last_stored_at = -math.inf
 

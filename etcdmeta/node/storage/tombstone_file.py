@@ -10,9 +10,10 @@ from typing import NamedTuple
 
 from etcdmeta.durable_files import sync_folder, write_atomically
 from etcdmeta.errors import InvalidInput
-from etcdmeta.node.data.batches import Batch
+from etcdmeta.node.data.batches import Batch, time_range
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.data.tombstones import Tombstone, decode_tombstone
+from etcdmeta.node.data.windows import TimeRange
 from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.markers import MarkerFolder
 
@@ -26,6 +27,24 @@ class _Counts(NamedTuple):
     erased: int = 0
 
 
+class AdoptedFiles(NamedTuple):
+    """The rows of the first ``erased_before`` tombstones can only be in these files.
+
+    So they are within these ``times``, and in no file that was set aside.
+    """
+
+    erased_before: int
+    times: TimeRange
+
+    def join(self, other: AdoptedFiles) -> AdoptedFiles:
+        times = TimeRange(min(self.times.start, other.times.start), max(self.times.end, other.times.end))
+        return AdoptedFiles(max(self.erased_before, other.erased_before), times)
+
+    def may_have(self, rows: Batch) -> bool:
+        first_time, last_time = time_range(rows)
+        return self.times.start <= first_time and last_time < self.times.end
+
+
 class TombstoneFile:
     """All methods block, need the shard's turn, and raise OSError.
 
@@ -36,6 +55,8 @@ class TombstoneFile:
         self.all = TombstoneSet()
         self.damage = ""
         """Why tombstones may be missing. It stays, also after a restart, until `end_damage`."""
+        self.adopted: AdoptedFiles | None = None
+        """Those that have come since the last erasure. Without this knowledge, the next one searches all times."""
         self._folder = folder
         self._shard_id = shard_id
         self._erased = 0
@@ -58,9 +79,11 @@ class TombstoneFile:
     def hide_deleted(self, stored: Batch) -> Batch:
         """For rows from the storage. If an older file has brought deleted ones back, the erasure begins again."""
         rows = self.all.remove_covered(stored)
-        if len(rows) == len(stored) or not self._erased:
+        if len(rows) == len(stored):
             return rows
-        if len(stored) - len(rows) > self._get_unerased().find_covered(stored).true_count:
+        if self.adopted is not None and not self.adopted.may_have(stored.filter(self.all.find_covered(stored))):
+            self.adopted = None
+        if self._erased and len(stored) - len(rows) > self._get_unerased().find_covered(stored).true_count:
             self._erased = 0
             with suppress(OSError):  # A read must work on a full disk.
                 self._save_erased(0)
@@ -89,17 +112,19 @@ class TombstoneFile:
     def note_erased(self, tombstones: list[Tombstone]) -> None:
         """For an earlier result of `list_unerased`. It does not count if the erasure has had to begin again since."""
         if self.list_unerased()[: len(tombstones)] == tombstones:
+            self.adopted = None
             self._save_erased(self._erased + len(tombstones))
 
-    def note_unerased(self) -> int:
-        """Call it before the storage gets rows that may be deleted. It is durable, and returns how many were erased."""
-        erased = self._erased
+    def note_unerased(self, times: TimeRange) -> None:
+        """Call it before the storage adopts a file of these times, which may have deleted rows. It is durable."""
+        adopted = AdoptedFiles(self._erased, times)
         if self.all:
             self._save_erased(0)
-        return erased
+        self.adopted = adopted if self.adopted is None else self.adopted.join(adopted)
 
     def end_damage(self) -> None:
         """For a shard that heals. The copy that follows brings the missing tombstones."""
+        self.adopted = None  # These files may be among those that are set aside now.
         if self.damage:
             self._save_erased(0)
             self._save(list(self.all), is_complete=True)

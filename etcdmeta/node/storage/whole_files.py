@@ -11,12 +11,12 @@ from etcdmeta.dataplane.storage.calls import StorageCalls
 from etcdmeta.dataplane.storage.hangs import Call
 from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.node.data.file_choice import FileRequest
-from etcdmeta.node.data.whole_files import OfferedDigest, WholeFile, WholeFiles, count_bytes, is_tiny, make_fingerprints
+from etcdmeta.node.data.whole_files import Fingerprints, OfferedDigest, WholeFile, WholeFiles, count_bytes, is_tiny
 from etcdmeta.node.data.windows import Windows
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.file_export import ExportEnd, FileExport, SentFile
-from etcdmeta.node.storage.file_listing import list_all_rows_as_files, list_valid_files
+from etcdmeta.node.storage.file_listing import list_all_rows_as_files, list_valid_files, list_valid_gaps
 from etcdmeta.node.storage.room import require_room
 from etcdmeta.node.storage.window_check import WantsDigest, WindowCheck
 
@@ -83,7 +83,7 @@ class LocalFiles:
         finally:
             self._catalog.receiving.discard(shard_id)
 
-    async def adopt(self, shard_id: int, sent: SentFile, *, makes_room: bool) -> None:
+    async def adopt(self, shard_id: int, sent: SentFile, request: FileRequest, *, makes_room: bool) -> None:
         """With ``makes_room``, it raises `NoRoom` before it fills the disk."""
         shard = self._shard(shard_id)
 
@@ -91,7 +91,7 @@ class LocalFiles:
             if makes_room:
                 with shard.freeing_space():
                     require_room(shard.storage.folder)
-            shard.adopt_whole_file(sent.file, sent.content)
+            shard.adopt_whole_file(sent.file, sent.content, request.find_times(sent.file))
 
         self._catalog.last_transfer_at[shard_id] = clock.monotonic()
         await self._calls.run(Call("adopt_whole_file", shard_id, Purpose.BACKGROUND), adopt)
@@ -103,10 +103,10 @@ class LocalFiles:
         def take_over() -> None:
             if not shard.is_settled() or (listed := shard.list_whole_files()) is None:
                 return
-            own = make_fingerprints(listed, windows)
-            if fitting := [offer for offer in offers if offer.fingerprint == own[offer.window]]:
+            own = Fingerprints.of(listed, windows, list_valid_gaps(shard))
+            if fitting := [offer for offer in offers if own.has(offer.window, offer.fingerprint)]:
                 digests = {offer.window: offer.digest for offer in fitting}
-                noted = {offer.window: offer.fingerprint for offer in fitting if offer.is_noted}
+                noted = {offer.window: own.narrow[offer.window] for offer in fitting if offer.is_noted}
                 saved.save(shard_id, saved.begin(shard_id, windows), digests, noted)
 
         if offers:

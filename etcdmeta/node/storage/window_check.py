@@ -8,9 +8,17 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.data.whole_files import NO_FILES, CheckedWindow, WholeFiles, find_windows, make_fingerprints
+from etcdmeta.node.data.whole_files import (
+    NO_FILES,
+    CheckedWindow,
+    Fingerprints,
+    WholeFiles,
+    list_windows,
+    make_fingerprints,
+)
 from etcdmeta.node.data.windows import EMPTY_DIGEST, TimeRange, Windows, WindowSplitter
 from etcdmeta.node.storage.checked import CheckedShard
+from etcdmeta.node.storage.file_listing import list_valid_gaps
 from etcdmeta.node.storage.scan_end import ScanEnd
 
 WantsDigest = Callable[[int], bool]
@@ -21,7 +29,7 @@ class CheckRequest(NamedTuple):
     """A node that pushes has these ``fingerprints``. Unless it ``is_urgent``, the owner rests between its steps."""
 
     windows: Windows
-    fingerprints: list[bytes]
+    fingerprints: Fingerprints
     is_urgent: bool
 
 
@@ -29,13 +37,15 @@ class WindowCheck:
     """One pass over all windows, in their order. The constructor and each step block, and need the shard's turn.
 
     It checks the bytes of each listed file. It decodes a window only for a digest that was not made from these files
-    before, and then saves that digest with their fingerprint.
+    before, and then saves that digest with their narrow fingerprint.
     """
 
     def __init__(self, shard: CheckedShard, listed: WholeFiles, windows: Windows) -> None:
-        self.fingerprints = make_fingerprints(listed, windows)
+        self._gaps = list_valid_gaps(shard)
+        self.fingerprints = Fingerprints.of(listed, windows, self._gaps)
+        self._narrow = self.fingerprints.narrow
         self.results: list[CheckedWindow] = []
-        """Those of the first windows."""
+        """Those of the first windows, with their narrow fingerprints."""
         self._shard = shard
         self._files_state = shard.known.files
         self._windows = windows
@@ -47,11 +57,12 @@ class WindowCheck:
         self._with_deletions: set[int] = set()
         """Only decoding shows that an older file has brought deleted rows back."""
         tombstones = shard.tombstones().all
-        self._tombstone_count = len(tombstones)
         for covered in {windows.find_overlapping(TimeRange(each.start, each.end)) for each in tombstones}:
             self._with_deletions.update(covered)
         self._splitter = WindowSplitter(windows, 0)
         self._scan_stop = 0
+        self._erased_pages: int | None = None
+        """The result of `_count_erased_pages` when the scan came to its present window."""
         self._decoded: dict[int, bytes] = {}
 
     @property
@@ -87,17 +98,17 @@ class WindowCheck:
     def _describe(self, index: int) -> CheckedWindow:
         if index in self._damaged:
             return CheckedWindow()
-        return CheckedWindow(None if index in self._replaced else self.fingerprints[index], self._find_digest(index))
+        return CheckedWindow(None if index in self._replaced else self._narrow[index], self._find_digest(index))
 
     def _find_digest(self, index: int) -> bytes | None:
-        if self.fingerprints[index] == NO_FILES:
+        if self._narrow[index] == NO_FILES:
             return EMPTY_DIGEST
         if index in self._decoded or index in self._replaced:
             return self._decoded.get(index)
         known = self._shard.catalog.digests.find(self._shard.id)
         if known is None or known.windows != self._windows:
             return None
-        return known.find_noted(index, self.fingerprints[index])
+        return known.find_noted(index, self._narrow[index])
 
     def _must_decode(self, index: int, wants_digest: WantsDigest) -> bool:
         if index in self._damaged or self._find_digest(index) is not None:
@@ -106,16 +117,15 @@ class WindowCheck:
 
     def _check_next_file(self) -> int:
         file = self._unchecked[0]
-        reached = find_windows(file, self._windows)
         try:
             rows = self._shard.check_whole_file(file)
         except ShardDamaged:
-            self._damaged.update(reached)
+            self._damaged |= list_windows([file], self._windows)  # A scan may need the file even within its gaps.
             self._unchecked.popleft()
             raise
         self._unchecked.popleft()
         if rows is None:
-            self._replaced.update(reached)
+            self._replaced |= list_windows([file], self._windows, self._gaps)
         return rows or 0
 
     # --- Decoding
@@ -124,6 +134,7 @@ class WindowCheck:
         if self._splitter.index != index or self._scan_stop <= index:
             self._splitter = WindowSplitter(self._windows, index)
             self._scan_stop = self._find_scan_stop(index, stop, wants_digest)
+            self._erased_pages = self._count_erased_pages()
         self._end.narrow()
         shard, after = self._shard, self._splitter.after
         end = min(self._end.time, self._windows.start_of(self._scan_stop))
@@ -136,13 +147,19 @@ class WindowCheck:
             raise
         shard.tombstones().hide_deleted(page)  # This only notices rows that need another erasure.
         digests = self._splitter.add(page) if page else self._splitter.finish(self._scan_stop)
-        self._decoded |= digests
-        self._save(digests)
+        if digests:
+            self._decoded |= digests
+            self._save(digests)
+            self._erased_pages = self._count_erased_pages()
+
+    def _count_erased_pages(self) -> int | None:
+        """Returns None during an erasure, because the storage may remove a row some calls after it got its key."""
+        return self._shard.known.erased_pages if self._shard.is_settled() else None
 
     def _find_scan_stop(self, first: int, stop: int, wants_digest: WantsDigest) -> int:
         """One scan covers many windows, because each of them may have only a few rows."""
         for index in range(first, stop):
-            if self.fingerprints[index] != NO_FILES and not self._must_decode(index, wants_digest):
+            if self._narrow[index] != NO_FILES and not self._must_decode(index, wants_digest):
                 return index
         return stop
 
@@ -150,14 +167,12 @@ class WindowCheck:
         """Saves the digests of the windows that have had the same files all the time."""
         shard = self._shard
         # A write and its erasure could have changed the rows in between, and have left the same files.
-        if not digests or not shard.is_settled() or len(shard.tombstones().all) != self._tombstone_count:
+        if self._erased_pages is None or self._erased_pages != self._count_erased_pages():
             return
         if (listed := shard.list_whole_files()) is None:
             return
-        current = make_fingerprints(listed, self._windows)
-        unchanged = {
-            index: current[index] for index in digests if NO_FILES != current[index] == self.fingerprints[index]
-        }
+        current = make_fingerprints(listed, self._windows, list_valid_gaps(shard))
+        unchanged = {index: current[index] for index in digests if NO_FILES != current[index] == self._narrow[index]}
         if unchanged:
             saved = shard.catalog.digests
             known = saved.begin(shard.id, self._windows)

@@ -12,7 +12,7 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.bounded_json import JSON_LIMITS, BoundedModel
 from etcdmeta.node.data.file_choice import BegunFile, FileRequest
 from etcdmeta.node.data.row_json import Int64
-from etcdmeta.node.data.whole_files import CheckedWindow, OfferedDigest, WholeFile, WholeFiles
+from etcdmeta.node.data.whole_files import CheckedWindow, Fingerprints, OfferedDigest, WholeFile, WholeFiles
 from etcdmeta.node.data.windows import DIGEST_BYTES, WINDOWS_PER_GROUP, Windows
 from etcdmeta.node.storage.file_export import ExportEnd, SentFile
 from etcdmeta.node.storage.window_check import CheckRequest
@@ -73,10 +73,12 @@ class _ExportBody(_WindowsBody):
     files: list[_FileBody]
     needed: list[NonNegativeInt]
     begun: _BegunBody | None = None
+    knows_gaps: bool = False
 
 
 class _CheckBody(_WindowsBody):
     fingerprints: list[_Digest]
+    narrow_fingerprints: list[_Digest] | None = None
     is_urgent: bool
 
 
@@ -102,6 +104,7 @@ class _WindowsPage(_Body):
 def encode_file_request(request: FileRequest) -> bytes:
     files, needed = list(map(_FileBody.of, request.present.files)), sorted(request.needed)
     body = _ExportBody(**request.windows._asdict(), format=request.present.format, files=files, needed=needed)
+    body.knows_gaps = request.knows_gaps
     if (begun := request.begun) is not None:
         body.begun = _BegunBody(file=_FileBody.of(begun.file), size=begun.size, checksum=begun.checksum)
     return body.encode()
@@ -113,19 +116,23 @@ def decode_file_request(content: bytes) -> FileRequest:
         raise _refuse_request()
     present = WholeFiles(body.format, [file.to_file() for file in body.files])
     begun = None if body.begun is None else BegunFile(body.begun.file.to_file(), body.begun.size, body.begun.checksum)
-    return FileRequest(present, body.to_windows(), frozenset(body.needed), begun)
+    return FileRequest(present, body.to_windows(), frozenset(body.needed), begun, body.knows_gaps)
 
 
 def encode_check_request(request: CheckRequest) -> bytes:
-    windows = request.windows._asdict()
-    return _CheckBody(**windows, fingerprints=request.fingerprints, is_urgent=request.is_urgent).encode()
+    wide, narrow = map(list, request.fingerprints)
+    body = _CheckBody(**request.windows._asdict(), fingerprints=wide, is_urgent=request.is_urgent)
+    if narrow != wide:
+        body.narrow_fingerprints = narrow
+    return body.encode()
 
 
 def decode_check_request(content: bytes) -> CheckRequest:
     body = _decode_request(_CheckBody, content)
-    if len(body.fingerprints) != body.total:
+    fingerprints = Fingerprints(wide=body.fingerprints, narrow=body.narrow_fingerprints or body.fingerprints)
+    if any(len(each) != body.total for each in fingerprints):
         raise _refuse_request()
-    return CheckRequest(body.to_windows(), body.fingerprints, body.is_urgent)
+    return CheckRequest(body.to_windows(), fingerprints, body.is_urgent)
 
 
 def _decode_request(kind: type[_Request], content: bytes) -> _Request:

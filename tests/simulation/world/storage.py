@@ -84,10 +84,10 @@ class RowsOnDisk(MemoryStorage):
         if not self._disk.can_erase:
             raise OSError(errno.ENOSPC, "there is no room to rewrite a file")
         before = {key: row for key in keys if (row := self._find(shard_id).get(key))}
-        with self._changing(shard_id, [key.time for key in keys]):
+        erased = {key: row for key, row in before.items() if row.version <= keys[key]}
+        with self._changing(shard_id, [key.time for key in erased]):
             super().erase_rows(shard_id, keys)
         if keys:
-            erased = {key: row for key, row in before.items() if row.version <= keys[key]}
             self._stored.unsynced_erasures[shard_id] |= erased
         else:
             self._stored.erased[shard_id] |= self._stored.unsynced_erasures.pop(shard_id, {})

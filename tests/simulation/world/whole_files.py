@@ -41,6 +41,10 @@ class FilesOnDisk(ColumnsOnDisk):
         with self._rows._call("list_whole_files", shard_id):
             return WholeFiles("rows", sorted(self._list(shard_id), key=lambda file: file.size))
 
+    def list_whole_file_gaps(self, shard_id):
+        """It takes no time, so that no fault can change a file between the two lists."""
+        return {file: _find_gaps(rows) for file, rows in self._list(shard_id).items()}
+
     def check_whole_file(self, shard_id, file):
         rows = self._load(shard_id, file)
         return rows and len(rows)
@@ -90,6 +94,10 @@ class FilesOnDisk(ColumnsOnDisk):
 
 def decode_file(content):
     return pickle.loads(content)
+
+
+def _find_gaps(rows):
+    return [(earlier.time + 1, later.time) for earlier, later in pairwise(rows) if earlier.time < later.time]
 
 
 def _describe(number, rows):
