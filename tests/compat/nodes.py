@@ -9,6 +9,7 @@ import pytest
 
 from etcdmeta import MetaStore, admin
 from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.model.durations import HOUR
 from etcdmeta.node.data.rows import Row, compute_checksum
 from etcdmeta.reference.schema import TIME_CHECK
 from tests.compat.counting_node import count_stored_rows, counting_program
@@ -61,6 +62,8 @@ def test_nodes_with_parquet_and_deletions_side_by_side(release, old, new):
         steps.copy_both_ways()
         steps.cluster.check_new_aggregates(steps.newer, status=200)
         steps.exchange_versions()
+        if steps.has_whole_files:
+            steps.exchange_files_with_gaps()
         steps.restore_each_others_backups()
         steps.compare_sizes()
 
@@ -277,6 +280,19 @@ class ParquetSteps(Steps):
         self.write_through_both("exchanged")
         self.select_and_aggregate(status=200)
         assert admin.verify_shards(self.store, list(self.first_shards.values()), timeout=SECONDS).is_complete
+
+    def exchange_files_with_gaps(self):
+        """Each node misses a write whose points are hours apart. The release knows no gaps in the times of a file."""
+        absences = (self.older, self.old, self.newer), (self.newer, self.new, self.older)
+        for number, (absent, version, present) in enumerate(absences, 1):
+            absent.stop()
+            times = [*range(4000, 4020), *range(number * 5 * HOUR, number * 5 * HOUR + 20)]
+            self.cluster.write(present, make_lines(times, f"late {number}"))
+            self.restart(absent, version)
+            self.cluster.check_files()
+        result = admin.verify_shards(self.store, list(self.first_shards.values()), timeout=SECONDS)
+        assert result.is_complete
+        assert not result.differences
 
     def restore_each_others_backups(self):
         for source, target in (self.nodes, reversed(self.nodes)):

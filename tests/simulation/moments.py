@@ -33,7 +33,7 @@ class Moments:
         observe(Gate, "report_damage", lambda node, _gate, shard_id, *_, **__: self.note("damage", node.copy(shard_id)))
         observe(RowSharing, "run", lambda node, push: self.note("push", node.copy(push._job.shard_id)))
         observe(TombstoneFile, "add", lambda node, file, _: self.note("tombstone", node.copy(file._shard_id)))
-        observe(CheckedShard, "erase", lambda node, shard, _: self.note("erasure", node.copy(shard.id)))
+        observe(CheckedShard, "erase", lambda node, shard, *_: self.note("erasure", node.copy(shard.id)))
         observe(CheckedShard, "begin_anew", lambda node, shard: self.note("emptied", node.copy(shard.id)))
 
     def note(self, kind, copy):
