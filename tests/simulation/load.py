@@ -1,6 +1,7 @@
 """The writers and the readers."""
 
 import itertools
+import math
 import time
 from contextlib import contextmanager
 from functools import partial
@@ -27,6 +28,7 @@ _DELETED_MEASUREMENT = "dropped"
 class Load:
     def __init__(self, stage, clients, replicas):
         self._replicas = replicas
+        self._most_copies = math.inf
         self._used_times = set()
         self._has_deletion = False
         self._stage, self._checker, self._clients = stage, stage.checker, clients
@@ -49,11 +51,15 @@ class Load:
 
     @contextmanager
     def avoiding(self, node):
-        """During the block, no request begins at this node, unless its caller chooses the client."""
-        clients = self._clients
+        """During the block, no request begins at this node, unless its caller chooses the client.
+
+        Nor does a write ask for that node's copy. It would fail, and the history would rightly keep reporting that.
+        """
+        clients, most_copies = self._clients, self._most_copies
         self._clients = [client for client in clients if client.node is not node]
+        self._most_copies = max(1, self._replicas - 1)
         yield
-        self._clients = clients
+        self._clients, self._most_copies = clients, most_copies
 
     def write_through(self, client, dice, **options):
         """Returns whether the write was acknowledged."""
@@ -62,7 +68,7 @@ class Load:
         return self._write(client, points, min_copies=self._choose_min_copies(dice), **options)
 
     def _choose_min_copies(self, dice):
-        return dice.choice((1, 1, 1, 1, 2, self._replicas))
+        return min(dice.choice((1, 1, 1, 1, 2, self._replicas)), self._most_copies)
 
     def write_in_crowd(self, _copy, dice):
         """Many small writes reach one or two nodes together, so that coordinators and owners batch them."""
