@@ -10,9 +10,9 @@ from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.node import Row, Selection
 from etcdmeta.node.data.batches import from_rows, keep_times, to_rows
 from etcdmeta.node.data.pages import PageBudget
-from etcdmeta.node.data.tombstones import make_tombstone
+from etcdmeta.node.data.windows import ALL_TIMES, TimeRange
 from etcdmeta.node.storage import erasure_searches
-from etcdmeta.node.storage.erasure_searches import merge_scans, plan_searches
+from etcdmeta.node.storage.erasure_searches import Search, merge_scans, plan_searches
 
 SERIES = ["".join(parts) for parts in itertools.product("mn", ["", ",a=x", ",a=y"], ["", ",b=x", ",b=y"])]
 ROWS = from_rows([Row(*key, 1, "1") for key in itertools.product(range(3), SERIES, "uv")])
@@ -29,11 +29,17 @@ SELECTIONS = st.builds(
     series=st.none() | some_of(SERIES),
     fields=st.none() | some_of("uv"),
 )
-TOMBSTONES = st.builds(make_tombstone, SELECTIONS, st.integers(0, 1), st.integers(1, 3), st.just(1))
+WITHIN = st.sampled_from([(ALL_TIMES,), (TimeRange(0, 1),), (TimeRange(0, 1), TimeRange(2, 3))])
+TOMBSTONES = st.builds(Search, SELECTIONS, st.integers(0, 1), st.integers(1, 3), WITHIN)
 
 
 def find_rows(searches):
-    return {row for each in searches for row in to_rows(each.selection.filter(keep_times(ROWS, each.start, each.end)))}
+    return {
+        row
+        for each in searches
+        for times in each.list_times()
+        for row in to_rows(each.selection.filter(keep_times(ROWS, *times)))
+    }
 
 
 @given(st.lists(TOMBSTONES, min_size=1, max_size=4), st.integers(1, 4), st.sampled_from([1, 100]))
@@ -46,7 +52,7 @@ def test_no_selected_row_is_missed(tombstones, limit, names):
 
 def test_the_values_of_one_tag_need_one_search_and_no_other_row():
     selections = [Selection("m", tags={"a": "x"}), Selection("n", tags={"b": "x"}), Selection("m", tags={"a": ""})]
-    tombstones = [make_tombstone(selection, 0, 2, 1) for selection in selections]
+    tombstones = [Search(selection, 0, 2) for selection in selections]
     searches = plan_searches(tombstones, 3)
     assert len(searches) == 2
     assert find_rows(searches) == find_rows(tombstones)

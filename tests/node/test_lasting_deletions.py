@@ -9,10 +9,12 @@ import pytest
 
 from etcdmeta.node import Row, Selection
 from etcdmeta.node.data.batches import from_rows, to_rows
+from etcdmeta.node.data.file_choice import FileRequest
 from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.node.data.tombstones import make_tombstone
 from etcdmeta.node.data.whole_files import remove_name
 from etcdmeta.node.data.windows import ALL_TIMES, Windows
+from etcdmeta.node.repair.digest_saving import DigestSaver
 from etcdmeta.node.storage import compactions
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
@@ -57,8 +59,9 @@ def finish_erasures(shard, erasure=None):
 
 
 def adopt(shard, source):
+    request = FileRequest(shard.list_whole_files(), WINDOWS, needed=frozenset(range(WINDOWS.total)))
     for file in source.list_whole_files().files:
-        shard.adopt_whole_file(remove_name(file), source.read_whole_file(file), [ALL_TIMES])
+        shard.adopt_whole_file(remove_name(file), source.read_whole_file(file), request.find_times(file))
 
 
 def list_stored(shard):
@@ -78,7 +81,7 @@ def test_an_owner_that_adopts_files_after_an_old_deletion_keeps_its_digests_and_
     wait_for_digests([node.storage.folder for node in scene.owners], scene.shard.id, HOURS)
     away = scene.owners[1]
     away.stop(TIMEOUT)
-    scene.write(make_points(HOURS))
+    scene.write(make_points(1, [99]) + make_points(HOURS))
     with (
         patch.object(Files, "erase_rows", autospec=True, side_effect=Files.erase_rows) as erase_rows,
         patch.object(LocalFiles, "take_over_digests"),
@@ -86,8 +89,8 @@ def test_an_owner_that_adopts_files_after_an_old_deletion_keeps_its_digests_and_
         restart_without_own_digests(scene, away)
         scene.shard.wait_until_all_serve()
     times = [time for _, _, keys in (call.args for call in erase_rows.call_args_list) for time in keys["time"].tolist()]
-    assert {(time - NOW) // HOUR for time in times} == {HOURS}
-    assert count_saved_windows(away.storage.folder, scene.shard.id) == HOURS
+    assert {(time - NOW) // HOUR for time in times} == {1, HOURS}
+    assert count_saved_windows(away.storage.folder, scene.shard.id) == HOURS - 1
 
 
 def test_an_erasure_drops_only_the_digests_of_windows_that_lose_a_row(tmp_path):
@@ -114,6 +117,17 @@ def test_a_tombstone_that_comes_beside_an_adoption_is_erased_from_all_times(tmp_
     adopt(shard, open_shard(tmp_path / "source", [make_row(25, version=9)]))
     delete(shard, version=5)
     assert list_stored(shard) == [(6, 5), (25, 9)]
+
+
+def test_a_read_of_a_newly_deleted_row_does_not_widen_the_search_for_older_tombstones(tmp_path):
+    shard = open_shard(tmp_path / "target", [make_row(5, series="mem")], [make_row(15)])
+    delete(shard)
+    adopt(shard, open_shard(tmp_path / "source", [make_row(25)]))
+    shard.tombstones().add([make_tombstone(Selection("mem"), *ALL_TIMES, version=5)])
+    assert len(shard.tombstones().hide_deleted(shard.scan(FIRST_KEY, 10))) == 0
+    with patch.object(shard.storage, "erase_rows", side_effect=shard.storage.erase_rows) as erase_rows:
+        finish_erasures(shard)
+    assert {time for call in erase_rows.call_args_list for time in call.args[1]["time"].tolist()} == {5, 25}
 
 
 def test_rows_that_an_older_folder_has_brought_back_are_erased_beside_an_adoption(tmp_path):
@@ -213,12 +227,9 @@ def test_a_compaction_needs_one_round_although_a_deletion_follows_each_step(shar
     assert shards._catalog.storage.steps == 10
 
 
+@pytest.mark.usefixtures("scanned")
 def test_the_digests_need_one_scan_although_a_deletion_follows_each_step(shards):
-    async def save_digests():
-        await shards.digests.run_step(SHARD, digest_scan.begin)
-        while await shards.digests.run_step(SHARD, digest_scan.take_step):
-            await add_tombstone(shards)
-
-    digest_scan = shards.digests.make_scan(SHARD, WINDOWS, now=NOW, quiet=0)
-    asyncio.run(save_digests())
-    assert digest_scan.saved_windows == WINDOWS.total
+    saver = DigestSaver(Mock(), 1, shards, lambda: False, lambda: NOW, patient_times(quiet_window=TIMEOUT))
+    with patch.object(saver, "_rest", lambda *_, **__: add_tombstone(shards)):
+        asyncio.run(saver._scan(SHARD, WINDOWS))
+    assert None not in shards.digests.saved.find(SHARD).list_all().digests

@@ -525,6 +525,14 @@ def test_erasures_that_change_its_files_end_only_the_first_try_of_a_block(uncomp
     assert not find_secrets(uncompacted)
 
 
+def test_a_block_that_erasures_keep_changing_holds_up_no_other_index(storage):
+    write(storage, late := make_fleet(range(1000, 1000 + TIMES_PER_FILE), secret_host=None))
+    for each in ROWS[:10]:
+        erase(storage, keys_of([each]))
+        storage.take_compaction_step(SHARD)
+    assert any(block.index for block in listed_blocks(storage) if block.first_time == late[0].time)
+
+
 def test_an_erasure_goes_on_if_the_block_that_it_waits_for_fails(uncompacted):
     secrets = [each for each in FEW_ROWS if "secret" in each.series]
     assert count_steps_to_first_block(uncompacted, [secrets[:1]]) == math.inf

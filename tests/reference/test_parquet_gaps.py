@@ -18,7 +18,7 @@ from tests.reference.test_parquet_erasure import erase, keys_of
 TIMES = st.integers(MIN_TIME, MAX_TIME) | st.integers(-HOUR, HOUR) | st.integers(-9, 9).map(lambda n: n * MINUTE)
 
 
-@given(st.lists(TIMES, min_size=1))
+@given(st.lists(TIMES, min_size=1, max_size=33))
 def test_no_row_is_in_a_gap_and_each_long_gap_is_found(times):
     first, last = min(times), max(times)
     text = find_gaps(pa.array(times, pa.int64()), first, last)
@@ -27,8 +27,13 @@ def test_no_row_is_in_a_gap_and_each_long_gap_is_found(times):
     assert all(first < start < end <= last for start, end in gaps)
     assert not any(start <= time < end for time in times for start, end in gaps)
     for earlier, later in pairwise(sorted(times)):
-        if later - earlier >= max(MINUTE, (last - first) // 2048) + 2 * SECOND:
+        if later - earlier >= MINUTE + 2 * SECOND:
             assert any(start <= earlier + SECOND and end > later - SECOND for start, end in gaps)
+
+
+def test_the_pauses_between_rare_reports_are_no_gaps_but_that_after_a_late_point_is():
+    times = [-HOUR, *range(0, 10 * HOUR, 5 * MINUTE)]
+    assert find_gaps(pa.array(times, pa.int64()), times[0], times[-1]) == "1-3600"
 
 
 def list_known_gaps(storage):

@@ -6,7 +6,7 @@ Nodes with different storages compare these digests, so their form never changes
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import pyarrow.compute as pc
@@ -43,6 +43,17 @@ class TimeRange(NamedTuple):
 
 
 ALL_TIMES = TimeRange(MIN_TIME, MAX_TIME)
+
+
+def unite_times(ranges: Iterable[TimeRange]) -> tuple[TimeRange, ...]:
+    """Returns the same times in order, in ranges that neither overlap nor touch."""
+    united: list[TimeRange] = []
+    for times in sorted(ranges):
+        if united and times.start <= united[-1].end:
+            united[-1] = TimeRange(united[-1].start, max(united[-1].end, times.end))
+        else:
+            united.append(times)
+    return tuple(united)
 
 
 class Windows(NamedTuple):

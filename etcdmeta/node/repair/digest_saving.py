@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 
 from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError, RecordUnreadable
@@ -124,12 +125,13 @@ class DigestSaver:
         """Returns whether it has stopped early, to give the other shards their turn."""
         digests, quiet = self._shards.digests, self._times.quiet_window
         scan = digests.make_scan(shard_id, windows, self._now(), quiet)
+        take_step = partial(digests.run_step, shard_id, scan.take_step)
         deadline = clock.monotonic() + quiet
         began = clock.monotonic()
         has_more = await digests.run_step(shard_id, scan.begin)
         while has_more:
             saved_before = scan.saved_windows
-            has_more = await digests.run_step(shard_id, scan.take_step)
+            has_more = await self._shards.deletions.run_between_erasures(shard_id, take_step)
             await self._rest(clock.monotonic() - began, is_repeated=scan.is_repeating)
             began = clock.monotonic()
             # Only at the end of a window, or one that takes longer than this would never get its digest.

@@ -227,7 +227,7 @@ class CheckedShard:
         """
         self.open()
         self.state.adoptions += 1
-        self.tombstones().note_unerased(TimeRange(file.first_time, file.last_time + 1))
+        self.tombstones().note_unerased(times)
         self.catalog.digests.forget_times(self.id, times)
         with self.freeing_space(), self.noticing_damage():
             run_callback("adopt_whole_file", self._require_columns().adopt_whole_file, self.id, file, content)

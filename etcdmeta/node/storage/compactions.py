@@ -81,14 +81,15 @@ class LocalCompactions:
         """Returns whether it has stopped at the deadline."""
         shard = CheckedShard(self._catalog, shard_id)
         call = Call("take_compaction_step", shard_id, Purpose.BACKGROUND, ends_at_hang=True)
-        take_step = partial(self._calls.run, call, shard.take_compaction_step)
+        take_step = take_first_step = partial(self._calls.run, call, shard.take_compaction_step)
         changes, first_began = shard.known.changes, clock.monotonic()
         began = first_began
         try:
             while not self._is_in_transfer(shard_id):
-                if not await self._deletions.run_between_erasures(shard_id, take_step):
+                if not await take_step():
                     self._finished_at[shard_id] = changes
                     break
+                take_step = partial(self._deletions.run_between_erasures, shard_id, take_first_step)
                 await rest_after_step(clock.monotonic() - began, is_busy, self._times)
                 began = clock.monotonic()
                 if began > deadline:

@@ -124,9 +124,10 @@ class LocalDeletions:
         task.result()
 
     async def run_between_erasures(self, shard_id: int, take_step: Callable[[], Awaitable[bool]]) -> bool:
-        """Takes a step of work in the background, which returns False at its end, and while rows are not erased.
+        """Takes a step of work in the background. Such a step returns False at the end, and while rows are not erased.
 
         After a short erasure, it tries again at once. Otherwise each deletion would cost that work a whole round.
+        It is not for the first step, or a round would wait for each of the many shards of one deletion.
         """
         if await take_step():
             return True

@@ -15,18 +15,16 @@ from etcdmeta.node.data.rows import FIRST_KEY
 from etcdmeta.node.data.windows import WindowDigests, Windows
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
-from etcdmeta.node.storage.deletions import LocalDeletions
 from etcdmeta.node.storage.digest_scan import DigestScan
 
 
 class LocalDigests:
     """The methods raise only `ShardUnavailable`. ``saved`` blocks, and is for threads."""
 
-    def __init__(self, catalog: ShardCatalog, calls: StorageCalls, deletions: LocalDeletions) -> None:
+    def __init__(self, catalog: ShardCatalog, calls: StorageCalls) -> None:
         self.saved = catalog.digests
         self._catalog = catalog
         self._calls = calls
-        self._deletions = deletions
 
     async def list_all(self, shard_id: int) -> WindowDigests | None:
         """Returns the shard's digests, or None if it has none. It first looks whether the files are still there.
@@ -61,8 +59,7 @@ class LocalDigests:
 
     async def run_step(self, shard_id: int, step: Callable[[], bool]) -> bool:
         """Runs a step of a `DigestScan`."""
-        take_step = partial(self._calls.run, _make_scan_call(shard_id), step)
-        return await self._deletions.run_between_erasures(shard_id, take_step)
+        return await self._calls.run(_make_scan_call(shard_id), step)
 
     async def write_file(self) -> None:
         """See `SavedDigests.write_if_needed`."""

@@ -13,6 +13,7 @@ from etcdmeta.node.data.batches import NO_ROWS, Batch, last_key, replace_column
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.data.selection import CheckedKeys, Selection
 from etcdmeta.node.data.tombstone_set import TombstoneSet
+from etcdmeta.node.data.windows import TimeRange
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.erasure_searches import Search, merge_scans, plan_searches
 from etcdmeta.node.storage.scan_end import ScanEnd
@@ -100,10 +101,7 @@ class Erasure:
         if self._adopted is None:
             return wanted
         count, times = self._adopted
-        again = (
-            Search(each.selection, max(each.start, times.start), min(each.end, times.end)) for each in wanted[:count]
-        )
-        return [search for search in again if search.start < search.end] + wanted[count:]
+        return [search._replace(within=times) for search in wanted[:count]] + wanted[count:]
 
     def _look_for_kept_row(self) -> Iterator[Step]:
         """Lets the shard become empty, unless it keeps a row. An erasure must not hide the loss of such rows."""
@@ -123,8 +121,11 @@ class Erasure:
 
     def _scan(self, search: Search) -> Iterator[Batch | Working]:
         """Yields pages that have all selected rows. They may have others, too."""
-        selection, after = search.selection, key_before(search.start)
-        end = ScanEnd(self._shard, search.end)
+        for times in search.list_times():
+            yield from self._scan_times(search.selection, times)
+
+    def _scan_times(self, selection: Selection, times: TimeRange) -> Iterator[Batch | Working]:
+        after, end = key_before(times.start), ScanEnd(self._shard, times.end)
         while True:
             while self._shard.take_step_before_scan(after, end.time, selection):
                 yield WORKING

@@ -8,21 +8,26 @@ from itertools import chain
 from typing import NamedTuple
 
 from etcdmeta.dataplane.streams import WORKING, Working
-from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, count_until, join_batches, keep_newest, last_key
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.selection import CheckedKeys, Selection
+from etcdmeta.node.data.windows import ALL_TIMES, TimeRange, unite_times
 
 _MAX_JOINED_NAMES = 20_000
 """A storage prepares a selection for each page, while writes wait. With more names, the search omits the condition."""
 
 
 class Search(NamedTuple):
-    """The selected rows with ``start <= time < end``."""
+    """The selected rows with ``start <= time < end``, as far as they are ``within`` these times, which are in order."""
 
     selection: Selection
     start: int
     end: int
+    within: tuple[TimeRange, ...] = (ALL_TIMES,)
+
+    def list_times(self) -> list[TimeRange]:
+        parts = (TimeRange(max(self.start, times.start), min(self.end, times.end)) for times in self.within)
+        return [times for times in parts if times.start < times.end]
 
 
 class _Shape(NamedTuple):
@@ -31,6 +36,7 @@ class _Shape(NamedTuple):
     measurement: str | None
     tag_names: frozenset[str]
     has_series: bool
+    within: tuple[TimeRange, ...]
 
 
 def plan_searches(wanted: Iterable[Search], limit: int) -> list[Search]:
@@ -38,7 +44,7 @@ def plan_searches(wanted: Iterable[Search], limit: int) -> list[Search]:
     by_shape = defaultdict[_Shape, list[Search]](list)
     for search in wanted:
         selection = search.selection
-        shape = _Shape(selection.measurement, frozenset(selection.tags), selection.series is not None)
+        shape = _Shape(selection.measurement, frozenset(selection.tags), selection.series is not None, search.within)
         by_shape[shape].append(search)
     if len(by_shape) > limit:
         return [_enclose(list(chain.from_iterable(by_shape.values())))]
@@ -88,7 +94,8 @@ def _enclose(searches: Sequence[Search]) -> Search:
     )
     start = min(search.start for search in searches)
     end = max(search.end for search in searches)
-    return Search(selection, max(MIN_TIME, start), min(MAX_TIME, end))
+    within = unite_times(chain.from_iterable({search.within for search in searches}))
+    return Search(selection, start, end, within)
 
 
 def _unite(lists: Sequence[Sequence[str] | None]) -> list[str] | None:

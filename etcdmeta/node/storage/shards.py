@@ -101,7 +101,7 @@ class LocalShards:
         )
         self.queries = QueryCalls(storage, self._calls, times)
         self.deletions = LocalDeletions(self._catalog, self._calls, times, supervisor or Supervisor())
-        self.digests = LocalDigests(self._catalog, self._calls, self.deletions)
+        self.digests = LocalDigests(self._catalog, self._calls)
         self.files = LocalFiles(self._catalog, self._calls)
         self.compactions = LocalCompactions(self._catalog, self._calls, self.deletions, times)
         self.sizes = LocalSizes(self._catalog, "shard_bytes", require_disk, times)

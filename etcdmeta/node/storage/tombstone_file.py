@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 from etcdmeta.durable_files import sync_folder, write_atomically
 from etcdmeta.errors import InvalidInput
-from etcdmeta.node.data.batches import Batch, time_range
+from etcdmeta.node.data.batches import Batch, keep_times
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.data.tombstones import Tombstone, decode_tombstone
-from etcdmeta.node.data.windows import TimeRange
+from etcdmeta.node.data.windows import TimeRange, unite_times
 from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.markers import MarkerFolder
 
@@ -34,15 +34,13 @@ class AdoptedFiles(NamedTuple):
     """
 
     erased_before: int
-    times: TimeRange
+    times: tuple[TimeRange, ...]
 
     def join(self, other: AdoptedFiles) -> AdoptedFiles:
-        times = TimeRange(min(self.times.start, other.times.start), max(self.times.end, other.times.end))
-        return AdoptedFiles(max(self.erased_before, other.erased_before), times)
+        return AdoptedFiles(max(self.erased_before, other.erased_before), unite_times(self.times + other.times))
 
     def may_have(self, rows: Batch) -> bool:
-        first_time, last_time = time_range(rows)
-        return self.times.start <= first_time and last_time < self.times.end
+        return sum(len(keep_times(rows, *times)) for times in self.times) == len(rows)
 
 
 class TombstoneFile:
@@ -60,7 +58,7 @@ class TombstoneFile:
         self._folder = folder
         self._shard_id = shard_id
         self._erased = 0
-        self._unerased, self._unerased_at = TombstoneSet(), _Counts()
+        self._later, self._later_at = TombstoneSet(), _Counts()
         self._content_checksum: int | None = None
         self.check()
 
@@ -79,25 +77,26 @@ class TombstoneFile:
     def hide_deleted(self, stored: Batch) -> Batch:
         """For rows from the storage. If an older file has brought deleted ones back, the erasure begins again."""
         rows = self.all.remove_covered(stored)
-        if len(rows) == len(stored):
+        erased = self._erased if self.adopted is None else self.adopted.erased_before
+        if len(rows) == len(stored) or not erased:
             return rows
-        if self.adopted is not None and not self.adopted.may_have(stored.filter(self.all.find_covered(stored))):
-            self.adopted = None
-        if self._erased and len(stored) - len(rows) > self._get_unerased().find_covered(stored).true_count:
-            self._erased = 0
+        deleted = stored.filter(self.all.find_covered(stored))
+        returned = self._get_later(erased).remove_covered(deleted)
+        if returned and not (self.adopted is not None and self.adopted.may_have(returned)):
+            self._erased, self.adopted = 0, None
             with suppress(OSError):  # A read must work on a full disk.
                 self._save_erased(0)
         return rows
 
-    def _get_unerased(self) -> TombstoneSet:
-        """Returns the tombstones whose rows are not erased yet, as a set that is kept until they change.
+    def _get_later(self, erased: int) -> TombstoneSet:
+        """Returns the tombstones behind the first so many, as a set that is kept until they change.
 
         Each page of a read asks while an erasure is pending.
         """
-        counts = _Counts(len(self.all), self._erased)
-        if counts != self._unerased_at:
-            self._unerased, self._unerased_at = TombstoneSet(self.list_unerased()), counts
-        return self._unerased
+        counts = _Counts(len(self.all), erased)
+        if counts != self._later_at:
+            self._later, self._later_at = TombstoneSet(list(self.all)[erased:]), counts
+        return self._later
 
     # --- Changing
 
@@ -115,9 +114,9 @@ class TombstoneFile:
             self.adopted = None
             self._save_erased(self._erased + len(tombstones))
 
-    def note_unerased(self, times: TimeRange) -> None:
+    def note_unerased(self, times: Iterable[TimeRange]) -> None:
         """Call it before the storage adopts a file of these times, which may have deleted rows. It is durable."""
-        adopted = AdoptedFiles(self._erased, times)
+        adopted = AdoptedFiles(self._erased, unite_times(times))
         if self.all:
             self._save_erased(0)
         self.adopted = adopted if self.adopted is None else self.adopted.join(adopted)

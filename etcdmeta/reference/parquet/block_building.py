@@ -162,7 +162,8 @@ def find_job(
     for merge in propose_merges(intact if takes_small_files else blocks, file_bytes, is_quiet=is_quiet):
         if _has_room(folder, merge.files):
             return merge
-    for block in blocks:
+    # A block that deletions keep changing must not hold up the others.
+    for block in sorted(blocks, key=lambda block: max(block.file_numbers)):
         is_lost = block.index in bad_indexes or block.index in folder.missing_indexes
         if (is_lost or not block.index) and _has_room(folder, block.files):
             if is_lost:

@@ -12,25 +12,26 @@ import pyarrow.compute as pc
 
 from etcdmeta.model.durations import SECOND
 from etcdmeta.node.data.batches import int64
-from etcdmeta.node.data.windows import WINDOWS_PER_GROUP, TimeRange
+from etcdmeta.node.data.windows import TimeRange
 
 _SHORTEST_SECONDS = 60
-"""Most files would otherwise have a gap between each two reports."""
+"""The rows of a shorter time are decoded in a moment."""
+_MAX_GAPS = 32
+"""A gap must be twice as long as all but so many. Otherwise the list would have each pause between two rare reports."""
 _TEXT = re.compile(r"([0-9]+-[0-9]+(,[0-9]+-[0-9]+)*)?")
 
 
 def find_gaps(times: pa.Int64Array, first_time: int, last_time: int) -> str:
     """``times`` may be in any order."""
-    last_second = (last_time - first_time) // SECOND
-    # This limits the number of gaps. It leaves out only those that are shorter than a window of the shard.
-    shortest = max(_SHORTEST_SECONDS, last_second // WINDOWS_PER_GROUP)
-    if last_second <= shortest:
+    if last_time - first_time <= _SHORTEST_SECONDS * SECOND:
         return ""
     # Only an unsigned number can hold each difference of two times.
     offsets = pc.subtract(times, int64(first_time)).view(pa.uint64())
     seconds = pc.divide(offsets, pa.scalar(SECOND, pa.uint64())).unique().cast(pa.int64()).sort()
     starts, ends = pc.add(seconds[:-1], int64(1)), seconds[1:]
-    is_long = pc.greater_equal(pc.subtract(ends, starts), int64(shortest))
+    lengths = pc.subtract(ends, starts)
+    usual = lengths.sort("descending")[_MAX_GAPS].as_py() if len(lengths) > _MAX_GAPS else 0
+    is_long = pc.greater_equal(lengths, int64(max(_SHORTEST_SECONDS, 2 * usual)))
     gaps = zip(starts.filter(is_long).to_pylist(), ends.filter(is_long).to_pylist(), strict=True)
     return ",".join(f"{start}-{end}" for start, end in gaps)
 
