@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 from etcdmeta.copies.copying import CopyJob
 from etcdmeta.copies.headway import Headway
 from etcdmeta.copies.shard_transfer import take_over_headway
-from etcdmeta.node.data.windows import TimeRange
+from etcdmeta.node.data.windows import TimeRange, unite_times
 from etcdmeta.node.storage.file_export import SentFile
 
 _MAX_CUT_BYTES = 64_000_000
@@ -30,17 +30,12 @@ class Resumption:
         self.has_checked_own_files = False
         self.has_got_files = False
         self.file_bytes = 0
-        self._compared: list[TimeRange] = []
-        """In their order. They neither overlap nor touch."""
+        self._compared: tuple[TimeRange, ...] = ()
 
     def note_compared(self, times: TimeRange) -> None:
         """The node has stored all rows that the source had in these times."""
-        if times.start >= times.end:
-            return
-        apart = [other for other in self._compared if other.end < times.start or times.end < other.start]
-        joined = [times, *set(self._compared).difference(apart)]
-        whole = TimeRange(min(each.start for each in joined), max(each.end for each in joined))
-        self._compared = sorted([*apart, whole])
+        if times.start < times.end:
+            self._compared = unite_times([*self._compared, times])
 
     def skip_compared(self, ranges: Iterable[TimeRange]) -> list[TimeRange]:
         """Returns the ranges without their compared beginnings. Their ends stay, which an older source may need."""
