@@ -8,11 +8,13 @@ from hypothesis import strategies as st
 
 from etcdmeta.model.durations import HOUR, MINUTE, SECOND
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node.data.batches import to_rows
 from etcdmeta.node.data.whole_files import remove_name
+from etcdmeta.reference.parquet.compaction import is_large
 from etcdmeta.reference.parquet.gaps import are_gaps, find_gaps, parse_gaps
 from etcdmeta.reference.parquet.list_format import FORMAT_WITH_BLOCKS
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
-from tests.reference.test_parquet import SHARD, make_storage, no_fsync, row, write  # noqa: F401 - a fixture
+from tests.reference.test_parquet import SHARD, listed_files, make_storage, no_fsync, read, row, write  # noqa: F401 - a fixture
 from tests.reference.test_parquet_erasure import erase, keys_of
 
 TIMES = st.integers(MIN_TIME, MAX_TIME) | st.integers(-HOUR, HOUR) | st.integers(-9, 9).map(lambda n: n * MINUTE)
@@ -34,6 +36,26 @@ def test_no_row_is_in_a_gap_and_each_long_gap_is_found(times):
 def test_the_pauses_between_rare_reports_are_no_gaps_but_that_after_a_late_point_is():
     times = [-HOUR, *range(0, 10 * HOUR, 5 * MINUTE)]
     assert find_gaps(pa.array(times, pa.int64()), times[0], times[-1]) == "1-3600"
+
+
+def test_merges_do_not_take_earlier_late_rows_along(tmp_path):
+    """Each write has a minute of twenty hosts, and one late point. Whatever a merge rewrites must be decoded again."""
+    storage, rows, rewritten = make_storage(tmp_path, file_bytes=4000), [], []
+    for minute in range(60):
+        before = set(listed_files(storage))
+        written = [row(minute * MINUTE, f"cpu,host={host}") for host in range(20)] + [
+            row((minute - 120) * MINUTE, "late")
+        ]
+        write(storage, written)
+        rows += written
+        folder = ShardFolder(storage.shard_path(SHARD), SHARD)
+        new_rows = (each for file in set(folder.files) - before for part in folder.read(file) for each in to_rows(part))
+        rewritten += [each.time for each in new_rows if each.series == "late"]
+    assert read(storage) == sorted(rows)
+    assert len(rewritten) <= 3 * 60  # Each is written, is taken out of a full file, and is merged with other late ones.
+    large = [file for file in listed_files(storage) if is_large(file, storage.file_bytes)]
+    assert len(large) > 5
+    assert all(file.first_time >= 0 for file in large)
 
 
 def list_known_gaps(storage):

@@ -2,6 +2,9 @@
 
 One step needs bounded memory. All sizes are those of rows in memory, which decide how long a step takes. A compacted
 file is sorted by series. That compresses better, and puts a series into few of its row groups.
+
+Late rows are kept apart from the others. Otherwise each new file would take them along, and a verification would decode
+all their windows again and again.
 """
 
 from __future__ import annotations
@@ -15,10 +18,13 @@ from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple
 
+import pyarrow.compute as pc
+
 from etcdmeta.agent.disk_space import read_space
-from etcdmeta.node.data.batches import Batch
+from etcdmeta.model.times import MIN_TIME
+from etcdmeta.node.data.batches import Batch, int64, keep_times
 from etcdmeta.reference.parquet.data_file import COMPACTED, FileStyle, measure_memory
-from etcdmeta.reference.parquet.file_list import EMPTY_LIST, FileList, ListedFile
+from etcdmeta.reference.parquet.file_list import EMPTY_LIST, Block, FileList, ListedFile
 from etcdmeta.reference.parquet.overwritten import OverwrittenRows, read_remaining_rows
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.sorting import BY_SERIES, BY_TIME, sort_newest
@@ -27,6 +33,8 @@ from etcdmeta.reference.parquet.written_rows import WrittenRows
 _FILES_PER_TIER = 8
 _PURGES_PER_FILE = 2
 """One would only keep pace with the new files, and never catch up."""
+_MOST_LATE_SHARE = 1 / 3
+"""More rows than this are a backfill or an import, whose files are merged by their overlap."""
 _ROOM_FACTOR = 4
 """A merge claims this many times the size of the old files, so that most of the free space stays for writes."""
 
@@ -36,10 +44,14 @@ _claims_lock = threading.Lock()
 
 
 class _Files(NamedTuple):
-    """The files of the list ``listed`` that a write may replace, if it must leave those that ``untouched`` names."""
+    """The files of the list ``listed`` that a write may replace, if it must leave those that ``untouched`` names.
+
+    Rows are late if they are before the time ``late_before``, at which the latest large file or block begins.
+    """
 
     listed: FileList
     untouched: Set[str]
+    late_before: int
     small: list[ListedFile]
     large: list[ListedFile]
 
@@ -54,7 +66,7 @@ class Compactor:
         self._file_bytes = file_bytes
         self._written_rows = written_rows
         self._overwritten = OverwrittenRows()
-        self._files = _Files(EMPTY_LIST, untouched=frozenset(), small=[], large=[])
+        self._files = _Files(EMPTY_LIST, untouched=frozenset(), late_before=MIN_TIME, small=[], large=[])
         self._overlapping: list[ListedFile] = []
         """Of the large files, two that should be merged."""
 
@@ -79,7 +91,9 @@ class Compactor:
         listed = folder.file_list
         if self._files.listed is listed and self._files.untouched == untouched:
             return self._files
-        files = _Files(listed, untouched, small=[], large=[])
+        parts: list[Block | ListedFile] = [*listed.blocks, *listed.loose]
+        starts = (each.first_time for each in parts if is_large(each, self._file_bytes))
+        files = _Files(listed, untouched, late_before=max(starts, default=MIN_TIME), small=[], large=[])
         # A file that is a block by itself has only got an index.
         indexed = (file for block in listed.blocks if len(block.files) == 1 for file in block.files)
         for file in (*indexed, *listed.loose):
@@ -97,22 +111,36 @@ class Compactor:
         for chosen in filter(None, self._propose_merges(files)):
             with claim_room(folder.path, chosen) as has_room:
                 if has_room:
-                    return self.add(folder, self._merge_files(folder, chosen), COMPACTED, replaced=chosen)
+                    return self.add(
+                        folder, self._merge_files(folder, chosen, files.late_before), COMPACTED, replaced=chosen
+                    )
         return []
 
     def _propose_merges(self, files: _Files) -> Iterator[list[ListedFile]]:
         """The files of each possible step, the most useful one first. A step that is not due has none."""
-        small = sorted(files.small, key=attrgetter("first_time"))
-        yield _fill_file(small, self._file_bytes)
-        for tier in _find_full_tiers(small, self._file_bytes):
-            yield tier[: 3 * _FILES_PER_TIER]
-            yield tier[:_FILES_PER_TIER]
+        by_time = sorted(files.small, key=attrgetter("first_time"))
+        late = [file for file in by_time if file.last_time < files.late_before]
+        others = [file for file in by_time if file.last_time >= files.late_before]
+        for small in filter(None, (others, late)):
+            yield _fill_file(small, self._file_bytes)
+            for tier in _find_full_tiers(small, self._file_bytes):
+                yield tier[: 3 * _FILES_PER_TIER]
+                yield tier[:_FILES_PER_TIER]
         yield self._overlapping
 
-    def _merge_files(self, folder: ShardFolder, files: Sequence[ListedFile]) -> Iterator[Batch]:
-        """Yields the rows of one file. If they are too many, it yields the earlier and the later half."""
+    def _merge_files(self, folder: ShardFolder, files: Sequence[ListedFile], late_before: int) -> Iterator[Batch]:
+        """Yields the rows of one file. If they are too many, it yields the earlier and the later half.
+
+        A few late rows get a file of their own, unless the other file stays small, too.
+        """
         batches = [batch for file in files for batch in self._read(folder, file)]
-        if sum(file.memory_bytes for file in files) > self._file_bytes:
+        memory_bytes = sum(file.memory_bytes for file in files)
+        if memory_bytes >= self._file_bytes // 3 and any(file.first_time < late_before for file in files):
+            late = [keep_times(rows, MIN_TIME, late_before) for rows in batches]
+            if 0 < sum(map(len, late)) < _MOST_LATE_SHARE * sum(map(len, batches)):
+                yield sort_newest(late, BY_SERIES)
+                batches = [rows.filter(pc.greater_equal(rows["time"], int64(late_before))) for rows in batches]
+        if memory_bytes > self._file_bytes:
             rows = sort_newest(batches, BY_TIME)  # without the overwritten rows, they may fit after all
             split = len(rows) // 2 if measure_memory(rows) > self._file_bytes else 0
             batches = [rows[split:]]
@@ -138,7 +166,7 @@ class Compactor:
                 folder.add([rows] if rows else [], COMPACTED, replaced=[due.file])
 
 
-def is_large(file: ListedFile, file_bytes: int) -> bool:
+def is_large(file: ListedFile | Block, file_bytes: int) -> bool:
     """Writes merge the others, until they fill a file."""
     return file.memory_bytes >= file_bytes // 3
 

@@ -20,7 +20,10 @@ from etcdmeta.reference.parquet.file_list import ListedFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 
 _KEPT_FILES = 4
-"""All shards together keep as much as so many full files. The small files of one fill up to one and a half."""
+"""All shards together keep as much as so many full files.
+
+The small files of one fill up to one and a half, and those of its late rows as much again.
+"""
 _OVERHEAD_BYTES = 10_000
 """About the memory of the objects for one file."""
 _MAX_OWN_KEYS = 100
