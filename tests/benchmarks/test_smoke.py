@@ -97,7 +97,7 @@ GOALS_OF_READING = {
     "old_shards_dashboard": 8,
     "old_shards_series": 2,
     "old_shards_deletions": 2,
-    "old_shards_late_hosts": 2,
+    "old_shards_late_hosts": 3,
     "old_shards_old_deletion": 1,
     "old_shards_week": 0,
 }

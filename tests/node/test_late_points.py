@@ -129,13 +129,20 @@ def test_equal_files_are_not_decoded_if_only_one_node_knows_their_gaps(begin):
     assert hours == set()
 
 
-FILE = WholeFile("", b"", 1, first_time=10, last_time=20)
+FILE = WholeFile("a", b"", 1, first_time=10, last_time=20)
 
 
 @pytest.mark.parametrize(
-    "gaps", [None, [FILE], {FILE: [(10, 15)]}, {FILE: [(15, 21)]}, {FILE: (12, 15)}, {"name": [(1, 2)]}]
+    ("gaps", "mistake"),
+    [
+        ([FILE], "a list instead of a dict"),
+        ({"a": [(12, 15)]}, "a str as a key instead of a WholeFile"),
+        ({FILE: [(10, 15)]}, r"\[\(10, 15\)\] for the file 'a' instead of .* 10 < start <= end <= 20"),
+        ({FILE: [(12, 13), (15, 21)]}, "for the file 'a'"),
+        ({FILE: (12, 15)}, "instead of a list of pairs"),
+    ],
 )
-def test_a_mistake_in_the_gaps_is_named(tmp_path, gaps):
+def test_a_mistake_in_the_gaps_is_named(tmp_path, gaps, mistake):
     storage = type("Mistaken", (Files,), {"list_whole_file_gaps": lambda *_: gaps})(tmp_path)
-    with pytest.raises(ShardUnavailable, match="first_time < start <= end <= last_time"):
+    with pytest.raises(ShardUnavailable, match=mistake):
         list_valid_gaps(CheckedShard(ShardCatalog(storage, print), 1))

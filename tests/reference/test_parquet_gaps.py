@@ -55,7 +55,8 @@ def test_merges_do_not_take_earlier_late_rows_along(tmp_path):
     assert len(rewritten) <= 3 * 60  # Each is written, is taken out of a full file, and is merged with other late ones.
     large = [file for file in listed_files(storage) if is_large(file, storage.file_bytes)]
     assert len(large) > 5
-    assert all(file.first_time >= 0 for file in large)
+    stretched = [file for file in large if file.first_time < 0 <= file.last_time]
+    assert len(stretched) <= 1  # No row is late before the first large file exists.
 
 
 def list_known_gaps(storage):

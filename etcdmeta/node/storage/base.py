@@ -274,11 +274,13 @@ class ColumnStorage(BaseStorage):
         raise NotImplementedError
 
     def list_whole_file_gaps(self, shard_id: int) -> Mapping[WholeFile, Sequence[tuple[int, int]]]:  # noqa: ARG002
-        """Return the long gaps in the times of the listed files, without reading them. You may leave out any.
+        """Return a list of gaps for each listed file, without reading it. You may leave out any file or gap.
 
-        A gap is a pair ``start, end`` between a file's first and last time. The file must have no row with
-        ``start <= time < end``, because copies and verifications trust that. Without gaps, one late point in a file
-        makes the next verification decode all other files of the times in between.
+        A gap is a pair of times in nanoseconds, with ``first_time < start <= end <= last_time``. The file must have no
+        row with ``start <= time < end``. Nothing checks that, and a copy could lose such a row.
+
+        Without gaps, one late point in a file makes the next verification decode all other files of that file's times.
+        Only a gap that contains a whole window helps, which is a 2,048th of the shard group's duration.
         """
         return {}
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+import reprlib
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.times import MAX_TIME
@@ -26,9 +28,8 @@ def list_valid_files(shard: CheckedShard) -> WholeFiles | None:
 def list_valid_gaps(shard: CheckedShard) -> FileGaps:
     """Like `list_valid_files`, for the gaps of the files that were listed in this turn."""
     gaps = shard.list_whole_file_gaps()
-    if not _are_within_files(gaps):
-        rule = "pairs of start and end, with first_time < start <= end <= last_time"
-        raise _blame_author(shard, f"list_whole_file_gaps() must map each WholeFile to {rule}")
+    if mistake := _find_mistake_in_gaps(gaps):
+        raise _blame_author(shard, f"list_whole_file_gaps() has returned {mistake}")
     return gaps
 
 
@@ -52,11 +53,18 @@ def _blame_author(shard: CheckedShard, mistake: str) -> ShardUnavailable:
     return ShardUnavailable(mistake, value=shard.id, remedy="see `etcdmeta help api ColumnStorage`")
 
 
-def _are_within_files(gaps: FileGaps) -> bool:
-    try:
-        return all(file.first_time < start <= end <= file.last_time for file in gaps for start, end in gaps[file])
-    except (AttributeError, TypeError, ValueError):
-        return False
+def _find_mistake_in_gaps(gaps: object) -> str:
+    if not isinstance(gaps, Mapping):
+        return f"a {type(gaps).__name__} instead of a dict"
+    for file, pairs in gaps.items():
+        if not isinstance(file, WholeFile):
+            return f"a {type(file).__name__} as a key instead of a WholeFile"
+        with suppress(TypeError, ValueError):
+            if all(file.first_time < start <= end <= file.last_time for start, end in pairs):
+                continue
+        rule = f"{file.first_time} < start <= end <= {file.last_time}"
+        return f"{reprlib.repr(pairs)} for the file {file.name!r} instead of a list of pairs with {rule}"
+    return ""
 
 
 def _find_mistake(abilities: StorageAbilities, listed: object) -> str:

@@ -12,7 +12,6 @@ import pyarrow.compute as pc
 
 from etcdmeta.model.durations import SECOND
 from etcdmeta.node.data.batches import int64
-from etcdmeta.node.data.windows import TimeRange
 
 _SHORTEST_SECONDS = 60
 """The rows of a shorter time are decoded in a moment."""
@@ -40,6 +39,6 @@ def are_gaps(text: str) -> bool:
     return _TEXT.fullmatch(text) is not None
 
 
-def parse_gaps(gaps: str, first_time: int) -> list[TimeRange]:
+def parse_gaps(gaps: str, first_time: int) -> list[tuple[int, int]]:
     pairs = (gap.split("-") for gap in gaps.split(",") if gap)
-    return [TimeRange(first_time + int(start) * SECOND, first_time + int(end) * SECOND) for start, end in pairs]
+    return [(first_time + int(start) * SECOND, first_time + int(end) * SECOND) for start, end in pairs]

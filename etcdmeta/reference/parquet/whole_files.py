@@ -18,7 +18,7 @@ from typing import NamedTuple
 from etcdmeta.errors import PointsRefused, ShardDamaged
 from etcdmeta.model.bounded_json import is_within_limits
 from etcdmeta.node import WholeFile, WholeFiles
-from etcdmeta.node.data.windows import TimeRange
+from etcdmeta.node.data.whole_files import FileGaps
 from etcdmeta.reference.parquet.block_index import BlockIndex
 from etcdmeta.reference.parquet.checked_file import CheckedBytes, noticing_damage
 from etcdmeta.reference.parquet.data_file import DataFile, EncodedFile
@@ -49,7 +49,7 @@ def list_whole_files(listed: FileList) -> WholeFiles:
     return WholeFiles(FORMAT, list(map(_describe, loose + in_blocks)))
 
 
-def list_whole_file_gaps(listed: FileList) -> dict[WholeFile, Sequence[TimeRange]]:
+def list_whole_file_gaps(listed: FileList) -> FileGaps:
     return {_describe(file): _list_gaps(file) for file in listed.files if file.gaps}
 
 
@@ -113,7 +113,7 @@ def _check_index(shard_id: int, content: bytes, checksum: int) -> CheckedBytes:
 
 
 @lru_cache(_CACHED_FILES)
-def _list_gaps(file: ListedFile) -> Sequence[TimeRange]:
+def _list_gaps(file: ListedFile) -> Sequence[tuple[int, int]]:
     return tuple(parse_gaps(file.gaps, file.first_time))
 
 

@@ -13,22 +13,26 @@ from tests.benchmarks.measure import Pair, Result, Scale, ratio
 from tests.benchmarks.old_shards.building import HOUR, OldShard
 from tests.benchmarks.old_shards.dead_hosts import delete
 from tests.benchmarks.old_shards.goals import choose_shards, compare
+from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.old_shards.moves import Mover
 from tests.benchmarks.old_shards.owners import launch_owners, start_owners
+from tests.benchmarks.processes import pid_of
 from tests.compat.versions import ROOT
 
 ROW = 124
 HOURS = 3
 _LATE_SHARE_OF_HOURS = 2 / 3
 _HOURS_AFTER_DELETION = 2
-_LONG_ABSENCE = HOUR // 12
+_FIVE_MINUTES = HOUR // 12 // INTERVAL
+"""In intervals of the fleet."""
 _MAX_ROUNDS = 5
 
 
 class Pushes(NamedTuple):
-    """Each follows ten more seconds of the fleet."""
+    """Each follows ten more seconds of the fleet, except for the verification ``after_compaction`` of five minutes."""
 
     verifications: list[float]
+    after_compaction: float
     hand_over: float
 
 
@@ -49,6 +53,7 @@ def run_late_hosts(scale: Scale) -> Iterator[Result]:
     usual = statistics.median(floor.verifications)
     pairs = [Pair(seconds, usual) for seconds in ours.verifications]
     yield ratio(ROW, "CPU of a verification ÷ without late hosts", str(late), pairs, unit="s", goal=5)
+    yield compare("the same after five minutes", late, ours.after_compaction, floor.after_compaction, "s", 5, ROW)
     yield compare("CPU of a hand-over ÷ without late hosts", late, ours.hand_over, floor.hand_over, "s", 5, ROW)
 
 
@@ -59,11 +64,14 @@ def measure_pushes(shard: OldShard, rounds: int) -> Pushes:
         for _ in range(rounds):
             owners.write_interval()
             verifications.append(owners.verify())
+        for _ in range(_FIVE_MINUTES):
+            owners.write_interval()
+        wait_until_at_rest(*map(pid_of, owners.nodes))
+        after_compaction = owners.verify()
         mover = Mover(owners)
         mover.measure_copy()
-        owners.verify()  # The nodes have compacted their last files while they came to rest.
         owners.write_interval()
-        return Pushes(verifications, mover.hand_over())
+        return Pushes(verifications, after_compaction, mover.hand_over())
 
 
 def run_old_deletion(scale: Scale) -> Iterator[Result]:
@@ -82,6 +90,6 @@ def measure_returns(shard: OldShard, *, has_deletion: bool) -> Returns:
         for _ in range(shard.intervals):
             owners.write_interval()
         owners.settle()
-        first = owners.miss_intervals(_LONG_ABSENCE // INTERVAL)
+        first = owners.miss_intervals(_FIVE_MINUTES)
         owners.nodes.reverse()  # The last one is the one that goes away.
         return Returns(first, owners.miss_ten_seconds(ReferenceNode.stop))
