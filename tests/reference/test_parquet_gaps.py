@@ -1,15 +1,19 @@
 """The gaps in the times of a Parquet file: that they have no row, and that they stay known."""
 
 from itertools import pairwise
+from unittest.mock import patch
 
 import pyarrow as pa
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from etcdmeta.errors import PointsRefused, ShardDamaged
 from etcdmeta.model.durations import HOUR, MINUTE, SECOND
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import to_rows
 from etcdmeta.node.data.whole_files import remove_name
+from etcdmeta.reference.parquet import data_file
 from etcdmeta.reference.parquet.compaction import is_large
 from etcdmeta.reference.parquet.gaps import are_gaps, find_gaps, parse_gaps
 from etcdmeta.reference.parquet.list_format import FORMAT_WITH_BLOCKS
@@ -77,3 +81,15 @@ def test_gaps_outlast_a_restart_a_copy_and_an_erasure_but_not_an_older_list(tmp_
     assert list_known_gaps(make_storage(storage.folder)) == [[(SECOND, 2 * HOUR)]]
     ShardFolder(storage.shard_path(SHARD), SHARD).convert_list(FORMAT_WITH_BLOCKS)
     assert list_known_gaps(make_storage(storage.folder)) == []
+
+
+def test_unreadable_gaps_are_damage_and_are_not_adopted(tmp_path):
+    """The checksums are right, so only a faulty program can have written them."""
+    source, target = make_storage(tmp_path / "source"), make_storage(tmp_path / "target")
+    with patch.object(data_file, "find_gaps", return_value="1-x"):
+        write(source, [row(0)])
+    (file,) = source.list_whole_files(SHARD).files
+    with pytest.raises(PointsRefused):
+        target.adopt_whole_file(SHARD, remove_name(file), source.read_whole_file(SHARD, file))
+    with pytest.raises(ShardDamaged, match="an invalid line"):
+        read(make_storage(source.folder))
