@@ -20,12 +20,11 @@ from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.erasure import Erasure, Step
 from etcdmeta.node.storage.shards import LocalShards
-from etcdmeta.node.storage.whole_files import LocalFiles
 from etcdmeta.node.storage.window_check import WindowCheck
-from tests.node.test_late_points import begin, restart_without_own_digests  # noqa: F401 - a fixture
+from tests.node.test_late_points import begin, catch_up_on  # noqa: F401 - a fixture
 from tests.node.test_whole_files import HOURS, Files, make_points, start  # noqa: F401 - a fixture
 from tests.reference.test_parquet import no_fsync  # noqa: F401 - a fixture
-from tests.rigs.digests import count_saved_windows, wait_for_digests
+from tests.rigs.digests import count_saved_windows
 from tests.rigs.nodes import HOUR, NOW, TIMEOUT
 from tests.rigs.times import patient_times
 
@@ -78,16 +77,8 @@ def test_an_owner_that_adopts_files_after_an_old_deletion_keeps_its_digests_and_
     scene.source.delete(scene.shard.database, selection=Selection(tags={"host": "a"}), timeout=TIMEOUT)
     for hour in range(HOURS):
         scene.write(make_points(hour))
-    wait_for_digests([node.storage.folder for node in scene.owners], scene.shard.id, HOURS)
-    away = scene.owners[1]
-    away.stop(TIMEOUT)
-    scene.write(make_points(1, [99]) + make_points(HOURS))
-    with (
-        patch.object(Files, "erase_rows", autospec=True, side_effect=Files.erase_rows) as erase_rows,
-        patch.object(LocalFiles, "take_over_digests"),
-    ):
-        restart_without_own_digests(scene, away)
-        scene.shard.wait_until_all_serve()
+    with patch.object(Files, "erase_rows", autospec=True, side_effect=Files.erase_rows) as erase_rows:
+        away = catch_up_on(scene, make_points(1, [99]) + make_points(HOURS))
     times = [time for _, _, keys in (call.args for call in erase_rows.call_args_list) for time in keys["time"].tolist()]
     assert {(time - NOW) // HOUR for time in times} == {1, HOURS}
     assert count_saved_windows(away.storage.folder, scene.shard.id) == HOURS - 1

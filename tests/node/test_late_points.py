@@ -45,6 +45,18 @@ def restart_without_own_digests(scene, node):
     return successor
 
 
+def catch_up_on(scene, points):
+    """The second owner misses these points. It makes no digest afterwards, and so has only those that it has kept."""
+    wait_for_digests([node.storage.folder for node in scene.owners], scene.shard.id, HOURS)
+    away = scene.owners[1]
+    away.stop(TIMEOUT)
+    scene.write(points)
+    with patch.object(LocalFiles, "take_over_digests"):
+        restart_without_own_digests(scene, away)
+        scene.shard.wait_until_all_serve()
+    return away
+
+
 def test_a_verification_decodes_only_the_windows_that_got_rows_and_notices_their_loss(begin):
     scene = start_with_other_files(begin)
     scene.verify()
@@ -90,16 +102,8 @@ def test_a_late_point_during_a_copy_leaves_the_new_owner_the_other_digests(begin
 @pytest.mark.long
 def test_an_owner_that_returns_gets_a_file_with_a_late_point_and_keeps_the_digests_in_between(begin):
     scene = begin(2, saves_digests=True)
-    wait_for_digests([node.storage.folder for node in scene.owners], scene.shard.id, HOURS)
-    away = scene.owners[1]
-    away.stop(TIMEOUT)
-    scene.write(make_points(0, [99]) + make_points(HOURS))
-    with (
-        patch.object(Files, "adopt_whole_file", autospec=True, side_effect=ParquetStorage.adopt_whole_file) as adopt,
-        patch.object(LocalFiles, "take_over_digests"),
-    ):
-        restart_without_own_digests(scene, away)
-        scene.shard.wait_until_all_serve()
+    with patch.object(Files, "adopt_whole_file", autospec=True, side_effect=ParquetStorage.adopt_whole_file) as adopt:
+        away = catch_up_on(scene, make_points(0, [99]) + make_points(HOURS))
     assert adopt.call_count == 1
     assert count_saved_windows(away.storage.folder, scene.shard.id) == HOURS - 1
     assert scene.values(away) == scene.values(scene.source)

@@ -53,7 +53,7 @@ NO_GAPS: FileGaps = MappingProxyType({})
 
 
 class Fingerprints(NamedTuple):
-    """Those of all windows. Two nodes have equal rows in a window if one of each node's two is equal.
+    """The two fingerprints of each window. Nodes that have one of them in common have equal rows in that window.
 
     A ``wide`` one stands for the files whose times include a part of the window. Each release knows these.
     A ``narrow`` one leaves out the files that have a gap there, so a late point changes it only for its own window.
@@ -71,7 +71,7 @@ class Fingerprints(NamedTuple):
         return fingerprint in (self.wide[index], self.narrow[index])
 
     def choose_for(self, other: Fingerprints, index: int) -> bytes:
-        """Returns the one that the other node has, too, if there is one."""
+        """Returns the window's narrow fingerprint if the other node has it, too, and otherwise the wide one."""
         return self.narrow[index] if other.has(index, self.narrow[index]) else self.wide[index]
 
 
@@ -105,7 +105,7 @@ def is_tiny(size: float) -> bool:
 
 
 def find_windows(file: WholeFile, windows: Windows, gaps: FileGaps = NO_GAPS) -> list[range]:
-    """Returns those into which the file reaches, in order. A window that lies within one of its gaps is left out."""
+    """Returns the windows into which the file reaches, in order. Those within one of its gaps are left out."""
     runs, first = [], windows.index_at(file.first_time)
     for start, end in sorted(gaps.get(file, ())):
         if end - start >= windows.width:
@@ -116,7 +116,7 @@ def find_windows(file: WholeFile, windows: Windows, gaps: FileGaps = NO_GAPS) ->
 
 
 def list_windows(files: Iterable[WholeFile], windows: Windows, gaps: FileGaps = NO_GAPS) -> set[int]:
-    """Returns those into which one of the files reaches."""
+    """Returns the windows into which one of the files reaches."""
     return set().union(*{run for file in files for run in find_windows(file, windows, gaps)})
 
 

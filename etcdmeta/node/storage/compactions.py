@@ -81,7 +81,7 @@ class LocalCompactions:
         """Returns whether it has stopped at the deadline."""
         shard = CheckedShard(self._catalog, shard_id)
         call = Call("take_compaction_step", shard_id, Purpose.BACKGROUND, ends_at_hang=True)
-        take_step = take_first_step = partial(self._calls.run, call, shard.take_compaction_step)
+        take_step = take_plain_step = partial(self._calls.run, call, shard.take_compaction_step)
         changes, first_began = shard.known.changes, clock.monotonic()
         began = first_began
         try:
@@ -89,7 +89,7 @@ class LocalCompactions:
                 if not await take_step():
                     self._finished_at[shard_id] = changes
                     break
-                take_step = partial(self._deletions.run_between_erasures, shard_id, take_first_step)
+                take_step = partial(self._deletions.run_between_erasures, shard_id, take_plain_step)
                 await rest_after_step(clock.monotonic() - began, is_busy, self._times)
                 began = clock.monotonic()
                 if began > deadline:

@@ -40,7 +40,7 @@ class _Shape(NamedTuple):
 
 
 def plan_searches(wanted: Iterable[Search], limit: int) -> list[Search]:
-    """Joins those of single tombstones into one for each shape, or into one for all if that exceeds ``limit``."""
+    """Joins the searches that have the same shape. If more than ``limit`` remain, it joins them all."""
     by_shape = defaultdict[_Shape, list[Search]](list)
     for search in wanted:
         selection = search.selection

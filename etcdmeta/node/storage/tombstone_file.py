@@ -28,9 +28,10 @@ class _Counts(NamedTuple):
 
 
 class AdoptedFiles(NamedTuple):
-    """The rows of the first ``erased_before`` tombstones can only be in these files.
+    """What is known about the files that a shard has adopted since its last erasure.
 
-    So they are within these ``times``, and in no file that was set aside.
+    The rows of the first ``erased_before`` tombstones can only be in these files. So they are within these ``times``,
+    and in no file that was set aside.
     """
 
     erased_before: int
@@ -54,7 +55,7 @@ class TombstoneFile:
         self.damage = ""
         """Why tombstones may be missing. It stays, also after a restart, until `end_damage`."""
         self.adopted: AdoptedFiles | None = None
-        """Those that have come since the last erasure. Without this knowledge, the next one searches all times."""
+        """With None, the next erasure searches all times."""
         self._folder = folder
         self._shard_id = shard_id
         self._erased = 0
@@ -89,7 +90,7 @@ class TombstoneFile:
         return rows
 
     def _get_later(self, erased: int) -> TombstoneSet:
-        """Returns the tombstones behind the first so many, as a set that is kept until they change.
+        """Returns all tombstones but the first ``erased`` ones, as a set that is kept until they change.
 
         Each page of a read asks while an erasure is pending.
         """
@@ -111,8 +112,8 @@ class TombstoneFile:
     def note_erased(self, tombstones: list[Tombstone]) -> None:
         """For an earlier result of `list_unerased`. It does not count if the erasure has had to begin again since."""
         if self.list_unerased()[: len(tombstones)] == tombstones:
-            self.adopted = None
             self._save_erased(self._erased + len(tombstones))
+            self.adopted = None
 
     def note_unerased(self, times: Iterable[TimeRange]) -> None:
         """Call it before the storage adopts a file of these times, which may have deleted rows. It is durable."""

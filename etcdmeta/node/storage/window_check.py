@@ -153,7 +153,10 @@ class WindowCheck:
             self._erased_pages = self._count_erased_pages()
 
     def _count_erased_pages(self) -> int | None:
-        """Returns None during an erasure, because the storage may remove a row some calls after it got its key."""
+        """Returns `ShardState.erased_pages`, or None unless the shard is settled.
+
+        During an erasure, the storage may remove a row some calls after it got its key.
+        """
         return self._shard.known.erased_pages if self._shard.is_settled() else None
 
     def _find_scan_stop(self, first: int, stop: int, wants_digest: WantsDigest) -> int:

@@ -57,7 +57,7 @@ class BlockBuilder:
         return [file for block in self._inputs for file in block.files]
 
     def has_inputs(self, folder: ShardFolder) -> bool:
-        """Returns whether none was replaced. The unfinished files then have only rows that listed ones have, too."""
+        """Returns whether all its inputs are still listed. Its unfinished files then have no erased row."""
         return folder.file_list.names.issuperset(file.name for file in self.files)
 
     def take_step(self, folder: ShardFolder) -> bool:

@@ -34,7 +34,7 @@ _FILES_PER_TIER = 8
 _PURGES_PER_FILE = 2
 """One would only keep pace with the new files, and never catch up."""
 _MOST_LATE_SHARE = 1 / 3
-"""More rows than this are a backfill or an import, whose files are merged by their overlap."""
+"""A merge with a greater share of late rows is a backfill or an import, and keeps them with the others."""
 _ROOM_FACTOR = 4
 """A merge claims this many times the size of the old files, so that most of the free space stays for writes."""
 
@@ -111,9 +111,8 @@ class Compactor:
         for chosen in filter(None, self._propose_merges(files)):
             with claim_room(folder.path, chosen) as has_room:
                 if has_room:
-                    return self.add(
-                        folder, self._merge_files(folder, chosen, files.late_before), COMPACTED, replaced=chosen
-                    )
+                    merged = self._merge_files(folder, chosen, files.late_before)
+                    return self.add(folder, merged, COMPACTED, replaced=chosen)
         return []
 
     def _propose_merges(self, files: _Files) -> Iterator[list[ListedFile]]:
@@ -131,7 +130,7 @@ class Compactor:
     def _merge_files(self, folder: ShardFolder, files: Sequence[ListedFile], late_before: int) -> Iterator[Batch]:
         """Yields the rows of one file. If they are too many, it yields the earlier and the later half.
 
-        A few late rows get a file of their own, unless the other file stays small, too.
+        If the result is large, a few late rows are taken out of it, and get a file of their own.
         """
         batches = [batch for file in files for batch in self._read(folder, file)]
         memory_bytes = sum(file.memory_bytes for file in files)

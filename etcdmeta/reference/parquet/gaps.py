@@ -16,12 +16,15 @@ from etcdmeta.node.data.batches import int64
 _SHORTEST_SECONDS = 60
 """The rows of a shorter time are decoded in a moment."""
 _MAX_GAPS = 32
-"""A gap must be twice as long as all but so many. Otherwise the list would have each pause between two rare reports."""
+"""If a file has more pauses than this, the next longest one counts as usual, and a gap must be twice as long.
+
+Otherwise the list would have each pause between two rare reports.
+"""
 _TEXT = re.compile(r"([0-9]+-[0-9]+(,[0-9]+-[0-9]+)*)?")
 
 
 def find_gaps(times: pa.Int64Array, first_time: int, last_time: int) -> str:
-    """``times`` may be in any order."""
+    """Returns the gaps of a file whose rows have these ``times``, in any order."""
     if last_time - first_time <= _SHORTEST_SECONDS * SECOND:
         return ""
     # Only an unsigned number can hold each difference of two times.

@@ -181,7 +181,10 @@ class OpenShard:
         return self._finish_erasure(folder)
 
     def _work_on_overdue_merge(self) -> bool:
-        """Returns whether it has done so. If each erasure could end a merge, regular ones would prevent all blocks."""
+        """Continues the running merge if an erasure has ended the one before it. Returns whether it has done so.
+
+        If each erasure could end a merge, regular deletions would prevent all blocks.
+        """
         if not (self._has_lost_merge and self._is_merging()):
             return False
         deadline = monotonic() + _STEP_SECONDS
@@ -189,7 +192,7 @@ class OpenShard:
             while self._is_merging() and monotonic() < deadline:
                 self.take_compaction_step()
         except (OSError, MemoryError, pa.ArrowException) as error:
-            log.warning("cannot make a block of shard %d, and tries again after its erasure: %r", self.id, error)
+            log.warning("cannot make a block of shard %d; the node tries again after the erasure: %r", self.id, error)
         return True
 
     def _finish_erasure(self, folder: ShardFolder) -> bool:
@@ -207,7 +210,7 @@ class OpenShard:
         return False
 
     def _delete_temporary_files(self) -> None:
-        """Leaves only those of the unfinished block.
+        """Deletes the temporary folder, except for the files of the unfinished block.
 
         Without the syncs, a power failure could bring deleted files back, also those of a block that was given up.
         """
