@@ -1,6 +1,6 @@
 """Reads files and standard input: within a limit, and text in the encodings that editors and shells write.
 
-etcdmeta/docs/input.md lists the limits. The errors here are also the ones of Python's own functions (`OSError`,
+``etcdmeta help input`` lists the limits. The errors here are also the ones of Python's own functions (`OSError`,
 `ValueError`), so that each caller reports them as it reports a missing or damaged file.
 """
 

@@ -334,7 +334,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }}{{ with printf `instance:etcdmeta_node_id{job=%q,instance=%q} > 0` $labels.job $labels.instance | query }} (node {{ . | first | value | printf `%.0f` }}){{ end }} keeps refusing {{ if $value }}{{ $value | humanizePercentage }} of its {{ end }}writes, because the cluster has too much load"
-          description: "Clients must send them again. `etcdmeta health` names the database with the most refused writes, and the owners for which writes wait. Check their disks, add a node, or send less: `etcdmeta help stress`."
+          description: "Clients must send them again. `etcdmeta health` names the database with the most refused writes, and the owners for which writes wait. Check their disks, add a node, or send less: `etcdmeta help faults`."
       # One cause usually makes many nodes report, so these two alerts count the nodes.
       - alert: EtcdmetaRequestsFail
         expr: >-

@@ -30,7 +30,7 @@ TASKS: dict[str, dict[str, str]] = {
         "etcdmeta.shard_server.Engine": "Base class of your engine",
         "etcdmeta.shard_server.ShardServer": "Runs it: write and query",
     },
-    "Or rows, with verification and deletions (`etcdmeta help storage`)": {
+    "Or rows, with verification and deletions (`etcdmeta help database-node`)": {
         "etcdmeta.node.ShardStorage": "Base class of a storage that takes rows",
         "etcdmeta.node.ColumnStorage": "Base class of one that takes Arrow columns",
         "etcdmeta.node.DatabaseNode": "Runs it: write, read, query and delete",

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 
-MOVE_STEPS: Final = '"Move to a new etcd" in `etcdmeta help production`'
+MOVE_STEPS: Final = '"Move to a new etcd" in `etcdmeta help recovery`'
 
 
 class EtcdSplit(NamedTuple):

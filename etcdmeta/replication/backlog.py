@@ -94,5 +94,5 @@ def make_busy_error(node_id: int, why: str) -> NodeBusy:
         f"node {node_id} is busy: {why}",
         value=node_id,
         rule="a node takes only as many writes as it can store in time",
-        remedy="write the points again in a second; if this lasts, see `etcdmeta help stress`",
+        remedy="write the points again in a second; if this lasts, see `etcdmeta help faults`",
     )

@@ -102,7 +102,7 @@ class Part(Generic[P]):
                 return errors.NodeBusy(
                     f"node {send.to.node_id} is too busy to store the points of shard {route.shard.id}",
                     value=send.to.node_id,
-                    remedy="write them again in a second; if this lasts, see `etcdmeta help stress`",
+                    remedy="write them again in a second; if this lasts, see `etcdmeta help faults`",
                 )
         return _not_stored(route, missing[0].node_id, "no answer")
 

@@ -1,7 +1,7 @@
 """A step that an operator should take next, and what the modules ``*_advice`` share.
 
 Everything is calculated from one snapshot. The step that moves the least data comes first: a node that is down is
-started, not replaced. The table of troubles in docs/operating.md has the result for each trouble.
+started, not replaced. The table of troubles in docs/troubleshooting.md has the result for each trouble.
 
 Advice never leads in a circle: of `shard status`, `plan show`, `shard explain` and `node show`, a screen points only to
 later ones. They point to `health` only while the data is not current, and it points to them only while it is.

@@ -16,7 +16,7 @@ from etcdmeta.report.advice import Advice
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.text import to_percent
 
-RELIEVE_BUSY_NODES = Advice("etcdmeta help stress", "says how to relieve busy nodes")
+RELIEVE_BUSY_NODES = Advice("etcdmeta help faults", "says how to relieve busy nodes")
 _MAX_NAMED_DATABASES = 3
 
 

@@ -31,7 +31,7 @@ def describe_alarm(alarm: str) -> str:
 def advise_on_alarms(alarms: Collection[str]) -> list[Advice]:
     steps = [Advice(remark=_WAYS_OUT.get(alarm, "See `etcdctl alarm list`.")) for alarm in alarms]
     if "NOSPACE" in alarms:
-        steps.append(Advice("etcdmeta help operating", 'has the commands, under "A full etcd"'))
+        steps.append(Advice("etcdmeta help faults", 'has the commands, under "A full etcd"'))
     return steps
 
 

@@ -74,7 +74,7 @@ def follow(move, block):
 
 
 def test_the_steps_of_the_manual_lose_no_point(move):
-    page = (ROOT / "etcdmeta" / "docs" / "production.md").read_text()
+    page = (ROOT / "etcdmeta" / "docs" / "recovery.md").read_text()
     first_step, third_step = re.findall(r"```sh\n(.*?)```", page.partition("\n## Move to a new etcd\n")[2], re.DOTALL)
     acknowledged = read_logs(move.logs)
 

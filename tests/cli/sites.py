@@ -33,8 +33,8 @@ from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 TIMEOUT = 60.0
-_MANUAL = page("operating").read_text()
-ALERT_CELLS = {trouble: alert for trouble, alert, _ in find_table(_MANUAL, "## When something is wrong")}
+_MANUAL = page("troubleshooting").read_text()
+ALERT_CELLS = {trouble: alert for trouble, alert, _ in find_table(_MANUAL, "# When something is wrong")}
 """For each trouble, the text of the manual that names its alerts."""
 JOB = "etcdmeta-prod"
 LABELS = {"job": JOB, "instance": "db-1.db.example:9188"}

@@ -261,7 +261,7 @@ def test_etcd_is_full(secure) -> None:
     (reason,) = admin.ok_to_stop(site.store, 1).reasons
     assert "`etcdmeta --cluster prod health`" in reason
 
-    (way_out,) = (block.text for block in read_blocks(page("operating")) if "etcdctl alarm disarm" in block.text)
+    (way_out,) = (block.text for block in read_blocks(page("faults")) if "etcdctl alarm disarm" in block.text)
     site.installed.administer_etcd(way_out)
     site.check_healthy()
     assert site.run("etcdmeta node ok-to-stop 1").code == 0

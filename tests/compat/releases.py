@@ -43,7 +43,7 @@ from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
 from tests.compat.surface import read_surface
 from tests.compat.versions import FIRST, NEWEST, RELEASES, ROOT, SECONDS, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6
-from tests.docs.pages import is_standalone, read_blocks, read_program, read_steps
+from tests.docs.pages import is_standalone, needs_running_cluster, read_blocks, read_program, read_steps
 from tests.docs.reference import NOT_RUN, parse
 from tests.influxdb.fixture_files import FIXTURES
 from tests.sizes import soak
@@ -113,7 +113,7 @@ def test_python_examples(old, etcd, new, monkeypatch):
             for address in re.findall(r"127\.0\.0\.1:[1-9]\d+", block.text):
                 stack.callback((lease := PortLease("127.0.0.1", 1)).release)
                 text = text.replace(address, f"127.0.0.1:{lease.ports[0]}")
-            if block.page.name == "admin.md":  # it is about a cluster that runs
+            if needs_running_cluster(block):
                 stack.enter_context(simulated_copies(stack.enter_context(small_cluster(None, etcd, name))))
             code = compile("\n" * (block.line - 1) + text, str(block.page), "exec")
             exec(code, {"__name__": "server" if is_server else "__main__"})

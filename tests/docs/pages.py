@@ -34,7 +34,7 @@ PAGES = (
 DUCKDB_PAGE = ROOT / "etcdmeta" / "docs" / "duckdb.md"
 SERVER_PAGE = ROOT / "etcdmeta" / "docs" / "server.md"
 LOG_STORE_PAGE = ROOT / "etcdmeta" / "docs" / "shard-server.md"
-ENGINE_TESTS_PAGE = ROOT / "etcdmeta" / "docs" / "engine-tests.md"
+CONTENTS_PAGE = ROOT / "etcdmeta" / "docs" / "contents.md"
 COLUMNS = 80
 """Every screen fits a terminal of this width."""
 
@@ -56,6 +56,12 @@ def read_blocks(page: Path) -> Iterator[Block]:
     text = page.read_text(encoding="utf-8")
     for match in re.finditer(r"^```([^\n]*)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
         yield Block(page, text.count("\n", 0, match.start(2)) + 1, match[1], match[2])
+
+
+def read_blocks_between(page: Path, first_heading: str, next_heading: str) -> list[Block]:
+    lines = page.read_text(encoding="utf-8").splitlines()
+    section = range(lines.index(first_heading), lines.index(next_heading))
+    return [block for block in read_blocks(page) if block.line in section]
 
 
 def find_blocks(language: str) -> list[Block]:
@@ -95,7 +101,13 @@ def load_log_engine() -> type:
 
 def is_standalone(block: Block) -> bool:
     """Whether this Python program ends by itself, and needs neither arguments nor another file."""
-    return not is_own_server(block) and block.page.name not in (LOG_STORE_PAGE.name, ENGINE_TESTS_PAGE.name)
+    belongs_to_log_store = block.page.name == LOG_STORE_PAGE.name or "from engine import" in block.text
+    return not is_own_server(block) and not belongs_to_log_store
+
+
+def needs_running_cluster(block: Block) -> bool:
+    """Whether this Python program administers a cluster that has nodes and shards already."""
+    return "import MetaStore, admin" in block.text
 
 
 def load_program(page: Path) -> dict[str, object]:

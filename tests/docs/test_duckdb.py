@@ -34,7 +34,7 @@ def test_the_page_builds_a_database(follow):
     """In CI, the tests below and tests/nodetest run this program."""
     steps = read_section(DUCKDB_PAGE, "# A database on DuckDB", "## Limits of this example")
     assert steps[-1].text.startswith("etcdmeta node test ")
-    follow([*read_section(TUTORIAL, "### Install", "### Start etcd"), *steps])
+    follow([*read_section(TUTORIAL, "## Install", "## Start etcd"), *steps])
 
 
 @pytest.fixture(scope="module")

@@ -9,10 +9,13 @@ import sys
 import pytest
 
 from etcdmeta.testing import EngineTests
-from tests.docs.pages import ENGINE_TESTS_PAGE, read_blocks, read_log_store
+from tests.docs.pages import ROOT, read_blocks_between, read_log_store
 from tests.rigs.waiting import TIMEOUT
 
-PROGRAM, COMMAND, SUCCESS, FAILURE = (block.text for block in read_blocks(ENGINE_TESTS_PAGE))
+PAGE = ROOT / "etcdmeta" / "docs" / "testing.md"
+PROGRAM, COMMAND, SUCCESS, FAILURE = (
+    block.text for block in read_blocks_between(PAGE, "## Prove an engine", "## Test your node")
+)
 ENGINE = read_log_store()["engine.py"].text
 
 
@@ -43,5 +46,5 @@ def test_a_merge_that_replaces_the_shard_fails_as_the_page_shows(tmp_path):
 
 
 def test_the_page_has_each_test():
-    listed = re.findall(r"^\| `(test_\w+)`", ENGINE_TESTS_PAGE.read_text(), re.MULTILINE)
+    listed = re.findall(r"^\| `(test_\w+)`", PAGE.read_text(), re.MULTILINE)
     assert listed == [name for name in vars(EngineTests) if name.startswith("test_")]

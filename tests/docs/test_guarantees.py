@@ -61,5 +61,5 @@ def test_the_figures_match_the_code() -> None:
     assert set(re.findall(r"at most (\S+) s after its timeout", TEXT)) == {f"{RESOLUTION_GRACE_SECONDS:g}"}
     assert f"valid for {LEDGER_RETENTION_NS // SECOND // DAY_SECONDS} days" in TEXT
     assert f"up to {MAX_BATCH_REQUESTS} calls at a time" in TEXT
-    assert "a day by default" in (ROOT / "etcdmeta" / "docs" / "verification.md").read_text()
+    assert "a day by default" in (ROOT / "etcdmeta" / "docs" / "copies.md").read_text()
     assert DEFAULT_GRACE_SECONDS == DAY_SECONDS

@@ -45,6 +45,7 @@ from tests.docs.pages import (
     find_blocks,
     is_standalone,
     matches,
+    needs_running_cluster,
     normalize,
     read_blocks,
     read_log_store,
@@ -74,7 +75,7 @@ def find_table(text: str, heading: str) -> list[list[str]]:
 @pytest.mark.long
 @pytest.mark.parametrize("block", [block for block in PROGRAMS if is_standalone(block)], ids=lambda block: block.name)
 def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: str, tmp_path, monkeypatch) -> None:
-    if block.page in (page("storage"), page("queries"), page("deleting")):  # its node creates a folder
+    if block.page == page("storage"):  # its node creates a folder
         monkeypatch.chdir(tmp_path)
     text = block.text.replace("localhost:2379", ",".join(etcd_cluster.endpoints))
     text = re.sub('"prod"|"example"', f'"{etcd_prefix}"', text)
@@ -85,7 +86,7 @@ def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: s
             lease = PortLease("127.0.0.1", 1)
             stack.callback(lease.release)
             text = text.replace(address, f"127.0.0.1:{lease.ports[0]}")
-        if block.page == page("admin"):  # it is about a cluster that runs
+        if needs_running_cluster(block):
             stack.enter_context(simulated_copies(stack.enter_context(small_cluster(None, etcd_cluster, etcd_prefix))))
         exec(compile("\n" * (block.line - 1) + text, str(block.page), "exec"), {"__name__": name})
 
@@ -252,11 +253,6 @@ def test_links_lead_to_a_heading() -> None:
             assert anchor in find_anchors(path.parent / name if name else path), f"{path.name}: {name}#{anchor}"
 
 
-def test_the_readme_leads_to_every_page() -> None:
-    text = (ROOT / "README.md").read_text()
-    assert [path for path in PAGES[1:] if f"({path.relative_to(ROOT)})" not in text] == []
-
-
 def test_the_architecture_page_names_what_exists() -> None:
     package = ROOT / "etcdmeta"
     text = (package / "README.md").read_text()
@@ -270,6 +266,13 @@ def test_the_architecture_page_names_what_exists() -> None:
         assert name in defined
     for method in re.findall(r"`[A-Z]\w+\.(\w+)`", text):
         assert f"def {method}(" in code, method
+
+
+def test_the_architecture_page_begins_with_the_part_of_each_package() -> None:
+    package = ROOT / "etcdmeta"
+    opening, _, _ = (package / "README.md").read_text().partition("\n## ")
+    packages = {file.parent.name for file in package.glob("[a-z]*/__init__.py")}
+    assert packages - set(re.findall(r"`(\w+)`", opening)) == set()
 
 
 def test_invariants_and_failure_modes_in_the_code_are_in_the_protocol() -> None:
@@ -303,7 +306,7 @@ def test_named_parts_of_the_library_exist() -> None:
 
 
 def test_exit_codes_match_the_code() -> None:
-    rows = find_table(page("operating").read_text(), "## Exit codes")
+    rows = find_table(page("commands").read_text(), "## Exit codes")
     documented = {int(code): set(re.findall(r"`(\w+)`", names)) for code, _, names in rows}
     without_error = (
         0,
@@ -320,7 +323,7 @@ def test_exit_codes_match_the_code() -> None:
 
 
 def test_settings_match_the_code() -> None:
-    rows = {row[0]: row for row in find_table(page("configuration").read_text(), "# Configuration")}
+    rows = {row[0]: row for row in find_table(page("commands").read_text(), "## Configuration")}
     assert set(rows) == {*(setting.name for setting in CliSettings({"config": "/dev/null"}, {})), "password"}
     for name, (_, flag, variables, _) in rows.items():
         for variable in re.findall(r"`(\w+)`", variables) if name != "password" else ():

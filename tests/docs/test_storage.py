@@ -93,7 +93,7 @@ def test_erased_values_leave_the_files_of_duckdb(storage):
 
 
 def test_erased_values_leave_the_files_of_the_tutorial(tmp_path):
-    storage = make_storage("tutorial.md", "MyStorage", tmp_path)
+    storage = make_storage("database-node.md", "MyStorage", tmp_path)
     storage.merge(1, [*ROWS, SECRET])
     (tmp_path / "1.new").write_text("a secret that a crash has left")
     storage.erase_rows(1, {row.key: row.version for row in (OVERWRITTEN, SECRET)})

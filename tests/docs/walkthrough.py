@@ -10,7 +10,7 @@ from typing import NamedTuple
 import pytest
 
 from etcdmeta.embedded.ports import PortLease, is_free
-from tests.docs.pages import ROOT, matches, normalize, read_blocks
+from tests.docs.pages import ROOT, matches, normalize, read_blocks_between
 from tests.docs.shell import PATIENCE_SECONDS, Shell
 
 TUTORIAL = ROOT / "etcdmeta" / "docs" / "tutorial.md"
@@ -49,12 +49,8 @@ class Step(NamedTuple):
 
 
 def read_section(page, first_heading, next_heading):
-    lines = page.read_text().splitlines()
-    section = range(lines.index(first_heading), lines.index(next_heading))
     steps = []
-    for block in read_blocks(page):
-        if block.line not in section:
-            continue
+    for block in read_blocks_between(page, first_heading, next_heading):
         if block.language == "text":
             steps[-1] = steps[-1]._replace(output=block.text)
         else:

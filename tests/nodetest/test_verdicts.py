@@ -6,10 +6,10 @@ test_mistakes.py has a mistake for each rule.
 import re
 import shutil
 import sys
-from pathlib import Path
 
 import pytest
 
+from etcdmeta.cli.manual import read_topic
 from etcdmeta.nodetest import run_node_test
 from etcdmeta.nodetest.scenarios import SCENARIOS
 from tests.docs.pages import DUCKDB_PAGE, ROOT, read_blocks, read_program
@@ -173,8 +173,8 @@ def test_an_earlier_fault_does_not_hide_a_mistake():
 
 
 def test_the_manual_has_each_rule():
-    _, _, rules = (DOCS / "node-test.md").read_text().partition("\n## The rules\n")
+    _, _, rules = read_topic("node-test").partition("\n## The rules for a node\n")
     listed = re.findall(r"^\| `([a-z-]+)` \|", rules, re.MULTILINE)
     assert listed == [scenario.name for scenario in SCENARIOS]
     for scenario in SCENARIOS:
-        assert f"## {scenario.heading}\n" in Path(DOCS, f"{scenario.page}.md").read_text()
+        assert f"## {scenario.heading}\n" in read_topic(scenario.page)

@@ -21,7 +21,9 @@ from tests.report.reported_sizes import report_sizes
 from tests.store.worlds import wait_until
 
 Serve = Callable[..., Agent]
-DOCUMENTED = re.findall(r"^\| `(/api/\S+)` \| (?:`(.*)`)?", (ROOT / "etcdmeta/docs/page.md").read_text(), re.MULTILINE)
+DOCUMENTED = re.findall(
+    r"^\| `(/api/\S+)` \| (?:`(.*)`)?", (ROOT / "etcdmeta/docs/monitoring.md").read_text(), re.MULTILINE
+)
 """Each path, and the command that prints the same items, if there is one."""
 
 

@@ -40,7 +40,8 @@ PASSWORDS = {
 }
 """Those of etcd's users, and those of the database's. etcd's root has only a certificate."""
 _PRINT_ROLES = "etcdmeta cluster init --print-roles --cluster prod"
-_BLOCKS = [block.text for block in read_blocks(ROOT / "etcdmeta" / "docs" / "production.md")]
+_PAGES = [ROOT / "etcdmeta" / "docs" / name for name in ("production.md", "backups.md")]
+_BLOCKS = [block.text for page in _PAGES for block in read_blocks(page)]
 
 
 def find_block(words: str) -> str:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 import shutil
+import textwrap
 from collections.abc import Iterator
-from importlib import resources
 from typing import Annotated
 
 import typer
@@ -13,6 +13,7 @@ import typer
 from etcdmeta.api.offered import find_offered
 from etcdmeta.api.overview import TITLE, format_overview
 from etcdmeta.api.reference import format_reference
+from etcdmeta.cli import manual
 from etcdmeta.cli.runtime.app import PROGRAM, make_root_command, single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_via_pager
@@ -28,6 +29,7 @@ _TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
 _LINK = re.compile(r"\[(?P<text>[^]]+)\]\((?P<file>[\w./-]+\.md)?(?:#(?P<anchor>[^)]+))?\)")
 _REPOSITORY_ROOT = "../../"
 _CELL_PADDING = 3
+_LIST_WIDTH = 80
 
 
 def _complete_topic(ctx: typer.Context) -> list[str]:
@@ -35,7 +37,7 @@ def _complete_topic(ctx: typer.Context) -> list[str]:
     root = make_root_command()
     match ctx.params.get("topic") or ():
         case []:
-            return sorted({"api", *dict(_read_pages()), *root.list_commands(ctx)})
+            return sorted({"api", *manual.list_topics(), *root.list_commands(ctx)})
         case [group]:
             return list(getattr(root.get_command(ctx, group), "commands", ()))
     return []
@@ -54,20 +56,16 @@ def help_(
     ] = None,
 ) -> None:
     """Show a page of the manual, or the help of a command. Without TOPIC, list the pages."""
-    pages = dict(_read_pages())
     if not topic:
-        width = max(map(len, pages))
-        lines = [f"  {name:{width}}  {text.splitlines()[0].removeprefix('# ')}" for name, text in pages.items()]
-        lines.append(f"  {'api':{width}}  {TITLE}")
-        session.output.print_lines([f"Usage: {PROGRAM} help TOPIC", "", *sorted(lines)])
+        session.output.print_lines(list(_list_topics()))
     elif topic[0] == "api":
         lines = _format_api(".".join(topic[1:]), session)
         session.output.flags = {}
         print_via_pager(session, lines)
-    elif len(topic) == 1 and topic[0] in pages:
-        text = pages[topic[0]]
+    elif len(topic) == 1 and topic[0] in manual.list_topics():
         session.output.flags = {}  # the examples of the manual are not meant for the user's cluster
-        print_via_pager(session, _render(text, session) if session.output.is_terminal else text.splitlines())
+        lines = _render(topic[0], session) if session.output.is_terminal else manual.read_topic(topic[0]).splitlines()
+        print_via_pager(session, lines)
     else:
         # Click prints the help of the command, or says which commands there are.
         make_root_command().main([*topic, "--help"], prog_name=PROGRAM, standalone_mode=False, obj=session)
@@ -85,15 +83,23 @@ def _format_api(name: str, session: CliSession) -> list[str]:
         return [*format_overview(), "", *format_reference(offered, width=width)]
 
 
-def _read_pages() -> Iterator[tuple[str, str]]:
-    for file in sorted(resources.files("etcdmeta").joinpath("docs").iterdir(), key=lambda file: file.name):
-        name, _, suffix = file.name.rpartition(".")
-        if suffix == "md":
-            yield name, file.read_text(encoding="utf-8")
+def _list_topics() -> Iterator[str]:
+    """The pages that the package has, in the groups and the order of the contents, and then the other topics."""
+    width = max(map(len, manual.read_pages()))
+    yield f"Usage: {PROGRAM} help TOPIC"
+    for heading, entries in manual.read_contents().items():
+        shipped = [entry for entry in entries if not entry.file.startswith(_REPOSITORY_ROOT)]
+        if shipped:
+            yield from ("", f"{heading}:")
+            yield from (f"  {entry.file.removesuffix('.md'):{width}}  {entry.summary}" for entry in shipped)
+    yield f"  {'api':{width}}  {TITLE}"
+    sections = ", ".join(topic for topic, place in manual.OTHER_TOPICS.items() if place.heading)
+    yield from ("", "Sections of these pages:")
+    yield from textwrap.wrap(sections, _LIST_WIDTH, initial_indent="  ", subsequent_indent="  ", break_on_hyphens=False)
 
 
-def _render(text: str, session: CliSession) -> list[str]:
-    """The lines of a page, fitted to the terminal. Code stays as it is, so that it can be pasted."""
+def _render(topic: str, session: CliSession) -> list[str]:
+    """The lines of a topic, fitted to the terminal. Code stays as it is, so that it can be pasted."""
     from rich.console import Console
     from rich.markdown import Markdown
     from rich.theme import Theme
@@ -102,11 +108,11 @@ def _render(text: str, session: CliSession) -> list[str]:
     console = Console(theme=theme, no_color=not session.output.colour, force_terminal=True)
     console.width = min(console.width, MAX_WIDTH)
     lines: list[str] = []
-    for number, part in enumerate(_CODE_FENCE.split(text)):
+    for number, part in enumerate(_CODE_FENCE.split(manual.read_topic(topic))):
         if number % 2:
             lines += ["", *(session.output.render_options().paint(line, GREEN) for line in part.splitlines())]
         elif part.strip():
-            prose = _LINK.sub(_spell_out_link, part)
+            prose = _LINK.sub(lambda link: _spell_out_link(link, topic), part)
             prose = _TABLE.sub(lambda table: _fit_table(table[0], console.width), prose)
             with console.capture() as captured:
                 console.print(Markdown(prose, hyperlinks=False))
@@ -114,22 +120,22 @@ def _render(text: str, session: CliSession) -> list[str]:
     return lines[1:]
 
 
-def _spell_out_link(link: re.Match[str]) -> str:
-    """A terminal cannot follow a link, so say where another page is found. A link within the page keeps its text."""
-    text, file = link["text"], link["file"]
-    if _is_title_of(link["anchor"], text):  # Without quotes, it would read as a part of the sentence.
+def _spell_out_link(link: re.Match[str], shown_topic: str) -> str:
+    """A terminal cannot follow a link, so say where its target is found. A link within the topic keeps its text."""
+    text, file, anchor = link["text"], link["file"], link["anchor"]
+    if _is_title_of(anchor, text):  # Without quotes, it would read as a part of the sentence.
         text = f'"{text}"'
-    if file is None:
+    if file is None and anchor in manual.list_anchors(shown_topic):
         return text
-    if file.startswith(_REPOSITORY_ROOT):
+    if file and file.startswith(_REPOSITORY_ROOT):
         return f"{text} (`{file.removeprefix(_REPOSITORY_ROOT)}` in the repository)"
-    return f"{text} (`{PROGRAM} help {file.removesuffix('.md')}`)"
+    page = file.removesuffix(".md") if file else manual.locate(shown_topic).page
+    return f"{text} (`{PROGRAM} help {manual.find_topic(page, anchor)}`)"
 
 
 def _is_title_of(anchor: str | None, text: str) -> bool:
     """Whether the text is the title of the section with this anchor. A title begins with a capital letter."""
-    as_anchor = re.sub(r"[^\w -]", "", text.lower()).replace(" ", "-")
-    return text[0].isupper() and as_anchor == anchor
+    return text[0].isupper() and manual.to_anchor(text) == anchor
 
 
 def _fit_table(table: str, width: int) -> str:

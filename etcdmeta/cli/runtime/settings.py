@@ -1,7 +1,7 @@
 """The settings of the command line, where each value comes from, and the configuration file.
 
 The first source that has a value is used: flag, ``ETCDMETA_*``, ``ETCDCTL_*``, configuration file, default. If
-``etcdctl`` works in a shell, etcdmeta therefore works there, too. etcdmeta/docs/configuration.md has an example of the
+``etcdctl`` works in a shell, etcdmeta therefore works there, too. ``etcdmeta help configuration`` has an example of the
 file.
 """
 

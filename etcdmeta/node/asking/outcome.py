@@ -75,7 +75,7 @@ class Outcome:
         if self.has_stored_rows and isinstance(self.stopped_by, NodeBusy | WaitTimedOut):
             error.remedy = (
                 "write them again in a second; if that fails too, split the write by time into parts that each have "
-                "fewer points and a shorter span, and see `etcdmeta help stress`"
+                "fewer points and a shorter span, and see `etcdmeta help faults`"
             )
         return error
 

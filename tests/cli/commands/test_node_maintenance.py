@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from etcdmeta import MetaStore, admin, errors
+from etcdmeta.cli.manual import read_topic
 from etcdmeta.demo.census import count_points
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.demo.writer import Writer
@@ -19,7 +20,6 @@ from etcdmeta.services.stuck import find_stuck_copies
 from etcdmeta.testing.stores import serve_agent
 from tests.alerts.promtool import assert_alerts
 from tests.cli.sites import TIMEOUT, _age_does_not_matter, miss_writes, site  # noqa: F401
-from tests.docs.test_pages import page
 from tests.late import late_watch
 from tests.sizes import soak
 from tests.store.worlds import wait_until
@@ -186,7 +186,7 @@ def test_absence_alone_raises_no_alert_until_the_period_ends(site):
 def test_rolling_restart_of_the_manual(etcd_cluster, etcd_store, etcd_cli, tmp_path):
     """Under writes, and with an automatic repair that has no delay."""
     store = etcd_store
-    loop = re.search(r"for node in \$nodes; do\n(.*?)\n *done", page("maintenance").read_text(), re.DOTALL)[1]
+    loop = re.search(r"for node in \$nodes; do\n(.*?)\n *done", read_topic("maintenance"), re.DOTALL)[1]
     repair = ServiceRunner(store, [RepairService(interval=0.05, delay=0)], holder="test")
 
     def owners():
@@ -239,7 +239,7 @@ def test_rolling_restart_of_the_manual(etcd_cluster, etcd_store, etcd_cli, tmp_p
 
 @pytest.mark.parametrize("step", ["list", "ok-to-stop", "start-maintenance", "restart", "end-maintenance"])
 def test_the_rolling_restart_of_the_manual_fails_with_its_first_failing_step(step):
-    script = re.search(r"```sh\n(.*?)```", page("maintenance").read_text(), re.DOTALL)[1]
+    script = re.search(r"```sh\n(.*?)```", read_topic("maintenance"), re.DOTALL)[1]
     programs = f"""
         run() {{ echo "$1" >&2; [ "$1" != {step} ] || return 4; echo 1 2; }}
         etcdmeta() {{ run "$2"; }}

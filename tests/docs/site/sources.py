@@ -4,13 +4,13 @@ import re
 import shutil
 from pathlib import Path
 
-from tests.docs.pages import PAGES, README, ROOT
+from etcdmeta.cli.manual import read_contents
+from tests.docs.pages import CONTENTS_PAGE, PAGES, README, ROOT
 from tests.docs.site.api_pages import API_INDEX, write_api_pages
 
 _LINKED_FILE = re.compile(r"\]\(([^):#]+)[^):]*\)")
 _HTML_ANCHOR = re.compile(r'^<a id="(\w+)"></a>', re.MULTILINE)
 _TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
-_CONTENTS_LINE = re.compile(r"^- \*\*(?P<caption>[\w ]+):\*\* (?P<links>.*)", re.MULTILINE)
 
 
 def write_sources(folder: Path) -> None:
@@ -25,7 +25,7 @@ def write_sources(folder: Path) -> None:
         if page.name == "glossary.md":
             text = _TABLE.sub(_add_index_entries, text)
         if page == README:
-            (folder / "index.md").write_text(text + _format_navigation(text), encoding="utf-8")
+            (folder / "index.md").write_text(text + _format_navigation(), encoding="utf-8")
         else:
             _make_place(folder, page).write_text(text, encoding="utf-8")
     write_api_pages(folder)
@@ -45,11 +45,13 @@ def _make_place(folder: Path, file: Path) -> Path:
     return place
 
 
-def _format_navigation(readme: str) -> str:
-    """The side bar has the groups and the order of the README's list of pages."""
-    contents = readme.partition("\n## Documentation\n")[2]
-    groups = {line["caption"]: _LINKED_FILE.findall(line["links"]) for line in _CONTENTS_LINE.finditer(contents)}
-    groups["Look up"].insert(0, API_INDEX)
+def _format_navigation() -> str:
+    """The side bar has the groups and the order of the contents."""
+    groups = {
+        caption: [str((CONTENTS_PAGE.parent / entry.file).resolve().relative_to(ROOT)) for entry in entries]
+        for caption, entries in read_contents().items()
+    }
+    groups["Reference"][:0] = [str(CONTENTS_PAGE.relative_to(ROOT)), API_INDEX]
     lines = []
     for caption, pages in groups.items():
         lines += ["", "```{toctree}", f":caption: {caption}", ":hidden:", "", *pages, "```"]
