@@ -1203,7 +1203,7 @@ class PolicyView:
         return serving | {group_id for start, _, group_id in self._table.truncated if start > time}
 
     def identify_gap(self, time: int) -> Hashable:
-        """A value that is equal for two times without a group if no group, and no end of a window, lies between them.
+        """A value that is equal for two times without a group if no group, and no end of a slot, lies between them.
 
         Raises `InvalidTime`.
         """

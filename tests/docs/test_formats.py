@@ -121,6 +121,7 @@ def test_the_storage_reads_the_examples_of_its_list_and_its_journal(tmp_path):
     (tmp_path / "files.list").write_text(find_example("etcdmeta parquet 3"))
     listed = read_list(tmp_path, 7).listed
     assert (listed.next_number, len(listed.loose), [len(block.files) for block in listed.blocks]) == (16, 1, [2])
+    assert [file.gaps for file in listed.loose] == ["1-7200"]
 
     (tmp_path / "files.journal").write_text(find_example("remove 00000013"))
     changed = read_list(tmp_path, 7).listed

@@ -158,7 +158,7 @@ class ColumnStorage(BaseStorage):
     The columns are ``time``, ``series``, ``field``, ``version`` and ``value``, as in a `Row`, and the boolean
     ``checked``, which the storage must return unchanged.
 
-    Its rows have no checksums. So it must check each block that it reads, and raise `ShardDamaged` for a changed one.
+    Its rows have no checksums. So it must check each chunk that it reads, and raise `ShardDamaged` for a changed one.
     """
 
     files_hold_rows: bool = True
@@ -214,7 +214,7 @@ class ColumnStorage(BaseStorage):
         raise NotImplementedError
 
     def recover(self, shard_id: int) -> Iterable[pa.RecordBatch] | None:  # noqa: ARG002 - overrides use it
-        """Return all intact blocks of a damaged shard, in any order.
+        """Return all intact chunks of a damaged shard, in any order.
 
         A salvage then keeps only these, and other nodes get them, too. By default this returns None, and the node uses
         what `scan` can reach. The iteration may continue in another thread, and after other calls for the shard.
