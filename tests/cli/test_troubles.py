@@ -1,4 +1,4 @@
-"""Each row of the table of troubles in the operating page, from the trouble to a healthy cluster.
+"""Each row of the table of troubles in troubleshooting.md, from the trouble to a healthy cluster.
 
 They run on the secured etcd of the production guide, and compare `health`, `check`, the page and the alerts.
 Those with `any_site` do that only with ``--soak``, and otherwise check the screens on an open etcd.
