@@ -92,6 +92,16 @@ def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: s
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("on_etcd", [False, True], ids=["local", "etcd"])
+def test_the_examples_of_a_store_print_what_the_page_says(on_etcd: bool, etcd_cluster, etcd_prefix, capsys) -> None:
+    blocks = list(read_blocks(page("embedding")))
+    for program, output in zip(blocks[::2], blocks[1::2], strict=True):
+        address = f'"{",".join(etcd_cluster.endpoints)}", cluster="{etcd_prefix}-{program.line}", timeout=60'
+        exec(program.text.replace('"local://"', address) if on_etcd else program.text, {})
+        assert capsys.readouterr().out == output.text, program.name
+
+
+@pytest.mark.long
 @pytest.mark.timeout(600)  # without mypy's cache, it checks the whole package
 def test_python_examples_pass_the_type_checker(tmp_path: Path) -> None:
     files, names = [], {block: name for name, block in read_log_store().items()}

@@ -101,6 +101,11 @@ def test_a_link_names_the_shortest_topic_that_has_its_target(topic, shown):
     assert shown in show_on_terminal(topic)
 
 
+@pytest.mark.parametrize(("topic", "is_unknown"), [("builder", True), ("shard", False), ("shard nothing", False)])
+def test_an_unknown_topic_leads_to_the_list_of_pages(topic, is_unknown):
+    assert ("`etcdmeta help` lists its pages" in show_on_terminal(topic)) is is_unknown
+
+
 def test_each_topic_that_a_message_or_an_alert_names_exists():
     files = [*(ROOT / "etcdmeta").rglob("*.py"), ROOT / "scripts" / "alerts.yml"]
     named = {topic for file in files for topic in re.findall(r"etcdmeta help ([a-z-]+)", file.read_text())}

@@ -17,6 +17,7 @@ from etcdmeta.cli import manual
 from etcdmeta.cli.runtime.app import PROGRAM, make_root_command, single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_via_pager
+from etcdmeta.cli.tree import COMMANDS
 from etcdmeta.report.listing import GREEN
 
 app = single_command()
@@ -57,7 +58,7 @@ def help_(
 ) -> None:
     """Show a page of the manual, or the help of a command. Without TOPIC, list the pages."""
     if not topic:
-        session.output.print_lines(list(_list_topics()))
+        print_via_pager(session, _list_topics())
     elif topic[0] == "api":
         lines = _format_api(".".join(topic[1:]), session)
         session.output.flags = {}
@@ -67,6 +68,8 @@ def help_(
         lines = _render(topic[0], session) if session.output.is_terminal else manual.read_topic(topic[0]).splitlines()
         print_via_pager(session, lines)
     else:
+        if topic[0] not in {command.name for command in COMMANDS}:
+            session.note(f"the manual has no such page; `{PROGRAM} help` lists its pages")
         # Click prints the help of the command, or says which commands there are.
         make_root_command().main([*topic, "--help"], prog_name=PROGRAM, standalone_mode=False, obj=session)
 
