@@ -23,7 +23,7 @@ app = single_command()
 
 _NEXT_COMMANDS = {
     "demo --keep": "keep this cluster, to try commands",
-    "help tutorial": "run a cluster yourself, then build a node",
+    "help tutorial": "run a cluster yourself",
     "help production": "set up a real cluster",
 }
 _NEXT_COMMANDS_WITH_CLUSTER = {
