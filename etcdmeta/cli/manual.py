@@ -27,7 +27,7 @@ OTHER_TOPICS: Final = {
     "influxql": Place("influxdb", "InfluxQL"),
     "input": Place("commands", "Input and output"),
     "jobs": Place("library", "Jobs"),
-    "last-night": Place("troubleshooting", "What happened last night"),
+    "last-night": Place("monitoring", "The history and the logs"),
     "maintenance": Place("operating", "Planned maintenance"),
     "node-test": Place("testing", "Test your node"),
     "page": Place("monitoring", "The status page"),

@@ -70,12 +70,12 @@ CAUSES = {
     "Too few nodes for the replication factor": Cause("more replicas than there are nodes", "too few nodes"),
     "etcd has no majority": Cause("etcd has no", "etcd has no majority"),
     "etcd is full": Cause("etcd is full", "etcd is full"),
-    "A copy is lost or has failed": Cause("1 shard with a failed copy", "failed: n"),
+    "An owner has failed, or a shard has too few owners": Cause("1 shard with a failed copy", "failed: n"),
     "The last complete copy is gone": Cause("1 shard unavailable", "node down: n1"),
     "All owners of a shard have failed": Cause("1 shard unavailable", "failed: n1, n2"),
     "A shard has lost its last owner": Cause("1 shard unavailable", "no owners"),
     "Two drains overlap, and no node is free": Cause("plan 1 is blocked", "plan 1 is blocked"),
-    "Nobody can copy": Cause("1 shard with a copy that makes no progress", "no progress"),
+    "A plan waits, because no node can copy": Cause("1 shard with a copy that makes no progress", "no progress"),
 }
 
 
@@ -197,7 +197,7 @@ QUOTES = {
         shard_explain=[],
         node_show=[],
     ),
-    "A copy is lost or has failed": Quotes(
+    "An owner has failed, or a shard has too few owners": Quotes(
         shard_status=["failed"],
         health=["DEGRADED", "with a failed copy"],
         shard_explain=["failed"],
@@ -227,7 +227,7 @@ QUOTES = {
         shard_explain=["takes no shards"],
         node_show=["moves all shards off this node"],
     ),
-    "Nobody can copy": Quotes(
+    "A plan waits, because no node can copy": Quotes(
         shard_status=["it cannot continue"],
         health=["DEGRADED", "makes no progress"],
         shard_explain=["Start the agent"],

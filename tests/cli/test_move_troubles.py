@@ -99,7 +99,7 @@ def test_nobody_can_copy(any_site: OperatedSite, give_up: bool, monkeypatch: pyt
     any_site.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2), TIMEOUT)
     snapshot = any_site.store.snapshot()
     assert "n2 reports no progress" in describe_stalled_copy(snapshot, snapshot.plan_moves(1), time.time_ns() + HOUR)[0]
-    shown = any_site.follow(any_site.check_row("Nobody can copy", node=2), "plan show")
+    shown = any_site.follow(any_site.check_row("A plan waits, because no node can copy", node=2), "plan show")
     if give_up:
         any_site.follow(shown, "plan abort")
     else:

@@ -293,7 +293,7 @@ def test_ok_names_the_databases_that_nobody_checks(site: OperatedSite) -> None:
 def test_lost_copy(any_site: OperatedSite) -> None:
     node, _ = any_site.create(nodes=2)
     any_site.store.fail_owner(1, node, "checksum error")
-    status = any_site.check_row("A copy is lost or has failed", node=node)
+    status = any_site.check_row("An owner has failed, or a shard has too few owners", node=node)
     any_site.follow(any_site.follow(status, "shard explain"), "shard repair")
     any_site.check_healthy()
 

@@ -9,6 +9,7 @@ import os
 import re
 import shlex
 import socket
+import subprocess
 from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from threading import Thread
@@ -49,6 +50,19 @@ def run_database(machine):
 def start_agent(machine):
     machine.start()
     wait_until(lambda: ask_node(machine.page, "/ready", timeout=SECONDS).status == 200, "the agent is ready", SECONDS)
+
+
+def test_the_unit_of_etcd_starts_it_with_all_flags_of_the_guide(tmp_path, etcd_binaries):
+    def run(script):
+        return subprocess.check_output(["sh", "-ec", script.replace("/etc/etcd", str(tmp_path))], text=True)
+
+    steps = "".join(map(find_block, ("--peer-cert-file", "--auto-compaction-mode", "--initial-cluster")))
+    run(steps)
+    command = re.search("ExecStart=(.*)", find_block("etcd.service"))[1].replace("$$", "$")  # as systemd does
+    passed = run(command.replace("/usr/local/bin/etcd", "echo")).replace(str(tmp_path), "/etc/etcd")
+    assert passed.split() == re.findall(r"--\S+", steps)
+    # etcd refuses an unknown flag before it prints its version.
+    assert run(command.replace("/usr/local/bin/etcd", f"{etcd_binaries.etcd} --version")).startswith("etcd Version")
 
 
 @pytest.mark.long

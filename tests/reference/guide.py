@@ -181,7 +181,8 @@ class InstalledSite:
 
     def install_etcd(self, factory: ClusterFactory, members: int, **options: Any) -> None:
         """Starts etcd with the guide's flags, and creates its users."""
-        flags = find_block("--peer-cert-file") + find_block("--auto-compaction-mode")
+        steps = find_block("--peer-cert-file") + find_block("--auto-compaction-mode")
+        flags = " ".join(line for line in steps.splitlines() if line.startswith("--"))
         flags = flags.replace("/etc/etcd", str(self.authority))
         flags += " --bcrypt-cost=4"  # with the default, each sign-in costs as much as the rest of a command
         # The guide's flags come later and win, so only etcdctl and the health check use the certificate of root.

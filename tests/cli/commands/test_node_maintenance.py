@@ -3,6 +3,7 @@
 import re
 import shlex
 import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -248,3 +249,23 @@ def test_the_rolling_restart_of_the_manual_fails_with_its_first_failing_step(ste
     done = subprocess.run(["bash", "-c", programs + script], capture_output=True, text=True, check=False)
     steps = done.stderr.split()
     assert (done.returncode, steps[-1], steps.count(step)) == (4, step, 1)
+
+
+def test_the_rolling_restart_of_the_manual_leaves_the_options_of_the_shell_alone():
+    """With `set -e` left on, the next degraded `shard status` would end the operator's shell."""
+    script = re.search(r"```sh\n(.*?)```", read_topic("maintenance"), re.DOTALL)[1]
+    pasted = f"etcdmeta() {{ :; }}\n{script}false\necho still here"
+    assert subprocess.run(["bash", "-c", pasted], capture_output=True, text=True, check=False).stdout == "still here\n"
+
+
+def test_the_restart_node_of_the_manual_reaches_the_machine_of_the_node(etcd_store, etcd_cli):
+    node = etcd_store.add_node("db-1.db.example:8088")
+    shown = etcd_cli("node", "show", str(node.id), "-o", "json").out
+    script = re.search(r"```sh\n(#!/bin/sh.*?)```", read_topic("maintenance"), re.DOTALL)[1]
+    programs = f"""
+        etcdmeta() {{ [ "$*" = "node show {node.id} -o json" ] && cat; }}
+        python3() {{ {shlex.quote(sys.executable)} "$@"; }}
+        ssh() {{ echo "$@"; }}
+    """
+    printed = subprocess.check_output(["sh", "-c", programs + script, "sh", str(node.id)], input=shown, text=True)
+    assert printed == "db-1.db.example systemctl restart etcdmeta-agent\n"
