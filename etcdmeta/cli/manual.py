@@ -47,7 +47,7 @@ class Entry(NamedTuple):
 
 
 _ENTRY = re.compile(r"^\| \[[^]]+\]\((?P<file>[^)]+)\) \| (?P<summary>.+) \|$", re.MULTILINE)
-_CODE_OR_HEADING = re.compile(r"^```(?s:.*?)^```$|^(?P<signs>#+) (?P<title>.+)", re.MULTILINE)
+_CODE_OR_HEADING = re.compile(r"^```(?s:.*?)^```$|^#+ (?P<title>.+)", re.MULTILINE)
 """Code is matched too, so that a comment in it is not taken for a heading."""
 
 

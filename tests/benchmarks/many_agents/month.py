@@ -27,7 +27,7 @@ from tests.benchmarks.measure import Result
 
 _MONTH_SECONDS = 30 * 24 * 3600
 _KEPT_REVISIONS = 50_000
-"""The longer history that "Compact etcd" in docs/production.md offers."""
+"""The longer history that "etcd's space" in docs/faults.md offers."""
 _COMPACTION_INTERVAL_SECONDS = 300
 """Of etcd's ``--auto-compaction-mode=revision``."""
 _GROWTH_BEFORE_PRUNING = 1.2
