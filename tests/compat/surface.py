@@ -22,6 +22,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorP
 
 import etcdmeta
 from etcdmeta import errors
+from etcdmeta.cli.manual import list_topics
 from etcdmeta.embedded import Cluster
 from tests.compat.python_surface import describe_python, find_python_breaks
 from tests.compat.versions import SURFACES, Version
@@ -73,11 +74,7 @@ def _choices(parameter):
 
 
 def describe_pages():
-    pages = [page.stem for page in SOURCE.glob("etcdmeta/docs/*.md")]
-    if (SOURCE / "etcdmeta" / "api").is_dir():
-        pages.append("api")
-    if pages:
-        yield "help pages", sorted(pages)
+    yield "help pages", sorted(["api", *list_topics()])
 
 
 def describe_settings():

@@ -7,9 +7,10 @@ import io
 import pytest
 
 from etcdmeta.cli.main import run
+from etcdmeta.cli.manual import list_topics
 from etcdmeta.cli.runtime.session import CliSession
 from tests.compat.surface import describe_commands, read_surface
-from tests.compat.versions import RELEASES, ROOT
+from tests.compat.versions import RELEASES
 
 
 def show_help(topic):
@@ -29,5 +30,5 @@ def test_every_page_of_a_release_is_still_shown():
 def test_no_page_has_the_name_of_another_topic():
     """A page hides the command of that name, and ``api`` hides both."""
     commands = {key.split()[1] for key, _ in describe_commands()}
-    topics = ["api", *commands, *(page.stem for page in ROOT.glob("etcdmeta/docs/*.md"))]
+    topics = ["api", *commands, *list_topics()]
     assert {topic for topic in topics if topics.count(topic) > 1} == set()
