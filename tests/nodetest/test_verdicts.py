@@ -133,7 +133,7 @@ def test_a_rule_that_does_not_fit_the_node_is_named_with_the_reason(kind, status
 
 @pytest.fixture
 def node_in_memory(tmp_path):
-    [program] = [block.text for block in read_blocks(DOCS / "storage.md") if "class MyStorage" in block.text]
+    [program] = [block.text for block in read_blocks(DOCS / "storage.md") if "main(MyStorage)" in block.text]
     (tmp_path / "my_node.py").write_text(program)
     return [*SCRIPT, str(tmp_path / "my_node.py"), *EMBEDDED]
 
