@@ -84,11 +84,10 @@ def _measure_watch(scale: Scale) -> Iterator[Result]:
     setting = f"{streams} streams, {_RATE} changes/s"
     for name, measured in pairs.items():
         what = f"change → in every `Watch` stream of one agent, {name} ÷ direct etcd watch"
-        yield ratio(10, what, setting, measured[1:], unit="ms", goal=None)
+        yield ratio(what, setting, measured[1:], unit="ms")
     per_stream = (held - idle) / streams
-    yield Result(10, "memory of the agent per stream", setting, Spread.of([per_stream / 1024]), "KiB", 32)
-    yield Result(10, "watchers on etcd, with all streams and with none", setting,
-                 Spread.of([float(after)]), "", float(before))  # fmt: skip
+    yield Result("memory of the agent per stream", setting, Spread.of([per_stream / 1024]), "KiB")
+    yield Result("watchers that the streams add on etcd", setting, Spread.of([after - before]), "")
 
 
 def _make_pair(ours: list[float], baseline: list[float], percentile: int) -> Pair:
@@ -261,7 +260,7 @@ def _measure_join(scale: Scale) -> Iterator[Result]:
             baseline = _send_at_once(endpoint, recorded, Keyspace(name), nodes)
             pairs.append(Pair(1e3 * ours, 1e3 * baseline))
     what = f"{nodes} nodes that join at the same moment through one agent ÷ {nodes} raw transactions"
-    yield ratio(11, what, "1 member", pairs[1:], unit="ms", goal=None)
+    yield ratio(what, "1 member", pairs[1:], unit="ms")
 
 
 def _join_at_once(address: str, cluster: str, nodes: int) -> float:
@@ -350,7 +349,7 @@ def _measure_fetch(scale: Scale) -> Iterator[Result]:
 
             pairs = [alternate(read, fetch, 1) for _ in range(scale.rounds + 1)]
             what = "Fetch of a complete snapshot ÷ raw list of the same records"
-            yield ratio(12, what, f"{scale.groups:,} groups, pages of 10,000", pairs[1:], unit="ms", goal=None)
+            yield ratio(what, f"{scale.groups:,} groups, pages of 10,000", pairs[1:], unit="ms")
             yield from _measure_wake_up(scale, endpoint, keyspace, stub)
 
 
@@ -382,4 +381,4 @@ def _measure_wake_up(scale: Scale, endpoint: str, keyspace: Keyspace, stub: Any)
                     baseline += direct.until({revision: moment})
             rounds.append(Pair(1e3 * statistics.median(ours), 1e3 * statistics.median(baseline)))
     what = "time until a waiting Fetch returns a change ÷ raw watch event"
-    yield ratio(13, what, "1 member", rounds[1:], unit="ms", goal=None)
+    yield ratio(what, "1 member", rounds[1:], unit="ms")

@@ -45,7 +45,7 @@ def run(scale: Scale) -> Iterator[Result]:
         with Cluster(members=members, unsafe_no_fsync=True) as cluster:
             pairs = _measure_rounds(list(cluster.endpoints), groups, moves, scale)
         what = f"steps of a plan that the applier commits ÷ raw transactions by {THREADS} threads"
-        yield ratio(15, what, setting, pairs, unit="/s", goal=0.5, at_least=True)
+        yield ratio(what, setting, pairs, unit="/s")
 
 
 def _measure_rounds(endpoints: list[str], groups: int, moves: int, scale: Scale) -> list[Pair]:

@@ -40,4 +40,4 @@ def run(scale: Scale) -> Iterator[Result]:
         seconds(baseline)
         pairs = [Pair(1e3 * ours(), 1e3 * seconds(baseline)) for _ in range(scale.rounds)]
     what = f"cold start with {scale.groups:,} groups of 3 owners ÷ reading the same range raw, same pages"
-    yield ratio(4, what, f"1 member, pages of {PAGE:,}", pairs, unit="ms", goal=1.3)
+    yield ratio(what, f"1 member, pages of {PAGE:,}", pairs, unit="ms")

@@ -43,14 +43,14 @@ class StatusToggle:
 
 
 def run(scale: Scale) -> Iterator[Result]:
-    for members, rate_goal in ((1, 0.8), (3, 0.9)):
+    for members in (1, 3):
         setting = f"{members} member{'s' if members > 1 else ''}, {min(_GROUPS, scale.groups):,} groups"
         with (
             Cluster(members=members, unsafe_no_fsync=True) as cluster,
             _open_clients(list(cluster.endpoints), min(_GROUPS, scale.groups)) as (store, commands, member, watch),
         ):
             yield _measure_single(scale, setting, StatusToggle(store, 1), commands[0], member, watch)
-            yield _measure_threads(scale, setting, store, commands, member, rate_goal)
+            yield _measure_threads(scale, setting, store, commands, member)
 
 
 @contextmanager
@@ -101,11 +101,11 @@ def _measure_single(
     rounds = [alternate(baseline, ours, scale.operations, block=_BLOCK) for _ in range(scale.rounds)]
     pairs = [Pair(1e3 * pair.ours, 1e3 * pair.baseline) for pair in rounds]
     what = "one command, p50, until the store's cache has it ÷ raw transaction and raw watch event"
-    return ratio(1, what, setting, pairs, unit="ms", goal=None)
+    return ratio(what, setting, pairs, unit="ms")
 
 
 def _measure_threads(
-    scale: Scale, setting: str, store: MetaStore, commands: list[RawCommand], member: RawMember, goal: float
+    scale: Scale, setting: str, store: MetaStore, commands: list[RawCommand], member: RawMember
 ) -> Result:
     each = max(2, scale.operations // 4)
     toggles = [StatusToggle(store, group_id) for group_id in range(1, THREADS + 1)]
@@ -119,7 +119,7 @@ def _measure_threads(
     alternate(baseline, ours, 1)
     pairs = [alternate(baseline, ours, 1) for _ in range(scale.rounds)]
     what = f"{THREADS} threads of independent commands ÷ raw transactions by {THREADS} threads"
-    return ratio(2, what, setting, pairs, unit="/s", goal=goal, at_least=True)
+    return ratio(what, setting, pairs, unit="/s")
 
 
 def raw_rate(commands: list[RawCommand], member: RawMember, each: int) -> float:

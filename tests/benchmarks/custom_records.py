@@ -21,7 +21,6 @@ from tests.benchmarks.dataset import start_of
 from tests.benchmarks.measure import Pair, Result, Scale, alternate, ratio
 from tests.benchmarks.processes import pid_of, read_cpu_seconds
 
-ROW = 76
 _RECORDS = 10_000
 _BATCH = 50
 _TIMEOUT = 60.0
@@ -53,7 +52,7 @@ def run(scale: Scale) -> Iterator[Result]:
         for name, commit in _COMMITS.items():
             rounds = [range(n * scale.operations, (n + 1) * scale.operations) for n in range(scale.rounds + 1)]
             _warm_up, *pairs = (_measure_commits(full, empty, commit, numbers) for numbers in rounds)
-            yield ratio(ROW, f"a node's CPU for {name} ÷ without records", setting, pairs, unit="µs", goal=1.2)
+            yield ratio(f"a node's CPU for {name} ÷ without records", setting, pairs, unit="µs")
         yield from _measure_reads(full.store.snapshot(), setting, scale)
 
 
@@ -85,11 +84,11 @@ def _measure_reads(snapshot: Snapshot, setting: str, scale: Scale) -> Iterator[R
         return lambda: timeit.timeit(read, number=100) / 100 * 1e6
 
     database = timed(lambda: snapshot.database("metrics").record)
-    for name, read, goal in (
-        ("a record of the cluster", lambda: snapshot.record("default"), 1.0),
-        ("a record of a database", lambda: snapshot.record("tenant/7", "metrics"), 1.0),
-        ("its value", lambda: snapshot.record("tenant/7", "metrics").value, None),
-        ("its model", lambda: snapshot.record("tenant/7", "metrics").parse(Limits), None),
+    for name, read in (
+        ("a record of the cluster", lambda: snapshot.record("default")),
+        ("a record of a database", lambda: snapshot.record("tenant/7", "metrics")),
+        ("its value", lambda: snapshot.record("tenant/7", "metrics").value),
+        ("its model", lambda: snapshot.record("tenant/7", "metrics").parse(Limits)),
     ):
         pairs = [alternate(database, timed(read), scale.operations) for _ in range(scale.rounds)]
-        yield ratio(ROW, f"reading {name} ÷ reading a database", setting, pairs, unit="µs", goal=goal)
+        yield ratio(f"reading {name} ÷ reading a database", setting, pairs, unit="µs")

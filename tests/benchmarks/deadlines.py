@@ -20,13 +20,10 @@ from etcdmeta.testing import Proxy
 from etcdmeta.testing.stores import serve_agent
 from tests.benchmarks.measure import Pair, ratio, seconds
 
-ROW = 70
 COMMAND_TIMEOUT = 1.0
 PROMISED_EXTRA_SECONDS = 2.0
-"""As in the manual. It is not imported, so that a larger value in the store misses the goal."""
+"""As in the manual. It is not imported, so that a larger value in the store shows as a ratio above 1."""
 SETUP_TIMEOUT = 120.0
-GOAL = 1.05
-"""Leaves the callers 0.15 s to wake up one after the other, and to build their errors."""
 FAULTS = {"silence": Proxy.pause, "lost answers": Proxy.drop_answers, "reset connections": Proxy.cut}
 
 
@@ -44,7 +41,7 @@ def run(scale):
                 for situation, future in running.items():
                     pairs[situation].append(future.result())
     for (link, fault), rounds in pairs.items():
-        yield ratio(ROW, "slowest command ÷ its timeout plus 2 s", f"{link}: {fault}", rounds, unit="s", goal=GOAL)
+        yield ratio("slowest command ÷ its timeout plus 2 s", f"{link}: {fault}", rounds, unit="s")
 
 
 def measure_round(store, proxy, start_fault):

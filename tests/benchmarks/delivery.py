@@ -81,10 +81,10 @@ def run(scale: Scale) -> Iterator[Result]:
                 reader.join(_TIMEOUT)
     setting = f"1 member, {groups:,} groups"
     measured = rounds[1:]
-    what = "change of another client → visible relevant in `snapshot()`, p50 ÷ raw watch delivery"
-    yield ratio(3, what, setting, [Pair(r["snapshot"], r["raw"]) for r in measured], unit="ms", goal=1.3)
+    what = "change of another client → visible in `snapshot()`, p50 ÷ raw watch delivery"
+    yield ratio(what, setting, [Pair(r["snapshot"], r["raw"]) for r in measured], unit="ms")
     what = "… → visible to another thread that waits in `changes()`"
-    yield ratio(3, what, setting, [Pair(r["changes"], r["raw"]) for r in measured], unit="ms", goal=None)
+    yield ratio(what, setting, [Pair(r["changes"], r["raw"]) for r in measured], unit="ms")
 
 
 class _ArrivalTimes:

@@ -1,6 +1,6 @@
 """Importing a file of InfluxDB: reading and checking it, writing the records, and waiting until the store has them.
 
-An import runs once in a cluster's life, so the goal is a number of seconds instead of a ratio.
+An import runs once in a cluster's life, so the result is a number of seconds instead of a ratio.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def run(scale: Scale) -> Iterator[Result]:
     with Cluster(1, unsafe_no_fsync=True) as cluster:
         times = [_import(cluster, f"c{number}", content) for number in range(max(1, scale.rounds // 2))]
     setting = f"1 member, {scale.groups:,} groups of 3 owners"
-    yield Result(13, "importing InfluxDB's file", setting, Spread.of(times), "s", goal=10)
+    yield Result("importing InfluxDB's file", setting, Spread.of(times), "s")
 
 
 def _import(cluster: Cluster, name: str, content: bytes) -> float:

@@ -48,9 +48,9 @@ def run(scale: Scale) -> Iterator[Result]:
             alternate(lambda: seconds(baseline), lambda: seconds(ours), 1)  # noqa: B023
             for _ in range(scale.rounds)
         ]
-        yield ratio(11, what, setting, pairs, unit="s", goal=None)
+        yield ratio(what, setting, pairs, unit="s")
     what = "peak memory (RSS) of reading InfluxDB's file for an import ÷ its size"
-    yield Result(11, what, setting, Spread.of([_measure_peak_memory(content) / len(content)]), "×")
+    yield Result(what, setting, Spread.of([_measure_peak_memory(content) / len(content)]), "×")
 
 
 def _export(metadata: ClusterMetadata) -> bytes:

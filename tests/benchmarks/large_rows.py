@@ -11,7 +11,6 @@ from etcdmeta.embedded import Cluster
 from tests.benchmarks.measure import Pair, ratio
 from tests.benchmarks.processes import read_peak_megabytes
 
-ROW = 36
 MAX_STRINGS = 2000
 STRING_BYTES = 64_000
 STRINGS_PER_WRITE = 10
@@ -28,7 +27,7 @@ def run(scale):
             baseline = verify_move_and_read(store, nodes, "short", strings, "x")
             ours = verify_move_and_read(store, nodes, "long", strings, "x" * STRING_BYTES)
     what, setting = "peak memory with large strings ÷ with short ones", f"{strings:,} strings of 64 KB, 1 round"
-    yield ratio(ROW, what, setting, [Pair(ours, baseline)], unit="MB", goal=1.5)
+    yield ratio(what, setting, [Pair(ours, baseline)], unit="MB")
 
 
 def verify_move_and_read(store, nodes, database, strings, text):

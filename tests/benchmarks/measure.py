@@ -36,59 +36,37 @@ class Spread:
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """The measurements of one round, etcdmeta's and the baseline's, in the same unit."""
+    """The measurements of one round, etcdmeta's and the baseline's, in the same unit.
+
+    ``baseline`` is None if its program is not installed.
+    """
 
     ours: float
-    baseline: float
+    baseline: float | None
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """A row of the table. Without a ``goal`` it is only informative; with ``at_least`` higher values are better.
+    """A row of the table. ``ours`` and ``baseline`` are the two values of a ratio, as text.
 
-    ``row`` is the number of the goal. ``ours`` and ``baseline`` are the two values of the ratio, as text.
     ``measured`` is None if the baseline is not available.
     """
 
-    row: int
     what: str
     setting: str
     measured: Spread | None
     unit: str
-    goal: float | None = None
-    at_least: bool = False
     ours: str = ""
     baseline: str = ""
 
-    @property
-    def goal_reached(self) -> bool | None:
-        if self.goal is None or self.measured is None:
-            return None
-        return self.measured.median >= self.goal if self.at_least else self.measured.median <= self.goal
 
-
-def ratio(
-    row: int,
-    what: str,
-    setting: str,
-    pairs: Sequence[Pair],
-    *,
-    unit: str,
-    goal: float | None,
-    at_least: bool = False,
-) -> Result:
+def ratio(what: str, setting: str, pairs: Sequence[Pair], *, unit: str) -> Result:
     """Divides etcdmeta's measurement of each round by the baseline's. ``unit`` is the unit of both."""
-    return Result(
-        row,
-        what,
-        setting,
-        Spread.of([pair.ours / pair.baseline for pair in pairs]),
-        "×",
-        goal,
-        at_least,
-        format_amount(statistics.median([pair.ours for pair in pairs]), unit),
-        format_amount(statistics.median([pair.baseline for pair in pairs]), unit),
-    )
+    ours = format_amount(statistics.median(pair.ours for pair in pairs), unit)
+    if any(pair.baseline is None for pair in pairs):
+        return Result(what, setting, None, "×", ours)
+    baseline = format_amount(statistics.median(pair.baseline for pair in pairs), unit)
+    return Result(what, setting, Spread.of([pair.ours / pair.baseline for pair in pairs]), "×", ours, baseline)
 
 
 def format_amount(value: float, unit: str) -> str:

@@ -37,14 +37,12 @@ def run(scale: Scale) -> Iterator[Result]:
             weights.append((large["rss"] - empty["rss"]) / scale.groups)
             pauses.append(Pair(large["pause"], empty["pause"]))
     held = f"1 member, {scale.groups:,} groups of 3 owners held"
-    yield Result(7, "memory per group of 3 owners, held (RSS)", held, Spread.of(weights), "B", 1024.0)
+    yield Result("memory per group of 3 owners, held (RSS)", held, Spread.of(weights), "B")
     what = "longest pause by the garbage collector, forced full collections"
     whole = Spread.of([pair.ours for pair in pauses])
-    yield Result(
-        8, what, held, whole, "ms", 10.0, baseline=f"{median(pair.baseline for pair in pauses):.3g} ms with 1 group"
-    )
+    yield Result(what, held, whole, "ms", baseline=f"{median(pair.baseline for pair in pauses):.3g} ms with 1 group")
     part = Spread.of([pair.ours - pair.baseline for pair in pauses])
-    yield Result(8, "… the part caused by the groups: without the pause with 1 group", held, part, "ms", None)
+    yield Result("… the part caused by the groups: without the pause with 1 group", held, part, "ms")
 
 
 def _run_child(endpoints: list[str], cluster: str, groups: int) -> dict[str, float]:

@@ -27,7 +27,7 @@ def run(scale: Scale) -> Iterator[Result]:
         for case, (zones, weights) in _CASES.items():
             with _cluster(etcd, FEW, zones, weights) as small, _cluster(etcd, many, zones, weights) as large:
                 pairs = [alternate(small, large, _GROUPS_PER_ROUND) for _ in range(scale.rounds)]
-            yield ratio(50, f"a new group with {many} nodes ÷ with {FEW}", f"CPU; {case}", pairs, unit="ms", goal=33.0)
+            yield ratio(f"a new group with {many} nodes ÷ with {FEW}", f"CPU; {case}", pairs, unit="ms")
 
 
 @contextmanager

@@ -53,7 +53,7 @@ def run(scale: Scale) -> Iterator[Result]:
             for _ in range(max(1, scale.rounds // 2))
         ]
         setting = f"no etcd; {NODES} nodes, {scale.groups:,} shards, {moves[0]:,} and {moves[1]:,} moves"
-        yield ratio(47, f"planning a {case.what} with three selectors ÷ without", setting, pairs, unit="ms", goal=1.5)
+        yield ratio(f"planning a {case.what} with three selectors ÷ without", setting, pairs, unit="ms")
 
 
 def make_snapshot(shards: int, case: _Case, *, with_selectors: bool) -> Snapshot:

@@ -20,7 +20,6 @@ from tests.benchmarks.load import START, Answer, Clients, Target
 from tests.benchmarks.measure import Result, Spread
 from tests.benchmarks.processes import read_megabytes
 
-ROW_OF_LOAD, ROW_OF_DEAD_OWNER = 34, 35
 NODES = 3
 MAX_LINES = 1000
 WAITING_CLIENTS = 12
@@ -75,8 +74,8 @@ async def measure(store, nodes, scale):
         for name, signal in {"SIGSTOP": ReferenceNode.pause, "SIGKILL": ReferenceNode.kill}.items():
             for setting, rate in {"idle": 0, "twice the load": 2 * capacity}.items():
                 seconds = await bench.time_mark(signal, rate)
-                what, goal = f"from {name} until the owner is marked", DEFAULT_SEND_TIMEOUT_SECONDS + 1
-                results.append(Result(ROW_OF_DEAD_OWNER, what, setting, Spread.of([seconds]), "s", goal))
+                what = f"from {name} until the owner is marked"
+                results.append(Result(what, setting, Spread.of([seconds]), "s"))
         return results
 
 
@@ -93,7 +92,7 @@ class Bench:
         return shard
 
     def count_marks(self):
-        """Counts lines in the logs. If their words change, this finds none, but `time_mark` then misses its goal."""
+        """Counts lines in the logs. If their words change, this finds none, but `time_mark` then shows that."""
         return sum(node.log.read_text().count("must catch up at") for node in self._nodes)
 
     # --- Loads
@@ -213,8 +212,8 @@ def do_all_owners_serve(snapshot):
 
 
 def report_steps(steps, capacity, marks):
-    def result(what, setting, value, unit, goal=None, **more):
-        return Result(ROW_OF_LOAD, what, setting, Spread.of([value]), unit, goal, **more)
+    def result(what, setting, value, unit, **more):
+        return Result(what, setting, Spread.of([value]), unit, **more)
 
     peak = max(capacity, *(step.steady_rate for step in steps.values()))
     yield result("points per second that the nodes can take", f"{WAITING_CLIENTS} waiting clients", capacity, "")
@@ -222,18 +221,17 @@ def report_steps(steps, capacity, marks):
         setting = f"{factor} × the load: {step.offered_rate:,.0f} /s"
         is_overload = factor > 1
         rates = {"ours": f"{step.steady_rate:,.0f} /s", "baseline": f"{peak:,.0f} /s"}
-        goal = 0.9 if is_overload else None
-        yield result("acknowledged points ÷ peak", setting, step.steady_rate / peak, "×", goal, at_least=True, **rates)
+        yield result("acknowledged points ÷ peak", setting, step.steady_rate / peak, "×", **rates)
         if latencies := [answer.seconds for answer in step.answers if answer.is_acknowledged]:
             yield result("median latency of acknowledged writes", setting, statistics.median(latencies), "s")
         yield result("peak memory of the largest node", setting, step.peak_memory, "MB")
         if is_overload:
-            yield result("from the end of the load until latency is normal", setting, step.seconds_to_normal, "s", 10)
+            yield result("from the end of the load until latency is normal", setting, step.seconds_to_normal, "s")
     twice, four_times = steps[2], steps[4]
-    yield result("peak memory", "4 × ÷ 2 × the load", four_times.peak_memory / twice.peak_memory, "×", 1.25)
+    yield result("peak memory", "4 × ÷ 2 × the load", four_times.peak_memory / twice.peak_memory, "×")
     growth = four_times.late_memory / four_times.early_memory
-    yield result("peak memory", "4 × the load: second ÷ first half of the steady part", growth, "×", 1.1)
-    yield result("marks", "all loads", marks, "", 0)
+    yield result("peak memory", "4 × the load: second ÷ first half of the steady part", growth, "×")
+    yield result("marks", "all loads", marks, "")
     failed = [answer for step in steps.values() for answer in step.answers if not answer.is_acknowledged]
     improper = sum(not answer.is_proper_refusal for answer in failed)
-    yield result("failures other than 503 with Retry-After", f"all loads; {len(failed):,} failed", improper, "", 0)
+    yield result("failures other than 503 with Retry-After", f"all loads; {len(failed):,} failed", improper, "")

@@ -53,9 +53,9 @@ def run(scale: Scale) -> Iterator[Result]:
             pairs.append(Pair(duration, 1e3 * seconds(lambda: read_once(snapshot))))  # noqa: B023
             scans.append(Pair(duration, 1e3 * seconds(lambda: scan_once(snapshot))))  # noqa: B023
         slowest = max(slowest, scans, key=lambda found: sum(pair.ours for pair in found))
-        yield ratio(14, f"planning a {what} ÷ reading the snapshot once", setting, pairs, unit="ms", goal=5.0)
+        yield ratio(f"planning a {what} ÷ reading the snapshot once", setting, pairs, unit="ms")
     what = "… the slowest of these ÷ a scan of who owns what, without making models"
-    yield ratio(14, what, f"no etcd; {NODES} nodes, {scale.groups:,} groups", slowest, unit="ms", goal=None)
+    yield ratio(what, f"no etcd; {NODES} nodes, {scale.groups:,} groups", slowest, unit="ms")
 
 
 def _cases(groups: int) -> Iterator[tuple[str, Snapshot, Planner]]:

@@ -14,7 +14,7 @@ from etcdmeta.embedded.binaries import find_binaries
 from tests.benchmarks.measure import Result, Scale
 
 _NOT_MEASURED = "not measured"
-_HEAD = ("what", "where", "measured (min–max of rounds)", "etcdmeta", "baseline", "goal", "reached")
+_HEAD = ("what", "where", "measured (min–max of rounds)", "etcdmeta", "baseline")
 
 
 def machine() -> dict[str, str]:
@@ -46,7 +46,7 @@ def as_json(results: Sequence[Result], scale: Scale) -> dict[str, object]:
     return {
         "machine": machine(),
         "scale": asdict(scale),
-        "results": [{**asdict(result), "goal_reached": result.goal_reached} for result in results],
+        "results": [asdict(result) for result in results],
     }
 
 
@@ -63,18 +63,13 @@ def as_markdown(results: Sequence[Result], scale: Scale) -> str:
 def as_line(result: Result) -> str:
     """For the progress of a run."""
     measured = _NOT_MEASURED if result.measured is None else _number(result.measured.median, result.unit)
-    details = {"etcdmeta": result.ours, "baseline": result.baseline, "goal": _goal(result)}
+    details = {"etcdmeta": result.ours, "baseline": result.baseline}
     parts = [measured, *(f"{name} {text}" for name, text in details.items() if text)]
     return f"{result.what} [{result.setting}]: {'; '.join(parts)}"
 
 
 def _row(result: Result) -> tuple[str, ...]:
-    reached = {True: "yes", False: "**no**", None: "—"}[result.goal_reached]
-    return result.what, result.setting, _measured(result), result.ours, result.baseline, _goal(result), reached
-
-
-def _goal(result: Result) -> str:
-    return "" if result.goal is None else f"{'≥' if result.at_least else '≤'} {_number(result.goal, result.unit)}"
+    return result.what, result.setting, _measured(result), result.ours, result.baseline
 
 
 def _measured(result: Result) -> str:

@@ -18,7 +18,6 @@ from etcdmeta.model.routing import MAX_REMEMBERED_SERIES, AnySeries
 from tests.benchmarks.dataset import DATABASE, FIRST, snapshot_of
 from tests.benchmarks.measure import Pair, Result, Scale, Spread, alternate, ratio, seconds
 
-ROW = 40
 BATCH = 5000
 FEW_SERIES = 10_000
 SERIES_PER_GROUP = 10
@@ -92,13 +91,13 @@ def run(scale: Scale) -> Iterator[Result]:
     # A round is a whole turn, so that it has the series that the table remembers and those that it does not.
     pairs = [compare(many, few, batches=-(-size // BATCH)) for _ in range(scale.rounds)]
     what = f"routing a point among many series in turn ÷ among {FEW_SERIES:,}"
-    yield ratio(ROW, what, f"{size:,} series of 10 tags", pairs, unit="µs", goal=4)
+    yield ratio(what, f"{size:,} series of 10 tags", pairs, unit="µs")
     del many
     for name, bring in {"key, as bytes": series_key, "key, as str": _key_as_text, "hash": point_hash}.items():
         fleet = Fleet(size, bring)
         pairs = [compare(fleet, few, batches=scale.operations // 20 + 1) for _ in range(scale.rounds)]
         what = f"routing a point that brings its {name} ÷ one of {FEW_SERIES:,} known series"
-        yield ratio(ROW, what, f"{size:,} series of 10 tags", pairs, unit="µs", goal=1)
+        yield ratio(what, f"{size:,} series of 10 tags", pairs, unit="µs")
     yield from memory(size)
 
 
@@ -126,9 +125,9 @@ def memory(size: int) -> Iterator[Result]:
     finally:
         tracemalloc.stop()
     setting = f"{size:,} series of 10 tags"
-    yield Result(ROW, "peak memory of routing", setting, Spread.of([at_the_end / 1e6]), "MB")
+    yield Result("peak memory of routing", setting, Spread.of([at_the_end / 1e6]), "MB")
     what = "peak memory of routing ÷ that when the table of hashes has just filled"
-    yield ratio(ROW, what, setting, [Pair(at_the_end / 1e6, when_full / 1e6)], unit="MB", goal=1.01)
+    yield ratio(what, setting, [Pair(at_the_end / 1e6, when_full / 1e6)], unit="MB")
 
 
 def known_series(scale: Scale) -> Result:
@@ -151,4 +150,4 @@ def known_series(scale: Scale) -> Result:
         for _ in range(scale.rounds)
     ]
     what = "routing points of known series ÷ hashing them"
-    return ratio(6, what, "5,000 series of 3 tags", pairs, unit="million/s", goal=None)
+    return ratio(what, "5,000 series of 3 tags", pairs, unit="million/s")

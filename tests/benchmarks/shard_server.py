@@ -1,4 +1,4 @@
-"""What a `ShardServer` adds to the manual's log store: memory during a copy, and CPU time for writes.
+"""What a `ShardServer` adds to the manual's log store: CPU time for writes and queries, and the costs of a copy.
 
 Each node is a process that runs this module. It takes requests on stdin, and has no front for HTTP.
 """
@@ -24,12 +24,13 @@ from tests.benchmarks.measure import Pair, Result, Spread, format_amount, format
 from tests.benchmarks.processes import read_cpu_seconds
 from tests.docs.pages import ROOT, load_log_engine
 
-MEMORY_ROW, CPU_ROW = 98, 99
 START = 1_795_392_000 * 10**9
 LINE_BYTES = 200
 BYTES_PER_GROUP = 10_000
 """The full scale has 1 GB."""
 REPLICAS = 2
+QUERIED_ENTRIES = 1000
+BARE_SHARD = 1
 TIMEOUT = 1800
 
 
@@ -61,17 +62,21 @@ def run_copy(scale):
         assert store.snapshot().shard(shard.id).owner(target.id).serves
         peaks = {role: node.read_megabytes("VmHWM") for role, node in nodes.items()}
         assert source.ask("count", shard.id) == target.ask("count", shard.id)
-        setting = f"{file.stat().st_size / 1e6:,.0f} MB in {seconds:.0f} s, 1 round"
+        bare_seconds = source.ask("copy_bare", shard.id)
+        setting = f"{file.stat().st_size / 1e6:,.0f} MB, 1 round"
+    what = "the time of a copy ÷ `export` and `merge` of bare engines in one thread"
+    yield ratio(what, setting, [Pair(seconds, bare_seconds)], unit="s")
     for role in nodes:
         added = Spread.of([peaks[role] - before[role]])
         ours, baseline = format_amount(peaks[role], "MB"), format_amount(before[role], "MB")
-        yield Result(
-            MEMORY_ROW, f"memory that a copy adds at its {role}", setting, added, "MB", 100, False, ours, baseline
-        )
+        yield Result(f"memory that a copy adds at its {role}", setting, added, "MB", ours, baseline)
 
 
-def run_writes(scale):
-    """The baseline is one call of a bare engine for each write and each replica. Neither side counts making entries."""
+def run_requests(scale):
+    """The baseline is one call of a bare engine for each query, and for each write and replica.
+
+    Neither side counts making entries.
+    """
     loads = [Load(1, 1, scale.operations), Load(1, 64, 8 * scale.operations), Load(1000, 1, scale.operations // 4)]
     with start_cluster() as (store, make_node):
         nodes = [make_node().start() for _ in range(3)]
@@ -86,12 +91,22 @@ def run_writes(scale):
             coordinator.ask(method, load)
             return (read_cpu_seconds(*pids) - before) / load.writes * 1000
 
+        def measure_queries(method):
+            before = read_cpu_seconds(*pids)
+            coordinator.ask(method, scale.operations)
+            return (read_cpu_seconds(*pids) - before) / scale.operations * 1000
+
+        coordinator.ask("store_for_queries", QUERIED_ENTRIES)
+        measure_queries("query")
+        pairs = [Pair(measure_queries("query"), measure_queries("query_bare")) for _ in range(scale.rounds)]
+        setting = f"{QUERIED_ENTRIES:,} entries in an answer, {format_rounds(scale.rounds)}"
+        yield ratio("CPU time of three servers for a query ÷ of a bare engine", setting, pairs, unit="ms")
         for load in loads:
             measure("write", load)
             pairs = [Pair(measure("write", load), measure("write_bare", load)) for _ in range(scale.rounds)]
             setting = f"{load.entries:,} in a write, {load.writers} at a time, {format_rounds(scale.rounds)}"
             what = "CPU time of three servers for a write of entries ÷ of two bare engines"
-            yield ratio(CPU_ROW, what, setting, pairs, unit="ms", goal=None)
+            yield ratio(what, setting, pairs, unit="ms")
         assert all(owner.serves and not owner.attempt for owner in store.read_consistent().shard(shard.id).owners)
 
 
@@ -148,8 +163,11 @@ class Program:
     def __init__(self, server, engine):
         self._server, self._engine = server, engine
         self._bare_engines = [type(engine)(engine.folder.with_name(f"bare-{number}")) for number in range(REPLICAS)]
+        for bare in self._bare_engines:
+            bare.create(BARE_SHARD)
         self._times = count(START)
         self._prepared = []
+        self._answer = b""
 
     async def prepare(self, load):
         def make_entry():
@@ -171,10 +189,36 @@ class Program:
     async def write_bare(self, _load):
         writes, self._prepared = self._prepared, []
         for engine in self._bare_engines:
-            if engine.size(1) is None:
-                engine.create(1)
             for entries in writes:
-                engine.store(1, entries)
+                engine.store(BARE_SHARD, entries)
+
+    async def store_for_queries(self, entries):
+        """Call it before any other write, so that the entries have the first times."""
+        await self.prepare(Load(entries, writers=1, writes=1))
+        (stored,), self._prepared = self._prepared, []
+        await self._server.write("logs", "", stored, timeout=TIMEOUT)
+        self._bare_engines[0].store(BARE_SHARD, stored)
+        self._answer = self._ask_bare_engine()
+        assert len(json.loads(self._answer)) == entries
+
+    async def query(self, repetitions):
+        for _ in range(repetitions):
+            answers = await self._server.query("logs", "", START, START + QUERIED_ENTRIES, b"")
+            assert answers == [self._answer]
+
+    async def query_bare(self, repetitions):
+        for _ in range(repetitions):
+            assert self._ask_bare_engine() == self._answer
+
+    def _ask_bare_engine(self):
+        return self._bare_engines[0].answer(BARE_SHARD, START, START + QUERIED_ENTRIES, b"")
+
+    async def copy_bare(self, shard_id):
+        """Returns the seconds."""
+        began = time.monotonic()
+        for part in self._engine.export(shard_id):
+            self._bare_engines[0].merge(BARE_SHARD, part)
+        return time.monotonic() - began
 
     async def count(self, shard_id):
         return sum(len(json.loads(part)) for part in self._engine.export(shard_id))

@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -32,36 +32,32 @@ from tests.benchmarks.dataset import FIRST, HOUR, put_all
 from tests.benchmarks.many_agents.layout import encode_random_sizes
 from tests.benchmarks.measure import Pair, Result, Scale, Spread, ratio
 
-_ROW, _ROW_OF_SCATTERED, _ROW_OF_SIZES = 31, 45, 56
 _SMALL, _NODES, DATABASES, _SHARDS_PER_GROUP = 100, 30, 10, 10
 _REPLICAS = 3
-_GOALS_UP_TO = 100_000
 _TIMEOUT = 300
-_CASES = (
-    # arguments, on a terminal, goal for the ratio, goal in MB
-    ("health", False, None, None),
-    ("shard status --health unavailable", False, 2.5, 120),
-    ("shard status", True, 2.5, 120),
-    ("shard status", False, 4, 150),
-    ("shard status -o json", False, 10, 150),
-    ("node show 7", False, 2.5, 120),
-)
-_SCATTERED_CASES = (
-    # arguments, on a terminal, goal for the ratio
-    ("shard status", True, 1.5),
-    ("shard status", False, 1.5),
-    ("shard status -o json", False, None),
-    ("health", False, None),
-    ("node show 7", False, None),
-)
-_SIZE_CASES = (
-    # arguments, on a terminal, goal for the ratio, goal in MB
-    ("shard status", True, 1.3, 120),
-    ("shard status --sort size", True, 1.3, None),
-    ("shard status", False, 1.3, 150),
-    ("shard status -o json", False, 1.3, 150),
-    ("db list", False, 1.3, 120),
-    ("node list", False, 1.3, 120),
+_MAX_ROUNDS = 3
+
+
+class Screen(NamedTuple):
+    arguments: str
+    terminal: bool = False
+
+    def __str__(self) -> str:
+        return f"`{self.arguments}` {'on a terminal' if self.terminal else 'into a pipe'}"
+
+
+_ON_TERMINAL = Screen("shard status", terminal=True)
+_INTO_PIPE = Screen("shard status")
+_AS_JSON = Screen("shard status -o json")
+_OTHER_SCREENS = _AS_JSON, Screen("health"), Screen("shard status --health unavailable"), Screen("node show 7")
+_SCATTERED_SCREENS = _ON_TERMINAL, _INTO_PIPE, _AS_JSON, Screen("health"), Screen("node show 7")
+_SIZED_SCREENS = (
+    _ON_TERMINAL,
+    Screen("shard status --sort size", terminal=True),
+    _INTO_PIPE,
+    _AS_JSON,
+    Screen("db list"),
+    Screen("node list"),
 )
 # The peak that wait4 reports includes the memory of the parent.
 _COMMAND = """
@@ -77,77 +73,74 @@ class Cost(NamedTuple):
     megabytes: float
 
 
-def run(scale: Scale) -> Iterator[Result]:
-    """``scale.groups`` is the number of shards here."""
-    shards, rounds = scale.groups, scale.rounds
+def run_status(scale: Scale) -> Iterator[Result]:
+    """``scale.groups`` is the number of shards here. A second cluster has ten times as many."""
     with Cluster(members=1, unsafe_no_fsync=True) as etcd:
-        for down in (False, True) if _SMALL < shards <= _GOALS_UP_TO else (True,):
-            clusters = [LargeCluster(etcd.endpoints[0], size, down) for size in sorted({_SMALL, shards})]
+        sizes = scale.groups, 10 * scale.groups
+        clusters = {shards: LargeCluster(etcd.endpoints[0], shards, down=True) for shards in {_SMALL, *sizes}}
+        for shards, screen in itertools.product(sizes, (_ON_TERMINAL, _INTO_PIPE)):
+            rounds = range(min(scale.rounds, _MAX_ROUNDS))
+            costs = [(clusters[shards].run(screen), clusters[_SMALL].run(screen)) for _ in rounds]
+            yield from _report(str(screen), f"with {_SMALL} shards", f"{shards:,} shards, n7 down", costs)
+
+
+def run(scale: Scale) -> Iterator[Result]:
+    shards, rounds, baseline = scale.groups, scale.rounds, f"with {_SMALL} shards"
+    with Cluster(members=1, unsafe_no_fsync=True) as etcd:
+        for down in (False, True) if shards > _SMALL else (True,):
+            clusters = {size: LargeCluster(etcd.endpoints[0], size, down) for size in {_SMALL, shards}}
+            small, large = clusters[_SMALL], clusters[shards]
             setting = f"{shards:,} shards" + ", n7 down" * down
-            for arguments, terminal, *goals in _CASES if shards > _SMALL else _CASES[2:3]:  # one for the smoke test
-                costs = [[cluster.run(arguments, terminal) for cluster in clusters] for _ in range(rounds)]
-                what = f"`{arguments}` {'on a terminal' if terminal else 'into a pipe'}"
-                yield from _report(what, setting, costs, *(goals if shards <= _GOALS_UP_TO else ()))
-            first, *later = zip(*(cluster.ask_agent(rounds) for cluster in clusters), strict=True)
-            goal, *goals = (1, 3, 200) if shards <= _GOALS_UP_TO else (None,)
-            yield Result(_ROW, "first `/api/v1/summary`", setting, Spread.of([first[-1].seconds]), "s", goal)
-            yield from _report("`/api/v1/summary` after a commit", setting, later, *goals)
-        small, entries = clusters[0], min(50_000, shards // 2)
-        empty = [small.run("shard explain 1").seconds for _ in range(rounds)]
+            for screen in _OTHER_SCREENS if shards > _SMALL else _OTHER_SCREENS[:1]:  # one for the smoke test
+                costs = [(large.run(screen), small.run(screen)) for _ in range(rounds)]
+                yield from _report(str(screen), baseline, setting, costs)
+            summaries = {size: cluster.ask_agent(rounds) for size, cluster in clusters.items()}
+            (first, _), *later = zip(summaries[shards], summaries[_SMALL], strict=True)
+            yield Result("first `/api/v1/summary`", setting, Spread.of([first.seconds]), "s")
+            yield from _report("`/api/v1/summary` after a commit", baseline, setting, later)
+        explain, entries = Screen("shard explain 1"), min(50_000, shards // 2)
+        empty = [small.run(explain).seconds for _ in range(rounds)]
         small.fill_ledger(entries)
-        pairs = [Pair(small.run("shard explain 1").seconds, seconds) for seconds in empty]
-        yield ratio(_ROW, "`shard explain` ÷ the same, empty ledger", f"{entries:,} entries", pairs, unit="s", goal=2)
+        pairs = [Pair(small.run(explain).seconds, seconds) for seconds in empty]
+        yield ratio("`shard explain` ÷ the same, empty ledger", f"{entries:,} entries", pairs, unit="s")
 
 
 def run_scattered(scale: Scale) -> Iterator[Result]:
     """The baseline here is the same number of shards, placed in turn."""
-    shards, rounds = scale.groups, min(scale.rounds, 3)
+    shards, rounds, baseline = scale.groups, min(scale.rounds, _MAX_ROUNDS), "with owners in turn"
     with Cluster(members=1, unsafe_no_fsync=True) as etcd:
         for down in (False, True) if shards > _SMALL else (True,):
             scattered = LargeCluster(etcd.endpoints[0], shards, down, scattered=True)
             in_turn = LargeCluster(etcd.endpoints[0], shards, down)
-            setting = f"{shards:,} shards" + ", n7 down" * down
-            for arguments, terminal, goal in _SCATTERED_CASES if down and shards > _SMALL else _SCATTERED_CASES[:1]:
-                pairs = [
-                    Pair(scattered.run(arguments, terminal).seconds, in_turn.run(arguments, terminal).seconds)
-                    for _ in range(rounds)
-                ]
-                what = f"`{arguments}` {'on a terminal' if terminal else 'into a pipe'}, owners scattered ÷ in turn"
-                yield ratio(_ROW_OF_SCATTERED, what, setting, pairs, unit="s", goal=goal)
+            setting = f"{shards:,} shards with scattered owners" + ", n7 down" * down
+            for screen in _SCATTERED_SCREENS if down and shards > _SMALL else _SCATTERED_SCREENS[:1]:
+                costs = [(scattered.run(screen), in_turn.run(screen)) for _ in range(rounds)]
+                yield from _report(str(screen), baseline, setting, costs)
         if shards > _SMALL:
-            costs = zip(scattered.ask_agent(rounds), in_turn.ask_agent(rounds), strict=True)
-            _, *pairs = (Pair(ours.seconds, baseline.seconds) for ours, baseline in costs)
-            what = "`/api/v1/summary` after a commit, owners scattered ÷ in turn"
-            yield ratio(_ROW_OF_SCATTERED, what, setting, pairs, unit="s", goal=None)
+            _, *costs = zip(scattered.ask_agent(rounds), in_turn.ask_agent(rounds), strict=True)
+            yield from _report("`/api/v1/summary` after a commit", baseline, setting, costs)
 
 
 def run_sizes(scale: Scale) -> Iterator[Result]:
     """The baseline here is the same cluster, whose nodes report no sizes."""
-    shards, rounds = scale.groups, min(scale.rounds, 3)
+    shards, rounds, baseline = scale.groups, min(scale.rounds, _MAX_ROUNDS), "without sizes"
     with Cluster(members=1, unsafe_no_fsync=True) as etcd:
         sized = LargeCluster(etcd.endpoints[0], shards, down=True, sizes=True)
         plain = LargeCluster(etcd.endpoints[0], shards, down=True)
-        setting = f"{shards:,} shards, n7 down"
-
-        def compare(what, costs, goal, megabytes) -> Iterator[Result]:
-            pairs = [Pair(ours.seconds, baseline.seconds) for ours, baseline in costs]
-            yield ratio(_ROW_OF_SIZES, f"{what}, with sizes ÷ without", setting, pairs, unit="s", goal=goal)
-            peaks = Spread.of([ours.megabytes for ours, _ in costs])
-            yield Result(_ROW_OF_SIZES, f"{what}, peak memory with sizes", setting, peaks, "MB", megabytes)
-
-        for arguments, terminal, *goals in _SIZE_CASES if shards > _SMALL else _SIZE_CASES[:1]:
-            costs = [(sized.run(arguments, terminal), plain.run(arguments, terminal)) for _ in range(rounds)]
-            yield from compare(f"`{arguments}` {'on a terminal' if terminal else 'into a pipe'}", costs, *goals)
+        setting = f"{shards:,} shards with sizes, n7 down"
+        for screen in _SIZED_SCREENS if shards > _SMALL else _SIZED_SCREENS[:1]:
+            costs = [(sized.run(screen), plain.run(screen)) for _ in range(rounds)]
+            yield from _report(str(screen), baseline, setting, costs)
         for document in ("summary", "nodes") if shards > _SMALL else ():
             _, *costs = zip(sized.ask_agent(rounds, document), plain.ask_agent(rounds, document), strict=True)
-            yield from compare(f"`/api/v1/{document}` after a commit", costs, None, 200)
+            yield from _report(f"`/api/v1/{document}` after a commit", baseline, setting, costs)
 
 
-def _report(what, setting, costs, goal=None, megabytes=None) -> Iterator[Result]:
-    """``costs``: for each round those of the clusters, the smallest first."""
-    pairs = [Pair(each[-1].seconds, each[0].seconds) for each in costs]
-    yield ratio(_ROW, f"{what} ÷ the same with {_SMALL} shards", setting, pairs, unit="s", goal=goal)
-    yield Result(_ROW, f"{what}, peak memory", setting, Spread.of([c[-1].megabytes for c in costs]), "MB", megabytes)
+def _report(what: str, baseline: str, setting: str, costs: Sequence[tuple[Cost, Cost]]) -> Iterator[Result]:
+    """``costs``: for each round, that of the measured cluster and that of the baseline."""
+    pairs = [Pair(ours.seconds, theirs.seconds) for ours, theirs in costs]
+    yield ratio(f"{what} ÷ the same {baseline}", setting, pairs, unit="s")
+    yield Result(f"{what}, peak memory", setting, Spread.of([ours.megabytes for ours, _ in costs]), "MB")
 
 
 class LargeCluster:
@@ -216,8 +209,8 @@ class LargeCluster:
 
         self._put(map(make_entry, range(1000, 1000 + entries)))
 
-    def run(self, arguments: str, terminal: bool = False) -> Cost:
-        return run_command(self.flags, arguments, terminal)
+    def run(self, screen: Screen) -> Cost:
+        return run_command(self.flags, screen.arguments, screen.terminal)
 
     def ask_agent(self, commits: int, document: str = "summary") -> list[Cost]:
         """What the first document costs an agent, and the one after each change of an owner."""

@@ -89,8 +89,8 @@ def _apply(scale: Scale, setting: str, small: Snapshot, large: Snapshot) -> Iter
                 taken.append(1e6 * feed.apply(revision))
         pairs.append(Pair(*(statistics.median(taken) for taken in times)))
     what = "applying one commit of a random group"
-    yield ratio(5, what, setting, pairs, unit="µs", goal=2.0)
-    yield Result(5, what, f"no etcd; {scale.groups:,} groups", Spread.of([p.ours for p in pairs]), "µs", 15.0)
+    yield ratio(what, setting, pairs, unit="µs")
+    yield Result(what, f"no etcd; {scale.groups:,} groups", Spread.of([p.ours for p in pairs]), "µs")
 
 
 # --- Following the shards of a node
@@ -120,7 +120,7 @@ class _OwnerFeed(_CommitFeed):
 def _follow(scale: Scale, setting: str, small: Snapshot, large: Snapshot) -> Iterator[Result]:
     feeds = [_OwnerFeed(large, scale.groups, seed=1), _OwnerFeed(small, SMALL, seed=2)]
     pairs = [_measure_together(scale, [feed.follow for feed in feeds]) for _ in range(scale.rounds)]
-    yield ratio(5, "following one change of a node's owner record", setting, pairs, unit="µs", goal=2.0)
+    yield ratio("following one change of a node's owner record", setting, pairs, unit="µs")
 
 
 # --- Finding groups
@@ -133,17 +133,17 @@ def _find(scale: Scale, setting: str, small: Snapshot, large: Snapshot) -> Itera
     ]
     found = [_measure_together(scale, [finder.row for finder in recent]) for _ in range(scale.rounds)]
     what = f"group at a time, last {_RECENT} groups, to the record"
-    yield ratio(6, what, setting, found, unit="µs", goal=1.5)
+    yield ratio(what, setting, found, unit="µs")
 
     everywhere = _TimeLookup(large, range(1, scale.groups + 1), seed=5)
     dictionary = _DictLookup(scale.groups, seed=6)
     pairs = [_measure_together(scale, [everywhere.row, dictionary.get]) for _ in range(scale.rounds)]
     what = f"group at a time, uniformly random of {scale.groups:,}, to the record ÷ dict.get of that size"
-    yield ratio(6, what, "no etcd", pairs, unit="µs", goal=8.0)
+    yield ratio(what, "no etcd", pairs, unit="µs")
 
     decoded = [_measure_together(scale, [finder.decoded for finder in recent]) for _ in range(scale.rounds)]
     what = f"group at a time, last {_RECENT} groups, decoded"
-    yield ratio(6, what, setting, decoded, unit="µs", goal=None)
+    yield ratio(what, setting, decoded, unit="µs")
 
 
 def _last_groups(groups: int) -> range:

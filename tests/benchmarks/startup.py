@@ -17,19 +17,19 @@ _LIBRARIES = "import typer, pydantic.main, pydantic.fields, grpc, google.protobu
 
 
 def run(scale: Scale) -> Iterator[Result]:
-    yield _compare(scale, "--help", "import typer", "no etcd", goal=1.5)
-    yield _compare(scale, "version", "pass", "no etcd", goal=5.5)
+    yield _compare(scale, "--help", "import typer", "no etcd")
+    yield _compare(scale, "version", "pass", "no etcd")
     with Cluster(members=1, unsafe_no_fsync=True) as cluster:
         make_cluster(list(cluster.endpoints), "startup", _GROUPS)
         flags = ("--endpoints", cluster.endpoints[0], "--cluster", "startup")
-        yield _compare(scale, "shard status", _LIBRARIES, f"1 member, {_GROUPS} shards", *flags, goal=1.5)
+        yield _compare(scale, "shard status", _LIBRARIES, f"1 member, {_GROUPS} shards", *flags)
 
 
-def _compare(scale: Scale, command: str, script: str, setting: str, *flags: str, goal: float) -> Result:
+def _compare(scale: Scale, command: str, script: str, setting: str, *flags: str) -> Result:
     ours = partial(_milliseconds, str(Path(sys.executable).with_name("etcdmeta")), *command.split(), *flags)
     baseline = partial(_milliseconds, sys.executable, "-c", script)
     pairs = [alternate(baseline, ours, max(1, scale.operations // 80)) for _ in range(scale.rounds)]
-    return ratio(9, f"`etcdmeta {command}` ÷ `python -c '{script}'`", setting, pairs, unit="ms", goal=goal)
+    return ratio(f"`etcdmeta {command}` ÷ `python -c '{script}'`", setting, pairs, unit="ms")
 
 
 def _milliseconds(*command: str) -> float:

@@ -6,6 +6,7 @@ import json
 import re
 from collections import defaultdict
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 
 import jsonschema
@@ -13,35 +14,39 @@ import pytest
 
 from etcdmeta import __version__
 from tests.benchmarks import fleet
-from tests.benchmarks.ingest import goals, loads
-from tests.benchmarks.ingest.baselines import VictoriaMetrics
+from tests.benchmarks.ingest import cases, loads
+from tests.benchmarks.ingest.baselines import Influxd, VictoriaMetrics
 from tests.benchmarks.ingest.readers import parse_lines
 from tests.benchmarks.ingest.runs import Runs
 from tests.benchmarks.ingest.tsbs import INTERVAL, START, Load, make_bodies
-from tests.benchmarks.many_agents import goals as many_agents
+from tests.benchmarks.many_agents import cases as many_agents
 from tests.benchmarks.many_agents.costs import measure_delivery
 from tests.benchmarks.many_agents.mixed_cluster import start_mixed_cluster
-from tests.benchmarks.measure import Result, Scale
+from tests.benchmarks.measure import Result, Scale, Spread
+from tests.benchmarks.old_shards import building
 from tests.benchmarks.report import as_json, as_markdown
-from tests.benchmarks.run import BENCHMARKS, measure
+from tests.benchmarks.run import main
+from tests.benchmarks.topics import MAIN_RUN, TOPICS
+from tests.sizes import soak
 
 pytestmark = pytest.mark.usefixtures("etcd_binaries")
 
 TINY = Scale(groups=100, rounds=1, operations=4)
-ROWS = {row: (1 if row in {3, 4, 7, 8} else 2) for row in range(2, 11)} | {9: 3, 13: 1, 14: 7, 15: 2, 30: 4, 31: 6}
-"""Number of a goal → number of results for it."""
-ROWS[32] = 1  # the time of a catch-up, row 33, needs the history of the repository
-ROWS |= {34: 8, 35: 4, 36: 1, 40: 5, 41: 15, 42: 4, 43: 5, 44: 19}
-ROWS[47] = 6
-ROWS[50] = 3
-ROWS[56] = 2
-ROWS[60] = 23
-ROWS[70] = 9
-ROWS[72] = 17
-ROWS[76] = 5
-ROWS[98] = 2
-ROWS[123] = 7
-ROWS[45] = 1  # `shards_between`, row 46, needs the history too
+RESULTS = {
+    "commands": 4, "delivery": 2, "cold_start": 1, "shard_status": 8, "many_agents": 43, "shard_server_requests": 4,
+    "shard_server_copy": 3, "ingest": 7, "small_writes": 12, "fleet_pace": 5, "old_shards_writing": 3,
+    "old_shards_dashboard": 10, "old_shards_upkeep": 10, "series_queries": 7, "series_memory": 3, "shards_memory": 3,
+    "query_memory": 5, "old_shards_week": 14, "snapshot": 6, "memory_gc": 3, "custom_records": 7, "deadlines": 9,
+    "routing": 7, "writes": 4, "startup": 3, "shards": 6, "scattered": 2, "sized": 2, "agents": 7,
+    "many_agents_variants": 21, "new_groups": 3, "planning": 8, "node_selectors": 6, "applying": 2, "influxdb": 5,
+    "importing": 1, "ingest_variants": 13, "small_writes_variants": 17, "many_files": 4, "overload": 23, "queries": 11,
+    "fleet_queries": 7, "last_value": 3, "deletions": 33, "large_rows": 1, "old_shards": 4, "old_shards_duckdb": 4,
+    "old_shards_rolling": 3, "old_shards_moves": 6, "old_shards_series": 2, "old_shards_deletions": 4,
+    "old_shards_late_hosts": 3, "old_shards_old_deletion": 2,
+}  # fmt: skip
+"""Topic → number of its results, without those for VictoriaMetrics."""
+SHORT = ("cold_start", "snapshot", "routing", "planning", "node_selectors", "importing")
+"""These topics need so little time that CI runs them."""
 
 _SPREAD = {
     "type": ["object", "null"],
@@ -50,13 +55,10 @@ _SPREAD = {
 }
 _RESULT = {
     "type": "object",
-    "required": ["row", "what", "setting", "measured", "unit", "goal", "at_least", "goal_reached"],
+    "required": ["what", "setting", "measured", "unit"],
     "properties": {
-        "row": {"type": "integer"},
         "measured": _SPREAD,
-        "unit": {"enum": ["", "×", "%", "µs", "ms", "s", "B", "KiB", "MB"]},
-        "goal": {"type": ["number", "null"]},
-        "goal_reached": {"type": ["boolean", "null"]},
+        "unit": {"enum": ["", "×", "%", "µs", "ms", "s", "B", "KiB", "MB", "MB/s"]},
     },
 }
 SCHEMA = {
@@ -69,41 +71,6 @@ SCHEMA = {
 }
 
 
-SHORT = {
-    "cold_start": {4},
-    "snapshot": {5, 6},
-    "routing": {6, 40},
-    "planning": {14},
-    "node_selectors": {47},
-    "importing": {13},
-}
-"""Benchmarks that need little time, with their rows."""
-GOALS_OF_READING = {
-    "queries": 9,
-    "fleet_queries": 4,
-    "series_queries": 4,
-    "last_value": 2,
-    "write_rate": 1,
-    "fleet_write_rate": 1,
-    "series_memory": 2,
-    "shards_memory": 2,
-    "old_shards": 5,
-    "old_shards_duckdb": 2,
-    "old_shards_writing": 1,
-    "old_shards_rolling": 0,
-    "old_shards_blocks": 7,
-    "old_shards_scans": 4,
-    "old_shards_moves": 4,
-    "old_shards_dashboard": 8,
-    "old_shards_series": 2,
-    "old_shards_deletions": 2,
-    "old_shards_late_hosts": 3,
-    "old_shards_old_deletion": 1,
-    "old_shards_week": 0,
-}
-"""Benchmark → number of its goals. Each starts its own nodes, so one test for all would risk its timeout."""
-
-
 def assert_reported(results: list[Result]) -> None:
     jsonschema.validate(json.loads(json.dumps(as_json(results, TINY))), SCHEMA)
     table = as_markdown(results, TINY)
@@ -111,11 +78,38 @@ def assert_reported(results: list[Result]) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", SHORT)
-def test_a_short_benchmark_is_measured_and_reported(name: str) -> None:
-    results = list(measure(TINY, [name]))
-    assert {result.row for result in results} == SHORT[name]
+@pytest.mark.timeout(1200)  # Old shards wait several times until their nodes are at rest.
+@pytest.mark.parametrize("name", [name if name in SHORT else soak(name) for name in TOPICS])
+def test_a_topic_is_measured_and_reported(name: str, tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(building, "KEPT", tmp_path)
+    results = list(TOPICS[name](TINY))
+    assert sum(VictoriaMetrics.PROGRAM not in result.what for result in results) == RESULTS[name]
     assert_reported(results)
+
+
+def test_the_main_run_goes_on_after_a_topic_has_failed(tmp_path, capsys, monkeypatch: pytest.MonkeyPatch) -> None:
+    def measure_once(name, _scale):
+        yield Result(f"figure of {name}", "nowhere", Spread.of([1]), "s")
+        assert name != "delivery", "the other client does not answer"
+
+    for name in TOPICS:
+        monkeypatch.setitem(TOPICS, name, partial(measure_once, name))
+    assert main(["--json", str(tmp_path / "results.json")]) == 1
+    table, progress = capsys.readouterr()
+    expected = [f"figure of {name}" for name in MAIN_RUN]
+    assert re.findall(r"figure of \w+", table) == expected
+    assert [result["what"] for result in json.loads((tmp_path / "results.json").read_text())["results"]] == expected
+    assert "the other client does not answer" in progress
+    assert progress.endswith("have failed, and lack results: delivery\n")
+    assert main(["--only", "old_shards_week"]) == 0
+
+
+@pytest.mark.parametrize("arguments", ["--json /no/such/folder/results.json", "--rounds 0", "--size -5", "--only gone"])
+def test_a_wrong_option_is_refused_before_anything_is_measured(arguments: str, capsys, monkeypatch) -> None:
+    monkeypatch.setitem(TOPICS, "commands", lambda _scale: pytest.fail("a topic has begun"))
+    with pytest.raises(SystemExit, match="2"):
+        main(["--only", "commands", *arguments.split()])
+    assert arguments.split(maxsplit=1)[0] in capsys.readouterr().err.splitlines()[-1]
 
 
 def test_the_load_has_unsorted_tags_and_values_that_walk() -> None:
@@ -167,10 +161,12 @@ def test_the_fleet_reports_at_its_own_seconds_with_gaps_and_changing_pods() -> N
 
 @pytest.mark.long
 def test_a_node_is_measured_although_a_baseline_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(VictoriaMetrics, "PROGRAM", "no-such-program")
-    results = list(goals.one_node(Runs(TINY)))
+    monkeypatch.setattr(Influxd, "PROGRAM", "no-such-program")
+    monkeypatch.setattr(VictoriaMetrics, "PROGRAM", "no-such-extra")
+    results = list(cases.one_node(Runs(TINY)))
     lacking = [result for result in results if "no-such-program" in result.what]
-    assert [result.goal_reached for result in lacking] == [None] * 3
+    assert [result.measured for result in lacking] == [None] * 3
+    assert not [result for result in results if "no-such-extra" in result.what]
     assert all(f"| not measured | {result.ours} |" in as_markdown(results, TINY) for result in lacking)
     assert_reported(results)
 
@@ -185,29 +181,5 @@ def test_hollow_nodes_are_live_and_get_each_commit() -> None:
         snapshot = cluster.store.wait_for(lambda seen: all(seen.is_live(node.id) for node in seen.nodes()) and seen)
         assert [snapshot.liveness(node.id).version for node in snapshot.nodes()] == [__version__] * settings.nodes
         assert all(snapshot.copy_sizes(node_id) for node_id in cluster.hollow_ids)
-    assert [result.goal for result in results] == [1.5]
-    assert_reported(results)
-
-
-@pytest.mark.long
-@pytest.mark.soak
-@pytest.mark.timeout(1200)  # Old shards wait several times until their nodes are at rest.
-@pytest.mark.parametrize("name", GOALS_OF_READING)
-def test_a_benchmark_of_reading_reports_its_goals(name: str) -> None:
-    results = list(measure(TINY, [name]))
-    assert sum(result.goal is not None for result in results) == GOALS_OF_READING[name]
-    assert_reported(results)
-
-
-@pytest.mark.long
-@pytest.mark.soak
-@pytest.mark.timeout(2400)
-@pytest.mark.xdist_group("benchmarks")  # slow, so it must start early
-def test_every_other_row_is_measured_and_reported() -> None:
-    results = list(measure(TINY, [name for name in BENCHMARKS if name not in GOALS_OF_READING]))
-    goals = [result.row for result in results if result.goal is not None]
-    # Commands (2) and applying (15) are measured with one and with three members. Planning (14) has seven cases.
-    # Rows 5, 6 and 10 have two results with a goal, row 9 has three.
-    assert {row: goals.count(row) for row in ROWS} == ROWS
-    assert [result.goal for result in results if result.row == 1] == [None, None]  # one command has no goal
+    assert [result.measured.median > 0 for result in results] == [True]
     assert_reported(results)

@@ -13,7 +13,6 @@ from etcdmeta.replication import Router
 from tests.benchmarks.measure import Result, Spread, alternate, ratio, seconds
 from tests.benchmarks.routing import Point
 
-ROW = 30
 SEND_TIMEOUT = 0.5
 WEEK = 7 * 86400 * 10**9
 
@@ -25,8 +24,8 @@ def run(scale):
         rounds = [failover(etcd, f"failover-{number}", shards, routers) for number in range(scale.rounds)]
     pauses, commits = zip(*rounds, strict=True)
     setting = f"{shards} shards, {routers} routers"
-    yield Result(ROW, "longest write when an owner dies, minus the send timeout", setting, Spread.of(pauses), "s", 1)
-    yield Result(ROW, "commits for each shard of that owner", setting, Spread.of(commits), "", 1)
+    yield Result("longest write when an owner dies, minus the send timeout", setting, Spread.of(pauses), "s")
+    yield Result("commits for each shard of that owner", setting, Spread.of(commits), "")
 
 
 def create(etcd, name, nodes):
@@ -66,8 +65,8 @@ def cost(etcd, scale):
                 ours()
                 requests.append(reads.call_count + transactions.call_count - before)
     setting = "5,000 points, 2 shards of 2 owners"
-    yield ratio(ROW, "safe write ÷ route_all with the same sends", setting, pairs, unit="ms", goal=1.2)
-    yield Result(ROW, "requests to etcd during one safe write", setting, Spread.of(requests), "", 0)
+    yield ratio("safe write ÷ route_all with the same sends", setting, pairs, unit="ms")
+    yield Result("requests to etcd during one safe write", setting, Spread.of(requests), "")
 
 
 def failover(etcd, name, shards, routers):

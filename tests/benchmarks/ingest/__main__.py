@@ -1,11 +1,11 @@
-"""Runs single cases of `scripts/bench --only ingest`, for profiling."""
+"""Runs single cases of the topics `ingest` and `ingest_variants`, for profiling."""
 
 import argparse
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 
-from tests.benchmarks.ingest.goals import CASES
+from tests.benchmarks.ingest.cases import CASES
 from tests.benchmarks.ingest.runs import POINTS_PER_GROUP, Runs
 from tests.benchmarks.measure import FULL
 from tests.benchmarks.processes import attach

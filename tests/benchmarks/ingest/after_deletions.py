@@ -24,7 +24,6 @@ from tests.benchmarks.ingest.tsbs import INTERVAL, LINES_PER_REQUEST, START, Loa
 from tests.benchmarks.measure import Pair, Result, ratio
 from tests.benchmarks.processes import read_cpu_seconds
 
-GOAL = 0.8
 WITHOUT = "without"
 FIRST = "first"
 """This shard only takes the first turn, which costs more than the others and would flatter the ratios."""
@@ -106,7 +105,7 @@ class Shard:
         ask(self._nodes.address, "/query?" + urlencode({"db": self._database, "q": f"DROP MEASUREMENT {name}"}), b"")
 
 
-def compare_after_deletions(row: int, load: Load, count: int, rounds: int) -> Iterator[Result]:
+def compare_after_deletions(load: Load, count: int, rounds: int) -> Iterator[Result]:
     """Half of the load precedes the deletions. A read need not look up rows that are newer than all tombstones."""
     bodies = make_bodies(load, min(LINES_PER_REQUEST, load.points // (2 * rounds)))
     earlier, later = bodies[: len(bodies) // 2], bodies[len(bodies) // 2 :]
@@ -138,8 +137,7 @@ def compare_after_deletions(row: int, load: Load, count: int, rounds: int) -> It
         for kind in kinds:
             pairs = [Pair(1 / seconds[kind], 1 / seconds[WITHOUT]) for seconds in measured]
             what = f"{action} after {count:,} deletions ({kind}) ÷ without"
-            goal = GOAL if action in ("reading", "writing", "copying") else None
-            yield ratio(row, what, str(load), pairs, unit="/CPU s", goal=goal, at_least=True)
+            yield ratio(what, str(load), pairs, unit="/CPU s")
 
 
 def _undo_copies(nodes: Nodes) -> None:

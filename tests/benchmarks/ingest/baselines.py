@@ -34,9 +34,17 @@ class Baseline(ABC):
         self._server = NodeProcess(self._folder / "log", reaper)
         stack.callback(self._server.kill)
 
+    @classmethod
+    def is_installed(cls) -> bool:
+        return shutil.which(cls.PROGRAM) is not None
+
     @property
     def pid(self) -> int:
         return pid_of(self._server)
+
+    @property
+    def peak_megabytes(self) -> float:
+        return read_peak_megabytes(self._server)
 
     def measure(self, values: int, bodies: Sequence[bytes]) -> Cost:
         self.start()
@@ -44,7 +52,7 @@ class Baseline(ABC):
         seconds = write_all([self.address], bodies)
         self._finish_writes()
         cpu_seconds = wait_until_idle(self.pid) - cpu_before
-        megabytes = read_peak_megabytes(self._server)
+        megabytes = self.peak_megabytes
         disk_bytes = self._compact()
         stored = self.count_values()
         assert stored == values, f"{self.PROGRAM} has {stored:,} of {values:,} values"
@@ -196,3 +204,8 @@ class VictoriaMetrics(Baseline):
     def _sum_metric(self, prefix: str) -> int:
         metrics = ask(self.address, "/metrics").decode()
         return round(sum(map(float, re.findall(rf"^{re.escape(prefix)}.* (\S+)$", metrics, re.MULTILINE))))
+
+
+def choose_baselines() -> list[type[Baseline]]:
+    """A run shows it if influxd is missing. VictoriaMetrics is an extra, which gets rows only if it is installed."""
+    return [Influxd, VictoriaMetrics] if VictoriaMetrics.is_installed() else [Influxd]

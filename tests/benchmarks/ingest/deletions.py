@@ -1,7 +1,6 @@
-"""The goals for deletions, on three nodes with two replicas. A deletion is timed until both owners have erased it."""
+"""Deletions on three nodes with two replicas. A deletion is timed until both owners have erased it."""
 
 import json
-import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -15,7 +14,6 @@ from tests.benchmarks.ingest.runs import POINTS_PER_GROUP
 from tests.benchmarks.ingest.tsbs import Load, make_bodies
 from tests.benchmarks.measure import Pair, Result, Scale, ratio, seconds
 
-ROW = 44
 DELETIONS = 1000
 GROUPS_PER_DELETION = 10
 """Only runs that are smaller than ``--quick`` have fewer deletions."""
@@ -27,9 +25,7 @@ def run(scale: Scale) -> Iterator[Result]:
     load = Load(scale.groups * POINTS_PER_GROUP)
     yield from compare_deleting(load, scale.rounds)
     deletions = min(DELETIONS, scale.groups // GROUPS_PER_DELETION)
-    yield from compare_after_deletions(
-        ROW, Load(scale.groups * POINTS_PER_GROUP_AFTER_DELETIONS), deletions, scale.rounds
-    )
+    yield from compare_after_deletions(Load(scale.groups * POINTS_PER_GROUP_AFTER_DELETIONS), deletions, scale.rounds)
 
 
 def compare_deleting(load: Load, rounds: int) -> Iterator[Result]:
@@ -43,25 +39,25 @@ def compare_deleting(load: Load, rounds: int) -> Iterator[Result]:
             reading = _time_read(address, values)
             values -= len(range(host, load.points, load.hosts)) * load.fields
             pairs.append(Pair(_time_deletion(nodes, _make_statement(host), values), reading))
-        yield ratio(ROW, "deleting one host ÷ reading all as Arrow", str(load), pairs, unit="s", goal=1)
+        yield ratio("deleting one host ÷ reading all as Arrow", str(load), pairs, unit="s")
         reading = _time_read(address, values)
         whole = Pair(_time_deletion(nodes, "DROP MEASUREMENT cpu", values_left=0), reading)
     yield _compare_with_influxd(load, bodies, [pair.ours for pair in pairs])
     what = "deleting the whole measurement ÷ reading all as Arrow"
-    yield ratio(ROW, what, f"{load}, 1 round", [whole], unit="s", goal=None)
+    yield ratio(what, f"{load}, 1 round", [whole], unit="s")
 
 
 def _compare_with_influxd(load: Load, bodies: Sequence[bytes], our_seconds: Sequence[float]) -> Result:
     what = "deleting one host ÷ influxd, which erases later"
-    if not shutil.which(Influxd.PROGRAM):
-        return Result(ROW, what, str(load), None, "×")
+    if not Influxd.is_installed():
+        return Result(what, str(load), None, "×")
     with ExitStack() as stack:
         influxd = Influxd(stack)
         influxd.measure(load.values, bodies)
         pairs = [
             Pair(ours, seconds(partial(influxd.query, _make_statement(host)))) for host, ours in enumerate(our_seconds)
         ]
-    return ratio(ROW, what, str(load), pairs, unit="s", goal=None)
+    return ratio(what, str(load), pairs, unit="s")
 
 
 def _time_read(address: str, values: int) -> float:

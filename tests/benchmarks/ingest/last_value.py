@@ -10,7 +10,7 @@ from tests.benchmarks.ingest.loads import FIELD
 from tests.benchmarks.ingest.nodes import GROUP_DURATION, Nodes, count_many_groups, start_nodes
 from tests.benchmarks.ingest.readers import NodeReader, Value, parse_lines
 from tests.benchmarks.ingest.runs import POINTS_PER_GROUP
-from tests.benchmarks.ingest.side_by_side import ROW, WARM_UP_ROUNDS
+from tests.benchmarks.ingest.side_by_side import WARM_UP_ROUNDS
 from tests.benchmarks.ingest.tsbs import START, Load, make_bodies
 from tests.benchmarks.measure import Result, Scale, Spread, alternate, ratio
 
@@ -45,12 +45,12 @@ def run(scale: Scale) -> Iterator[Result]:
             alternate(ask_one, ask_many, WARM_UP_ROUNDS)
             pairs = [alternate(ask_one, ask_many, REQUESTS_PER_ROUND) for _ in range(scale.rounds)]
             what = f"the last value of a series by {title}, many shard groups ÷ one"
-            yield ratio(ROW, what, setting, pairs, unit="ms", goal=2)
+            yield ratio(what, setting, pairs, unit="ms")
 
         expected = _draw_last_values(retired)
         times = [_time_next(many, select_by_tag, expected) for _ in range(WARM_UP_ROUNDS + scale.rounds)]
         what = "the last value of a series that only the oldest group has, by a tag"
-        yield Result(ROW, what, setting, Spread.of(times[WARM_UP_ROUNDS:]), "ms")
+        yield Result(what, setting, Spread.of(times[WARM_UP_ROUNDS:]), "ms")
 
 
 def _fill(nodes: Nodes, database: str, loads: Sequence[Load]) -> NodeReader:

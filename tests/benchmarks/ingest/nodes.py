@@ -31,15 +31,15 @@ def count_many_groups(scale: Scale) -> int:
 
 
 @contextmanager
-def start_nodes(count: int = 1, source: Path = ROOT, program: Sequence[str] = REFERENCE_PROGRAM) -> Iterator["Nodes"]:
-    """Several nodes keep two replicas. ``source``: the folder with the package. ``program``: Python's arguments."""
+def start_nodes(count: int = 1, program: Sequence[str] = REFERENCE_PROGRAM) -> Iterator["Nodes"]:
+    """Several nodes keep two replicas. ``program``: Python's arguments."""
     with (
         Cluster(1, unsafe_no_fsync=True) as etcd,
         reference_nodes(count + 1) as unstarted,
         MetaStore.open(etcd.endpoints, timeout=TIMEOUT) as store,
     ):
         command = [sys.executable, *program, "--endpoints", etcd.endpoints[0], "--verify-every", "never"]
-        nodes = Nodes(store, unstarted, command, source)
+        nodes = Nodes(store, unstarted, command)
         nodes.prepare(count)
         yield nodes
         marks = store.history(commands=["mark missed writes"])
@@ -47,12 +47,11 @@ def start_nodes(count: int = 1, source: Path = ROOT, program: Sequence[str] = RE
 
 
 class Nodes:
-    def __init__(self, store: MetaStore, unstarted: list[ReferenceNode], command: list[str], source: Path) -> None:
+    def __init__(self, store: MetaStore, unstarted: list[ReferenceNode], command: list[str]) -> None:
         self.running: list[ReferenceNode] = []
         self.store = store
         self._unstarted = unstarted
         self._command = command
-        self._source = source
         self._shard_id = 0
 
     @property
@@ -98,7 +97,7 @@ class Nodes:
     def _launch(self, *nodes: ReferenceNode) -> None:
         for node in nodes:
             places = "--data-dir", node.folder.name, "--host", node.host, "--listen", node.agent
-            node.launch([*self._command, *places], node.folder.parent, PYTHONPATH=str(self._source))
+            node.launch([*self._command, *places], node.folder.parent, PYTHONPATH=str(ROOT))
         for node in nodes:
             node.wait_until_ready()
         self.store.wait_for(lambda snapshot: all(snapshot.is_live(node.id) for node in nodes))

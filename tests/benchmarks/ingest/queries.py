@@ -1,4 +1,4 @@
-"""The goals for selections and queries. Of three nodes, the one that does not own the shard gets all requests."""
+"""Selections and queries. Of three nodes, the one that does not own the shard gets all requests."""
 
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -14,15 +14,14 @@ from etcdmeta.node.data.selection import Selection
 from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.benchmarks.ingest import loads, side_by_side
-from tests.benchmarks.ingest.baselines import Influxd, VictoriaMetrics
+from tests.benchmarks.ingest.baselines import Influxd, choose_baselines
 from tests.benchmarks.ingest.client import DATABASE, ask, read_all
 from tests.benchmarks.ingest.readers import MEAN_PARAMETERS, Mean, Scope, spell_parameters
 from tests.benchmarks.ingest.side_by_side import Question, SideBySide, check_same_rows, start_side_by_side
 from tests.benchmarks.ingest.traffic import count_bytes
 from tests.benchmarks.ingest.tsbs import INTERVAL, START
-from tests.benchmarks.measure import Pair, Result, Scale, format_amount, ratio, seconds
+from tests.benchmarks.measure import Pair, Result, Scale, ratio, seconds
 
-ROW = 43
 MINUTE = 60 * 10**9
 MEAN = Aggregation(every=MINUTE, functions=("mean",))
 
@@ -39,6 +38,7 @@ def run_regular(scale: Scale) -> Iterator[Result]:
 def run_fleet(scale: Scale) -> Iterator[Result]:
     with start_side_by_side(loads.prepare_fleet(scale), [Influxd], scale.rounds) as servers:
         yield from compare_dashboard(servers)
+        yield from servers.compare_write_rates()
         yield compare_disk(servers)
 
 
@@ -48,16 +48,14 @@ def run_many_series(scale: Scale) -> Iterator[Result]:
     racks = cycle(range(loads.count_racks(scale)))
     one_rack = (_select(Scope(load.end, tags={"rack": str(rack)})) for rack in racks)
     title = "one series by its ten tags"
-    with start_side_by_side(load, [Influxd, VictoriaMetrics], scale.rounds) as servers:
+    with start_side_by_side(load, choose_baselines(), scale.rounds) as servers:
+        yield from servers.compare_write_rates()
         yield servers.time_first_read(title, one_series)
-        goals = {VictoriaMetrics: 20, Influxd: None}
-        yield from servers.compare(title, one_series, goals)
-        yield from servers.compare(f"{loads.HOSTS_PER_RACK} series by one tag", one_rack, goals)
+        yield from servers.compare(title, one_series)
+        yield from servers.compare(f"{loads.HOSTS_PER_RACK} series by one tag", one_rack)
         for amount, tag in {"few": "region", "many": "hostname"}.items():
             lists = (methodcaller("list_tag_values", scope, tag) for scope in servers.vary_whole_range())
-            yield from servers.compare(
-                f"the {amount} values of the tag {tag}", lists, {Influxd: 10, VictoriaMetrics: None}
-            )
+            yield from servers.compare(f"the {amount} values of the tag {tag}", lists)
         yield servers.time_after_restarts(title, one_series)
 
 
@@ -71,9 +69,9 @@ def compare_dashboard(servers: SideBySide) -> Iterator[Result]:
 
     means = (methodcaller("average_minutes", scope) for scope in servers.vary_whole_range())
     yield servers.time_first_read("one host", select_hosts(START))
-    yield from servers.compare("one host", select_hosts(START), {Influxd: 6})
-    yield from servers.compare("its last five minutes", select_hosts(load.end - 5 * MINUTE), {Influxd: 6})
-    yield from servers.compare("the mean of a field for each minute", means, {Influxd: 1})
+    yield from servers.compare("one host", select_hosts(START))
+    yield from servers.compare("its last five minutes", select_hosts(load.end - 5 * MINUTE))
+    yield from servers.compare("the mean of a field for each minute", means)
     yield servers.time_after_restarts("one host", select_hosts(START))
 
 
@@ -88,10 +86,8 @@ def compare_disk(servers: SideBySide) -> Result:
     """Call it after the reads, so that it counts any files that they have added."""
     what, setting = "bytes on disk for a value, the larger copy ÷ influxd", f"{servers.load.title}, 1 round"
     ours = max(servers.nodes.count_disk_bytes()) / servers.load.values
-    if Influxd not in servers.peers:
-        return Result(side_by_side.ROW, what, setting, None, "×", goal=1, ours=format_amount(ours, "B"))
-    pair = Pair(ours, servers.peers[Influxd].writing.bytes_per_value)
-    return ratio(side_by_side.ROW, what, setting, [pair], unit="B", goal=1)
+    influxd = servers.peers.get(Influxd)
+    return ratio(what, setting, [Pair(ours, influxd and influxd.writing.bytes_per_value)], unit="B")
 
 
 def compare_with_storage(servers: SideBySide) -> Result:
@@ -103,7 +99,7 @@ def compare_with_storage(servers: SideBySide) -> Result:
         check_same_rows(answer.rows, expected, "the means of the nodes and of the storage")
         pairs.append(Pair(answer.milliseconds, 1000 * seconds(alone)))
     what = "the mean through the cluster ÷ the storage alone"
-    return ratio(ROW, what, servers.load.title, pairs[-servers.rounds :], unit="ms", goal=1.2)
+    return ratio(what, servers.load.title, pairs[-servers.rounds :], unit="ms")
 
 
 def compare_bytes(servers: SideBySide) -> Iterator[Result]:
@@ -121,9 +117,9 @@ def compare_bytes(servers: SideBySide) -> Iterator[Result]:
         request = partial(ask, servers.reader.address, f"{path}&db={DATABASE}")
         moved = count_bytes(owners, request)
         if moved is None:
-            yield Result(ROW, what, setting, None, "×", goal=3)
+            yield Result(what, setting, None, "×")
         else:
-            yield ratio(ROW, what, setting, [Pair(moved, len(request()))], unit="B", goal=3)
+            yield ratio(what, setting, [Pair(moved, len(request()))], unit="B")
 
 
 def compare_with_writing(servers: SideBySide) -> Result:
@@ -131,7 +127,7 @@ def compare_with_writing(servers: SideBySide) -> Result:
     read = partial(read_all, servers.reader.address, servers.load.values)
     pairs = [Pair(thousands / seconds(read), servers.writing.thousands_per_second) for _ in range(servers.rounds)]
     what = "values a second, reading all as Arrow ÷ writing"
-    return ratio(ROW, what, servers.load.title, pairs, unit="k/s", goal=2, at_least=True)
+    return ratio(what, servers.load.title, pairs, unit="k/s")
 
 
 def _select(scope: Scope) -> Question:

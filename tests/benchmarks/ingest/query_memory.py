@@ -10,9 +10,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from tests.benchmarks.ingest.client import DATABASE, WRITE, ask, connect
-from tests.benchmarks.ingest.goals import MAX_MEGABYTES
 from tests.benchmarks.ingest.nodes import Nodes, start_nodes
-from tests.benchmarks.ingest.queries import ROW
 from tests.benchmarks.ingest.tsbs import START
 from tests.benchmarks.measure import Result, Scale, Spread
 
@@ -61,7 +59,7 @@ def run(scale: Scale) -> Iterator[Result]:
         with start_nodes() as nodes:
             megabytes = Spread.of([measure(nodes, case)])
         what = f"peak memory of a node, {REQUESTS} requests at once: {case.title}"
-        yield Result(ROW, what, f"{case.groups:,} groups, 1 round", megabytes, "MB", MAX_MEGABYTES)
+        yield Result(what, f"{case.groups:,} groups, 1 round", megabytes, "MB")
 
 
 def measure(nodes: Nodes, case: Case) -> float:

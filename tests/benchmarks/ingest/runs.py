@@ -1,6 +1,5 @@
-"""Gives each load to each server at most once, however many goals need that run."""
+"""Gives each load to each server at most once, however many cases need that run."""
 
-import shutil
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import lru_cache
@@ -26,7 +25,7 @@ class Transfers(NamedTuple):
 
 
 class Runs:
-    """``alone``: start no baseline. ``observe`` gets the process ids of today's nodes, and surrounds their work."""
+    """``alone``: start no baseline. ``observe`` gets the process ids of the nodes, and surrounds their work."""
 
     def __init__(
         self,
@@ -54,7 +53,7 @@ class Runs:
 
     def of_baseline(self, load: Load, baseline: type[Baseline]) -> Cost | None:
         """None if the program is not installed, or not wanted."""
-        if self._alone or shutil.which(baseline.PROGRAM) is None:
+        if self._alone or not baseline.is_installed():
             return None
         if (load, baseline) not in self._costs:
             with ExitStack() as stack:

@@ -8,10 +8,9 @@ from random import Random
 from threading import Event
 
 from tests.benchmarks.ingest.client import TIMEOUT, write_all
-from tests.benchmarks.ingest.goals import MAX_MEGABYTES
 from tests.benchmarks.ingest.nodes import GROUP_DURATION, Nodes, count_many_groups, start_nodes
 from tests.benchmarks.ingest.readers import NodeReader, parse_lines
-from tests.benchmarks.ingest.side_by_side import ROW, check_same_rows
+from tests.benchmarks.ingest.side_by_side import check_same_rows
 from tests.benchmarks.ingest.tsbs import INTERVAL, LINES_PER_REQUEST, START
 from tests.benchmarks.measure import Result, Scale, Spread
 
@@ -111,11 +110,11 @@ def measure(pods: Pods, place: str) -> Iterator[Result]:
 
         def report_peak(when: str) -> Result:
             megabytes = Spread.of([nodes.peak_megabytes])
-            return Result(ROW, f"peak memory of a node, {when}", setting, megabytes, "MB", MAX_MEGABYTES)
+            return Result(f"peak memory of a node, {when}", setting, megabytes, "MB")
 
         dashboard = Dashboard(nodes, pods)
         _write_while_reading(nodes, pods, dashboard)
-        yield Result(ROW, "refreshes of a dashboard during the writes", setting, Spread.of([dashboard.refreshes]), "")
+        yield Result("refreshes of a dashboard during the writes", setting, Spread.of([dashboard.refreshes]), "")
         dashboard.refresh()  # Only now do the nodes have all series.
         yield report_peak("while series come and go")
         dashboard.list_all_pods()

@@ -1,8 +1,6 @@
 """Three nodes and other databases with the same points. They answer in turns, and each answer must be the same."""
 
 import math
-import shutil
-import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -10,6 +8,7 @@ from itertools import count, islice
 from typing import NamedTuple
 
 from tests.benchmarks.ingest.baselines import Baseline, Influxd, VictoriaMetrics
+from tests.benchmarks.ingest.cases import RATE, Comparison
 from tests.benchmarks.ingest.client import Cost, wait_until_idle
 from tests.benchmarks.ingest.loads import PreparedLoad
 from tests.benchmarks.ingest.nodes import Nodes, start_nodes
@@ -22,9 +21,8 @@ from tests.benchmarks.ingest.readers import (
     Scope,
     VictoriaMetricsReader,
 )
-from tests.benchmarks.measure import Pair, Result, Spread, format_amount, format_rounds, ratio
+from tests.benchmarks.measure import Pair, Result, Spread, format_rounds, ratio
 
-ROW = 75
 WARM_UP_ROUNDS = 4
 MAX_RESTARTS = 3
 _READERS = {Influxd: InfluxdReader, VictoriaMetrics: VictoriaMetricsReader}
@@ -50,13 +48,13 @@ def start_side_by_side(load: PreparedLoad, baselines: Sequence[type[Baseline]], 
     with ExitStack() as stack:
         peers = {}
         for baseline in baselines:
-            if shutil.which(baseline.PROGRAM):
+            if baseline.is_installed():
                 server = baseline(stack)
                 peers[baseline] = Peer(_READERS[baseline](server.address), server.measure(load.values, load.bodies))
         nodes = stack.enter_context(start_nodes(3))
         writing = nodes.measure(load.values, load.bodies)
         nodes.check_stored(load.values)
-        yield SideBySide(load, nodes, NodeReader(nodes.find_non_owner().host), writing, peers, rounds)
+        yield SideBySide(load, nodes, NodeReader(nodes.find_non_owner().host), writing, baselines, peers, rounds)
 
 
 @dataclass(frozen=True)
@@ -67,28 +65,29 @@ class SideBySide:
     nodes: Nodes
     reader: NodeReader
     writing: Cost
+    baselines: Sequence[type[Baseline]]
     peers: Mapping[type[Baseline], Peer]
+    """Those of the baselines that are installed."""
     rounds: int
 
     def vary_whole_range(self) -> Iterator[Scope]:
         """Each scope has all points of ``cpu``. Their ends differ, so that a question does not repeat."""
         return map(Scope, count(self.load.end, 10**9))
 
-    def compare(
-        self, title: str, questions: Iterator[Question], goals: Mapping[type[Baseline], float | None]
-    ) -> Iterator[Result]:
-        """Yields a result for each baseline in ``goals``."""
+    def compare(self, title: str, questions: Iterator[Question]) -> Iterator[Result]:
+        """Yields a result for each baseline."""
         for question in islice(questions, WARM_UP_ROUNDS):
             self._ask_all(question)
         rounds = [self._ask_all(question) for question in islice(questions, self.rounds)]
-        for baseline, goal in goals.items():
-            what = f"{title} ÷ {baseline.PROGRAM}"
-            if baseline in self.peers:
-                pairs = [Pair(each.ours, each.peers[baseline]) for each in rounds]
-                yield ratio(ROW, what, self.load.title, pairs, unit="ms", goal=goal)
-            else:
-                ours = format_amount(statistics.median(each.ours for each in rounds), "ms")
-                yield Result(ROW, what, self.load.title, None, "×", goal, ours=ours)
+        for baseline in self.baselines:
+            pairs = [Pair(each.ours, each.peers.get(baseline)) for each in rounds]
+            yield ratio(f"{title} ÷ {baseline.PROGRAM}", self.load.title, pairs, unit="ms")
+
+    def compare_write_rates(self) -> Iterator[Result]:
+        for baseline in self.baselines:
+            title = f"three nodes with two replicas ÷ one {baseline.PROGRAM}"
+            peer = self.peers.get(baseline)
+            yield Comparison(title, self.load.title, self.writing, peer and peer.writing).divide(RATE)
 
     def time_first_read(self, title: str, questions: Iterator[Question]) -> Result:
         """Call it before any other read. It shows the work that the writes have left to their first reader."""
@@ -104,7 +103,7 @@ class SideBySide:
         return self._report_times(f"{title}, as the first read after a restart of the owners", times)
 
     def _report_times(self, what: str, times: Sequence[float]) -> Result:
-        return Result(ROW, what, f"{self.load.title}, {format_rounds(len(times))}", Spread.of(times), "ms")
+        return Result(what, f"{self.load.title}, {format_rounds(len(times))}", Spread.of(times), "ms")
 
     def _ask_all(self, question: Question) -> Round:
         ours = question(self.reader)

@@ -1,9 +1,9 @@
-"""Runs single cases of `scripts/bench --only many_agents`, or keeps a large cluster standing for a look at it."""
+"""Runs single cases of `many_agents` and `many_agents_variants`, or keeps a large cluster standing for a look."""
 
 import argparse
 import time
 
-from tests.benchmarks.many_agents.goals import CASES, run_cases
+from tests.benchmarks.many_agents.cases import CASES, run_cases
 from tests.benchmarks.many_agents.mixed_cluster import REAL_NODES, start_mixed_cluster
 from tests.benchmarks.many_agents.settings import Settings
 from tests.benchmarks.report import as_line

@@ -23,7 +23,7 @@ from tests.benchmarks.many_agents.etcd_meter import EtcdWork
 from tests.benchmarks.many_agents.mixed_cluster import MixedCluster
 from tests.benchmarks.many_agents.rates import find_commits
 from tests.benchmarks.many_agents.real_agents import Usage
-from tests.benchmarks.many_agents.settings import ROW, TIMEOUT, make_result
+from tests.benchmarks.many_agents.settings import TIMEOUT, make_result
 from tests.benchmarks.measure import Pair, Result, ratio
 from tests.benchmarks.raw import RawMember
 
@@ -56,7 +56,6 @@ class ClusterCosts(NamedTuple):
     nodes: int
     agent: Costs
     node: Costs
-    idle: Work
 
 
 def measure_work(cluster: MixedCluster, action: Callable[[], object]) -> Work:
@@ -110,7 +109,7 @@ def measure_costs(cluster: MixedCluster, idle_seconds: float) -> ClusterCosts:
         )
 
     agent = find_costs(idle.agent, with_events.agent, with_commits.agent)
-    return ClusterCosts(cluster.nodes, agent, find_costs(idle.node, with_events.node, with_commits.node), idle)
+    return ClusterCosts(cluster.nodes, agent, find_costs(idle.node, with_events.node, with_commits.node))
 
 
 def _rewrite_liveness(cluster: MixedCluster, member: RawMember, node_ids: Iterator[int]) -> None:
@@ -125,23 +124,20 @@ def compare_costs(large: ClusterCosts, small: ClusterCosts) -> Iterator[Result]:
     setting = f"{large.nodes:,} nodes ÷ {small.nodes:,}"
     for who, ours, baseline in (("an agent", large.agent, small.agent), ("a node", large.node, small.node)):
         figures = (
-            (f"CPU of {who} for a liveness event", Pair(ours.liveness_event_ms, baseline.liveness_event_ms), "ms", 1.5),
-            (f"CPU of {who} for a commit", Pair(ours.commit_ms, baseline.commit_ms), "ms", 1.5),
-            (f"CPU of {who} in an idle second", Pair(ours.idle_cpu_ms, baseline.idle_cpu_ms), "ms", 1.25),
-            (f"bytes from etcd to {who} in an idle second", Pair(ours.idle_bytes, baseline.idle_bytes), "B", 1.5),
+            (f"CPU of {who} for a liveness event", Pair(ours.liveness_event_ms, baseline.liveness_event_ms), "ms"),
+            (f"CPU of {who} for a commit", Pair(ours.commit_ms, baseline.commit_ms), "ms"),
+            (f"CPU of {who} in an idle second", Pair(ours.idle_cpu_ms, baseline.idle_cpu_ms), "ms"),
+            (f"bytes from etcd to {who} in an idle second", Pair(ours.idle_bytes, baseline.idle_bytes), "B"),
         )
-        for what, pair, unit, goal in figures:
-            yield ratio(ROW, what, setting, [pair], unit=unit, goal=goal)
-    yield from report_load("idle", f"{large.nodes:,} nodes", large.idle)
+        for what, pair, unit in figures:
+            yield ratio(what, setting, [pair], unit=unit)
 
 
 def report_load(state: str, setting: str, work: Work) -> Iterator[Result]:
     """``state``: that of the cluster's nodes. The measured agent has no database, so it is idle in any case."""
     etcd = work.etcd
     written = work.agent.written_bytes / work.agent.seconds * 60 / 1024
-    yield make_result(
-        f"{state} nodes: an agent writes to its disk in a minute", setting, written, "KiB", 200_000 / 1024
-    )
+    yield make_result(f"{state} nodes: an agent writes to its disk in a minute", setting, written, "KiB")
     for what, total, unit in (
         ("etcd's writes", etcd.writes, ""),
         ("requests to etcd", etcd.requests, ""),
@@ -152,6 +148,11 @@ def report_load(state: str, setting: str, work: Work) -> Iterator[Result]:
         ("CPU of a node", work.node.cpu_seconds * 1e3, "ms"),
     ):
         yield make_result(f"{state} nodes, each second: {what}", setting, total / etcd.seconds, unit)
+
+
+def measure_idle_nodes(cluster: MixedCluster) -> Iterator[Result]:
+    work = measure_work(cluster, partial(time.sleep, cluster.settings.window / 2))
+    yield from report_load("idle", cluster.setting, work)
 
 
 def measure_busy_nodes(cluster: MixedCluster) -> Iterator[Result]:
@@ -178,7 +179,7 @@ def count_following_writes(cluster: MixedCluster) -> Iterator[Result]:
         cluster.meter.wait_for_silence(cluster.settings)
         writes = (cluster.meter.read_work() - before).writes
         writes += len(find_commits(cluster.node.call("read_calls", began))) * len(cluster.hollow_ids)
-        yield make_result(f"etcd's writes for {what} and all that follows", cluster.setting, writes, goal=30)
+        yield make_result(f"etcd's writes for {what} and all that follows", cluster.setting, writes)
 
 
 def measure_delivery(cluster: MixedCluster) -> Iterator[Result]:
@@ -205,7 +206,7 @@ def measure_delivery(cluster: MixedCluster) -> Iterator[Result]:
     ours = _time_delivery(partial(_commit, cluster, node_ids), count, [*cluster.hollow, cluster.agent, cluster.node])
     call_all(cluster.hollow, "note_arrivals", False)
     what = "a commit reaches all watchers ÷ the same with bare watches"
-    yield ratio(ROW, what, cluster.setting, [Pair(ours, bare)], unit="ms", goal=1.5)
+    yield ratio(what, cluster.setting, [Pair(ours, bare)], unit="ms")
 
 
 def _time_delivery(send: Callable[[], int], count: int, watchers: Sequence[Child]) -> float:

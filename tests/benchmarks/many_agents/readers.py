@@ -12,7 +12,7 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.store import MetaStore
 from tests.benchmarks.many_agents.children import Child
 from tests.benchmarks.many_agents.layout import fill_cluster, pretend_live, reserve_hosts
-from tests.benchmarks.many_agents.settings import ROW, TIMEOUT, Settings, make_result
+from tests.benchmarks.many_agents.settings import TIMEOUT, Settings, make_result
 from tests.benchmarks.measure import Pair, Result, ratio
 from tests.benchmarks.shards import run_command
 
@@ -28,8 +28,8 @@ def measure_readers(settings: Settings) -> Iterator[Result]:
         with Child(_Reader, endpoint) as reader:
             seconds, megabytes = reader.call("measure_shards_of")
         setting = f"{settings.nodes:,} nodes, {settings.shards:,} shards"
-        yield make_result("`shards_of` for one node: CPU", setting, seconds, "s", goal=1)
-        yield make_result("`shards_of` for one node: peak memory", setting, megabytes, "MB", goal=20)
+        yield make_result("`shards_of` for one node: CPU", setting, seconds, "s")
+        yield make_result("`shards_of` for one node: peak memory", setting, megabytes, "MB")
 
 
 def _compare_screens(settings: Settings, endpoint: str, hosts: Sequence[str], *, scattered: bool) -> Result:
@@ -45,7 +45,7 @@ def _compare_screens(settings: Settings, endpoint: str, hosts: Sequence[str], *,
     pairs = [Pair(time_screen(large), time_screen(small)) for _ in range(settings.screen_rounds)]
     what = "CPU of `shard status` on a terminal" + (", owners scattered" if scattered else "")
     setting = f"{settings.nodes:,} nodes ÷ {settings.screen_baseline_nodes}, {settings.shards:,} shards"
-    return ratio(ROW, what, setting, pairs, unit="s", goal=1.5)
+    return ratio(what, setting, pairs, unit="s")
 
 
 class _Reader:

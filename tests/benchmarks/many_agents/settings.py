@@ -6,13 +6,12 @@ from dataclasses import dataclass
 
 from tests.benchmarks.measure import Result, Spread
 
-ROW = 60
 TIMEOUT = 180.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The defaults are those for which the goals were set. Times are in seconds."""
+    """The defaults are those of a full run. Times are in seconds."""
 
     nodes: int = 1_000
     baseline_nodes: int = 100
@@ -37,5 +36,5 @@ class Settings:
         return 0.7 * self.ttl
 
 
-def make_result(what: str, setting: str, value: float, unit: str = "", goal: float | None = None) -> Result:
-    return Result(ROW, what, setting, Spread.of([value]), unit, goal)
+def make_result(what: str, setting: str, value: float, unit: str = "") -> Result:
+    return Result(what, setting, Spread.of([value]), unit)

@@ -57,6 +57,6 @@ def measure_start(settings: Settings, *, is_slow: bool = False) -> Iterator[Resu
         not_live = count - sum(call_all(agents, "count_live"))
 
     setting = f"{count} real agents" + f", events {delay:g} s late" * is_slow
-    yield make_result("start at once: leases lost", setting, max(work.expired_leases, not_live), goal=0)
-    yield make_result("start at once: etcd's writes for each node", setting, work.writes / count, goal=8)
+    yield make_result("start at once: leases lost", setting, max(work.expired_leases, not_live))
+    yield make_result("start at once: etcd's writes for each node", setting, work.writes / count)
     yield make_result("start at once: until all are ready", setting, seconds, "s")

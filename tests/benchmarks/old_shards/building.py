@@ -2,12 +2,10 @@
 
 import os
 import shutil
-import statistics
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from contextlib import ExitStack, contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
@@ -22,12 +20,13 @@ from tests.benchmarks.ingest.baselines import Baseline
 from tests.benchmarks.ingest.client import CLIENTS, WRITE, connect, request
 from tests.benchmarks.ingest.nodes import Nodes, start_nodes
 from tests.benchmarks.ingest.tsbs import INTERVAL, START, Load, iterate_bodies
-from tests.benchmarks.measure import seconds
+from tests.benchmarks.measure import FULL, Scale
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.processes import read_cpu_seconds
 from tests.compat.versions import REFERENCE_PROGRAM, ROOT
 
 HOUR = 3600 * 10**9
+HOURS = 12
 REPORTS_PER_POD = 6 * HOUR // INTERVAL
 REPORTS_PER_INTERVAL = round(fleet.HOSTS * (1 - fleet.MISSED_SHARE))
 KEPT = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "etcdmeta" / "old-shards"
@@ -78,17 +77,26 @@ class OldShard(NamedTuple):
             return iterate_bodies(Load(self.series * self.intervals, hosts=self.series, fields=1, start=self.start))
         return islice(make_intervals(self.start, self.lateness), self.intervals)
 
-    def find_folder(self, source: Path) -> Path:
-        """``source``: the folder with the package that writes the files. The baselines cannot read blocks."""
-        return KEPT / f"{self.storage}-{self.size}{'-with-blocks' if source == ROOT else ''}"
+    @property
+    def folder(self) -> Path:
+        """Where the files of a node are kept."""
+        return KEPT / f"node-{self.storage}-{self.size}"
+
+    def find_baseline_folder(self, kind: type[Baseline]) -> Path:
+        return KEPT / f"{kind.PROGRAM}-{self.size}"
 
 
 class WriteCost(NamedTuple):
-    """The CPU includes all work in the background. The latencies are those of the requests."""
+    """All of it includes the work in the background. No compaction is forced."""
 
     cpu_seconds: float
-    median_milliseconds: float
-    p99_milliseconds: float
+    disk_megabytes: float
+    peak_megabytes: float
+
+
+def choose_shard(scale: Scale, full_hours: float = HOURS, storage: str = "Parquet") -> OldShard:
+    """``full_hours``: those of the full scale."""
+    return OldShard(storage, full_hours * scale.groups / FULL.groups)
 
 
 def make_intervals(start: int = START, lateness: int = 0) -> Iterator[bytes]:
@@ -98,41 +106,49 @@ def make_intervals(start: int = START, lateness: int = 0) -> Iterator[bytes]:
         yield b"".join(islice(reports, REPORTS_PER_INTERVAL))
 
 
-def write_shard(shard: OldShard, source: Path) -> WriteCost:
-    """Writes one copy with the package in ``source``, and keeps the files unless there are some already."""
-    with start_nodes(1, source, PROGRAMS[shard.storage]) as nodes:
+def write_shard(shard: OldShard) -> WriteCost:
+    """Writes one copy, and keeps its files in place of any earlier ones."""
+    with start_nodes(1, PROGRAMS[shard.storage]) as nodes:
         add_absent_owner(nodes.store, nodes.find_shard().id)
-        cost = measure_writing(shard, nodes.address, *nodes.pids)
-        keep_files(nodes, shard.find_folder(source))
+        cpu_seconds = _measure_writing(shard, nodes.address, *nodes.pids)
+        cost = WriteCost(cpu_seconds, sum(nodes.count_disk_bytes()) / 1e6, nodes.peak_megabytes)
+        _keep_files(nodes, shard.folder)
     return cost
 
 
-def measure_writing(shard: OldShard, address: str, pid: int) -> WriteCost:
+def write_baseline_shard(shard: OldShard, kind: type[Baseline]) -> WriteCost:
+    """Like `write_shard`, for another database."""
+    with ExitStack() as stack, fill_folder(shard.find_baseline_folder(kind)) as unfinished:
+        server = kind(stack)
+        server.start()
+        cpu_seconds = _measure_writing(shard, server.address, server.pid)
+        cost = WriteCost(cpu_seconds, server.count_disk_bytes() / 1e6, server.peak_megabytes)
+        server.keep_files(unfinished)
+    return cost
+
+
+def _measure_writing(shard: OldShard, address: str, pid: int) -> float:
+    """Returns the CPU seconds until the server is at rest."""
     cpu_before = read_cpu_seconds(pid)
-    latencies = sorted(_write_all(address, shard.make_bodies()))
-    cpu_seconds = wait_until_at_rest(pid) - cpu_before
-    return WriteCost(cpu_seconds, 1000 * statistics.median(latencies), 1000 * latencies[len(latencies) * 99 // 100])
+    _write_all(address, shard.make_bodies())
+    return wait_until_at_rest(pid) - cpu_before
 
 
-def place_files(shard: OldShard, source: Path, folders: Sequence[Path]) -> None:
-    """Gives the shard to nodes that are not running. ``source`` builds it first, if no earlier run has done that."""
-    if not shard.find_folder(source).exists():
-        write_shard(shard, source)
+def place_files(shard: OldShard, folders: Sequence[Path]) -> None:
+    """Gives the shard to nodes that are not running. It is written first, if no earlier run has done that."""
+    if not shard.folder.exists():
+        write_shard(shard)
     for number, folder in enumerate(folders):
-        shutil.copytree(shard.find_folder(source), folder, dirs_exist_ok=True)
-        if number and shard.storage == "Parquet" and source == ROOT:
+        shutil.copytree(shard.folder, folder, dirs_exist_ok=True)
+        if number and shard.storage == "Parquet":
             _encode_again(folder, COMPACTED._replace(group_bytes=GROUP_BYTES - 1000 * number))
 
 
 def place_baseline_files(shard: OldShard, baseline: Baseline) -> None:
     """Like `place_files`, for a server that has not started yet."""
-    folder = KEPT / f"{baseline.PROGRAM}-{shard.size}"
+    folder = shard.find_baseline_folder(type(baseline))
     if not folder.exists():
-        with ExitStack() as stack, fill_folder(folder) as unfinished:
-            writer = type(baseline)(stack)
-            writer.start()
-            measure_writing(shard, writer.address, writer.pid)
-            writer.keep_files(unfinished)
+        write_baseline_shard(shard, type(baseline))
     baseline.place_files(folder)
 
 
@@ -156,26 +172,25 @@ def add_absent_owner(store: MetaStore, shard_id: int) -> int:
     return absent.id
 
 
-def _write_all(address: str, bodies: Iterator[bytes]) -> list[float]:
-    """Returns the seconds of each request. The bodies are made meanwhile, because together they take gigabytes."""
+def _write_all(address: str, bodies: Iterator[bytes]) -> None:
+    """The bodies are made meanwhile, because together they take gigabytes."""
     lock = threading.Lock()
 
     def take_body() -> bytes | None:
         with lock:
             return next(bodies, None)
 
-    def run_client(_: int) -> list[float]:
+    def run_client(_: int) -> None:
         with connect(address) as connection:
-            return [seconds(partial(request, connection, WRITE, body)) for body in iter(take_body, None)]
+            for body in iter(take_body, None):
+                request(connection, WRITE, body)
 
     with ThreadPoolExecutor(CLIENTS) as clients:
-        return [latency for latencies in clients.map(run_client, range(CLIENTS)) for latency in latencies]
+        list(clients.map(run_client, range(CLIENTS)))
 
 
-def keep_files(nodes: Nodes, folder: Path) -> None:
+def _keep_files(nodes: Nodes, folder: Path) -> None:
     """Stops the node."""
-    if folder.exists():
-        return
     (node,) = nodes.running
     shard_id = nodes.find_shard().id
     node.stop()
@@ -189,12 +204,12 @@ def keep_files(nodes: Nodes, folder: Path) -> None:
 
 @contextmanager
 def fill_folder(folder: Path) -> Iterator[Path]:
-    """Yields the path of a folder to make. It becomes ``folder`` only when it is complete."""
+    """Yields the path of a folder to make. It replaces ``folder`` only when it is complete."""
     unfinished = folder.with_name(f"{folder.name}.unfinished-{os.getpid()}")
     unfinished.parent.mkdir(parents=True, exist_ok=True)
     try:
         yield unfinished
-        with suppress(OSError):  # Another run was faster.
-            unfinished.rename(folder)
+        shutil.rmtree(folder, ignore_errors=True)
+        unfinished.rename(folder)
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)

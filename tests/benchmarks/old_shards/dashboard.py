@@ -3,7 +3,6 @@
 One reference node owns the shard, and a second one owns nothing. All times are CPU. For the nodes, it is that of both.
 """
 
-import shutil
 import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -13,20 +12,23 @@ from random import Random
 from typing import NamedTuple
 
 from tests.benchmarks import fleet
-from tests.benchmarks.ingest.baselines import Baseline, Influxd, VictoriaMetrics
+from tests.benchmarks.ingest.baselines import Influxd, VictoriaMetrics, choose_baselines
 from tests.benchmarks.ingest.client import ask, wait_until_idle, write_all
 from tests.benchmarks.ingest.readers import Answer, InfluxdReader, NodeReader, Reader, VictoriaMetricsReader
 from tests.benchmarks.ingest.side_by_side import check_same_rows
-from tests.benchmarks.measure import FULL, Pair, Result, Scale, format_amount, ratio
-from tests.benchmarks.old_shards.building import REPORTS_PER_INTERVAL, REPORTS_PER_POD, OldShard, place_baseline_files
-from tests.benchmarks.old_shards.goals import HOURS, choose_shards
+from tests.benchmarks.measure import FULL, Pair, Result, Scale, ratio
+from tests.benchmarks.old_shards.building import (
+    REPORTS_PER_INTERVAL,
+    REPORTS_PER_POD,
+    OldShard,
+    choose_shard,
+    place_baseline_files,
+)
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.old_shards.owners import launch_owners
-from tests.benchmarks.old_shards.questions import LAST_MINUTES, LAST_VALUES, MEANS, PANEL, Moment, Question
+from tests.benchmarks.old_shards.questions import LAST_MINUTES, LAST_VALUES, MEANS, PANEL, WHOLE_HOST, Moment, Question
 from tests.benchmarks.processes import pid_of, read_cpu_seconds
-from tests.compat.versions import ROOT
 
-ROW = 97
 OWNER, OTHER_NODE = "the owner", "another node"
 _READERS = {Influxd: InfluxdReader, VictoriaMetrics: VictoriaMetricsReader}
 _FIRST_INTERVALS = 33
@@ -45,9 +47,9 @@ class Server(NamedTuple):
 
 
 def run(scale: Scale) -> Iterator[Result]:
-    _, shard = choose_shards("Parquet", HOURS, scale)
-    rounds = {PANEL: [], LAST_MINUTES: [], LAST_VALUES: []}
-    with start_servers(shard, [Influxd, VictoriaMetrics]) as servers:
+    shard = choose_shard(scale)
+    rounds = {PANEL: [], LAST_MINUTES: [], WHOLE_HOST: [], LAST_VALUES: []}
+    with start_servers(shard) as servers:
         dashboard = Dashboard(shard, servers)
         dashboard.write(max(1, _FIRST_INTERVALS * scale.groups // FULL.groups))
         for question in rounds:
@@ -59,23 +61,21 @@ def run(scale: Scale) -> Iterator[Result]:
         wait_until_at_rest(*servers[OWNER].pids)
         rounds[MEANS] = [dashboard.ask(MEANS) for _ in range(min(scale.rounds, _ROUNDS_OF_MEANS))]
     for question, costs in rounds.items():
-        yield from compare(
-            question.title, str(shard), costs, {Influxd.PROGRAM: question.goal, VictoriaMetrics.PROGRAM: None}
-        )
+        yield from compare(question.title, str(shard), costs)
 
 
 @contextmanager
-def start_servers(shard: OldShard, baselines: Sequence[type[Baseline]]) -> Iterator[dict[str, Server]]:
+def start_servers(shard: OldShard) -> Iterator[dict[str, Server]]:
     """Leaves out the baselines that are not installed."""
     with ExitStack() as stack:
         servers = {}
-        for kind in baselines:
-            if shutil.which(kind.PROGRAM):
+        for kind in choose_baselines():
+            if kind.is_installed():
                 baseline = kind(stack)
                 place_baseline_files(shard, baseline)
                 baseline.start()
                 servers[kind.PROGRAM] = Server(_READERS[kind](baseline.address), [baseline.pid])
-        owner, other = stack.enter_context(launch_owners(shard, ROOT, writer=ROOT, count=1, spares=1)).nodes
+        owner, other = stack.enter_context(launch_owners(shard, count=1, spares=1)).nodes
         pids = [pid_of(owner), pid_of(other)]
         yield servers | {OWNER: Server(NodeReader(owner.host), pids), OTHER_NODE: Server(NodeReader(other.host), pids)}
 
@@ -137,14 +137,8 @@ def ask_all(
     return costs
 
 
-def compare(what: str, setting: str, rounds: Sequence[Costs], goals: Mapping[str, float | None]) -> Iterator[Result]:
-    """``goals``: by the name of the baseline."""
+def compare(what: str, setting: str, rounds: Sequence[Costs]) -> Iterator[Result]:
     for node in (OWNER, OTHER_NODE):
-        for baseline, goal in goals.items():
-            title = f"{what}, at {node} ÷ {baseline}"
-            if all(baseline in costs for costs in rounds):
-                pairs = [Pair(costs[node], costs[baseline]) for costs in rounds]
-                yield ratio(ROW, title, setting, pairs, unit="ms", goal=goal)
-            else:
-                ours = format_amount(statistics.median(costs[node] for costs in rounds), "ms")
-                yield Result(ROW, title, setting, None, "×", goal, ours=ours)
+        for baseline in choose_baselines():
+            pairs = [Pair(costs[node], costs.get(baseline.PROGRAM)) for costs in rounds]
+            yield ratio(f"{what}, at {node} ÷ {baseline.PROGRAM}", setting, pairs, unit="ms")

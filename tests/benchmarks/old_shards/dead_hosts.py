@@ -10,14 +10,11 @@ import pyarrow.parquet as pq
 
 from tests.benchmarks import fleet
 from tests.benchmarks.ingest.client import DATABASE, connect
-from tests.benchmarks.measure import Result, Scale
-from tests.benchmarks.old_shards.building import OldShard
-from tests.benchmarks.old_shards.dashboard import ROW
-from tests.benchmarks.old_shards.goals import HOURS, choose_shards, compare
+from tests.benchmarks.measure import Pair, Result, Scale, ratio
+from tests.benchmarks.old_shards.building import OldShard, choose_shard
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.old_shards.owners import TIMEOUT, launch_owners
 from tests.benchmarks.processes import pid_of, read_cpu_seconds
-from tests.compat.versions import ROOT
 
 HOSTS = 200
 
@@ -30,7 +27,7 @@ class Cost(NamedTuple):
 
 
 def run(scale: Scale) -> Iterator[Result]:
-    _, shard = choose_shards("Parquet", HOURS, scale)
+    shard = choose_shard(scale)
     conditions = [f"host = 'host-{host:04}'" for host in Random(1).sample(range(fleet.HOSTS), HOSTS)]
     one = measure_deletion(shard, f"DROP SERIES WHERE {conditions[0]}")
     for form, query in (
@@ -38,12 +35,12 @@ def run(scale: Scale) -> Iterator[Result]:
         ("in as many statements", ";".join(f"DROP SERIES WHERE {condition}" for condition in conditions)),
     ):
         many, what = measure_deletion(shard, query), f"deleting {HOSTS} hosts {form} ÷ one"
-        yield compare(f"{what}, until the answer", shard, many.until_answer, one.until_answer, "s", 3, ROW)
-        yield compare(f"{what}, until the node rests", shard, many.until_rest, one.until_rest, "s", None, ROW)
+        yield ratio(f"{what}, until the answer", str(shard), [Pair(many.until_answer, one.until_answer)], unit="s")
+        yield ratio(f"{what}, until the node rests", str(shard), [Pair(many.until_rest, one.until_rest)], unit="s")
 
 
 def measure_deletion(shard: OldShard, query: str) -> Cost:
-    with launch_owners(shard, ROOT, writer=ROOT, count=1) as owners:
+    with launch_owners(shard, count=1) as owners:
         (node,) = owners.nodes
 
         def count_stored() -> int:
@@ -66,6 +63,7 @@ def delete(address: str, query: str) -> int:
         results = json.load(connection.getresponse())["results"]
     total = 0
     for result in results:
+        assert "error" not in result, result
         (deleted,) = result["series"]  # A second table would name files that still have values.
         ((_series, values),) = deleted["values"]
         total += values

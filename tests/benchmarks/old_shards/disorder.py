@@ -10,16 +10,13 @@ from typing import NamedTuple
 from etcdmeta.demo.nodes import ReferenceNode
 from tests.benchmarks.ingest.tsbs import INTERVAL
 from tests.benchmarks.measure import Pair, Result, Scale, ratio
-from tests.benchmarks.old_shards.building import HOUR, OldShard
+from tests.benchmarks.old_shards.building import HOUR, OldShard, choose_shard
 from tests.benchmarks.old_shards.dead_hosts import delete
-from tests.benchmarks.old_shards.goals import choose_shards, compare
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.old_shards.moves import Mover
 from tests.benchmarks.old_shards.owners import launch_owners, start_owners
 from tests.benchmarks.processes import pid_of
-from tests.compat.versions import ROOT
 
-ROW = 124
 HOURS = 3
 _LATE_SHARE_OF_HOURS = 2 / 3
 _HOURS_AFTER_DELETION = 2
@@ -44,7 +41,7 @@ class Returns(NamedTuple):
 
 
 def run_late_hosts(scale: Scale) -> Iterator[Result]:
-    _, punctual = choose_shards("Parquet", HOURS, scale)
+    punctual = choose_shard(scale, HOURS)
     lateness = round(punctual.hours * _LATE_SHARE_OF_HOURS * HOUR)
     # The late points must not fall into the group before.
     late = punctual._replace(start=punctual.start + lateness, lateness=lateness)
@@ -52,13 +49,15 @@ def run_late_hosts(scale: Scale) -> Iterator[Result]:
     ours, floor = measure_pushes(late, rounds), measure_pushes(punctual, rounds)
     usual = statistics.median(floor.verifications)
     pairs = [Pair(seconds, usual) for seconds in ours.verifications]
-    yield ratio(ROW, "CPU of a verification ÷ without late hosts", str(late), pairs, unit="s", goal=5)
-    yield compare("the same after five minutes", late, ours.after_compaction, floor.after_compaction, "s", 5, ROW)
-    yield compare("CPU of a hand-over ÷ without late hosts", late, ours.hand_over, floor.hand_over, "s", 5, ROW)
+    yield ratio("CPU of a verification ÷ without late hosts", str(late), pairs, unit="s")
+    yield ratio(
+        "the same after five minutes", str(late), [Pair(ours.after_compaction, floor.after_compaction)], unit="s"
+    )
+    yield ratio("CPU of a hand-over ÷ without late hosts", str(late), [Pair(ours.hand_over, floor.hand_over)], unit="s")
 
 
 def measure_pushes(shard: OldShard, rounds: int) -> Pushes:
-    with start_owners(shard, ROOT, spares=1) as owners:
+    with start_owners(shard, spares=1) as owners:
         owners.verify()  # The first one decodes all files.
         verifications = []
         for _ in range(rounds):
@@ -75,16 +74,16 @@ def measure_pushes(shard: OldShard, rounds: int) -> Pushes:
 
 
 def run_old_deletion(scale: Scale) -> Iterator[Result]:
-    _, shard = choose_shards("Parquet", _HOURS_AFTER_DELETION, scale)
+    shard = choose_shard(scale, _HOURS_AFTER_DELETION)
     ours, floor = measure_returns(shard, has_deletion=True), measure_returns(shard, has_deletion=False)
-    yield compare("catching up 5 minutes ÷ without a deletion", shard, ours.first, floor.first, "s", None, ROW)
-    yield compare("then 10 s at the other owner ÷ without", shard, ours.second, floor.second, "s", 1.5, ROW)
+    yield ratio("catching up 5 minutes ÷ without a deletion", str(shard), [Pair(ours.first, floor.first)], unit="s")
+    yield ratio("then 10 s at the other owner ÷ without", str(shard), [Pair(ours.second, floor.second)], unit="s")
 
 
 def measure_returns(shard: OldShard, *, has_deletion: bool) -> Returns:
     """The owners get the points of the ``shard`` after the deletion, and so also those of the deleted host."""
     beginning = shard._replace(hours=INTERVAL / HOUR)
-    with launch_owners(beginning, ROOT, writer=ROOT) as owners:
+    with launch_owners(beginning) as owners:
         if has_deletion:
             assert delete(owners.nodes[0].host, "DROP SERIES WHERE host = 'host-0001'")
         for _ in range(shard.intervals):

@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from functools import partial
 
-from tests.benchmarks.ingest.baselines import Influxd, VictoriaMetrics
 from tests.benchmarks.ingest.client import wait_until_idle
 from tests.benchmarks.ingest.loads import PreparedLoad
 from tests.benchmarks.ingest.readers import Answer, Reader, Scope
@@ -21,7 +20,7 @@ def run(scale: Scale) -> Iterator[Result]:
     shard = OldShard("Parquet", VALUES * INTERVAL / HOUR, series=scale.groups)
     first_body = next(shard.make_bodies())
     hosts = PreparedLoad(str(shard), shard.series * VALUES, [first_body]).draw_hosts()
-    with start_servers(shard, [Influxd, VictoriaMetrics]) as servers:
+    with start_servers(shard) as servers:
         wait_until_idle(*{pid for server in servers.values() for pid in server.pids})
         rounds = []
         for _ in range(WARM_UP_ROUNDS + scale.rounds):
@@ -29,12 +28,7 @@ def run(scale: Scale) -> Iterator[Result]:
             rounds.append(
                 average([ask_all(servers, partial(_read, scope=scope), has_exact_values=True) for scope in scopes])
             )
-    return compare(
-        "one series by its ten tags",
-        str(shard),
-        rounds[WARM_UP_ROUNDS:],
-        {Influxd.PROGRAM: None, VictoriaMetrics.PROGRAM: 20},
-    )
+    return compare("one series by its ten tags", str(shard), rounds[WARM_UP_ROUNDS:])
 
 
 def _read(reader: Reader, scope: Scope) -> Answer:

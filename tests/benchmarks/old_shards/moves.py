@@ -1,4 +1,4 @@
-"""What it costs to move a shard of many hours, and to verify it. The baseline is release 8d797aa6.
+"""What it costs to move a shard of many hours, and to verify it, if its owners have different files.
 
 Two nodes own the shard, and a third gets a copy. CPU is that of all three, and nothing is verified in the background.
 """
@@ -15,15 +15,12 @@ from etcdmeta import admin
 from tests.benchmarks import fleet
 from tests.benchmarks.ingest.client import CLIENTS, WRITE, connect, request
 from tests.benchmarks.measure import Pair, Result, Scale, Spread, ratio, seconds
+from tests.benchmarks.old_shards.building import choose_shard
 from tests.benchmarks.old_shards.floor import send_files
-from tests.benchmarks.old_shards.goals import HOURS, RELEASE, choose_shards, compare
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.old_shards.owners import Owners, start_owners
 from tests.benchmarks.processes import pid_of, read_cpu_seconds
-from tests.benchmarks.releases import find_release
-from tests.compat.versions import ROOT
 
-ROW = 96
 _MAX_ROUNDS = 3
 _WRITE_PAUSE_SECONDS = 0.04
 """Each client waits so long after an answer. Together they send fewer reports than the fleet, which is no overload."""
@@ -74,7 +71,8 @@ class Mover:
     def _copy(self) -> None:
         self._store.begin_copy(self._shard_id, self._source.id, self._target.id)
         self._store.wait_for(lambda now: now.shard(self._shard_id).owner(self._target.id).status != "copying")
-        assert all(owner.serves for owner in self._store.read_consistent().shard(self._shard_id).owners)
+        shard = self._store.read_consistent().shard(self._shard_id)
+        assert all(shard.owner(node.id).serves for node in self._owners.nodes)
 
     def _measure_writes(self, meanwhile: Callable[[], None]) -> float:
         stopping, lock = threading.Event(), threading.Lock()
@@ -99,9 +97,9 @@ class Mover:
 
 
 def run(scale: Scale) -> Iterator[Result]:
-    _, shard = choose_shards("Parquet", HOURS, scale)
+    shard = choose_shard(scale)
     setting, rounds = str(shard), range(min(scale.rounds, _MAX_ROUNDS))
-    with start_owners(shard, ROOT, spares=1) as owners:
+    with start_owners(shard, spares=1) as owners:
         mover = Mover(owners)
         first_verification, verification = owners.verify(), owners.verify()
         copies, times, rates, hand_overs, writes = [], [], [], [], []
@@ -114,28 +112,10 @@ def run(scale: Scale) -> Iterator[Result]:
         for _ in rounds:
             writes.append(mover.compare_writes())
             mover.hand_over()
-    their_copy, their_verification = measure_release(scale)
-
-    copy_cpu = statistics.median(copy.cpu_seconds for copy in copies)
-    yield compare(
-        f"CPU of a copy, with the work that follows it ÷ {RELEASE}", shard, copy_cpu, their_copy, "s", 0.04, ROW
-    )
-    yield ratio(ROW, "its time ÷ the floor", setting, times, unit="s", goal=4)
-    yield Result(ROW, "its rate", setting, Spread.of(rates), "MB/s")
-    yield Result(ROW, "CPU of its hand-over to two owners", setting, Spread.of(hand_overs), "s")
-    for what, ours, goal in (("unchanged", verification, 0.02), ("new", first_verification, None)):
-        yield compare(
-            f"CPU of verifying two {what} copies ÷ {RELEASE}", shard, ours, their_verification, "s", goal, ROW
-        )
-    yield ratio(ROW, "the 99th percentile of small writes during a move ÷ without", setting, writes, unit="ms", goal=2)
-
-
-def measure_release(scale: Scale) -> tuple[float | None, float | None]:
-    """Returns the CPU seconds of a copy and of a verification."""
-    _, shard = choose_shards("Parquet", HOURS, scale)
-    with find_release(RELEASE) as release:
-        if release is None:
-            return None, None
-        with start_owners(shard, release, spares=1) as owners:
-            verification = owners.verify()
-            return Mover(owners).measure_copy().cpu_seconds, verification
+    yield ratio("the time of a copy ÷ the floor", setting, times, unit="s")
+    yield Result("its rate", setting, Spread.of(rates), "MB/s")
+    yield Result("its CPU, with the work that follows it", setting, Spread.of([c.cpu_seconds for c in copies]), "s")
+    yield Result("CPU of its hand-over to two owners", setting, Spread.of(hand_overs), "s")
+    what = "CPU of verifying two unchanged copies ÷ of their first verification"
+    yield ratio(what, setting, [Pair(verification, first_verification)], unit="s")
+    yield ratio("the 99th percentile of small writes during a move ÷ without", setting, writes, unit="ms")

@@ -3,7 +3,6 @@
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 
 from etcdmeta import MetaStore, admin
 from etcdmeta.demo.nodes import ReferenceNode, reference_nodes
@@ -15,22 +14,23 @@ from tests.benchmarks.ingest.tsbs import INTERVAL, START
 from tests.benchmarks.old_shards.building import PROGRAMS, OldShard, make_intervals, place_files
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.processes import pid_of, read_cpu_seconds
+from tests.compat.versions import ROOT
 
 LATE_POINTS = 20
 TIMEOUT = 7200
 
 
 @contextmanager
-def start_owners(shard: OldShard, source: Path, count: int = 2, spares: int = 0) -> Iterator["Owners"]:
-    """Yields them when they have become idle. ``source``: the folder with the package. ``spares``: further nodes."""
-    with launch_owners(shard, source, writer=source, count=count, spares=spares) as owners:
+def start_owners(shard: OldShard, count: int = 2, spares: int = 0) -> Iterator["Owners"]:
+    """Yields them when they have become idle. ``spares``: further nodes."""
+    with launch_owners(shard, count=count, spares=spares) as owners:
         owners.settle()
         yield owners
 
 
 @contextmanager
-def launch_owners(shard: OldShard, source: Path, writer: Path, count: int = 2, spares: int = 0) -> Iterator["Owners"]:
-    """Yields them as soon as they run, on the files that the package in ``writer`` has written."""
+def launch_owners(shard: OldShard, count: int = 2, spares: int = 0) -> Iterator["Owners"]:
+    """Yields them as soon as they run."""
     with (
         Cluster(1, unsafe_no_fsync=True) as etcd,
         reference_nodes(count + spares) as nodes,
@@ -38,9 +38,9 @@ def launch_owners(shard: OldShard, source: Path, writer: Path, count: int = 2, s
         MetaStore.open(etcd.endpoints, timeout=TIMEOUT) as store,
     ):
         options = "--endpoints", etcd.endpoints[0], "--verify-every", "never"
-        owners = Owners(store, nodes, shard, [sys.executable, *PROGRAMS[shard.storage], *options], source)
+        owners = Owners(store, nodes, shard, [sys.executable, *PROGRAMS[shard.storage], *options])
         owners.probes = {node: f"127.0.0.1:{port}" for node, port in zip(nodes, ports, strict=True)}
-        owners.prepare(writer, nodes[:count])
+        owners.prepare(nodes[:count])
         yield owners
 
 
@@ -56,9 +56,7 @@ def _reserve_ports(count: int) -> Iterator[Sequence[int]]:
 class Owners:
     """The methods that measure return the CPU seconds of all nodes, including the start of the one that was away."""
 
-    def __init__(
-        self, store: MetaStore, nodes: list[ReferenceNode], shard: OldShard, command: list[str], source: Path
-    ) -> None:
+    def __init__(self, store: MetaStore, nodes: list[ReferenceNode], shard: OldShard, command: list[str]) -> None:
         self.nodes = nodes
         self.probes: dict[ReferenceNode, str] = {}
         """The address of each node's HTTP port."""
@@ -68,9 +66,8 @@ class Owners:
         self.shard_id = 0
         self.shard = shard
         self._command = command
-        self._source = source
 
-    def prepare(self, writer: Path, owners: Sequence[ReferenceNode]) -> None:
+    def prepare(self, owners: Sequence[ReferenceNode]) -> None:
         self.launch(*owners)
         self.store.create_database(DATABASE, replicas=len(owners))
         group = self.store.create_shard_group(DATABASE, "", START)
@@ -78,8 +75,8 @@ class Owners:
         self.shard_id = shard.id
         for node in owners:
             node.stop()
-        place_files(self.shard, writer, [node.shards for node in owners])
-        kept = self.shard.find_folder(writer)
+        place_files(self.shard, [node.shards for node in owners])
+        kept = self.shard.folder
         assert [path.stem for path in kept.iterdir()] == [str(shard.id)], f"delete {kept}"
         self.launch(*self.nodes)
 
@@ -106,7 +103,7 @@ class Owners:
             node.launch(
                 [*self._command, *places, "--metrics", self.probes[node]],
                 node.folder.parent,
-                PYTHONPATH=str(self._source),
+                PYTHONPATH=str(ROOT),
             )
             node.wait_until_ready()
         self.store.wait_for(lambda snapshot: all(snapshot.is_live(node.id) for node in nodes))

@@ -1,6 +1,7 @@
 """What a dashboard asks about the fleet."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import NamedTuple
 
 from tests.benchmarks.ingest.readers import Answer, Reader, Scope, VictoriaMetricsReader
@@ -25,11 +26,10 @@ class Moment(NamedTuple):
 
 
 class Question(NamedTuple):
-    """``goal``: for the CPU ÷ influxd. ``per_round``: how often it is asked between two rounds of writes."""
+    """``per_round``: how often it is asked between two rounds of writes."""
 
     title: str
     ask: Callable[[Reader, Moment], Answer]
-    goal: float
     per_round: int
 
 
@@ -38,7 +38,14 @@ def ask_panel(reader: Reader, moment: Moment) -> Answer:
 
 
 def ask_last_minutes(reader: Reader, moment: Moment) -> Answer:
-    scope = moment._replace(start=moment.end - 5 * MINUTE).one_host
+    return _read(reader, moment._replace(start=moment.end - 5 * MINUTE).one_host)
+
+
+def ask_whole_host(reader: Reader, moment: Moment) -> Answer:
+    return _read(reader, replace(moment.one_host, measurements=("cpu", "mem", "pod")))
+
+
+def _read(reader: Reader, scope: Scope) -> Answer:
     return reader.list_times(scope) if isinstance(reader, VictoriaMetricsReader) else reader.read_points(scope)
 
 
@@ -50,7 +57,8 @@ def ask_means(reader: Reader, moment: Moment) -> Answer:
     return reader.average_minutes(moment.all_hosts, 5)
 
 
-PANEL = Question("a panel: one field of a host, as means of five minutes", ask_panel, goal=15, per_round=4)
-LAST_MINUTES = Question("the last five minutes of a host's CPU fields", ask_last_minutes, goal=15, per_round=4)
-LAST_VALUES = Question("the last value of each host", ask_last_values, goal=5, per_round=1)
-MEANS = Question("the means over all hosts", ask_means, goal=2, per_round=1)
+PANEL = Question("a panel: one field of a host, as means of five minutes", ask_panel, per_round=4)
+LAST_MINUTES = Question("the last five minutes of a host's CPU fields", ask_last_minutes, per_round=4)
+WHOLE_HOST = Question("all values of a host", ask_whole_host, per_round=2)
+LAST_VALUES = Question("the last value of each host", ask_last_values, per_round=1)
+MEANS = Question("the means over all hosts", ask_means, per_round=1)

@@ -14,18 +14,17 @@ from etcdmeta.reference.parquet.file_list import Block
 from etcdmeta.reference.parquet.shard_folder import ShardFolder, make_empty_folder
 from etcdmeta.reference.parquet.storage import ParquetStorage
 from tests.benchmarks.old_shards.building import OldShard, fill_folder, write_shard
-from tests.compat.versions import ROOT
 
 
 def repeat_shard(short: OldShard, long: OldShard) -> None:
     """Keeps the files of ``long`` for `place_files`, unless there are some already."""
-    if long.find_folder(ROOT).exists():
+    if long.folder.exists():
         return
-    if not short.find_folder(ROOT).exists():
-        write_shard(short, ROOT)
-    (path,) = short.find_folder(ROOT).iterdir()
+    if not short.folder.exists():
+        write_shard(short)
+    (path,) = short.folder.iterdir()
     source = ShardFolder(path, int(path.name))
-    with fill_folder(long.find_folder(ROOT)) as unfinished:
+    with fill_folder(long.folder) as unfinished:
         target = _make_shard(unfinished, source.shard_id)
         for repetition, start in enumerate(range(long.start, long.end, short.end - short.start)):
             for block in source.file_list.list_as_blocks():

@@ -11,15 +11,13 @@ from tests.benchmarks.ingest.client import WRITE, connect, request, wait_until_i
 from tests.benchmarks.ingest.readers import NodeReader
 from tests.benchmarks.ingest.tsbs import START
 from tests.benchmarks.measure import Result, Scale, Spread, seconds
-from tests.benchmarks.old_shards.building import HOUR, add_absent_owner
-from tests.benchmarks.old_shards.dashboard import ROW, Server, ask_all
-from tests.benchmarks.old_shards.goals import HOURS, choose_shards
+from tests.benchmarks.old_shards.building import HOUR, add_absent_owner, choose_shard
+from tests.benchmarks.old_shards.dashboard import Server, ask_all
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.old_shards.owners import Owners, launch_owners
 from tests.benchmarks.old_shards.questions import LAST_MINUTES, LAST_VALUES, PANEL, Moment, Question
 from tests.benchmarks.old_shards.repeating import repeat_shard
 from tests.benchmarks.processes import pid_of, read_cpu_seconds, read_peak_megabytes
-from tests.compat.versions import ROOT
 
 WEEK_HOURS = 167.5
 """The last half hour of the shard group is left for the writes of the benchmark."""
@@ -37,7 +35,7 @@ def measure(owners: Owners, rounds: int) -> Iterator[Result]:
     """CPU is that of both owners."""
 
     def report(what: str, values: Sequence[float], unit: str) -> Result:
-        return Result(ROW, what, str(owners.shard), Spread.of(values), unit)
+        return Result(what, str(owners.shard), Spread.of(values), unit)
 
     first, second = owners.nodes
     files = list((first.shards / str(owners.shard_id)).iterdir())
@@ -98,11 +96,11 @@ def _ask(owners: Owners, question: Question, hours: float, host: int) -> float:
 @contextmanager
 def start_week(scale: Scale) -> Iterator[Owners]:
     """The first owner saves the digests, and the second one copies them with the files. That halves the wait."""
-    _, short = choose_shards("Parquet", HOURS, scale)
-    _, week = choose_shards("Parquet", WEEK_HOURS, scale)
+    short = choose_shard(scale)
+    week = choose_shard(scale, WEEK_HOURS)
     week = week._replace(start=_MONDAY)
     repeat_shard(short, week)
-    with launch_owners(week, ROOT, writer=ROOT, count=1, spares=1) as owners:
+    with launch_owners(week, count=1, spares=1) as owners:
         store, shard_id = owners.store, owners.shard_id
         first, second = owners.nodes
         absent_id = add_absent_owner(store, shard_id)

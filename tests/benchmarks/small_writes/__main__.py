@@ -1,4 +1,4 @@
-"""Runs single cases of `scripts/bench --only small_writes`, or `fleet_pace`, for tuning and profiling."""
+"""Runs single cases of the topics `small_writes`, `small_writes_variants` and `fleet_pace`, for profiling."""
 
 import argparse
 import shlex
@@ -7,19 +7,19 @@ from functools import partial
 
 from tests.benchmarks.processes import attach
 from tests.benchmarks.report import as_line
-from tests.benchmarks.small_writes import goals
+from tests.benchmarks.small_writes import cases
 from tests.benchmarks.small_writes.figures import summarize
 from tests.benchmarks.small_writes.fleet_pace import fleet_pace
 from tests.benchmarks.small_writes.runs import Runs
 
-CASES = goals.CASES | {"fleet_pace": fleet_pace}
+CASES = cases.CASES | {"fleet_pace": fleet_pace}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.small_writes", description=__doc__)
     parser.add_argument("cases", nargs="+", choices=CASES)
     parser.add_argument("--seconds", type=float, default=3, metavar="N", help="of a load (default: %(default)s)")
-    parser.add_argument("--alone", action="store_true", help="start neither influxd nor the last release")
+    parser.add_argument("--alone", action="store_true", help="do not start influxd")
     parser.add_argument(
         "--python",
         type=shlex.split,
@@ -35,7 +35,7 @@ def main() -> None:
     runs = Runs(options.seconds, alone=options.alone, python_arguments=options.python, observe=observe)
     for name in options.cases:
         for figure in CASES[name](runs):
-            print(as_line(summarize(goals.ROW, [figure])), flush=True)
+            print(as_line(summarize([figure])), flush=True)
 
 
 if __name__ == "__main__":

@@ -22,7 +22,6 @@ from tests.benchmarks.ingest.tsbs import INTERVAL, START
 from tests.benchmarks.measure import Pair, Result, Scale, format_rounds, ratio
 from tests.benchmarks.processes import read_written_bytes
 
-ROW = 123
 SHARD = 1
 FEW_FILES = 60
 MANY_FILES = 6000
@@ -102,6 +101,6 @@ def run(scale: Scale) -> Iterator[Result]:
         rounds = [measure_round(scale.operations, has_blocks=has_blocks) for _ in range(min(scale.rounds, MAX_ROUNDS))]
         setting = f"{kind}, {scale.operations * WRITES_PER_TURN:,} writes, {format_rounds(len(rounds))}"
         cpu = [Pair(each.many.cpu_milliseconds, each.few.cpu_milliseconds) for each in rounds]
-        yield ratio(ROW, f"CPU of {what}", setting, cpu, unit="ms", goal=1.3)
+        yield ratio(f"CPU of {what}", setting, cpu, unit="ms")
         written = [Pair(each.many.written_bytes, each.few.written_bytes) for each in rounds]
-        yield ratio(ROW, f"bytes of {what}", setting, written, unit="B", goal=1.5)
+        yield ratio(f"bytes of {what}", setting, written, unit="B")

@@ -1,7 +1,6 @@
 """Sends the fleet's reports to a server, one in each request, and measures what that costs."""
 
 import math
-import shutil
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -14,7 +13,6 @@ from tests.benchmarks.ingest.baselines import Influxd
 from tests.benchmarks.ingest.client import wait_until_idle
 from tests.benchmarks.load import ANSWER_TIMEOUT, Answer
 from tests.benchmarks.processes import read_cpu_seconds, read_written_bytes
-from tests.benchmarks.releases import find_release
 from tests.benchmarks.small_writes.client import Pace, send
 from tests.benchmarks.small_writes.servers import Server, Setup, serve_with_influxd, serve_with_nodes
 from tests.store.worlds import wait_until
@@ -128,10 +126,10 @@ class Feed:
 
 
 class Runs:
-    """One round. influxd gets each load at most once, however many goals need that run.
+    """One round. influxd gets each load at most once, however many cases need that run.
 
     ``seconds``: how long a load lasts. ``max_connections`` limits every load. ``alone``: start no baseline.
-    ``observe`` gets the process ids of today's nodes, and surrounds their work.
+    ``observe`` gets the process ids of the nodes, and surrounds their work.
     """
 
     def __init__(
@@ -165,19 +163,9 @@ class Runs:
 
     def of_influxd(self, pace: Pace, has_password: bool) -> Cost | None:
         """None if it is not installed, or not wanted."""
-        if self.alone or shutil.which(Influxd.PROGRAM) is None:
+        if self.alone or not Influxd.is_installed():
             return None
         if (pace, has_password) not in self._costs_of_influxd:
             with serve_with_influxd(has_password) as server:
                 self._costs_of_influxd[pace, has_password] = Feed(server, self._reports).measure(pace, self.seconds)
         return self._costs_of_influxd[pace, has_password]
-
-    def of_release(self, commit: str, pace: Pace, setup: Setup) -> Cost | None:
-        """None if the repository lacks its history, or if it is not wanted."""
-        if self.alone:
-            return None
-        with find_release(commit) as source:
-            if source is None:
-                return None
-            with serve_with_nodes(setup._replace(source=source)) as server:
-                return Feed(server, self._reports).measure(pace, self.seconds)

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import NamedTuple
 
 from etcdmeta.embedded.ports import PortLease
@@ -11,19 +10,18 @@ from tests.benchmarks.ingest.client import DATABASE
 from tests.benchmarks.ingest.nodes import start_nodes
 from tests.benchmarks.small_writes import own_route
 from tests.benchmarks.small_writes.client import Target
-from tests.compat.versions import REFERENCE_PROGRAM, ROOT
+from tests.compat.versions import REFERENCE_PROGRAM
 
 USER, PASSWORD = "collector", "only-for-benchmarks"
 _LOGIN = f"{USER}:{PASSWORD}"
 
 
 class Setup(NamedTuple):
-    """``has_password``: the requests go through the agent's port. ``source``: the folder with the package."""
+    """``has_password``: the requests go through the agent's port."""
 
     nodes: int = 1
     has_password: bool = False
     has_own_route: bool = False
-    source: Path = ROOT
 
 
 class Server(NamedTuple):
@@ -43,7 +41,7 @@ def serve_with_nodes(setup: Setup, python_arguments: Sequence[str] = ()) -> Iter
         stack.callback(lease.release)
         http_port = f"127.0.0.1:{lease.ports[0]}"
         options = ("--metrics", http_port, "--http-auth") if setup.has_password else ()
-        nodes = stack.enter_context(start_nodes(setup.nodes, setup.source, (*python_arguments, *program, *options)))
+        nodes = stack.enter_context(start_nodes(setup.nodes, (*python_arguments, *program, *options)))
         target = Target([node.host for node in nodes.running])
         if setup.has_password:
             nodes.store.create_user("admin", PASSWORD, admin=True)  # Without an admin, nobody can log in.

@@ -40,6 +40,7 @@ _SEPARATE_CASES: dict[str, Callable[[Settings], Iterator[Result]]] = {
     "readers": measure_readers,
 }
 _LATER_CASES: dict[str, Callable[[MixedCluster], Iterator[Result]]] = {
+    "idle": costs.measure_idle_nodes,
     "commit": costs.count_following_writes,
     "delivery": costs.measure_delivery,
     "month": calculate_size,
@@ -49,12 +50,21 @@ _LATER_CASES: dict[str, Callable[[MixedCluster], Iterator[Result]]] = {
 }
 """They share the cluster of the case "costs". "busy" leaves reports of load waiting, which the outage ends."""
 CASES = (*_SEPARATE_CASES, "costs", *_LATER_CASES)
+_MAIN_CASES = {"idle", "delivery", "month", "busy", "return", "return-auth"}
 
 
 def run(scale: Scale) -> Iterator[Result]:
+    return run_cases(_choose_settings(scale), _MAIN_CASES)
+
+
+def run_variants(scale: Scale) -> Iterator[Result]:
+    return run_cases(_choose_settings(scale), set(CASES) - _MAIN_CASES)
+
+
+def _choose_settings(scale: Scale) -> Settings:
     if scale.groups >= FULL.groups:
-        return run_cases(Settings(), CASES)
-    return run_cases(_QUICK if scale.groups >= QUICK.groups else TINY, CASES)
+        return Settings()
+    return _QUICK if scale.groups >= QUICK.groups else TINY
 
 
 def run_cases(settings: Settings, names: Collection[str]) -> Iterator[Result]:
@@ -73,6 +83,6 @@ def run_cases(settings: Settings, names: Collection[str]) -> Iterator[Result]:
         for name, measure in _LATER_CASES.items():
             if name == "return":
                 lost = cluster.meter.read_work().expired_leases
-                yield make_result("leases lost, which spoil the other figures", cluster.setting, lost, goal=0)
+                yield make_result("leases lost, which spoil the other figures", cluster.setting, lost)
             if name in names:
                 yield from measure(cluster)
