@@ -5,6 +5,9 @@ refused ones are not repeated. A rate counts the points whose acknowledgement ar
 when the queues have filled and before they drain. The peak is the highest of all these rates, the first included.
 
 Afterwards an owner is frozen or killed, in an idle cluster and in an overloaded one, until a router has marked it.
+
+There is one round, and the peak and the other rates are from different moments. Any other load on the machine therefore
+spoils the ratios. With ``--quick``, each load ends before the queues have filled.
 """
 
 import asyncio

@@ -1,4 +1,7 @@
-"""The duration of whole commands. Each baseline is a Python process that only imports the libraries that it needs."""
+"""The duration of whole commands. Each baseline is a Python process that only imports the libraries that it needs.
+
+The command line starts more slowly with pydantic before 2.14, which builds all validators at import.
+"""
 
 from __future__ import annotations
 

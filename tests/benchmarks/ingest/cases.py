@@ -1,4 +1,8 @@
-"""Large writes, as ratios of runs. Each case is a function that yields its results."""
+"""Large writes, as ratios of runs. Each case is a function that yields its results.
+
+The other databases index the tags and convert each value to a number, whereas a node keeps values as texts. Few points
+therefore flatter the nodes, because the others then spend most of their bytes and much of their time on that index.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace

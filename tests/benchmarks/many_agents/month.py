@@ -1,7 +1,8 @@
 """etcd's size after a month of busy nodes: the records, the ledger, and the history that etcd has not compacted.
 
 A second etcd gets copies of a real node's commits. It shows how many bytes they take in etcd's database, and which of
-them the product prunes before they are 30 days old. The figure is the part of the database that is in use.
+them the product prunes before they are 30 days old. The figure is the part of the database that is in use. It
+leaves out verification, and the lists of leftover files when groups expire.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 etcd is frozen for longer than a lease lasts. When it continues, it deletes all liveness keys, while all nodes return.
 The hollow nodes are frozen with it, because the futile attempts of a thousand nodes need more than two cores. So no
 pause between attempts spreads their return.
+
+Two cores are barely enough, so the result depends on how they are divided. Without authentication, etcd has the right
+to one core. With it, each hollow process has the same right as etcd. With the opposite division, neither case ends.
 """
 
 from __future__ import annotations
