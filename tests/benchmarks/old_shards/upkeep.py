@@ -41,7 +41,8 @@ def _report(owners: Owners, what: str, value: float, unit: str) -> Result:
 def _copy(owners: Owners) -> Iterator[Result]:
     """The source has saved its digests, as it has if it is not the only owner."""
     absent_id = add_absent_owner(owners.store, owners.shard_id)
-    wait_until_at_rest(*map(pid_of, owners.nodes))
+    source, _ = owners.nodes
+    wait_until_at_rest(pid_of(source))
     mover = Mover(owners)
     floor_seconds, size = mover.measure_floor()
     copy = mover.measure_copy()
