@@ -30,7 +30,7 @@ from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.store import MetaStore, new_operation_id
 from tests.benchmarks.dataset import FIRST, HOUR, put_all
 from tests.benchmarks.many_agents.layout import encode_random_sizes
-from tests.benchmarks.measure import Pair, Result, Scale, Spread, ratio
+from tests.benchmarks.measure import Pair, Result, Scale, Spread, format_rounds, ratio
 
 _SMALL, _NODES, DATABASES, _SHARDS_PER_GROUP = 100, 30, 10, 10
 _REPLICAS = 3
@@ -139,7 +139,8 @@ def run_sizes(scale: Scale) -> Iterator[Result]:
 def _report(what: str, baseline: str, setting: str, costs: Sequence[tuple[Cost, Cost]]) -> Iterator[Result]:
     """``costs``: for each round, that of the measured cluster and that of the baseline."""
     pairs = [Pair(ours.seconds, theirs.seconds) for ours, theirs in costs]
-    yield ratio(f"{what} ÷ the same {baseline}", setting, pairs, unit="s")
+    setting = f"{setting}, {format_rounds(len(costs))}"
+    yield ratio(f"CPU of {what} ÷ the same {baseline}", setting, pairs, unit="s")
     yield Result(f"{what}, peak memory", setting, Spread.of([ours.megabytes for ours, _ in costs]), "MB")
 
 

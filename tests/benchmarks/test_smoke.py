@@ -35,12 +35,12 @@ TINY = Scale(groups=100, rounds=1, operations=4)
 RESULTS = {
     "commands": 4, "delivery": 2, "cold_start": 1, "shard_status": 8, "many_agents": 43, "shard_server_requests": 4,
     "shard_server_copy": 3, "ingest": 7, "small_writes": 12, "fleet_pace": 5, "old_shards_writing": 3,
-    "old_shards_dashboard": 10, "old_shards_upkeep": 10, "series_queries": 7, "series_memory": 3, "shards_memory": 3,
+    "old_shards_dashboard": 10, "old_shards_upkeep": 10, "series_queries": 8, "series_memory": 3, "shards_memory": 3,
     "query_memory": 5, "old_shards_week": 14, "snapshot": 6, "memory_gc": 3, "custom_records": 7, "deadlines": 9,
     "routing": 7, "writes": 4, "startup": 3, "shards": 6, "scattered": 2, "sized": 2, "agents": 7,
     "many_agents_variants": 21, "new_groups": 3, "planning": 8, "node_selectors": 6, "applying": 2, "influxdb": 5,
     "importing": 1, "ingest_variants": 13, "small_writes_variants": 17, "many_files": 4, "overload": 23, "queries": 11,
-    "fleet_queries": 7, "last_value": 3, "deletions": 33, "large_rows": 1, "old_shards": 4, "old_shards_duckdb": 4,
+    "fleet_queries": 8, "last_value": 3, "deletions": 33, "large_rows": 1, "old_shards": 4, "old_shards_duckdb": 4,
     "old_shards_rolling": 3, "old_shards_moves": 6, "old_shards_series": 2, "old_shards_deletions": 4,
     "old_shards_late_hosts": 3, "old_shards_old_deletion": 2,
 }  # fmt: skip

@@ -38,7 +38,7 @@ def run_regular(scale: Scale) -> Iterator[Result]:
 def run_fleet(scale: Scale) -> Iterator[Result]:
     with start_side_by_side(loads.prepare_fleet(scale), [Influxd], scale.rounds) as servers:
         yield from compare_dashboard(servers)
-        yield from servers.compare_write_rates()
+        yield from servers.compare_writing()
         yield compare_disk(servers)
 
 
@@ -49,7 +49,7 @@ def run_many_series(scale: Scale) -> Iterator[Result]:
     one_rack = (_select(Scope(load.end, tags={"rack": str(rack)})) for rack in racks)
     title = "one series by its ten tags"
     with start_side_by_side(load, choose_baselines(), scale.rounds) as servers:
-        yield from servers.compare_write_rates()
+        yield from servers.compare_writing()
         yield servers.time_first_read(title, one_series)
         yield from servers.compare(title, one_series)
         yield from servers.compare(f"{loads.HOSTS_PER_RACK} series by one tag", one_rack)

@@ -8,7 +8,7 @@ from itertools import count, islice
 from typing import NamedTuple
 
 from tests.benchmarks.ingest.baselines import Baseline, Influxd, VictoriaMetrics
-from tests.benchmarks.ingest.cases import RATE, Comparison
+from tests.benchmarks.ingest.cases import CPU, RATE, Comparison
 from tests.benchmarks.ingest.client import Cost, wait_until_idle
 from tests.benchmarks.ingest.loads import PreparedLoad
 from tests.benchmarks.ingest.nodes import Nodes, start_nodes
@@ -83,11 +83,12 @@ class SideBySide:
             pairs = [Pair(each.ours, each.peers.get(baseline)) for each in rounds]
             yield ratio(f"{title} ÷ {baseline.PROGRAM}", self.load.title, pairs, unit="ms")
 
-    def compare_write_rates(self) -> Iterator[Result]:
+    def compare_writing(self) -> Iterator[Result]:
         for baseline in self.baselines:
             title = f"three nodes with two replicas ÷ one {baseline.PROGRAM}"
             peer = self.peers.get(baseline)
-            yield Comparison(title, self.load.title, self.writing, peer and peer.writing).divide(RATE)
+            comparison = Comparison(title, self.load.title, self.writing, peer and peer.writing)
+            yield from map(comparison.divide, (RATE, CPU))
 
     def time_first_read(self, title: str, questions: Iterator[Question]) -> Result:
         """Call it before any other read. It shows the work that the writes have left to their first reader."""

@@ -48,7 +48,7 @@ _LATER_CASES: dict[str, Callable[[MixedCluster], Iterator[Result]]] = {
     "return": measure_return,
     "return-auth": partial(measure_return, with_authentication=True),
 }
-"""They share the cluster of the case "costs". "busy" leaves reports of load waiting, which the outage ends."""
+"""They share one cluster, also with the case "costs". "busy" leaves reports of load waiting, which the outage ends."""
 CASES = (*_SEPARATE_CASES, "costs", *_LATER_CASES)
 _MAIN_CASES = {"idle", "delivery", "month", "busy", "return", "return-auth"}
 

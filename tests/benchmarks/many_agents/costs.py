@@ -151,7 +151,7 @@ def report_load(state: str, setting: str, work: Work) -> Iterator[Result]:
 
 
 def measure_idle_nodes(cluster: MixedCluster) -> Iterator[Result]:
-    work = measure_work(cluster, partial(time.sleep, cluster.settings.window / 2))
+    work = measure_work(cluster, partial(time.sleep, cluster.settings.window))
     yield from report_load("idle", cluster.setting, work)
 
 

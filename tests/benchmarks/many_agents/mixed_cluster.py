@@ -72,7 +72,7 @@ class MixedCluster:
     def __init__(self, stack: ExitStack, nodes: int, settings: Settings) -> None:
         self.nodes = nodes
         self.settings = settings
-        self.setting = f"{nodes:,} nodes"
+        self.setting = f"{nodes:,} nodes, 1 round"
         self.speedup = _choose_speedup(nodes, settings)
         self._stack = stack
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))

@@ -66,7 +66,7 @@ def calculate_size(cluster: MixedCluster) -> Iterator[Result]:
         "ledger": kept_entries * entry_bytes,
         "history": (_KEPT_REVISIONS + total_rate * _COMPACTION_INTERVAL_SECONDS) * revision_bytes,
     }
-    setting = f"{cluster.nodes:,} busy nodes, calculated"
+    setting = f"{cluster.nodes:,} busy nodes, calculated once"
     yield make_result("etcd's size after a month", setting, sum(parts.values()) / 1e6, "MB")
     for part, size in parts.items():
         yield make_result(f"… of which {part}", setting, size / 1e6, "MB")

@@ -16,7 +16,7 @@ from tests.benchmarks.ingest.baselines import Influxd, VictoriaMetrics, choose_b
 from tests.benchmarks.ingest.client import ask, wait_until_idle, write_all
 from tests.benchmarks.ingest.readers import Answer, InfluxdReader, NodeReader, Reader, VictoriaMetricsReader
 from tests.benchmarks.ingest.side_by_side import check_same_rows
-from tests.benchmarks.measure import FULL, Pair, Result, Scale, ratio
+from tests.benchmarks.measure import FULL, Pair, Result, Scale, format_rounds, ratio
 from tests.benchmarks.old_shards.building import (
     REPORTS_PER_INTERVAL,
     REPORTS_PER_POD,
@@ -140,5 +140,6 @@ def ask_all(
 def compare(what: str, setting: str, rounds: Sequence[Costs]) -> Iterator[Result]:
     for node in (OWNER, OTHER_NODE):
         for baseline in choose_baselines():
+            title = f"CPU of {what}, at {node} ÷ {baseline.PROGRAM}"
             pairs = [Pair(costs[node], costs.get(baseline.PROGRAM)) for costs in rounds]
-            yield ratio(f"{what}, at {node} ÷ {baseline.PROGRAM}", setting, pairs, unit="ms")
+            yield ratio(title, f"{setting}, {format_rounds(len(rounds))}", pairs, unit="ms")

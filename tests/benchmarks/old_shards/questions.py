@@ -26,7 +26,10 @@ class Moment(NamedTuple):
 
 
 class Question(NamedTuple):
-    """``per_round``: how often it is asked between two rounds of writes."""
+    """``per_round``: how often it is asked between two rounds of writes.
+
+    A round has their mean, because influxd collects its garbage only in some requests.
+    """
 
     title: str
     ask: Callable[[Reader, Moment], Answer]
@@ -59,6 +62,6 @@ def ask_means(reader: Reader, moment: Moment) -> Answer:
 
 PANEL = Question("a panel: one field of a host, as means of five minutes", ask_panel, per_round=4)
 LAST_MINUTES = Question("the last five minutes of a host's CPU fields", ask_last_minutes, per_round=4)
-WHOLE_HOST = Question("all values of a host", ask_whole_host, per_round=2)
+WHOLE_HOST = Question("all values of a host", ask_whole_host, per_round=4)
 LAST_VALUES = Question("the last value of each host", ask_last_values, per_round=1)
 MEANS = Question("the means over all hosts", ask_means, per_round=1)

@@ -30,7 +30,8 @@ def run(scale: Scale) -> Iterator[Result]:
         yield from _copy(owners)
         owners.settle()
         for what, end in (("a stop", ReferenceNode.stop), ("a kill", ReferenceNode.kill)):
-            yield _report(owners, f"CPU of catching up 10 s after {what}", owners.miss_ten_seconds(end), "s")
+            title = f"CPU of catching up 10 s after {what}, with equal older files"
+            yield _report(owners, title, owners.miss_ten_seconds(end), "s")
         yield from _read_and_delete(owners)
 
 
@@ -74,7 +75,7 @@ def _read_and_delete(owners: Owners) -> Iterator[Result]:
     yield _report(owners, "deleting one host, until both owners have erased it", deleting_seconds, "s")
     yield _report(owners, "the longest write during both", max(latencies), "s")
     yield _report(owners, "owners that were marked during both", count_marks() - earlier_marks, "")
-    yield _report(owners, "peak memory of a node with both", max(map(read_peak_megabytes, owners.nodes)), "MB")
+    yield _report(owners, "peak memory of a node until the end", max(map(read_peak_megabytes, owners.nodes)), "MB")
 
 
 def _read_in_parts(owners: Owners) -> None:
