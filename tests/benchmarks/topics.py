@@ -60,10 +60,9 @@ _REFERENCE_NODE: dict[str, Topic] = {
     "ingest": ingest.run,
     "small_writes": small_writes.run,
     "fleet_pace": fleet_pace.run,
-    # This one comes before the next two, so that they get files that the code of this run has written.
+    # This one comes first, so that the dashboard and the week get files that the code of this run has written.
     "old_shards_writing": writing.run,
     "old_shards_dashboard": dashboard.run,
-    "old_shards_upkeep": upkeep.run,
     "series_queries": queries.run_many_series,
     "series_memory": series_memory.run_one_shard,
     "shards_memory": series_memory.run_many_shards,
@@ -104,6 +103,7 @@ TOPICS: dict[str, Topic] = MAIN_RUN | {
     "old_shards": catching_up.run,
     "old_shards_duckdb": catching_up.run_duckdb,
     "old_shards_rolling": catching_up.run_rolling_restart,
+    "old_shards_upkeep": upkeep.run,
     "old_shards_moves": moves.run,
     "old_shards_series": many_series.run,
     "old_shards_deletions": dead_hosts.run,

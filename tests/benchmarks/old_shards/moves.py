@@ -15,11 +15,11 @@ from etcdmeta import admin
 from tests.benchmarks import fleet
 from tests.benchmarks.ingest.client import CLIENTS, WRITE, connect, request
 from tests.benchmarks.measure import Pair, Result, Scale, Spread, ratio, seconds
-from tests.benchmarks.old_shards.building import choose_shard
+from tests.benchmarks.old_shards.building import add_absent_owner, choose_shard
 from tests.benchmarks.old_shards.floor import send_files
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.old_shards.owners import Owners, start_owners
-from tests.benchmarks.processes import pid_of, read_cpu_seconds
+from tests.benchmarks.processes import pid_of, read_cpu_seconds, read_peak_megabytes
 
 _MAX_ROUNDS = 3
 _WRITE_PAUSE_SECONDS = 0.04
@@ -94,6 +94,24 @@ class Mover:
                 stopping.set()
             latencies = [latency for each in results for latency in each]
         return 1000 * statistics.quantiles(latencies, n=100, method="inclusive")[-1]
+
+
+def copy_to_second_owner(owners: Owners) -> Iterator[Result]:
+    """For one owner and a spare node. The source first saves its digests, as it does if it is not the only owner."""
+    source, _ = owners.nodes
+    absent_id = add_absent_owner(owners.store, owners.shard_id)
+    wait_until_at_rest(pid_of(source))
+    mover = Mover(owners)
+    floor_seconds, size = mover.measure_floor()
+    copy = mover.measure_copy()
+    owners.store.remove_owner(owners.shard_id, absent_id)
+    owners.store.remove_node(absent_id)  # A node that has never run would prevent deletions.
+    setting = f"{owners.shard}, 1 round"
+    what = f"the time of a copy of {size / 1e6:,.0f} MB ÷ two bare processes"
+    yield ratio(what, setting, [Pair(copy.seconds, floor_seconds)], unit="s")
+    yield Result("its CPU, with the work that follows it", setting, Spread.of([copy.cpu_seconds]), "s")
+    megabytes = max(map(read_peak_megabytes, owners.nodes))
+    yield Result("peak memory of a node until then", setting, Spread.of([megabytes]), "MB")
 
 
 def run(scale: Scale) -> Iterator[Result]:

@@ -38,7 +38,7 @@ def launch_owners(shard: OldShard, count: int = 2, spares: int = 0) -> Iterator[
         MetaStore.open(etcd.endpoints, timeout=TIMEOUT) as store,
     ):
         options = "--endpoints", etcd.endpoints[0], "--verify-every", "never"
-        owners = Owners(store, nodes, shard, [sys.executable, *PROGRAMS[shard.storage], *options])
+        owners = Owners(store, nodes, shard, options)
         owners.probes = {node: f"127.0.0.1:{port}" for node, port in zip(nodes, ports, strict=True)}
         owners.prepare(nodes[:count])
         yield owners
@@ -56,7 +56,7 @@ def _reserve_ports(count: int) -> Iterator[Sequence[int]]:
 class Owners:
     """The methods that measure return the CPU seconds of all nodes, including the start of the one that was away."""
 
-    def __init__(self, store: MetaStore, nodes: list[ReferenceNode], shard: OldShard, command: list[str]) -> None:
+    def __init__(self, store: MetaStore, nodes: list[ReferenceNode], shard: OldShard, options: Sequence[str]) -> None:
         self.nodes = nodes
         self.probes: dict[ReferenceNode, str] = {}
         """The address of each node's HTTP port."""
@@ -65,7 +65,7 @@ class Owners:
         self.store = store
         self.shard_id = 0
         self.shard = shard
-        self._command = command
+        self._options = options
 
     def prepare(self, owners: Sequence[ReferenceNode]) -> None:
         self.launch(*owners)
@@ -97,11 +97,13 @@ class Owners:
         while not 0 <= (self.next_time - windows.start) % windows.width - windows.width // 2 < INTERVAL:
             self.write_interval()
 
-    def launch(self, *nodes: ReferenceNode) -> None:
+    def launch(self, *nodes: ReferenceNode, program: Sequence[str] | None = None) -> None:
+        """``program``: Python's arguments, in place of those for the shard's storage."""
+        command = sys.executable, *(program or PROGRAMS[self.shard.storage]), *self._options
         for node in nodes:
             places = "--data-dir", node.folder.name, "--host", node.host, "--listen", node.agent
             node.launch(
-                [*self._command, *places, "--metrics", self.probes[node]],
+                [*command, *places, "--metrics", self.probes[node]],
                 node.folder.parent,
                 PYTHONPATH=str(ROOT),
             )

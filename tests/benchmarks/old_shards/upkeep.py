@@ -16,18 +16,18 @@ import pyarrow as pa
 from etcdmeta.demo.nodes import ReferenceNode
 from tests.benchmarks.fleet import VALUES_PER_REPORT
 from tests.benchmarks.ingest.client import CLIENTS, DATABASE, WRITE, ask, connect
-from tests.benchmarks.measure import Pair, Result, Scale, Spread, ratio, seconds
-from tests.benchmarks.old_shards.building import REPORTS_PER_INTERVAL, add_absent_owner, choose_shard
+from tests.benchmarks.measure import Result, Scale, Spread, seconds
+from tests.benchmarks.old_shards.building import REPORTS_PER_INTERVAL, choose_shard
 from tests.benchmarks.old_shards.dead_hosts import delete
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
-from tests.benchmarks.old_shards.moves import Mover
+from tests.benchmarks.old_shards.moves import copy_to_second_owner
 from tests.benchmarks.old_shards.owners import Owners, launch_owners
 from tests.benchmarks.processes import pid_of, read_peak_megabytes
 
 
 def run(scale: Scale) -> Iterator[Result]:
     with launch_owners(choose_shard(scale), count=1, spares=1) as owners:
-        yield from _copy(owners)
+        yield from copy_to_second_owner(owners)
         owners.settle()
         for what, end in (("a stop", ReferenceNode.stop), ("a kill", ReferenceNode.kill)):
             title = f"CPU of catching up 10 s after {what}, with equal older files"
@@ -37,22 +37,6 @@ def run(scale: Scale) -> Iterator[Result]:
 
 def _report(owners: Owners, what: str, value: float, unit: str) -> Result:
     return Result(what, f"{owners.shard}, 1 round", Spread.of([value]), unit)
-
-
-def _copy(owners: Owners) -> Iterator[Result]:
-    """The source has saved its digests, as it has if it is not the only owner."""
-    absent_id = add_absent_owner(owners.store, owners.shard_id)
-    source, _ = owners.nodes
-    wait_until_at_rest(pid_of(source))
-    mover = Mover(owners)
-    floor_seconds, size = mover.measure_floor()
-    copy = mover.measure_copy()
-    owners.store.remove_owner(owners.shard_id, absent_id)
-    owners.store.remove_node(absent_id)  # A node that has never run would prevent the deletion.
-    what = f"the time of a copy of {size / 1e6:,.0f} MB ÷ two bare processes"
-    yield ratio(what, f"{owners.shard}, 1 round", [Pair(copy.seconds, floor_seconds)], unit="s")
-    yield _report(owners, "its CPU, with the work that follows it", copy.cpu_seconds, "s")
-    yield _report(owners, "peak memory of a node until then", max(map(read_peak_megabytes, owners.nodes)), "MB")
 
 
 def _read_and_delete(owners: Owners) -> Iterator[Result]:

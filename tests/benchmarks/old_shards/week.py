@@ -1,7 +1,6 @@
 """A shard with a whole week of the fleet, on two owners. It is built from the shard of 12 hours, without any write."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
@@ -10,10 +9,12 @@ from tests.benchmarks.fleet import LINES_PER_REPORT
 from tests.benchmarks.ingest.client import WRITE, connect, request, wait_until_idle
 from tests.benchmarks.ingest.readers import NodeReader
 from tests.benchmarks.ingest.tsbs import START
-from tests.benchmarks.measure import Result, Scale, Spread, seconds
-from tests.benchmarks.old_shards.building import HOUR, add_absent_owner, choose_shard
+from tests.benchmarks.measure import Result, Scale, Spread, format_rounds, seconds
+from tests.benchmarks.old_shards import hasty_node
+from tests.benchmarks.old_shards.building import HOUR, choose_shard
 from tests.benchmarks.old_shards.dashboard import Server, ask_all
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
+from tests.benchmarks.old_shards.moves import copy_to_second_owner
 from tests.benchmarks.old_shards.owners import Owners, launch_owners
 from tests.benchmarks.old_shards.questions import LAST_MINUTES, LAST_VALUES, PANEL, Moment, Question
 from tests.benchmarks.old_shards.repeating import repeat_shard
@@ -27,21 +28,30 @@ _WRITTEN_INTERVALS = 3
 
 
 def run(scale: Scale) -> Iterator[Result]:
-    with start_week(scale) as owners:
-        yield from measure(owners, scale.rounds)
+    """The first owner saves the digests as a `hasty_node`, and the second one copies them with the files.
+
+    Both start again as ordinary nodes before the writes and the questions.
+    """
+    week = choose_shard(scale, WEEK_HOURS)._replace(start=_MONDAY)
+    repeat_shard(choose_shard(scale), week)
+    with launch_owners(week, count=1, spares=1) as owners:
+        first, _ = owners.nodes
+        first.stop()
+        owners.launch(first, program=hasty_node.PROGRAM)
+        yield from copy_to_second_owner(owners)
+        owners.settle()
+        yield from _measure(owners, scale.rounds)
 
 
-def measure(owners: Owners, rounds: int) -> Iterator[Result]:
+def _measure(owners: Owners, rounds: int) -> Iterator[Result]:
     """CPU is that of both owners."""
 
     def report(what: str, values: Sequence[float], unit: str) -> Result:
-        return Result(what, str(owners.shard), Spread.of(values), unit)
+        return Result(what, f"{owners.shard}, {format_rounds(len(values))}", Spread.of(values), unit)
 
-    first, second = owners.nodes
+    first, _ = owners.nodes
     files = list((first.shards / str(owners.shard_id)).iterdir())
     yield report(f"bytes on disk, in {len(files):,} files", [sum(path.stat().st_size for path in files) / 1e6], "MB")
-    yield report("peak memory of the node that has made the digests", [read_peak_megabytes(first)], "MB")
-    yield report("peak memory of the node that has copied the files", [read_peak_megabytes(second)], "MB")
     starts = [_start_again(owners, node) for node in owners.nodes]
     yield report("a start, until the node is live", [start.seconds for start in starts], "s")
     yield report("its CPU", [start.cpu_seconds for start in starts], "s")
@@ -91,22 +101,3 @@ def _ask(owners: Owners, question: Question, hours: float, host: int) -> float:
     pids = list(map(pid_of, owners.nodes))
     servers = {node.host: Server(NodeReader(node.host), pids) for node in owners.nodes}
     return ask_all(servers, partial(question.ask, moment=moment))[owners.nodes[0].host]
-
-
-@contextmanager
-def start_week(scale: Scale) -> Iterator[Owners]:
-    """The first owner saves the digests, and the second one copies them with the files. That halves the wait."""
-    short = choose_shard(scale)
-    week = choose_shard(scale, WEEK_HOURS)
-    week = week._replace(start=_MONDAY)
-    repeat_shard(short, week)
-    with launch_owners(week, count=1, spares=1) as owners:
-        store, shard_id = owners.store, owners.shard_id
-        first, second = owners.nodes
-        absent_id = add_absent_owner(store, shard_id)
-        wait_until_at_rest(pid_of(first))
-        store.begin_copy(shard_id, first.id, second.id)
-        store.wait_for(lambda now: now.shard(shard_id).owner(second.id).serves)
-        store.remove_owner(shard_id, absent_id)
-        owners.settle()
-        yield owners
