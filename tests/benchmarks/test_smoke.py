@@ -35,7 +35,7 @@ TINY = Scale(groups=100, rounds=1, operations=4)
 RESULTS = {
     "commands": 4, "delivery": 2, "cold_start": 1, "shard_status": 8, "many_agents": 43, "shard_server_requests": 4,
     "shard_server_copy": 3, "ingest": 7, "small_writes": 12, "fleet_pace": 5, "old_shards_writing": 3,
-    "old_shards_dashboard": 10, "old_shards_upkeep": 10, "series_queries": 8, "series_memory": 3, "shards_memory": 3,
+    "old_shards_dashboard": 10, "old_shards_upkeep": 10, "series_queries": 8, "series_memory": 4, "shards_memory": 4,
     "query_memory": 5, "old_shards_week": 15, "snapshot": 6, "memory_gc": 3, "custom_records": 7, "deadlines": 9,
     "routing": 7, "writes": 4, "startup": 3, "shards": 6, "scattered": 2, "sized": 2, "agents": 7,
     "many_agents_variants": 21, "new_groups": 3, "planning": 8, "node_selectors": 6, "applying": 2, "influxdb": 5,

@@ -31,7 +31,9 @@ def count_many_groups(scale: Scale) -> int:
 
 
 @contextmanager
-def start_nodes(count: int = 1, program: Sequence[str] = REFERENCE_PROGRAM) -> Iterator["Nodes"]:
+def start_nodes(
+    count: int = 1, program: Sequence[str] = REFERENCE_PROGRAM, *, allows_marks: bool = False
+) -> Iterator["Nodes"]:
     """Several nodes keep two replicas. ``program``: Python's arguments."""
     with (
         Cluster(1, unsafe_no_fsync=True) as etcd,
@@ -42,8 +44,12 @@ def start_nodes(count: int = 1, program: Sequence[str] = REFERENCE_PROGRAM) -> I
         nodes = Nodes(store, unstarted, command)
         nodes.prepare(count)
         yield nodes
-        marks = store.history(commands=["mark missed writes"])
-        assert not marks, f"an owner was marked, and so did less work: {marks}"
+        marks = list_marks(store)
+        assert allows_marks or not marks, f"an owner was marked, and so did less work: {marks}"
+
+
+def list_marks(store: MetaStore) -> list[str]:
+    return [entry.summary for entry in store.history(commands=["mark missed writes"], limit=None)]
 
 
 class Nodes:

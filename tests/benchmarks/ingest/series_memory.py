@@ -1,4 +1,7 @@
-"""The peak memory of three nodes while series come and go, and a client selects and lists them."""
+"""The peak memory of three nodes while series come and go, and a client selects and lists them.
+
+The lists can delay writes until an owner is marked. That owner catches up, which is then a part of the load.
+"""
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -8,7 +11,7 @@ from random import Random
 from threading import Event
 
 from tests.benchmarks.ingest.client import TIMEOUT, write_all
-from tests.benchmarks.ingest.nodes import GROUP_DURATION, Nodes, count_many_groups, start_nodes
+from tests.benchmarks.ingest.nodes import GROUP_DURATION, Nodes, count_many_groups, list_marks, start_nodes
 from tests.benchmarks.ingest.readers import NodeReader, parse_lines
 from tests.benchmarks.ingest.side_by_side import check_same_rows
 from tests.benchmarks.ingest.tsbs import INTERVAL, LINES_PER_REQUEST, START
@@ -106,7 +109,7 @@ def run_many_shards(scale: Scale) -> Iterator[Result]:
 
 def measure(pods: Pods, place: str) -> Iterator[Result]:
     setting = f"{pods.count:,} series in {place}, 1 round"
-    with start_nodes(3) as nodes:
+    with start_nodes(3, allows_marks=True) as nodes:
 
         def report_peak(when: str) -> Result:
             megabytes = Spread.of([nodes.peak_megabytes])
@@ -119,6 +122,7 @@ def measure(pods: Pods, place: str) -> Iterator[Result]:
         yield report_peak("while series come and go")
         dashboard.list_all_pods()
         yield report_peak("after a list with a name for each series")
+        yield Result("marks of owners", setting, Spread.of([len(list_marks(nodes.store))]), "")
 
 
 def _write_while_reading(nodes: Nodes, pods: Pods, dashboard: Dashboard) -> None:

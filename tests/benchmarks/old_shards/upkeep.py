@@ -16,6 +16,7 @@ import pyarrow as pa
 from etcdmeta.demo.nodes import ReferenceNode
 from tests.benchmarks.fleet import VALUES_PER_REPORT
 from tests.benchmarks.ingest.client import CLIENTS, DATABASE, WRITE, ask, connect
+from tests.benchmarks.ingest.nodes import list_marks
 from tests.benchmarks.measure import Result, Scale, Spread, seconds
 from tests.benchmarks.old_shards.building import REPORTS_PER_INTERVAL, choose_shard
 from tests.benchmarks.old_shards.dead_hosts import delete
@@ -41,11 +42,7 @@ def _report(owners: Owners, what: str, value: float, unit: str) -> Result:
 
 def _read_and_delete(owners: Owners) -> Iterator[Result]:
     """A point arrives each second meanwhile."""
-
-    def count_marks() -> int:
-        return len(owners.store.history(commands=["mark missed writes"]))
-
-    earlier_marks, stopping = count_marks(), threading.Event()
+    earlier_marks, stopping = len(list_marks(owners.store)), threading.Event()
     with ThreadPoolExecutor(1) as background:
         writing = background.submit(_write_each_second, owners, stopping)
         try:
@@ -58,7 +55,7 @@ def _read_and_delete(owners: Owners) -> Iterator[Result]:
     yield _report(owners, f"reading everything as Arrow, in {CLIENTS} parts at once", reading_seconds, "s")
     yield _report(owners, "deleting one host, until both owners have erased it", deleting_seconds, "s")
     yield _report(owners, "the longest write during both", max(latencies), "s")
-    yield _report(owners, "owners that were marked during both", count_marks() - earlier_marks, "")
+    yield _report(owners, "owners that were marked during both", len(list_marks(owners.store)) - earlier_marks, "")
     yield _report(owners, "peak memory of a node until the end", max(map(read_peak_megabytes, owners.nodes)), "MB")
 
 
