@@ -11,7 +11,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from etcdmeta.embedded.binaries import find_binaries
-from tests.benchmarks.measure import Result, Scale
+from tests.benchmarks.measure import Result, Scale, format_rounds
 
 _NOT_MEASURED = "not measured"
 _HEAD = ("what", "where", "measured (min–max of rounds)", "etcdmeta", "baseline")
@@ -56,7 +56,7 @@ def as_markdown(results: Sequence[Result], scale: Scale) -> str:
     versions = ", ".join(f"{name} {number}" for name, number in about.items())
     rows = [_HEAD, tuple("---" for _ in _HEAD), *map(_row, results)]
     table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
-    rounds = f"Medians of {scale.rounds} interleaved rounds, unless a row has its own number"
+    rounds = f"Medians of {format_rounds(scale.rounds)}, unless a row has its own number"
     return f"{table}\n\n{rounds}. {line}; {versions}.\n"
 
 
@@ -82,4 +82,4 @@ def _measured(result: Result) -> str:
 def _number(value: float, unit: str = "") -> str:
     text = f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
     text = text.rstrip("0").rstrip(".") if "." in text else text
-    return text if unit in {"", "×"} else f"{text} {unit}"
+    return f"{text}{unit}" if unit in {"", "×"} else f"{text} {unit}"

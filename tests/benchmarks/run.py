@@ -1,4 +1,4 @@
-"""Measures the figures of tests/benchmarks/README.md, which takes about an hour, or the topics that you name."""
+"""Measures the figures of tests/benchmarks/README.md but the week, in about an hour, or the topics that you name."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ _BATCH = 200
 
 def run(scale: Scale) -> Iterator[Result]:
     small, large = snapshot_of(SMALL), snapshot_of(scale.groups)
-    setting = f"no etcd; {scale.groups:,} groups ÷ {SMALL}"
+    setting = f"no etcd; {scale.groups:,} groups, compared with {SMALL}"
     yield from _apply(scale, setting, small, large)
     yield from _follow(scale, setting, small, large)
     yield from _find(scale, setting, small, large)
