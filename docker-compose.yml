@@ -53,7 +53,7 @@ x-etcd-environment: &etcd-environment
 
 x-agent: &agent
   # Compose builds an image only if it is missing. The version in its name keeps one of an earlier release from running.
-  image: ${ETCDMETA_AGENT_IMAGE:-etcdmeta-agent:0.7.0}
+  image: ${ETCDMETA_AGENT_IMAGE:-etcdmeta-agent:0.8.0}
   build:
     context: .
     dockerfile: scripts/Dockerfile

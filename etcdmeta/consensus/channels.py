@@ -284,10 +284,7 @@ class EndpointPicker:
 # --- gRPC's errors
 
 _NOT_GRPC = re.compile(r"Failed parsing HTTP/2|http1\.x server|Expected SETTINGS frame|Missing :status")
-_COULD_NOT_CONNECT = re.compile(
-    r"failed to connect to all addresses|errors resolving|DNS resolution failed|empty address list"
-)
-"""gRPC 1.76 says the last one if it cannot use the certificate files."""
+_COULD_NOT_CONNECT = re.compile(r"failed to connect to all addresses|errors resolving|DNS resolution failed")
 _NO_WAY = re.compile(r"timed out|Timeout|FD [Ss]hutdown|No route to host|errors resolving|DNS resolution failed")
 _CLOSED = re.compile(r"Socket closed|reset by peer|Broken pipe|End of TCP stream")
 _SILENT = re.compile(r"before receiving SETTINGS|Handshake read failed \(Endpoint closing\)|Handshake timed out")

@@ -173,4 +173,4 @@ def _iterate_traits(value: Any, path: tuple[str, ...] = ()) -> Iterator[Hashable
             yield from _iterate_traits(item, path)
     else:
         yield path, value
-    yield path, type(value)
+    yield path, type(value)  # type: ignore[misc]  # mypy does not take a class for hashable

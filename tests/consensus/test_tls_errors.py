@@ -1,4 +1,4 @@
-"""Real handshakes that fail, with etcd and with agents. scripts/oldest-grpc runs them again with the oldest gRPC."""
+"""Real handshakes that fail, with etcd and with agents."""
 
 import io
 import time

@@ -78,7 +78,7 @@ class Listener:
         except BaseException:
             await self.stop()
             raise
-        self._port = self._sockets[0].getsockname()[1]
+        self._port = int(self._sockets[0].getsockname()[1])
         self._resume_accepting()
         return self._port
 

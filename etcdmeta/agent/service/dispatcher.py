@@ -342,7 +342,7 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
             log.error("incident %s: %s for %s failed: %s: %s", incident, method, client, reason, error, exc_info=error)
         else:
             is_repetitive = isinstance(error, _REPETITIVE_ERRORS)
-            left_out = self._log_throttle.check((method, type(error), client)) if is_repetitive else 0
+            left_out = self._log_throttle.check((method, type(error).__name__, client)) if is_repetitive else 0
             level = logging.DEBUG if left_out is None else logging.INFO
             more = f" ({left_out} similar refusals were not logged)" if left_out else ""
             log.log(level, "incident %s: %s for %s: %s: %s%s", incident, method, client, reason, error, more)

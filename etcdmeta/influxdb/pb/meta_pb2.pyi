@@ -130,7 +130,7 @@ class UserInfo(_message.Message):
     Hash: bytes
     Admin: bool
     Privileges: _containers.RepeatedCompositeFieldContainer[UserPrivilege]
-    def __init__(self, Name: _Optional[bytes] = ..., Hash: _Optional[bytes] = ..., Admin: bool = ..., Privileges: _Optional[_Iterable[_Union[UserPrivilege, _Mapping]]] = ...) -> None: ...
+    def __init__(self, Name: _Optional[bytes] = ..., Hash: _Optional[bytes] = ..., Admin: _Optional[bool] = ..., Privileges: _Optional[_Iterable[_Union[UserPrivilege, _Mapping]]] = ...) -> None: ...
 
 class UserPrivilege(_message.Message):
     __slots__ = ("Database", "Privilege")

@@ -59,7 +59,7 @@ class _LoneWrite:
     outcome: Outcome = field(default_factory=Outcome)
 
     async def read_piece(self, pieces: Iterator[Piece]) -> Piece | None:
-        read = partial(next, pieces, None)
+        read: Callable[[], Piece | None] = partial(next, pieces, None)
         return read() if self.is_tiny else await self.threads.run(read)
 
 

@@ -39,7 +39,7 @@ class Cluster(_message.Message):
     held: bool
     ids_before_restore: _containers.ScalarMap[str, int]
     ledger_lost_at: int
-    def __init__(self, cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., oldest_reader: _Optional[int] = ..., oldest_writer: _Optional[int] = ..., generation_base: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., read_only: bool = ..., epochs: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., restore_notice: _Optional[_Union[RestoreNotice, _Mapping]] = ..., held: bool = ..., ids_before_restore: _Optional[_Mapping[str, int]] = ..., ledger_lost_at: _Optional[int] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., oldest_reader: _Optional[int] = ..., oldest_writer: _Optional[int] = ..., generation_base: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., read_only: _Optional[bool] = ..., epochs: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., restore_notice: _Optional[_Union[RestoreNotice, _Mapping]] = ..., held: _Optional[bool] = ..., ids_before_restore: _Optional[_Mapping[str, int]] = ..., ledger_lost_at: _Optional[int] = ...) -> None: ...
 
 class EpochStart(_message.Message):
     __slots__ = ("epoch", "parent", "parent_generation", "began_at", "supersedes", "highest_shard")
@@ -71,7 +71,7 @@ class RestoreNotice(_message.Message):
     lost_epochs: _containers.RepeatedScalarFieldContainer[int]
     noticed_at: int
     was_read_only: bool
-    def __init__(self, epoch: _Optional[int] = ..., restored_generation: _Optional[int] = ..., lost_generation: _Optional[int] = ..., lost_epochs: _Optional[_Iterable[int]] = ..., noticed_at: _Optional[int] = ..., was_read_only: bool = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., restored_generation: _Optional[int] = ..., lost_generation: _Optional[int] = ..., lost_epochs: _Optional[_Iterable[int]] = ..., noticed_at: _Optional[int] = ..., was_read_only: _Optional[bool] = ...) -> None: ...
 
 class Generation(_message.Message):
     __slots__ = ("nonce", "operation_ids")
@@ -133,7 +133,7 @@ class Node(_message.Message):
     maintenance_reason: str
     weight: float
     agent_weight: float
-    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: bool = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ..., uses_gate: bool = ..., agent_labels: _Optional[_Mapping[str, str]] = ..., copies_failed_at: _Optional[int] = ..., maintenance_until: _Optional[int] = ..., maintenance_reason: _Optional[str] = ..., weight: _Optional[float] = ..., agent_weight: _Optional[float] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: _Optional[bool] = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ..., uses_gate: _Optional[bool] = ..., agent_labels: _Optional[_Mapping[str, str]] = ..., copies_failed_at: _Optional[int] = ..., maintenance_until: _Optional[int] = ..., maintenance_reason: _Optional[str] = ..., weight: _Optional[float] = ..., agent_weight: _Optional[float] = ...) -> None: ...
 
 class FileReport(_message.Message):
     __slots__ = ("epoch", "shards", "kept", "released", "is_final", "merge", "merged_shards", "merged_sources", "failed_shards", "failed_sources", "failure", "packed")
@@ -161,7 +161,7 @@ class FileReport(_message.Message):
     failed_sources: _containers.RepeatedScalarFieldContainer[int]
     failure: str
     packed: bytes
-    def __init__(self, epoch: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ..., released: _Optional[_Iterable[int]] = ..., is_final: bool = ..., merge: _Optional[str] = ..., merged_shards: _Optional[_Iterable[int]] = ..., merged_sources: _Optional[_Iterable[int]] = ..., failed_shards: _Optional[_Iterable[int]] = ..., failed_sources: _Optional[_Iterable[int]] = ..., failure: _Optional[str] = ..., packed: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ..., released: _Optional[_Iterable[int]] = ..., is_final: _Optional[bool] = ..., merge: _Optional[str] = ..., merged_shards: _Optional[_Iterable[int]] = ..., merged_sources: _Optional[_Iterable[int]] = ..., failed_shards: _Optional[_Iterable[int]] = ..., failed_sources: _Optional[_Iterable[int]] = ..., failure: _Optional[str] = ..., packed: _Optional[bytes] = ...) -> None: ...
 
 class PackedLists(_message.Message):
     __slots__ = ("ids", "steps", "epoch", "shards", "kept", "released")
@@ -277,7 +277,7 @@ class VerificationAnswer(_message.Message):
     is_finished: bool
     failed_shards: _containers.RepeatedScalarFieldContainer[int]
     findings: _containers.RepeatedCompositeFieldContainer[Finding]
-    def __init__(self, request: _Optional[int] = ..., done: _Optional[int] = ..., total: _Optional[int] = ..., compared_rows: _Optional[int] = ..., sent_rows: _Optional[int] = ..., is_finished: bool = ..., failed_shards: _Optional[_Iterable[int]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ...) -> None: ...
+    def __init__(self, request: _Optional[int] = ..., done: _Optional[int] = ..., total: _Optional[int] = ..., compared_rows: _Optional[int] = ..., sent_rows: _Optional[int] = ..., is_finished: _Optional[bool] = ..., failed_shards: _Optional[_Iterable[int]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ...) -> None: ...
 
 class NodeStarts(_message.Message):
     __slots__ = ("count",)
@@ -309,7 +309,7 @@ class LeftoverBatch(_message.Message):
     shards: _containers.RepeatedScalarFieldContainer[int]
     problem: str
     gave_intact_rows: bool
-    def __init__(self, delete_at: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ..., gave_intact_rows: bool = ...) -> None: ...
+    def __init__(self, delete_at: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ..., gave_intact_rows: _Optional[bool] = ...) -> None: ...
 
 class SizeReport(_message.Message):
     __slots__ = ("shards", "sizes")
@@ -327,7 +327,7 @@ class User(_message.Message):
     id: int
     name: bytes
     admin: bool
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., admin: bool = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., admin: _Optional[bool] = ...) -> None: ...
 
 class Secret(_message.Message):
     __slots__ = ("bcrypt_hash",)
@@ -455,7 +455,7 @@ class ShardOwner(_message.Message):
     damage_accepted: bool
     faulty_source: int
     healing_problem: str
-    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: bool = ..., retries: _Optional[int] = ..., damage: _Optional[str] = ..., damage_accepted: bool = ..., faulty_source: _Optional[int] = ..., healing_problem: _Optional[str] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: _Optional[bool] = ..., retries: _Optional[int] = ..., damage: _Optional[str] = ..., damage_accepted: _Optional[bool] = ..., faulty_source: _Optional[int] = ..., healing_problem: _Optional[str] = ...) -> None: ...
 
 class ContinuousQuery(_message.Message):
     __slots__ = ("name", "query", "place")
@@ -585,7 +585,7 @@ class Liveness(_message.Message):
     reports_jobs: bool
     jobs: _containers.RepeatedCompositeFieldContainer[JobReport]
     probes: ProbeReport
-    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ..., reports_jobs: bool = ..., jobs: _Optional[_Iterable[_Union[JobReport, _Mapping]]] = ..., probes: _Optional[_Union[ProbeReport, _Mapping]] = ...) -> None: ...
+    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: _Optional[bool] = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ..., reports_jobs: _Optional[bool] = ..., jobs: _Optional[_Iterable[_Union[JobReport, _Mapping]]] = ..., probes: _Optional[_Union[ProbeReport, _Mapping]] = ...) -> None: ...
 
 class ProbeReport(_message.Message):
     __slots__ = ("reached_node_ids",)
@@ -603,7 +603,7 @@ class JobReport(_message.Message):
     can_run: bool
     gave_up_at: int
     overdue_since: int
-    def __init__(self, name: _Optional[str] = ..., can_run: bool = ..., gave_up_at: _Optional[int] = ..., overdue_since: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., can_run: _Optional[bool] = ..., gave_up_at: _Optional[int] = ..., overdue_since: _Optional[int] = ...) -> None: ...
 
 class NodeProblem(_message.Message):
     __slots__ = ("kind", "detail", "since", "until", "fails_clients", "node_ids", "database_ids", "is_widespread")
@@ -623,7 +623,7 @@ class NodeProblem(_message.Message):
     node_ids: _containers.RepeatedScalarFieldContainer[int]
     database_ids: _containers.RepeatedScalarFieldContainer[int]
     is_widespread: bool
-    def __init__(self, kind: _Optional[str] = ..., detail: _Optional[str] = ..., since: _Optional[int] = ..., until: _Optional[int] = ..., fails_clients: bool = ..., node_ids: _Optional[_Iterable[int]] = ..., database_ids: _Optional[_Iterable[int]] = ..., is_widespread: bool = ...) -> None: ...
+    def __init__(self, kind: _Optional[str] = ..., detail: _Optional[str] = ..., since: _Optional[int] = ..., until: _Optional[int] = ..., fails_clients: _Optional[bool] = ..., node_ids: _Optional[_Iterable[int]] = ..., database_ids: _Optional[_Iterable[int]] = ..., is_widespread: _Optional[bool] = ...) -> None: ...
 
 class NodeLoad(_message.Message):
     __slots__ = ("points_written_per_second", "points_read_per_second", "refused_fraction", "waits_for", "refused_database_ids")
@@ -645,7 +645,7 @@ class OtherEtcdReport(_message.Message):
     IS_SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
     node_ids: _containers.RepeatedScalarFieldContainer[int]
     is_successor: bool
-    def __init__(self, node_ids: _Optional[_Iterable[int]] = ..., is_successor: bool = ...) -> None: ...
+    def __init__(self, node_ids: _Optional[_Iterable[int]] = ..., is_successor: _Optional[bool] = ...) -> None: ...
 
 class ClockReport(_message.Message):
     __slots__ = ("question", "answered_revision", "offset", "is_corrected")
@@ -657,7 +657,7 @@ class ClockReport(_message.Message):
     answered_revision: int
     offset: int
     is_corrected: bool
-    def __init__(self, question: _Optional[int] = ..., answered_revision: _Optional[int] = ..., offset: _Optional[int] = ..., is_corrected: bool = ...) -> None: ...
+    def __init__(self, question: _Optional[int] = ..., answered_revision: _Optional[int] = ..., offset: _Optional[int] = ..., is_corrected: _Optional[bool] = ...) -> None: ...
 
 class DiskUsage(_message.Message):
     __slots__ = ("used_bytes", "free_bytes", "database_bytes", "revision")
@@ -775,7 +775,7 @@ class Plan(_message.Message):
     undone_by: int
     note: str
     relieved: _containers.ScalarMap[int, int]
-    def __init__(self, id: _Optional[int] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., author: _Optional[str] = ..., created_at: _Optional[int] = ..., changed_at: _Optional[int] = ..., moves: _Optional[int] = ..., pages: _Optional[int] = ..., per_target: _Optional[int] = ..., per_source: _Optional[int] = ..., at_once: _Optional[int] = ..., subjects: _Optional[_Iterable[int]] = ..., replacement: _Optional[int] = ..., remove_subjects: bool = ..., prior_states: _Optional[_Mapping[int, str]] = ..., before: _Optional[_Mapping[int, int]] = ..., after: _Optional[_Mapping[int, int]] = ..., undoes: _Optional[int] = ..., undone_by: _Optional[int] = ..., note: _Optional[str] = ..., relieved: _Optional[_Mapping[int, int]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., author: _Optional[str] = ..., created_at: _Optional[int] = ..., changed_at: _Optional[int] = ..., moves: _Optional[int] = ..., pages: _Optional[int] = ..., per_target: _Optional[int] = ..., per_source: _Optional[int] = ..., at_once: _Optional[int] = ..., subjects: _Optional[_Iterable[int]] = ..., replacement: _Optional[int] = ..., remove_subjects: _Optional[bool] = ..., prior_states: _Optional[_Mapping[int, str]] = ..., before: _Optional[_Mapping[int, int]] = ..., after: _Optional[_Mapping[int, int]] = ..., undoes: _Optional[int] = ..., undone_by: _Optional[int] = ..., note: _Optional[str] = ..., relieved: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class Moves(_message.Message):
     __slots__ = ("moves",)
@@ -863,7 +863,7 @@ class Import(_message.Message):
     custom_records: int
     cluster_records: int
     published_cluster_records: int
-    def __init__(self, id: _Optional[int] = ..., state: _Optional[str] = ..., digest: _Optional[bytes] = ..., source: _Optional[str] = ..., author: _Optional[str] = ..., started_at: _Optional[int] = ..., changed_at: _Optional[int] = ..., first_database: _Optional[int] = ..., databases: _Optional[int] = ..., first_policy: _Optional[int] = ..., policies: _Optional[int] = ..., first_user: _Optional[int] = ..., users: _Optional[int] = ..., groups: _Optional[int] = ..., records: _Optional[int] = ..., nodes: _Optional[_Mapping[int, int]] = ..., new_nodes: _Optional[_Iterable[int]] = ..., first_group: _Optional[int] = ..., first_shard: _Optional[int] = ..., planned_at: _Optional[int] = ..., raised: _Optional[_Mapping[str, int]] = ..., shown: bool = ..., custom_records: _Optional[int] = ..., cluster_records: _Optional[int] = ..., published_cluster_records: _Optional[int] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., state: _Optional[str] = ..., digest: _Optional[bytes] = ..., source: _Optional[str] = ..., author: _Optional[str] = ..., started_at: _Optional[int] = ..., changed_at: _Optional[int] = ..., first_database: _Optional[int] = ..., databases: _Optional[int] = ..., first_policy: _Optional[int] = ..., policies: _Optional[int] = ..., first_user: _Optional[int] = ..., users: _Optional[int] = ..., groups: _Optional[int] = ..., records: _Optional[int] = ..., nodes: _Optional[_Mapping[int, int]] = ..., new_nodes: _Optional[_Iterable[int]] = ..., first_group: _Optional[int] = ..., first_shard: _Optional[int] = ..., planned_at: _Optional[int] = ..., raised: _Optional[_Mapping[str, int]] = ..., shown: _Optional[bool] = ..., custom_records: _Optional[int] = ..., cluster_records: _Optional[int] = ..., published_cluster_records: _Optional[int] = ...) -> None: ...
 
 class IdRuns(_message.Message):
     __slots__ = ("runs",)
@@ -925,7 +925,7 @@ class LedgerEntry(_message.Message):
     more: bool
     notices: str
     other_node_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, operation_id: _Optional[str] = ..., void: bool = ..., command: _Optional[str] = ..., fingerprint: _Optional[bytes] = ..., summary: _Optional[str] = ..., result: _Optional[bytes] = ..., actor: _Optional[str] = ..., time: _Optional[int] = ..., touched: _Optional[_Iterable[str]] = ..., touched_count: _Optional[int] = ..., lasting: bool = ..., more: bool = ..., notices: _Optional[str] = ..., other_node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, operation_id: _Optional[str] = ..., void: _Optional[bool] = ..., command: _Optional[str] = ..., fingerprint: _Optional[bytes] = ..., summary: _Optional[str] = ..., result: _Optional[bytes] = ..., actor: _Optional[str] = ..., time: _Optional[int] = ..., touched: _Optional[_Iterable[str]] = ..., touched_count: _Optional[int] = ..., lasting: _Optional[bool] = ..., more: _Optional[bool] = ..., notices: _Optional[str] = ..., other_node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class IdCounter(_message.Message):
     __slots__ = ("highest",)

@@ -50,7 +50,7 @@ class Revision(_message.Message):
     position: bytes
     joined: bool
     events: _containers.RepeatedCompositeFieldContainer[Event]
-    def __init__(self, revision: _Optional[int] = ..., generation: _Optional[int] = ..., position: _Optional[bytes] = ..., joined: bool = ..., events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ...) -> None: ...
+    def __init__(self, revision: _Optional[int] = ..., generation: _Optional[int] = ..., position: _Optional[bytes] = ..., joined: _Optional[bool] = ..., events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ...) -> None: ...
 
 class Freshness(_message.Message):
     __slots__ = ("age", "live", "source", "source_address")
@@ -72,7 +72,7 @@ class Freshness(_message.Message):
     live: bool
     source: Freshness.Source
     source_address: str
-    def __init__(self, age: _Optional[float] = ..., live: bool = ..., source: _Optional[_Union[Freshness.Source, str]] = ..., source_address: _Optional[str] = ...) -> None: ...
+    def __init__(self, age: _Optional[float] = ..., live: _Optional[bool] = ..., source: _Optional[_Union[Freshness.Source, str]] = ..., source_address: _Optional[str] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("cluster", "position", "wait", "last_good")
@@ -84,7 +84,7 @@ class FetchRequest(_message.Message):
     position: bytes
     wait: bool
     last_good: bool
-    def __init__(self, cluster: _Optional[str] = ..., position: _Optional[bytes] = ..., wait: bool = ..., last_good: bool = ...) -> None: ...
+    def __init__(self, cluster: _Optional[str] = ..., position: _Optional[bytes] = ..., wait: _Optional[bool] = ..., last_good: _Optional[bool] = ...) -> None: ...
 
 class FetchResponse(_message.Message):
     __slots__ = ("kind", "position", "generation", "freshness", "revisions", "records", "revision")
@@ -144,7 +144,7 @@ class WatchResponse(_message.Message):
     generation: int
     freshness: Freshness
     revision: int
-    def __init__(self, revisions: _Optional[_Iterable[_Union[Revision, _Mapping]]] = ..., opened: bool = ..., lagged: bool = ..., records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ..., complete: bool = ..., position: _Optional[bytes] = ..., generation: _Optional[int] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, revisions: _Optional[_Iterable[_Union[Revision, _Mapping]]] = ..., opened: _Optional[bool] = ..., lagged: _Optional[bool] = ..., records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ..., complete: _Optional[bool] = ..., position: _Optional[bytes] = ..., generation: _Optional[int] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class ReadRequest(_message.Message):
     __slots__ = ("cluster", "key", "range_end", "revision", "limit", "keys_only")
@@ -160,7 +160,7 @@ class ReadRequest(_message.Message):
     revision: int
     limit: int
     keys_only: bool
-    def __init__(self, cluster: _Optional[str] = ..., key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., revision: _Optional[int] = ..., limit: _Optional[int] = ..., keys_only: bool = ...) -> None: ...
+    def __init__(self, cluster: _Optional[str] = ..., key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., revision: _Optional[int] = ..., limit: _Optional[int] = ..., keys_only: _Optional[bool] = ...) -> None: ...
 
 class ReadResponse(_message.Message):
     __slots__ = ("header", "kvs", "more", "range_size")
@@ -172,7 +172,7 @@ class ReadResponse(_message.Message):
     kvs: _containers.RepeatedCompositeFieldContainer[Record]
     more: bool
     range_size: int
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., kvs: _Optional[_Iterable[_Union[Record, _Mapping]]] = ..., more: bool = ..., range_size: _Optional[int] = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., kvs: _Optional[_Iterable[_Union[Record, _Mapping]]] = ..., more: _Optional[bool] = ..., range_size: _Optional[int] = ...) -> None: ...
 
 class Header(_message.Message):
     __slots__ = ("cluster_id", "member_id", "revision", "raft_term")
@@ -226,7 +226,7 @@ class ExecuteRequest(_message.Message):
     position: bytes
     actor: str
     once: bool
-    def __init__(self, cluster: _Optional[str] = ..., operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., position: _Optional[bytes] = ..., actor: _Optional[str] = ..., once: bool = ...) -> None: ...
+    def __init__(self, cluster: _Optional[str] = ..., operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., position: _Optional[bytes] = ..., actor: _Optional[str] = ..., once: _Optional[bool] = ...) -> None: ...
 
 class Outcome(_message.Message):
     __slots__ = ("operation_id", "generation", "revision", "changed", "more", "result", "summary", "notices")
@@ -246,7 +246,7 @@ class Outcome(_message.Message):
     result: str
     summary: str
     notices: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, operation_id: _Optional[str] = ..., generation: _Optional[int] = ..., revision: _Optional[int] = ..., changed: bool = ..., more: bool = ..., result: _Optional[str] = ..., summary: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, operation_id: _Optional[str] = ..., generation: _Optional[int] = ..., revision: _Optional[int] = ..., changed: _Optional[bool] = ..., more: _Optional[bool] = ..., result: _Optional[str] = ..., summary: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ExecuteResponse(_message.Message):
     __slots__ = ("outcomes", "position", "generation")
@@ -286,7 +286,7 @@ class VerifyPasswordResponse(_message.Message):
     __slots__ = ("correct",)
     CORRECT_FIELD_NUMBER: _ClassVar[int]
     correct: bool
-    def __init__(self, correct: bool = ...) -> None: ...
+    def __init__(self, correct: _Optional[bool] = ...) -> None: ...
 
 class PruneLedgerRequest(_message.Message):
     __slots__ = ("cluster",)
@@ -331,7 +331,7 @@ class JoinRequest(_message.Message):
     operation_id: str
     delegate: bool
     weight: float
-    def __init__(self, cluster: _Optional[str] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., secret: _Optional[bytes] = ..., node_id: _Optional[int] = ..., cluster_id: _Optional[int] = ..., operation_id: _Optional[str] = ..., delegate: bool = ..., weight: _Optional[float] = ...) -> None: ...
+    def __init__(self, cluster: _Optional[str] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., secret: _Optional[bytes] = ..., node_id: _Optional[int] = ..., cluster_id: _Optional[int] = ..., operation_id: _Optional[str] = ..., delegate: _Optional[bool] = ..., weight: _Optional[float] = ...) -> None: ...
 
 class JoinResponse(_message.Message):
     __slots__ = ("node_id", "cluster_id", "participates", "etcd_endpoints", "agents", "known", "position", "generation", "cluster")
@@ -353,7 +353,7 @@ class JoinResponse(_message.Message):
     position: bytes
     generation: int
     cluster: str
-    def __init__(self, node_id: _Optional[int] = ..., cluster_id: _Optional[int] = ..., participates: bool = ..., etcd_endpoints: _Optional[_Iterable[str]] = ..., agents: _Optional[_Iterable[str]] = ..., known: bool = ..., position: _Optional[bytes] = ..., generation: _Optional[int] = ..., cluster: _Optional[str] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., cluster_id: _Optional[int] = ..., participates: _Optional[bool] = ..., etcd_endpoints: _Optional[_Iterable[str]] = ..., agents: _Optional[_Iterable[str]] = ..., known: _Optional[bool] = ..., position: _Optional[bytes] = ..., generation: _Optional[int] = ..., cluster: _Optional[str] = ...) -> None: ...
 
 class LeaveRequest(_message.Message):
     __slots__ = ("cluster", "node_id", "secret", "operation_id")
@@ -448,7 +448,7 @@ class AdviseResponse(_message.Message):
     succeeded: bool
     header: Header
     reads: _containers.RepeatedCompositeFieldContainer[AdviseResponse.Found]
-    def __init__(self, succeeded: bool = ..., header: _Optional[_Union[Header, _Mapping]] = ..., reads: _Optional[_Iterable[_Union[AdviseResponse.Found, _Mapping]]] = ...) -> None: ...
+    def __init__(self, succeeded: _Optional[bool] = ..., header: _Optional[_Union[Header, _Mapping]] = ..., reads: _Optional[_Iterable[_Union[AdviseResponse.Found, _Mapping]]] = ...) -> None: ...
 
 class AcquireLeaseRequest(_message.Message):
     __slots__ = ("cluster", "name", "holder", "ttl")
@@ -492,7 +492,7 @@ class StatusRequest(_message.Message):
     ASK_ETCD_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     ask_etcd: bool
-    def __init__(self, cluster: _Optional[str] = ..., ask_etcd: bool = ...) -> None: ...
+    def __init__(self, cluster: _Optional[str] = ..., ask_etcd: _Optional[bool] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
     __slots__ = ("version", "cluster", "cluster_id", "node_id", "host", "address", "position", "revision", "generation", "state", "freshness", "etcd_endpoints", "agents", "streams", "requests", "quarantined", "started", "problem", "participates", "counters", "services", "live_revision", "etcd_alarms", "jobs")
@@ -551,7 +551,7 @@ class StatusResponse(_message.Message):
     live_revision: int
     etcd_alarms: _containers.RepeatedScalarFieldContainer[str]
     jobs: _containers.RepeatedCompositeFieldContainer[ServiceStatus]
-    def __init__(self, version: _Optional[str] = ..., cluster: _Optional[str] = ..., cluster_id: _Optional[int] = ..., node_id: _Optional[int] = ..., host: _Optional[str] = ..., address: _Optional[str] = ..., position: _Optional[bytes] = ..., revision: _Optional[int] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., etcd_endpoints: _Optional[_Iterable[str]] = ..., agents: _Optional[_Iterable[str]] = ..., streams: _Optional[int] = ..., requests: _Optional[int] = ..., quarantined: _Optional[int] = ..., started: _Optional[int] = ..., problem: _Optional[str] = ..., participates: bool = ..., counters: _Optional[_Mapping[str, int]] = ..., services: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ..., live_revision: _Optional[int] = ..., etcd_alarms: _Optional[_Iterable[str]] = ..., jobs: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., cluster: _Optional[str] = ..., cluster_id: _Optional[int] = ..., node_id: _Optional[int] = ..., host: _Optional[str] = ..., address: _Optional[str] = ..., position: _Optional[bytes] = ..., revision: _Optional[int] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., etcd_endpoints: _Optional[_Iterable[str]] = ..., agents: _Optional[_Iterable[str]] = ..., streams: _Optional[int] = ..., requests: _Optional[int] = ..., quarantined: _Optional[int] = ..., started: _Optional[int] = ..., problem: _Optional[str] = ..., participates: _Optional[bool] = ..., counters: _Optional[_Mapping[str, int]] = ..., services: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ..., live_revision: _Optional[int] = ..., etcd_alarms: _Optional[_Iterable[str]] = ..., jobs: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ...) -> None: ...
 
 class ServiceStatus(_message.Message):
     __slots__ = ("name", "leads", "leader", "since", "every", "passes", "failures", "pass_began", "pass_ended", "did", "did_at", "problem", "problem_at", "failing", "notes", "failures_in_a_row", "waits_for_etcd", "obstacle", "overdue", "paused", "unended_runs")
@@ -604,4 +604,4 @@ class ServiceStatus(_message.Message):
     overdue: bool
     paused: bool
     unended_runs: int
-    def __init__(self, name: _Optional[str] = ..., leads: bool = ..., leader: _Optional[str] = ..., since: _Optional[int] = ..., every: _Optional[float] = ..., passes: _Optional[int] = ..., failures: _Optional[int] = ..., pass_began: _Optional[int] = ..., pass_ended: _Optional[int] = ..., did: _Optional[str] = ..., did_at: _Optional[int] = ..., problem: _Optional[str] = ..., problem_at: _Optional[int] = ..., failing: bool = ..., notes: _Optional[_Iterable[_Union[ServiceStatus.Note, _Mapping]]] = ..., failures_in_a_row: _Optional[int] = ..., waits_for_etcd: bool = ..., obstacle: _Optional[str] = ..., overdue: bool = ..., paused: bool = ..., unended_runs: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., leads: _Optional[bool] = ..., leader: _Optional[str] = ..., since: _Optional[int] = ..., every: _Optional[float] = ..., passes: _Optional[int] = ..., failures: _Optional[int] = ..., pass_began: _Optional[int] = ..., pass_ended: _Optional[int] = ..., did: _Optional[str] = ..., did_at: _Optional[int] = ..., problem: _Optional[str] = ..., problem_at: _Optional[int] = ..., failing: _Optional[bool] = ..., notes: _Optional[_Iterable[_Union[ServiceStatus.Note, _Mapping]]] = ..., failures_in_a_row: _Optional[int] = ..., waits_for_etcd: _Optional[bool] = ..., obstacle: _Optional[str] = ..., overdue: _Optional[bool] = ..., paused: _Optional[bool] = ..., unended_runs: _Optional[int] = ...) -> None: ...

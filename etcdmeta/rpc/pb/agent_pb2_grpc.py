@@ -5,7 +5,7 @@ import warnings
 
 from etcdmeta.rpc.pb import agent_pb2 as etcdmeta_dot_agent_dot_v1_dot_agent__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class MetadataStub(object):
+class MetadataStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -111,7 +111,7 @@ class MetadataStub(object):
                 _registered_method=True)
 
 
-class MetadataServicer(object):
+class MetadataServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Fetch(self, request, context):
@@ -311,7 +311,7 @@ def add_MetadataServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Metadata(object):
+class Metadata:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

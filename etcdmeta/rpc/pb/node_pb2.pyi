@@ -48,7 +48,7 @@ class ShardMapUpdate(_message.Message):
     problem: str
     held: bool
     freshness: _agent_pb2.Freshness
-    def __init__(self, replace: bool = ..., nodes: _Optional[_Iterable[_Union[MapNode, _Mapping]]] = ..., policies: _Optional[_Iterable[_Union[MapPolicy, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[MapGroup, _Mapping]]] = ..., removed_policies: _Optional[_Iterable[int]] = ..., removed_groups: _Optional[_Iterable[int]] = ..., version: _Optional[_Union[MapVersion, _Mapping]] = ..., problem: _Optional[str] = ..., held: bool = ..., freshness: _Optional[_Union[_agent_pb2.Freshness, _Mapping]] = ...) -> None: ...
+    def __init__(self, replace: _Optional[bool] = ..., nodes: _Optional[_Iterable[_Union[MapNode, _Mapping]]] = ..., policies: _Optional[_Iterable[_Union[MapPolicy, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[MapGroup, _Mapping]]] = ..., removed_policies: _Optional[_Iterable[int]] = ..., removed_groups: _Optional[_Iterable[int]] = ..., version: _Optional[_Union[MapVersion, _Mapping]] = ..., problem: _Optional[str] = ..., held: _Optional[bool] = ..., freshness: _Optional[_Union[_agent_pb2.Freshness, _Mapping]] = ...) -> None: ...
 
 class MapNode(_message.Message):
     __slots__ = ("id", "host", "down")
@@ -58,7 +58,7 @@ class MapNode(_message.Message):
     id: int
     host: str
     down: bool
-    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., down: bool = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., down: _Optional[bool] = ...) -> None: ...
 
 class MapPolicy(_message.Message):
     __slots__ = ("id", "database", "name", "is_default", "incomplete")
@@ -72,7 +72,7 @@ class MapPolicy(_message.Message):
     name: bytes
     is_default: bool
     incomplete: bool
-    def __init__(self, id: _Optional[int] = ..., database: _Optional[bytes] = ..., name: _Optional[bytes] = ..., is_default: bool = ..., incomplete: bool = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., database: _Optional[bytes] = ..., name: _Optional[bytes] = ..., is_default: _Optional[bool] = ..., incomplete: _Optional[bool] = ...) -> None: ...
 
 class MapGroup(_message.Message):
     __slots__ = ("id", "policy_id", "start", "end", "write_end", "revision", "shards")
@@ -116,7 +116,7 @@ class MapOwner(_message.Message):
     attempt: int
     damaged: bool
     damage_accepted: bool
-    def __init__(self, node_id: _Optional[int] = ..., serves: bool = ..., takes_writes: bool = ..., attempt: _Optional[int] = ..., damaged: bool = ..., damage_accepted: bool = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., serves: _Optional[bool] = ..., takes_writes: _Optional[bool] = ..., attempt: _Optional[int] = ..., damaged: _Optional[bool] = ..., damage_accepted: _Optional[bool] = ...) -> None: ...
 
 class CurrentVersionRequest(_message.Message):
     __slots__ = ("cluster",)
@@ -207,7 +207,7 @@ class WatchTasksRequest(_message.Message):
     damaged: _containers.RepeatedCompositeFieldContainer[Damage]
     verify_every_seconds: float
     can_measure: bool
-    def __init__(self, cluster: _Optional[str] = ..., floor: _Optional[_Union[Floor, _Mapping]] = ..., copies_at_once: _Optional[int] = ..., grace_seconds: _Optional[float] = ..., can_salvage: bool = ..., can_share: bool = ..., damaged: _Optional[_Iterable[_Union[Damage, _Mapping]]] = ..., verify_every_seconds: _Optional[float] = ..., can_measure: bool = ...) -> None: ...
+    def __init__(self, cluster: _Optional[str] = ..., floor: _Optional[_Union[Floor, _Mapping]] = ..., copies_at_once: _Optional[int] = ..., grace_seconds: _Optional[float] = ..., can_salvage: _Optional[bool] = ..., can_share: _Optional[bool] = ..., damaged: _Optional[_Iterable[_Union[Damage, _Mapping]]] = ..., verify_every_seconds: _Optional[float] = ..., can_measure: _Optional[bool] = ...) -> None: ...
 
 class Damage(_message.Message):
     __slots__ = ("shard_id", "reason")
@@ -272,7 +272,7 @@ class Task(_message.Message):
         compare_with: _containers.RepeatedCompositeFieldContainer[Task.Share.Owner]
         send_to: _containers.RepeatedCompositeFieldContainer[Task.Share.Owner]
         is_requested: bool
-        def __init__(self, shard_id: _Optional[int] = ..., compare_with: _Optional[_Iterable[_Union[Task.Share.Owner, _Mapping]]] = ..., send_to: _Optional[_Iterable[_Union[Task.Share.Owner, _Mapping]]] = ..., is_requested: bool = ...) -> None: ...
+        def __init__(self, shard_id: _Optional[int] = ..., compare_with: _Optional[_Iterable[_Union[Task.Share.Owner, _Mapping]]] = ..., send_to: _Optional[_Iterable[_Union[Task.Share.Owner, _Mapping]]] = ..., is_requested: _Optional[bool] = ...) -> None: ...
     ID_FIELD_NUMBER: _ClassVar[int]
     COPY_FIELD_NUMBER: _ClassVar[int]
     DROP_FIELD_NUMBER: _ClassVar[int]
@@ -334,7 +334,7 @@ class FinishTaskRequest(_message.Message):
     shard_ids: _containers.RepeatedScalarFieldContainer[int]
     differences: _containers.RepeatedCompositeFieldContainer[FinishTaskRequest.Difference]
     shard_bytes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, cluster: _Optional[str] = ..., task_id: _Optional[int] = ..., succeeded: bool = ..., error: _Optional[str] = ..., shard_ids: _Optional[_Iterable[int]] = ..., differences: _Optional[_Iterable[_Union[FinishTaskRequest.Difference, _Mapping]]] = ..., shard_bytes: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, cluster: _Optional[str] = ..., task_id: _Optional[int] = ..., succeeded: _Optional[bool] = ..., error: _Optional[str] = ..., shard_ids: _Optional[_Iterable[int]] = ..., differences: _Optional[_Iterable[_Union[FinishTaskRequest.Difference, _Mapping]]] = ..., shard_bytes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class FinishTaskResponse(_message.Message):
     __slots__ = ()

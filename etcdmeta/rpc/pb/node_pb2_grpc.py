@@ -5,7 +5,7 @@ import warnings
 
 from etcdmeta.rpc.pb import node_pb2 as etcdmeta_dot_agent_dot_v1_dot_node__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class DataNodeStub(object):
+class DataNodeStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -81,7 +81,7 @@ class DataNodeStub(object):
                 _registered_method=True)
 
 
-class DataNodeServicer(object):
+class DataNodeServicer:
     """Missing associated documentation comment in .proto file."""
 
     def WatchShardMap(self, request, context):
@@ -212,7 +212,7 @@ def add_DataNodeServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class DataNode(object):
+class DataNode:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod
