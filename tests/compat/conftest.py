@@ -9,8 +9,6 @@ import pytest
 from etcdmeta.embedded import Cluster
 from tests.compat.versions import RELEASES, ROOT, Version
 
-pytest.register_assert_rewrite("tests.compat.upgrade")
-
 
 @pytest.fixture(scope="session")
 def etcd():

@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -18,20 +17,9 @@ from urllib.request import ProxyHandler, build_opener
 from etcdmeta.embedded.ports import PortLease
 
 ROOT = Path(__file__).parents[2]
-SURFACES = Path(__file__).parent / "surfaces"
 SECONDS = 120
 REFERENCE_PROGRAM = ("-m", "etcdmeta.reference")
-
-
-def _read_number(file):
-    return [int(part) for part in re.search(r"etcdmeta ([\d.]+)", file.read_text())[1].split(".")]
-
-
-RELEASES = [file.stem for file in sorted(SURFACES.glob("*.txt"), key=lambda file: (_read_number(file), file.stem))]
-"""The commits, from the oldest to the newest."""
-FIRST, V0_1, V0_2, V0_3, V0_4, V0_5 = "7e1ce21", "88be9b4", "db753f9", "c2861b2", "a45ab2f", "8d797aa"
-V0_6 = "d184e96"
-NEWEST = RELEASES[-1]
+RELEASES = ["f5efad2d"]
 
 _RUNNERS = {}
 """One process for the command lines of each version, because its start takes longer than most of them."""

@@ -11,7 +11,7 @@ from pathlib import Path
 from etcdmeta.node.storage.whole_files import LocalFiles
 from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.reference import main
-from tests.compat.block_node import SmallFiles
+from etcdmeta.reference.parquet import ParquetStorage
 from tests.points_campaign.node import wrap
 from tests.rigs.whole_files import use_whole_files
 
@@ -19,6 +19,10 @@ LAUNCHER = [sys.executable, "-m", "tests.reference.pausing_node"]
 HOLD, PAUSED = "hold", "paused"
 _FILES_BEFORE_PAUSE = 3
 _steps = Counter()
+
+
+class SmallFiles(ParquetStorage):
+    file_bytes = 20_000
 
 
 async def continue_export(original, files, shard_id, export):

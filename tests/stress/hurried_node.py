@@ -1,12 +1,29 @@
 """The reference node, for which a fifth of a second is an hour. Its grace period stays a day."""
 
-from etcdmeta.model.durations import SECOND
+from functools import partial
+
+from etcdmeta.agent import agent
+from etcdmeta.model import clocks, group_lengths
+from etcdmeta.model.durations import HOUR, SECOND
+from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.reference import main
-from tests.compat.sized_node import shorten_times
+from etcdmeta.services.precreation import PrecreationService
+from etcdmeta.services.retention import RetentionService
 
 HURRIED_PROGRAM = ("-m", __name__)
 LEAST_LENGTH = SECOND // 5
+PAUSE = 0.05
+"""The seconds between two reports of sizes, and between two passes of a service."""
 
 if __name__ == "__main__":
-    shorten_times(LEAST_LENGTH, pause=0.05)
+    group_lengths.LEAST_LENGTH = LEAST_LENGTH
+    # Peers report their clocks only every five minutes, so a period of a second would soon end in the past.
+    clocks.MAX_AHEAD_OF_PEERS = HOUR
+    agent.SERVICE_CLASSES = {
+        **agent.SERVICE_CLASSES,
+        "precreation": partial(PrecreationService, interval=PAUSE, period=LEAST_LENGTH),
+        "retention": partial(RetentionService, interval=PAUSE),
+    }
+    for name in ("measure", "size_period"):
+        object.__setattr__(DEFAULT_TIMES, name, PAUSE)
     main()
