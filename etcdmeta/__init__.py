@@ -11,7 +11,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from etcdmeta import etcd3_hook as _etcd3_hook
-from etcdmeta._compat import finder as _finder
 from etcdmeta.version import __version__ as __version__
 
 if TYPE_CHECKING:
@@ -35,7 +34,6 @@ if TYPE_CHECKING:
 # imported, so it is set here, before any module of this package does that.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")
 
-_finder.install()
 _etcd3_hook.install()
 
 __all__ = [

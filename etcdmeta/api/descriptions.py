@@ -14,13 +14,11 @@ from etcdmeta.api.offered import (
     format_annotation,
     is_described,
     read_attributes,
-    read_public_names,
     unwrap_member,
 )
 
-INTRODUCTION = """Later versions keep everything that is listed here, and everything that earlier releases offered.
-A name that was replaced gives a DeprecationWarning with its successor. All other names are private."""
-_ACCIDENTAL = "An internal part that stays only because a release has offered it. New programs do not need it."
+INTRODUCTION = """A program that follows the manual of a release keeps working in the next one, and
+``etcdmeta help changes`` has the steps for each exception. Names that are not listed here are private."""
 _BUILT_IN_ERRORS = (TimeoutError, ValueError)
 
 
@@ -46,8 +44,6 @@ def describe_entries(offered: Mapping[str, Any], entries: Iterable[ApiEntry]) ->
             yield _describe_member(path, member, owners[member])
             continue
         described = _describe_object(path, value, classes)
-        if path in read_public_names().accidental:
-            described = described._replace(text=f"{_ACCIDENTAL}\n\n{described.text}".strip())
         bases = classes & set(getattr(value, "__mro__", ())[1:])
         inherited = {name for base in bases for name in find_members(base)}
         own = [name for name in owners if name not in inherited and not name.startswith("_")]

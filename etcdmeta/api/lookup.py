@@ -53,7 +53,7 @@ def look_up(offered: Mapping[str, Any], name: str) -> ApiMatch:
     known = {part for entry in (*entries, *all_members) for part in entry.path.split(".")}
     first, _, rest = name.partition(".")
     if rest and first.islower() and first in known:
-        # The module has moved since a release, or the name is spelled as in a program: ``node.write``.
+        # The name is spelled as in a program: ``node.write``.
         with suppress(NotFound):
             return look_up(offered, rest)
     similar = difflib.get_close_matches(name.rpartition(".")[2], sorted(known), n=1)

@@ -31,10 +31,10 @@ class Alias(NamedTuple):
 
 
 class PublicNames(NamedTuple):
-    """Import paths, in the order of the list. ``accidental``: internals that stay only because a release had them."""
+    """The content of ``public_names.toml``."""
 
-    intended: tuple[str, ...]
-    accidental: tuple[str, ...]
+    paths: tuple[str, ...]
+    """Import paths, in the order of the list."""
     private_members: dict[str, list[str]]
     """By the name of their class."""
 
@@ -42,19 +42,13 @@ class PublicNames(NamedTuple):
 @cache
 def read_public_names() -> PublicNames:
     tables = tomllib.loads(resources.files(__package__).joinpath("public_names.toml").read_text(encoding="utf-8"))
-
-    def list_paths(table: str) -> tuple[str, ...]:
-        return tuple(f"{module}.{name}" for module, names in tables[table].items() for name in names)
-
-    return PublicNames(
-        intended=list_paths("intended"), accidental=list_paths("accidental"), private_members=tables["private_members"]
-    )
+    paths = tuple(f"{module}.{name}" for module, names in tables["intended"].items() for name in names)
+    return PublicNames(paths, tables["private_members"])
 
 
 def find_offered() -> dict[str, Any]:
     """Returns what is offered, by import path. An object can have several paths; the first is the preferred one."""
-    names = read_public_names()
-    return {path: _load(path) for path in (*names.intended, *names.accidental)}
+    return {path: _load(path) for path in read_public_names().paths}
 
 
 def _load(path: str) -> Any:
@@ -78,8 +72,7 @@ def find_members(cls: type) -> dict[str, type]:
     members = {}
     for base in filter(is_described, reversed(cls.__mro__)):
         for name in (*inspect.get_annotations(base), *vars(base), *read_attributes(base)):
-            is_public = not name.startswith(("_", "model_")) or _PROTOCOLS.fullmatch(name)
-            if is_public and not hasattr(vars(base).get(name), "__deprecated__"):
+            if not name.startswith(("_", "model_")) or _PROTOCOLS.fullmatch(name):
                 members[name] = base
     private = read_public_names().private_members.get(cls.__name__, ())
     return {name: base for name, base in members.items() if name not in private}

@@ -12,31 +12,25 @@ CONTENTS: Final = "contents"
 
 
 class Place(NamedTuple):
-    """A section of a page. Without a heading, it is the whole page."""
+    """A section of a page."""
 
     page: str
-    heading: str | None = None
+    heading: str
 
 
-OTHER_TOPICS: Final = {
-    "admin": Place("library", "Administration from Python"),
+SECTIONS: Final = {
     "configuration": Place("commands", "Configuration"),
-    "decisions": Place("how-it-works", "Decisions"),
     "deleting": Place("storage", "Deleting points"),
     "engine-tests": Place("testing", "Prove an engine"),
     "influxql": Place("influxdb", "InfluxQL"),
     "input": Place("commands", "Input and output"),
     "jobs": Place("library", "Jobs"),
     "last-night": Place("monitoring", "The history and the logs"),
-    "maintenance": Place("operating", "Planned maintenance"),
     "node-test": Place("testing", "Test your node"),
-    "page": Place("monitoring", "The status page"),
     "queries": Place("storage", "Selections and queries"),
     "records": Place("library", "Custom records"),
-    "stress": Place("faults"),
-    "verification": Place("copies"),
 }
-"""The topics that are not the name of a page. Releases have offered them, so they must stay."""
+"""The sections that are topics of their own, because error messages and help texts refer to them."""
 
 
 class Entry(NamedTuple):
@@ -68,20 +62,19 @@ def read_contents() -> dict[str, list[Entry]]:
 
 
 def list_topics() -> list[str]:
-    return [*read_pages(), *OTHER_TOPICS]
+    return [*read_pages(), *SECTIONS]
 
 
-def locate(topic: str) -> Place:
-    return OTHER_TOPICS.get(topic, Place(topic))
+def find_page(topic: str) -> str:
+    return SECTIONS[topic].page if topic in SECTIONS else topic
 
 
 def read_topic(topic: str) -> str:
     """Returns its Markdown. A section becomes a page of its own, with its heading as the title."""
-    place = locate(topic)
-    text = read_pages()[place.page]
-    if place.heading is None:
+    text = read_pages()[find_page(topic)]
+    if topic not in SECTIONS:
         return text
-    title = f"## {place.heading}\n"
+    title = f"## {SECTIONS[topic].heading}\n"
     _before, after = text.split(f"\n{title}")
     section = title + after.partition("\n## ")[0]
     return _CODE_OR_HEADING.sub(lambda found: found[0].removeprefix("#"), section)
@@ -89,8 +82,8 @@ def read_topic(topic: str) -> str:
 
 def find_topic(page: str, anchor: str | None) -> str:
     """Returns the shortest topic that has this heading of the page."""
-    for topic, place in OTHER_TOPICS.items():
-        if place.page == page and place.heading and anchor in list_anchors(topic):
+    for topic, place in SECTIONS.items():
+        if place.page == page and anchor in list_anchors(topic):
             return topic
     return page
 

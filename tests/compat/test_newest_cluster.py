@@ -8,13 +8,19 @@ from etcdmeta.records.keys import RecordKind
 from etcdmeta.testing import local_store
 from tests.backup.sample_cluster import read_store_records
 from tests.compat.newest_cluster import fill_newest_cluster
-from tests.compat.surface import read_surface
 
 NOT_WRITTEN = {RecordKind.PROGRESS}
 UNUSED = {
     "Cluster.restore_notice",  # nobody can write to such a cluster
     "EpochStart.supersedes",  # needs two restores on different branches
-}
+    # Fields that every release has:
+    "Cluster.generation_base", "Cluster.ledger_floor", "Cluster.read_only", "Generation.operation_ids",
+    "Import.first_user", "Import.planned_at", "Import.raised", "Import.users", "Liveness.agent_address",
+    "Liveness.cache_age", "Liveness.clock", "Liveness.generation", "Liveness.host", "Liveness.interruptions",
+    "Liveness.lease_seconds", "Liveness.version", "Move.size", "Move.source", "Node.down_since", "Plan.note",
+    "Plan.prior_states", "Plan.reason", "Plan.remove_subjects", "Plan.replacement", "Plan.undoes", "Plan.undone_by",
+    "Progress.bytes_done", "Progress.bytes_per_second", "Progress.bytes_total", "Subscription.place",
+}  # fmt: skip
 
 
 @pytest.fixture(scope="module")
@@ -40,13 +46,7 @@ def visit_fields(message):
 
 
 def test_it_uses_every_new_field(records):
-    old = {
-        f"{name.removeprefix('proto etcdmeta.v1.')}.{word.partition('=')[2].partition(':')[0]}"
-        for name, words in read_surface("88be9b4").items()
-        if name.startswith("proto etcdmeta.v1.")
-        for word in words.split()
-    }
     messages = [_MESSAGE_TYPES[kind].FromString(value) for kind, _, value in records if kind in _MESSAGE_TYPES]
     fields = {field for message in messages for field in visit_fields(message)}
     used = {name for name, is_set in fields if is_set}
-    assert {name for name, _ in fields} - old - used == UNUSED
+    assert {name for name, _ in fields} - used == UNUSED

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import pkgutil
 import re
-import warnings
 from functools import cache
 from importlib import import_module
 from pathlib import Path
@@ -14,19 +13,22 @@ import pytest
 
 import etcdmeta
 from etcdmeta import MetaStore, errors
-from etcdmeta._compat.tables import MEMBERS, NAMES
 from etcdmeta.api.offered import find_offered
 from etcdmeta.api.reference import format_reference
 from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.rpc.commands import COMMANDS
 from etcdmeta.store.ownership_stream import OwnershipStream
-from tests.compat.surface import read_surface
-from tests.compat.versions import RELEASES
 from tests.docs.pages import CommandLine, find_blocks
 
 find_offered_once = cache(find_offered)
 """Each command would search the same package again."""
+
+INTERNAL_TYPES = {
+    "AgentInfo", "AgentServer", "MutualTls", "PolicyKey", "RawHeader", "RawKeyValue", "ShardIndex", "ShardStatuses",
+    "SizeSums",
+}  # fmt: skip
+"""A public signature names them, but programs do not need them."""
 
 
 @pytest.fixture
@@ -37,10 +39,10 @@ def terminal(monkeypatch):
 
 
 @pytest.mark.long
-def test_the_reference_has_every_method_of_the_store_but_no_old_one(terminal):
+def test_the_reference_has_every_method_of_the_store(terminal):
     shown = set(re.findall(r"^    (\w+)[(:]", terminal.run("etcdmeta help api MetaStore"), re.MULTILINE))
     missing = {name for name in dir(MetaStore) if not name.startswith("_")} - shown
-    assert missing == MEMBERS["store.metastore:MetaStore"].keys()
+    assert missing == set()
 
 
 @pytest.mark.long
@@ -124,7 +126,7 @@ def test_one_name(terminal):
 
 
 @pytest.mark.long
-def test_every_name_in_the_manual_a_signature_or_a_warning_has_an_entry():
+def test_every_name_in_the_manual_or_a_signature_has_an_entry():
     package = Path(etcdmeta.__file__).parent
     manual = "\n".join(page.read_text() for page in package.glob("docs/*.md"))
     text = "\n".join(format_reference(find_offered_once(), width=9999))
@@ -138,15 +140,14 @@ def test_every_name_in_the_manual_a_signature_or_a_warning_has_an_entry():
     definition = re.compile(r"^(?:class |def |async def |(?=\w+(?:: \w+)? = ))(\w+)", re.MULTILINE)
     defined = {name for path in sources for name in definition.findall(path.read_text())}
     assert {"AgentFence", "restore_backup", "AnyTime", "OnProgress"} <= used & defined
-    used |= {re.split("[.:]", new if isinstance(new, str) else new[1])[-1] for new in NAMES.values()}
-    assert (used & defined) - {part for path, _ in entries for part in path.split(".")} == set()
+    assert (used & defined) - {part for path, _ in entries for part in path.split(".")} == INTERNAL_TYPES
     assert "AnyTime = datetime | int\n    A datetime with a time zone" in text
 
 
 @pytest.mark.long
-def test_a_name_is_found_by_the_path_that_it_had_in_a_release(terminal):
-    text = terminal.run("etcdmeta help api etcdmeta.services.copying.CopyJob")
-    assert find_headings(text) == ["etcdmeta.copies.copying.CopyJob"]
+def test_a_name_is_found_as_a_program_spells_it(terminal):
+    text = terminal.run("etcdmeta help api store.create_database")
+    assert "etcdmeta.MetaStore.create_database" in find_headings(text)
     for wrong in ("Snapshot.create_database", "nowhere.MetaStore", "node."):
         terminal.run(f"etcdmeta help api {wrong}")
         assert terminal.exit_code == 3
@@ -161,32 +162,12 @@ def test_a_class_has_the_text_of_a_private_base_to_which_it_refers(terminal):
 def test_the_whole_reference_begins_with_what_a_builder_needs(terminal):
     most_needed = re.findall(r"^  (etcdmeta\.[\w.]+)  ", terminal.run("etcdmeta help api"), re.MULTILINE)
     assert find_headings(terminal.run("etcdmeta help api etcdmeta"))[: len(most_needed)] == most_needed
-    assert "An internal part" in terminal.run("etcdmeta help api ClusterClock")
-    assert "An internal part" not in terminal.run("etcdmeta help api Shard")
 
 
 @pytest.mark.long
 def test_the_reference_leaves_out_members_that_the_list_calls_private(terminal):
     shown = re.findall(r"^    (\w+)", terminal.run("etcdmeta help api OwnershipStream"), re.MULTILINE)
     assert {name for name in shown if hasattr(OwnershipStream(1), name)} == {"closed", "poll", "wait", "close"}
-
-
-def is_old_name(path):
-    try:
-        with warnings.catch_warnings(action="error", category=DeprecationWarning):
-            pkgutil.resolve_name(path)
-    except (DeprecationWarning, ImportError, AttributeError):  # tests/compat says which ones may be gone.
-        return True
-    return False
-
-
-@pytest.mark.long
-def test_the_list_of_public_names_has_all_that_a_release_has_offered():
-    keys = {key.removeprefix("python ") for release in RELEASES for key in read_surface(release)}
-    released = {key for key in keys if re.fullmatch(r"etcdmeta[\w.]*:\w+", key)}
-    assert len(released) > 700
-    unlisted = {path for path in released if path.replace(":", ".") not in find_offered_once()}
-    assert [path for path in unlisted if not is_old_name(path)] == []
 
 
 @pytest.mark.long

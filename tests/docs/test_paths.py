@@ -9,6 +9,7 @@ import pytest
 from etcdmeta.cli import manual
 from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.cli.tree import COMMANDS
 from tests.docs.pages import COLUMNS, CONTENTS_PAGE, MANUAL, PAGES, README, ROOT, CommandLine
 
 MAX_PAGES = 6
@@ -78,14 +79,13 @@ def test_help_lists_the_paths_before_the_reference():
         ("jobs", "# Jobs", "\n## What can happen twice\n", "## Named leases"),
         ("node-test", "# Test your node", "\n### On a busy machine\n", "Prove an engine\n"),
         ("configuration", "# Configuration", "\n[agent] ", "Exit codes\n"),
-        ("stress", "# Faults and remedies", "\n### A full disk\n", None),
     ],
 )
 def test_a_topic_that_is_no_page_shows_its_part_of_one(topic, title, has, lacks):
     shown = show_in_pipe(topic)
     assert shown.splitlines()[0] == title
     assert has in shown
-    assert lacks is None or lacks not in shown
+    assert lacks not in shown
 
 
 @pytest.mark.parametrize(
@@ -104,6 +104,12 @@ def test_a_link_names_the_shortest_topic_that_has_its_target(topic, shown):
 @pytest.mark.parametrize(("topic", "is_unknown"), [("builder", True), ("shard", False), ("shard nothing", False)])
 def test_an_unknown_topic_leads_to_the_list_of_pages(topic, is_unknown):
     assert ("`etcdmeta help` lists its pages" in show_on_terminal(topic)) is is_unknown
+
+
+def test_no_page_has_the_name_of_another_topic():
+    """A page hides the command of that name, and ``api`` hides both."""
+    topics = ["api", *(command.name for command in COMMANDS), *manual.list_topics()]
+    assert {topic for topic in topics if topics.count(topic) > 1} == set()
 
 
 def test_each_topic_that_a_message_or_an_alert_names_exists():

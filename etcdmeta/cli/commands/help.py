@@ -96,7 +96,7 @@ def _list_topics() -> Iterator[str]:
             yield from ("", f"{heading}:")
             yield from (f"  {entry.file.removesuffix('.md'):{width}}  {entry.summary}" for entry in shipped)
     yield f"  {'api':{width}}  {TITLE}"
-    sections = ", ".join(topic for topic, place in manual.OTHER_TOPICS.items() if place.heading)
+    sections = ", ".join(manual.SECTIONS)
     yield from ("", "Sections of these pages:")
     yield from textwrap.wrap(sections, _LIST_WIDTH, initial_indent="  ", subsequent_indent="  ", break_on_hyphens=False)
 
@@ -132,7 +132,7 @@ def _spell_out_link(link: re.Match[str], shown_topic: str) -> str:
         return text
     if file and file.startswith(_REPOSITORY_ROOT):
         return f"{text} (`{file.removeprefix(_REPOSITORY_ROOT)}` in the repository)"
-    page = file.removesuffix(".md") if file else manual.locate(shown_topic).page
+    page = file.removesuffix(".md") if file else manual.find_page(shown_topic)
     return f"{text} (`{PROGRAM} help {manual.find_topic(page, anchor)}`)"
 
 

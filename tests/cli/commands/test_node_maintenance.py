@@ -182,12 +182,16 @@ def test_absence_alone_raises_no_alert_until_the_period_ends(site):
     assert_alerts(site.store, ["EtcdmetaShardsUnavailable"])
 
 
+def read_maintenance_section():
+    return read_topic("operating").partition("\n## Planned maintenance\n")[2]
+
+
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_rolling_restart_of_the_manual(etcd_cluster, etcd_store, etcd_cli, tmp_path):
     """Under writes, and with an automatic repair that has no delay."""
     store = etcd_store
-    loop = re.search(r"for node in \$nodes; do\n(.*?)\n *done", read_topic("maintenance"), re.DOTALL)[1]
+    loop = re.search(r"for node in \$nodes; do\n(.*?)\n *done", read_maintenance_section(), re.DOTALL)[1]
     repair = ServiceRunner(store, [RepairService(interval=0.05, delay=0)], holder="test")
 
     def owners():
@@ -240,7 +244,7 @@ def test_rolling_restart_of_the_manual(etcd_cluster, etcd_store, etcd_cli, tmp_p
 
 @pytest.mark.parametrize("step", ["list", "ok-to-stop", "start-maintenance", "restart", "end-maintenance"])
 def test_the_rolling_restart_of_the_manual_fails_with_its_first_failing_step(step):
-    script = re.search(r"```sh\n(.*?)```", read_topic("maintenance"), re.DOTALL)[1]
+    script = re.search(r"```sh\n(.*?)```", read_maintenance_section(), re.DOTALL)[1]
     programs = f"""
         run() {{ echo "$1" >&2; [ "$1" != {step} ] || return 4; echo 1 2; }}
         etcdmeta() {{ run "$2"; }}
@@ -253,7 +257,7 @@ def test_the_rolling_restart_of_the_manual_fails_with_its_first_failing_step(ste
 
 def test_the_rolling_restart_of_the_manual_leaves_the_options_of_the_shell_alone():
     """With `set -e` left on, the next degraded `shard status` would end the operator's shell."""
-    script = re.search(r"```sh\n(.*?)```", read_topic("maintenance"), re.DOTALL)[1]
+    script = re.search(r"```sh\n(.*?)```", read_maintenance_section(), re.DOTALL)[1]
     pasted = f"etcdmeta() {{ :; }}\n{script}false\necho still here"
     assert subprocess.run(["bash", "-c", pasted], capture_output=True, text=True, check=False).stdout == "still here\n"
 
@@ -261,7 +265,7 @@ def test_the_rolling_restart_of_the_manual_leaves_the_options_of_the_shell_alone
 def test_the_restart_node_of_the_manual_reaches_the_machine_of_the_node(etcd_store, etcd_cli):
     node = etcd_store.add_node("db-1.db.example:8088")
     shown = etcd_cli("node", "show", str(node.id), "-o", "json").out
-    script = re.search(r"```sh\n(#!/bin/sh.*?)```", read_topic("maintenance"), re.DOTALL)[1]
+    script = re.search(r"```sh\n(#!/bin/sh.*?)```", read_maintenance_section(), re.DOTALL)[1]
     programs = f"""
         etcdmeta() {{ [ "$*" = "node show {node.id} -o json" ] && cat; }}
         python3() {{ {shlex.quote(sys.executable)} "$@"; }}
