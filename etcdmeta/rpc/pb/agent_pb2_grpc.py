@@ -173,8 +173,7 @@ class MetadataServicer:
         raise NotImplementedError('Method not implemented!')
 
     def JoinWithWeight(self, request, context):
-        """The same as Join, for a caller that relies on `weight`. Agents of release 0.2.0 and earlier ignore that field, but
-        they refuse this method. Requires the right to join.
+        """The same as Join. Release 0.7.0 calls it for a node with a `weight`. Requires the right to join.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
