@@ -8,7 +8,7 @@ import os
 import re
 import sys
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from etcdmeta.cli.display.pipes import ignore_broken_pipe
@@ -117,12 +117,9 @@ def _complete(session: CliSession) -> NoReturn:
 
     completion_init()
     _rejoin_bash_words()
-    try:
+    with suppress(SystemExit):
         make_root_command().main(prog_name=PROGRAM, complete_var=COMPLETE_VARIABLE, obj=session)
-    except SystemExit as exit_:
-        # Typer has no way to ask the shell for paths, and the scripts of earlier releases rely on its exit code 1.
-        sys.exit(exit_.code or session.completion_exit_code)
-    sys.exit(0)
+    sys.exit(session.completion_exit_code)  # Typer has no way to ask the shell for paths.
 
 
 def _rejoin_bash_words() -> None:
@@ -137,6 +134,8 @@ def _report_usage_error(session: CliSession, error: TyperException) -> int:
     if (invalid_input := _find_input_error(error)) is not None:
         return report_error(session, invalid_input)
     ctx, message = getattr(error, "ctx", None), error.format_message()
+    if getattr(error, "option_name", None) == "--http" and "--http-auth" in message:
+        message = "No such option: --http; the option for the HTTP port is --metrics"  # not the most similar one
     if type(error).__name__ == "NoArgsIsHelpError":
         session.stderr.write(message + "\n")
         return USAGE

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import typer
 from aiohttp import web
@@ -25,11 +25,11 @@ from etcdmeta.cli.commands.agent import (
     logging_to_stderr,
 )
 from etcdmeta.cli.main import Program, main
-from etcdmeta.cli.runtime.app import Subcommand, single_command, subcommand
+from etcdmeta.cli.runtime.app import single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession
-from etcdmeta.cli.shared_settings import SharedSettings
+from etcdmeta.cli.runtime.settings import parse_seconds
 from etcdmeta.durable_files import is_out_of_space
-from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, WrongCluster
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.node import DatabaseNode, Job
 from etcdmeta.node.allocator import share_memory_between_threads
@@ -47,17 +47,8 @@ The node takes the options and the configuration file of `etcdmeta agent run`, i
   --listen    is a free port on loopback by default
   --disk      is the folder shards by default
   --data-url  is the node itself by default
-  --join      as a flag implies --delegate, unless --user, --services or
-              --auto-repair is given, or the program has jobs
-  --ttl       also takes seconds without a unit
 
 `etcdmeta help reference` describes the node."""
-
-_ABBREVIATED_FLAGS = (
-    "--cluster", "--data-dir", "--endpoints", "--grace", "--help", "--host",
-    "--http", "--join", "--listen", "--shard-files", "--ttl",
-)  # fmt: skip
-"""Those of release 0.2.0, which accepted each unique beginning. A further one could make such a beginning ambiguous."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,28 +67,6 @@ class NodeOptions:
         Literal["intact", "lost"] | None,
         typer.Option(help="What became of the shards. Only for a start after the gate's file was lost."),
     ] = None
-    http: Annotated[
-        str | None, typer.Option(metavar="[HOST:]PORT", help="As --metrics, but :PORT is on all addresses.")
-    ] = None
-
-
-class _NodeCommand(Subcommand):
-    """Accepts the abbreviations of `_ABBREVIATED_FLAGS`."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        options = self.get_params(ctx)
-        with_value = {flag for option in options if not (option.is_flag or option.count) for flag in option.opts}
-        words: list[str] = []
-        for word in args:
-            is_value = bool(words) and words[-1] in with_value
-            words.append(word if is_value else _expand_flag(word))
-        return super().parse_args(ctx, words)
-
-
-def _expand_flag(word: str) -> str:
-    start, equals, value = word.partition("=")
-    flags = [flag for flag in _ABBREVIATED_FLAGS if flag.startswith(start)]
-    return flags[0] + equals + value if len(flags) == 1 else word
 
 
 def run_node_program(
@@ -110,19 +79,14 @@ def run_node_program(
     """Runs a node with the arguments of this process, and returns the exit code."""
     app = single_command()
 
-    @subcommand(app, "node", epilog=_EPILOG, cls=_NodeCommand)
+    @subcommand(app, "node", epilog=_EPILOG)
     def run(session: CliSession, agent_options: AgentOptions, options: NodeOptions) -> None:
         """Run a database node with its agent, until SIGTERM or Ctrl-C."""
         own_jobs = check_jobs(jobs)
-        # This comes first, because the session reads its flags only once, at the first use of its settings.
-        given = _adapt_options(session, agent_options, options, has_jobs=bool(own_jobs))
-        shared = SharedSettings(session, given, lambda: _configure(session, given))
-        shared.choose()
-
-        def start() -> None:
-            shared.log_ignored()
+        with logging_to_stderr(session):
             grace, verify_every = _parse_grace(options.grace), _parse_period(options.verify_every)
-            config, completed = _configure(session, given), complete_options(session, given)
+            completed = complete_options(session, agent_options)
+            config = _configure(session, completed)
             adapt_suggested_commands(session, config)
             storage = _open_storage(make_storage, Path(completed.data_dir or "", "shards"))
             if isinstance(storage, ColumnStorage):
@@ -141,22 +105,13 @@ def run_node_program(
             )
             _run_node(session, node, _own_url(completed))
 
-        with logging_to_stderr(session):
-            try:
-                start()
-            except (WrongCluster, AccessRefused) as error:
-                if not shared.return_to_default_etcd(error):
-                    raise
-                start()
-
     command = typer.main.get_command(app)
     command.context_settings["help_option_names"] = ["-h", "--help"]
     return main(program=Program(_find_program_name(), command))
 
 
-def _configure(session: CliSession, given: AgentOptions) -> AgentConfig:
-    """Combines the flags with the session's settings and the node's defaults."""
-    options = complete_options(session, given)
+def _configure(session: CliSession, options: AgentOptions) -> AgentConfig:
+    """Combines the result of `complete_options` with the node's defaults."""
     options = replace(
         options,
         data_dir=str(find_agent_directory(Path(options.data_dir or ""))),
@@ -210,46 +165,8 @@ def _run_node(session: CliSession, node: DatabaseNode, url: str) -> None:
         raise
 
 
-def _adapt_options(session: CliSession, given: AgentOptions, node: NodeOptions, *, has_jobs: bool) -> AgentOptions:
-    """Gives the flags of release 0.2.0 the meaning that they had there. The epilog lists the differences."""
-    given = replace(given, join=[address for text in given.join or () for address in text.split()])
-    implies_delegate = _implies_delegate(session, given) and not has_jobs  # Only etcd can elect a node for a job.
-    endpoints = session.flags.pop("endpoints", None)
-    if endpoints is not None and (not implies_delegate or endpoints.startswith("agent")):
-        session.flags["endpoints"] = ",".join(endpoints.replace(",", " ").split())
-    return replace(
-        given,
-        delegate=given.delegate or implies_delegate,
-        metrics=given.metrics or _adapt_http(node.http),
-        ttl=given.ttl and _add_unit(given.ttl),
-    )
-
-
-def _implies_delegate(session: CliSession, given: AgentOptions) -> bool:
-    """Whether ``--join`` is given without a flag that needs a connection to etcd."""
-    asks_for_etcd = "user" in session.flags or given.services not in (None, "none") or given.auto_repair
-    return bool(given.join) and not asks_for_etcd and not given.delegate
-
-
-def _adapt_http(address: str | None) -> str | None:
-    """``--http :8086`` means all addresses, whereas ``--metrics :8086`` means loopback."""
-    if address is not None and address.startswith(":"):
-        return f"0.0.0.0{address}"
-    return address
-
-
 def _own_url(options: AgentOptions) -> str:
     return f"{'https' if options.tls_client_ca else 'http'}://{options.host}"
-
-
-def _add_unit(duration: str) -> str:
-    """A number without a unit means seconds."""
-    if duration.isdecimal():
-        return f"{duration}s"
-    try:
-        return f"{round(float(duration) * SECOND)}ns"
-    except (ValueError, OverflowError):
-        return duration
 
 
 def _parse_grace(text: str) -> float:
@@ -267,7 +184,7 @@ def _parse_grace(text: str) -> float:
 
 def _parse_period(text: str) -> float | None:
     """Returns seconds, or None for ``never``."""
-    return None if text == "never" else Duration.parse(_add_unit(text)) / SECOND
+    return None if text == "never" else parse_seconds(text, "--verify-every")
 
 
 def _find_program_name() -> str:

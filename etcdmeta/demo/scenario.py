@@ -30,7 +30,7 @@ from etcdmeta.store import MetaStore
 
 DAYS_WITH_DATA = 6
 WAIT_TIMEOUT_SECONDS = 180.0
-VICTIM_TTL = "4"
+VICTIM_TTL = "4s"
 """The ``--ttl`` of the node that crashes. It is short, so that the demo does not wait long until the node is down."""
 _DEGRADED, _UNAVAILABLE = 10, 11
 
@@ -135,7 +135,7 @@ class Demo:
     def _add_fourth_node(self, watcher: BackgroundProcess) -> None:
         transcript = self._transcript
         transcript.explain("A fourth node joins. It reaches etcd only through the other agents.")
-        self._start_node(self._nodes[3], "--join", self._nodes[0].agent, "--ttl", VICTIM_TTL)
+        self._start_node(self._nodes[3], "--join", self._nodes[0].agent, "--delegate", "--ttl", VICTIM_TTL)
         self._wait_until_all_serve()
         self._show_sizes()
         old = self._show_hot_shard()[-1]
@@ -169,7 +169,7 @@ class Demo:
         transcript.run("etcdmeta shard status", expect=(_DEGRADED, _UNAVAILABLE))
         self._show_more_writes()
         transcript.explain("The node starts again. It serves a shard only after it has caught up.")
-        self._start_node(victim, "--join", self._nodes[0].agent)
+        self._start_node(victim, "--join", self._nodes[0].agent, "--delegate")
         self._wait_until_all_serve()
         transcript.show(f"node {victim.id} has caught up by itself")
         self._writer.hosts = [node.host for node in self._nodes]

@@ -22,7 +22,7 @@ def run(scale):
     strings = min(scale.groups, MAX_STRINGS)
     with Cluster(1, unsafe_no_fsync=True) as etcd, reference_nodes(3) as nodes:
         for node in nodes:
-            node.start("--endpoints", etcd.endpoints[0], "--ttl", "60", "--verify-every", "never")
+            node.start("--endpoints", etcd.endpoints[0], "--ttl", "60s", "--verify-every", "never")
         with MetaStore.open(etcd.endpoints, timeout=TIMEOUT) as store:
             baseline = verify_move_and_read(store, nodes, "short", strings, "x")
             ours = verify_move_and_read(store, nodes, "long", strings, "x" * STRING_BYTES)

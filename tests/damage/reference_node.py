@@ -71,7 +71,7 @@ class ReferenceNode:
         """Runs the reference node as a program, which must end by itself."""
         cluster, host = self._cluster, self.database.config.host
         command = [sys.executable, "-m", "etcdmeta.reference", "--data-dir", str(self.folder), "--host", host]
-        command += ["--endpoints", ",".join(cluster.endpoints), "--cluster", cluster.name, "--ttl", "60"]
+        command += ["--endpoints", ",".join(cluster.endpoints), "--cluster", cluster.name, "--ttl", "60s"]
         with closing(Reaper()) as reaper:
             process = NodeProcess(self.folder.with_suffix(".log"), reaper)
             process.launch(command)

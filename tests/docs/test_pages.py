@@ -298,7 +298,7 @@ def test_named_parts_of_the_library_exist() -> None:
     calls = {*agent_pb2.DESCRIPTOR.services_by_name["Metadata"].methods_by_name}
     calls |= {*node_pb2.DESCRIPTOR.services_by_name["DataNode"].methods_by_name}
     calls |= {command.__name__ for command in rpc_commands.COMMANDS.values()}
-    known = calls | ALERTS | {path.rpartition(".")[2] for path in read_public_names().intended}
+    known = calls | ALERTS | {path.rpartition(".")[2] for path in read_public_names().paths}
     known |= {*meta_pb2.ShardInfo.DESCRIPTOR.fields_by_name}
     for path in [ROOT / "README.md", *(ROOT / "etcdmeta" / "docs").glob("*.md")]:
         text = path.read_text()

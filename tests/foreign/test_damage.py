@@ -157,7 +157,7 @@ def test_it_is_verified_together_with_a_reference_node(etcd_cluster, etcd_store,
     store, node = etcd_store, start_node(start_agent(), QuietNode)
     (python,) = stack.enter_context(reference_nodes(1))
     cluster = "--endpoints", ",".join(etcd_cluster.endpoints), "--cluster", store.cluster_name
-    python.start(*cluster, "--ttl", "60", "--verify-every", "never")
+    python.start(*cluster, "--ttl", "60s", "--verify-every", "never")
     store.wait_for(lambda snapshot: snapshot.verification(node.id) and snapshot.verification(python.id))
     store.create_database("metrics", replicas=2)
     node.write(b"metrics", point(1), point(2))

@@ -130,7 +130,7 @@ def servers(influxd: Reaper, etcd_cluster: Cluster, tmp_path_factory: pytest.Tem
     influxdb = InfluxServer(folder / "influxdb", influxd)
     try:
         with reference_nodes(1, folder) as (node,):
-            node.start("--endpoints", endpoint, "--cluster", "line-protocol", "--ttl", "60")
+            node.start("--endpoints", endpoint, "--cluster", "line-protocol", "--ttl", "60s")
             with MetaStore.open(endpoint, cluster="line-protocol") as store:
                 yield Servers(influxdb, node.host, store)
     finally:

@@ -169,7 +169,7 @@ def capped_node(etcd_cluster, etcd_prefix, tmp_path):
     if sys.platform != "linux":
         pytest.skip("needs /proc")
     with reference_nodes(1, tmp_path) as (node,):
-        node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60")
+        node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60s")
         with MetaStore.open(etcd_cluster.endpoints[0], cluster=etcd_prefix) as store:
             store.create_database("d")
             assert post(node.host, "/write?db=d", f"m v=1 {NOW}".encode())[0] == 204

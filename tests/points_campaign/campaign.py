@@ -39,7 +39,7 @@ ROUND_SECONDS = 300
 """Each round has a new cluster, because a check reads all points."""
 CHECK_SECONDS = 1.0
 COLD_AGE = 5 * DAY
-NODE_OPTIONS = ("--ttl", "5", "--grace", "1")
+NODE_OPTIONS = ("--ttl", "5s", "--grace", "1")
 
 
 class Round:
@@ -95,7 +95,7 @@ class Round:
         options = {node: (*NODE_OPTIONS, "--metrics", metrics[node]) for node in nodes}
         for node in direct:
             node.start("--endpoints", ",".join(proxy.address for proxy in proxies[node]), *options[node], wait=False)
-        delegate.start("--join", ",".join(node.agent for node in direct), *options[delegate], wait=False)
+        delegate.start("--join", ",".join(node.agent for node in direct), "--delegate", *options[delegate], wait=False)
         for node in nodes:
             node.wait_until_ready()
         self.note(", ".join(f"{node.folder.name} is node {node.id}" for node in nodes) + " (through agents)")

@@ -6,6 +6,8 @@ import shlex
 import subprocess
 import sys
 import urllib.request
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from aiohttp import web
@@ -22,7 +24,6 @@ from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.docs.pages import CommandLine
-from tests.sizes import soak
 
 REQUIRED = "--data-dir", "db", "--host", "127.0.0.1:8088"
 
@@ -33,11 +34,11 @@ def program(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(node_program, "DatabaseNode", lambda config, storage, **more: (config, storage, more))
 
-    def call(*arguments, storage=Storage, jobs=()):
+    def call(*arguments, storage=Storage, jobs=(), variables=None):
         nodes = []
 
         def main(program):
-            session = CliSession({"ETCDMETA_CONFIG": os.devnull}, stdout=sys.stdout, stderr=sys.stderr)
+            session = CliSession(variables or {"ETCDMETA_CONFIG": os.devnull}, stdout=sys.stdout, stderr=sys.stderr)
             return run(session, list(arguments), program)
 
         monkeypatch.setattr(node_program, "_run_node", lambda _, node, url: nodes.append(node))
@@ -51,19 +52,9 @@ def program(monkeypatch, tmp_path):
     ("arguments", "expected"),
     [
         ((), {"listen": "127.0.0.1:0", "ttl": 10, "delegate": False, "metrics_listen": None, "data_url": None}),
-        soak(("--ttl", "60"), {"ttl": 60}),
-        (("--ttl", "2.5"), {"ttl": 2.5}),
         (("--ttl", "1m"), {"ttl": 60}),
-        (("--http", "127.0.0.1:8086"), {"metrics_listen": "127.0.0.1:8086", "data_url": "http://127.0.0.1:8088"}),
-        (("--http", ":8086"), {"metrics_listen": "0.0.0.0:8086"}),
         (("--metrics", "8086"), {"metrics_listen": "127.0.0.1:8086", "data_url": "http://127.0.0.1:8088"}),
-        (("--endpoints", "a:1, b:2 c:3"), {"endpoints": ("a:1", "b:2", "c:3")}),
-        (("--join", "a:1,b:2 c:3"), {"join": ("a:1", "b:2", "c:3"), "endpoints": (), "delegate": True}),
-        (("--join", "a:1", "--endpoints", "b:2"), {"join": ("a:1",), "endpoints": (), "delegate": True}),
-        (("--join", ""), {"join": (), "endpoints": ("localhost:2379",), "delegate": False}),
-        (("--t", "5", "--c=x", "--end", "a:1"), {"ttl": 5, "cluster": "x", "endpoints": ("a:1",)}),
-        (("--label", "--t=5"), {"ttl": 10, "labels": {"--t": "5"}}),
-        (("--join", "a:1", "--services", "plans"), {"delegate": False, "services": ("plans",)}),
+        (("--endpoints", "a:1, b:2"), {"endpoints": ("a:1", "b:2")}),
     ],
 )
 def test_flags_configure_the_agent(program, arguments, expected):
@@ -79,10 +70,32 @@ def test_grace(program, text, seconds):
     assert more["grace"] == seconds
 
 
-def test_with_jobs_join_does_not_imply_delegate(program):
+@pytest.mark.parametrize("more", ["", "--endpoints b:2", "--delegate"])
+def test_join_means_the_same_as_for_an_agent(program, monkeypatch, more):
+    arguments = *REQUIRED, "--join", "a:1", "--listen", "127.0.0.1:0", *more.split()
+    agents = []
+    monkeypatch.setattr("etcdmeta.agent.process.StandaloneAgent", lambda config, **_: config)
+    monkeypatch.setattr("etcdmeta.agent.process.run", agents.append)
+    assert run(CliSession({"ETCDMETA_CONFIG": os.devnull}), ["agent", "run", *arguments]) == 0
+    _, (config, _, _) = program(*arguments)
+    assert (config.join, config.delegate) == (("a:1",), more == "--delegate")
+    assert [replace(config, data_dir=Path("db"), disk=None)] == agents
+
+
+@pytest.mark.parametrize(
+    ("variables", "file", "text"),
+    [({"ETCDMETA_NO_SYNC": "perhaps"}, "", "ETCDMETA_NO_SYNC"), ({}, '[agent]\nttl = "soon"', "soon")],
+)
+def test_a_bad_setting_stops_the_node(program, tmp_path, capsys, variables, file, text):
+    (tmp_path / "config.toml").write_text(file)
+    assert program(*REQUIRED, variables={"ETCDMETA_CONFIG": "config.toml", **variables}) == (2,)
+    assert text in capsys.readouterr().err
+
+
+def test_the_node_gets_the_jobs_unless_two_have_one_name(program):
     job = Job("means", "1m", print)
-    _, (config, _, more) = program(*REQUIRED, "--join", "a:1", "--services", "none", jobs=[job])
-    assert (config.delegate, config.endpoints, config.services, more["jobs"]) == (False, (), (), (job,))
+    _, (_, _, more) = program(*REQUIRED, jobs=[job])
+    assert more["jobs"] == (job,)
     assert program(*REQUIRED, jobs=[job, job]) == (2,)
 
 
@@ -98,8 +111,10 @@ def test_folders_and_defaults(program):
         (("--grace", "-1"), "at least 0"),
         (("--grace", "nan"), "at least 0"),
         (("--grace", "soon"), "'soon' is not a duration"),
-        (("--h", "a:1"), "--h"),
-        (("--ttl", "0"), "--ttl"),
+        (("--end", "a:1"), "No such option: --end"),
+        (("--http", "8086"), "No such option: --http; the option for the HTTP port is --metrics\n"),
+        (("--ttl", "60"), "write 60s"),
+        (("--verify-every", "60"), "write 60s"),
         (("--host", "nowhere"), "the port is missing"),
         (("--shard-files", "some"), "'intact', 'lost'"),
         (("--data-dir", "odd/shards"), "choose another --data-dir"),

@@ -260,7 +260,7 @@ def find_peak_megabytes(node):
 def test_large_bodies_need_little_memory(etcd_cluster, etcd_prefix, tmp_path, unforked, repetitions):
     fields = b",".join(b"f%06d=1" % n for n in range(400_000))
     with reference_nodes(1, tmp_path, program=WITHOUT_BACKGROUND_COMPACTION) as (node,):
-        node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60")
+        node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60s")
         with MetaStore.open(etcd_cluster.endpoints[0], cluster=etcd_prefix) as store:
             store.create_database("d")
         before = find_peak_megabytes(node)
@@ -281,7 +281,7 @@ def test_an_answer_in_http_1_0_ends_normally_only_if_it_is_whole(etcd_cluster, e
     """A proxy such as nginx speaks it. The system closes the sockets of a killed process."""
     lines = "".join(f'm v="{"x" * 100_000}" {n}\n' for n in range(200)).encode()
     with reference_nodes(1, tmp_path) as (node,), ExitStack() as stack:
-        node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60")
+        node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60s")
         with MetaStore.open(etcd_cluster.endpoints[0], cluster=etcd_prefix) as store:
             store.create_database("d")
         assert request(f"{node.host}/write?db=d", lines)[0] == 204

@@ -116,7 +116,7 @@ def test_a_clock_that_is_wrong_at_the_start_decides_nothing(site):
 def test_a_wrong_clock_is_checked_before_the_node_serves_after_a_crash(site, etcd_cluster):
     *_, wrong = site.nodes
     wrong.stop()
-    wrong.start("--endpoints", ",".join(site.rig.endpoints), "--cluster", site.rig.name, "--ttl", "120")
+    wrong.start("--endpoints", ",".join(site.rig.endpoints), "--cluster", site.rig.name, "--ttl", "120s")
     wrong.kill()
     set_clock_error(wrong.folder, DAY)
     try:

@@ -36,7 +36,7 @@ def healthy_disk():
 def test_four_clients_with_large_batches_mark_nobody(etcd_cluster, etcd_prefix, healthy_disk):
     with reference_nodes(2, healthy_disk, program=("-m", "tests.stress.slow_sqlite_node")) as nodes:
         for node in nodes:
-            node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60", wait=False)
+            node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60s", wait=False)
         for node in nodes:
             node.wait_until_ready()
         with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix, timeout=TIMEOUT) as store:

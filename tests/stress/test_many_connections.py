@@ -75,7 +75,7 @@ class Site:
 @contextmanager
 def start_site(etcd_cluster, folder, *, has_tls):
     name, tls = f"test-{secrets.token_hex(6)}", None
-    options = ["--endpoints", ",".join(etcd_cluster.endpoints), "--cluster", name, "--ttl", "60"]
+    options = ["--endpoints", ",".join(etcd_cluster.endpoints), "--cluster", name, "--ttl", "60s"]
     if has_tls:
         authority = certs.Authority()
         files = certs.write(folder / "tls", authority.server(), authority.pem)

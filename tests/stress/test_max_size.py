@@ -159,7 +159,7 @@ def test_small_disks_take_more_than_their_capacity(capacities, hours_in_max_size
         cluster = stack.enter_context(NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path))
         nodes = stack.enter_context(reference_nodes(NODES, tmp_path))
         disks = {node: stack.enter_context(small_disk(node.folder, DISK_MEGABYTES, INODES)) for node in nodes}
-        options = ["--endpoints", ",".join(cluster.endpoints), "--cluster", cluster.name, "--ttl", "60"]
+        options = ["--endpoints", ",".join(cluster.endpoints), "--cluster", cluster.name, "--ttl", "60s"]
         for node in nodes:
             disks[node].launch(node, *options, program=HURRIED_PROGRAM)
         for node in nodes:

@@ -107,7 +107,7 @@ def test_cluster_takes_writes_until_it_is_nearly_full(has_weights, replicas, etc
     with ExitStack() as stack:
         cluster = stack.enter_context(NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path))
         nodes = stack.enter_context(reference_nodes(len(sizes), tmp_path))
-        options = ["--endpoints", ",".join(cluster.endpoints), "--cluster", cluster.name, "--ttl", "60"]
+        options = ["--endpoints", ",".join(cluster.endpoints), "--cluster", cluster.name, "--ttl", "60s"]
         disks = {}
         for node, size in zip(nodes, sizes, strict=True):
             disks[node] = stack.enter_context(small_disk(node.folder, 4 * size, INODES))

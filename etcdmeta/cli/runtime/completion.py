@@ -1,7 +1,7 @@
 """What the shell offers for each parameter, and the scripts that ask for it.
 
 Typer's own scripts offer file names whenever the program offers nothing. These do so only if the program asks for it
-with its exit code, so scripts that an earlier release has printed keep working.
+with its exit code.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ file.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -42,14 +42,11 @@ class _SettingSpec(NamedTuple):
     choices: tuple[str, ...] = ()
 
 
-DEFAULT_ENDPOINT = "localhost:2379"
-DEFAULT_CLUSTER = "default"
-
 _BOOLEAN = ("true", "false")
 _SETTING_SPECS = (
-    _SettingSpec("endpoints", default=DEFAULT_ENDPOINT, etcdctl=True, is_list=True),
+    _SettingSpec("endpoints", default="localhost:2379", etcdctl=True, is_list=True),
     _SettingSpec("no-sync", default="false", choices=_BOOLEAN),
-    _SettingSpec("cluster", default=DEFAULT_CLUSTER),
+    _SettingSpec("cluster", default="default"),
     _SettingSpec("user", etcdctl=True),
     _SettingSpec("password-file", is_path=True),
     _SettingSpec("cacert", etcdctl=True, is_path=True),
@@ -75,21 +72,15 @@ _AGENT_SPECS = (
 It describes one machine, so it does not belong to a context. ``--insecure`` and ``--delegate`` can only be given as
 flags, so that they are visible where the agent is started.
 """
-SETTING_NAMES = tuple(spec.name for spec in (*_SETTING_SPECS, *_AGENT_SPECS))
 
 
 class CliSettings:
     """All settings of one run, read once. Passwords are not among them: see `etcdmeta.cli.runtime.passwords`."""
 
-    def __init__(self, flags: Mapping[str, Any], environ: Mapping[str, str], ignore: Collection[str] = ()) -> None:
-        """Raises ConfigurationInvalid for a file, a context or a value that cannot be used.
-
-        ``ignore``: the names of settings that count only as flags. With ``config``, no file is read.
-        """
-        self._ignore = ignore
-        self.ignored: dict[str, str] = {}
-        """The sources of the values that were ignored, by the name of the setting."""
-        self.file = self._load_file(flags, environ)
+    def __init__(self, flags: Mapping[str, Any], environ: Mapping[str, str]) -> None:
+        """Raises ConfigurationInvalid for a file, a context or a value that cannot be used."""
+        context = _find_given(_SettingSpec("context"), flags, environ)
+        self.file = _load_file(_find_file(flags, environ), context, environ)
         self._settings = {spec.name: self._resolve(spec, flags, environ) for spec in _SETTING_SPECS}
         self._refuse_password_in_flag()
         if (self.get("cert") is None) != (self.get("key") is None):
@@ -151,21 +142,10 @@ class CliSettings:
         """Return the value without any password."""
         return setting.value and without_password(setting.name, setting.value)
 
-    def _load_file(self, flags: Mapping[str, Any], environ: Mapping[str, str]) -> ConfigFile:
-        if "config" in self._ignore:
-            self.ignored["config"] = "the configuration file"
-            return ConfigFile(Setting("config", None, "no file"), Setting("context"))
-        file = _load_file(find_file(flags, environ), _find_given(_SettingSpec("context"), flags, environ), environ)
-        self.ignored |= {name: f"{file.path.value}, table agent" for name in file.agent if name in self._ignore}
-        return replace(file, agent={name: value for name, value in file.agent.items() if name not in self._ignore})
-
     def _resolve(self, spec: _SettingSpec, flags: Mapping[str, Any], environ: Mapping[str, str]) -> Setting:
         setting = _find_given(spec, flags, environ)
         if setting.value is None:
             setting = self.file.settings.get(spec.name, setting)
-        if spec.name in self._ignore and setting.value is not None and not setting.source.startswith("flag"):
-            self.ignored[spec.name] = setting.source
-            setting = Setting(spec.name)
         if setting.value is None and spec.default:
             setting = Setting(spec.name, spec.default, "default")
         if spec.choices and setting.value not in spec.choices:
@@ -234,7 +214,7 @@ class ConfigFile:
     agent: Mapping[str, Any] = field(default_factory=dict)
 
 
-def find_file(flags: Mapping[str, Any], environ: Mapping[str, str]) -> Setting:
+def _find_file(flags: Mapping[str, Any], environ: Mapping[str, str]) -> Setting:
     """Return the path of the given configuration file, or of the first of the default files that exists."""
     given = _find_given(_SettingSpec("config"), flags, environ)
     if given.value is not None:

@@ -209,7 +209,7 @@ def test_rolling_restart_of_the_manual(etcd_cluster, etcd_store, etcd_cli, tmp_p
 
     with reference_nodes(3, tmp_path) as nodes:
         for node in nodes:
-            options = "--cluster", store.cluster_name, "--ttl", "60"
+            options = "--cluster", store.cluster_name, "--ttl", "60s"
             node.start("--endpoints", etcd_cluster.endpoints[0], *options, wait=False)
         for node in nodes:
             node.wait_until_ready()
