@@ -7,9 +7,8 @@ names that are not public. ``etcdmeta help duckdb`` has a database to copy.
 
 - The package `parquet` keeps a folder of Parquet files for each shard.
 - `storage` keeps the shards of earlier releases, one SQLite file for each, by the `schema`. `statements` moves its
-  rows, `digests` speeds up copies, and `damage` and `sqlite_pages` deal with damaged files. `to_sqlite` converts
-  Parquet shards to such files. `sqlite_wipe` zeroes their unused bytes after a deletion.
-- `without_journal` and `without_blocks` convert Parquet shards for earlier releases, with the help of `conversion`.
+  rows, `digests` speeds up copies, and `damage` and `sqlite_pages` deal with damaged files.
+  `sqlite_wipe` zeroes their unused bytes after a deletion.
 - `front` serves ``/write``, ``/read``, ``/aggregate`` and the lists of names to clients. It reads their `parameters`,
   and receives `bodies` and `arrow_bodies`. `parsing` combines the fast `simple_lines` with the plain `line_protocol`.
   `questions` asks the cluster for aggregates and lists. `formatting` writes the answers.
@@ -38,7 +37,6 @@ with paused_collection():
     from etcdmeta.errors import ConfigurationInvalid
     from etcdmeta.node import ColumnStorage, DatabaseNode, Job, ShardStorage
     from etcdmeta.node.node import WriteCheck
-    from etcdmeta.quoting import quote_word
     from etcdmeta.reference.front import make_routes
     from etcdmeta.reference.parquet import ParquetStorage
     from etcdmeta.reference.parquet.file_list import LIST_NAME
@@ -80,5 +78,5 @@ def _refuse_parquet_shards(folder: Path) -> None:
             f"{folder} has shards in Parquet files",
             value=str(folder),
             rule="the SQLite storage cannot read them, and would take them for lost",
-            remedy=f"convert them: `python -m etcdmeta.reference.to_sqlite {quote_word(str(folder.parent))}`",
+            remedy="start this node with ParquetStorage; to move to SQLite, drain it to nodes with that storage",
         )

@@ -144,7 +144,7 @@ def test_sqlite_does_not_start_on_parquet_shards(program, capsys, monkeypatch, t
         with pytest.raises(SystemExit) as ended:
             reference.main(Storage)
     assert program(*REQUIRED, storage=ended.value.code) == (2,)
-    assert "python -m etcdmeta.reference.to_sqlite db" in capsys.readouterr().err
+    assert "start this node with ParquetStorage" in capsys.readouterr().err
 
 
 def test_help_fits_80_columns(program, capsys, monkeypatch):

@@ -23,7 +23,6 @@ from etcdmeta.node.data.batches import from_rows, last_key, to_checked_rows
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.data.selection import EVERYTHING
 from etcdmeta.node.data.windows import TimeRange
-from etcdmeta.reference import without_blocks
 from etcdmeta.reference.parquet import (
     ParquetStorage,
     block_building,
@@ -57,7 +56,7 @@ from tests.reference.test_parquet import (
     write,
 )
 from tests.reference.test_parquet_erasure import erase, find_secrets, keys_of
-from tests.reference.test_parquet_faults import FILE_FAULTS, assert_no_garbage, list_path, no_space, recover
+from tests.reference.test_parquet_faults import FILE_FAULTS, assert_no_garbage, no_space, recover
 from tests.reference.test_parquet_index import list_series
 from tests.reference.test_parquet_queries import COLUMNS, assert_same_values, count, make_query, select
 from tests.sizes import soak
@@ -681,40 +680,3 @@ def test_damage_in_an_unfinished_block_costs_only_the_work(uncompacted, fault, r
     assert not compact(uncompacted)
     assert len(find_full_block(uncompacted).files) > 1
     assert read(uncompacted) == FEW_ROWS
-
-
-# --- Going back
-
-
-def test_the_conversion_leaves_files_in_the_order_of_times_and_can_be_repeated(storage, capsys):
-    stray = storage.temporary_path(SHARD)
-    stray.mkdir()
-    with patch.object(ParquetStorage, "file_bytes", FILE_BYTES):
-        with no_space(lambda number: number == 25):
-            assert without_blocks.main([str(storage.folder.parent)]) == 1
-        assert read(storage) == ROWS
-        assert without_blocks.main([str(storage.folder.parent)]) == 0
-    assert capsys.readouterr().out.startswith("Converted shards: 1.")
-    assert list_path(storage).read_text().startswith("etcdmeta parquet 1\n")
-    assert {path.suffix for path in storage.shard_path(SHARD).iterdir()} == {".parquet", ".list"}
-    assert not stray.exists()
-    files = sorted(listed_files(storage), key=lambda file: file.first_time)
-    assert all(earlier.last_time < later.first_time for earlier, later in pairwise(files))
-    assert read(storage) == ROWS
-
-
-@pytest.mark.parametrize("name", ["metrics", "shards"])
-def test_the_conversion_takes_the_folder_of_a_storage_whatever_its_name(storage, name):
-    folder = storage.folder.rename(storage.folder.with_name(name))
-    with patch.object(ParquetStorage, "file_bytes", FILE_BYTES):
-        assert without_blocks.main([str(folder)]) == 0
-    converted = make_storage(folder, FILE_BYTES)
-    assert list_path(converted).read_text().startswith("etcdmeta parquet 1\n")
-    assert read(converted) == ROWS
-
-
-def test_the_conversion_refuses_a_folder_without_shards_and_leaves_it_alone(tmp_path, capsys):
-    (tmp_path / "2026").mkdir()
-    assert without_blocks.main([str(tmp_path)]) == 1
-    assert "the folder of a ParquetStorage" in capsys.readouterr().err
-    assert [path.name for path in tmp_path.iterdir()] == ["2026"]

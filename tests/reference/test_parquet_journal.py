@@ -9,7 +9,7 @@ import itertools
 import os
 import shutil
 import sys
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from unittest.mock import DEFAULT, patch
 
@@ -24,12 +24,10 @@ from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import from_rows
 from etcdmeta.node.data.row_arrow import encode_batch
 from etcdmeta.node.data.rows import FIRST_KEY
-from etcdmeta.reference import without_blocks, without_journal
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.parquet.data_file import COMPACTED, encode_file
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.stored_list import read_list
-from etcdmeta.replication.gate_file import GateFile
 from tests.damage.faults import change_byte_at, inflict
 from tests.damage.shard_faults import put_back_image, take_image
 from tests.reference.test_parquet import (
@@ -619,78 +617,33 @@ def test_the_regular_check_tidies_up_after_a_crash_so_that_queries_are_quick_aga
     assert restarted.has_checked_queried_files(SHARD)
 
 
-# --- Going back
+# --- Lists without a journal
 
 
-@pytest.mark.parametrize(
-    ("program", "list_format"), [(without_journal, "etcdmeta parquet 2"), (without_blocks, "etcdmeta parquet 1")]
-)
-def test_a_conversion_puts_the_journal_into_the_list_and_can_be_repeated(storage, program, list_format, capsys):
-    files, paths = listed_files(storage), data_files(storage)
-    assert program.main([str(storage.folder)]) == 0
-    assert capsys.readouterr().out.startswith("Converted shards: 1.")
-    assert set(storage.shard_path(SHARD).iterdir()) == {list_path(storage), *paths}
-    assert (read_format(storage), listed_files(storage)) == (list_format, files)
-
-    converted = contents(storage.folder)
-    assert program.main([str(storage.folder)]) == 0
-    assert capsys.readouterr().out.startswith("Converted shards: 0.")
-    restarted = restart(storage)
+@pytest.mark.parametrize("list_format", ["etcdmeta parquet 1", "etcdmeta parquet 2"])
+def test_a_list_without_a_journal_stays_as_it_is_until_the_first_write(storage, list_format):
+    open_folder(storage).convert_list(list_format)
+    before, restarted = contents(storage.folder), restart(storage)
     restarted.check_files(SHARD)
     assert read(restarted) == ROWS
-    assert contents(storage.folder) == converted
+    assert (read_format(storage), contents(storage.folder)) == (list_format, before)
 
     write(restarted, [NEW_ROW])
     assert (read_format(storage), read(restart(storage))) == ("etcdmeta parquet 3", [*ROWS, NEW_ROW])
 
 
-def test_no_change_goes_to_the_empty_journal_that_an_interrupted_conversion_has_left(storage):
-    without_journal.convert(storage.folder)
+def test_no_change_goes_to_an_empty_journal_beside_a_list_that_has_none(storage):
+    open_folder(storage).convert_list("etcdmeta parquet 2")
     journal_path(storage).touch()
     write(restart(storage), [NEW_ROW])
     assert (read_format(storage), read(restart(storage))) == ("etcdmeta parquet 3", [*ROWS, NEW_ROW])
 
 
-def test_the_conversion_for_0_6_keeps_the_blocks(tmp_path):
+def test_a_list_without_a_journal_can_have_blocks(tmp_path):
     storage = make_full_shard(tmp_path, 8)
     files, blocks = listed_files(storage), listed_blocks(storage)
-    assert without_journal.convert(storage.folder) == 1
+    open_folder(storage).convert_list("etcdmeta parquet 2")
     assert (listed_files(storage), listed_blocks(storage)) == (files, blocks)
-
-
-@pytest.mark.parametrize("program", [without_journal, without_blocks])
-def test_a_conversion_refuses_a_running_node_and_damage(storage, program, capsys, rng):
-    def assert_refused(text):
-        before = contents(storage.shard_path(SHARD))
-        assert program.main([str(storage.folder)]) == 1
-        assert text in capsys.readouterr().err
-        assert contents(storage.shard_path(SHARD)) == before
-
-    with closing(GateFile(storage.folder / "gate")):
-        assert_refused("is running")
-    inflict("cut in half", journal_path(storage), rng)
-    assert_refused("shard 7 is damaged")
-
-
-def check_interrupted_conversion(folder, rows):
-    storage = ParquetStorage(folder)
-    assert read(storage) == rows
-    assert without_journal.main([str(folder)]) == 0
-    assert (read_format(storage), read(restart(storage))) == ("etcdmeta parquet 2", rows)
-    check_after_crash(folder, rows)
-
-
-@pytest.mark.long
-def test_the_conversion_can_be_repeated_after_a_kill_or_a_full_disk_at_any_step(storage, tmp_path):
-    for failing in itertools.count():
-        folder = shutil.copytree(storage.folder, tmp_path / str(failing))
-        with no_space(failing.__le__):
-            if without_journal.main([str(folder)]) == 0:
-                break
-        check_interrupted_conversion(folder, ROWS)
-    assert failing > 3
-    for image in crash_images(storage.folder, lambda: without_journal.convert(storage.folder)):
-        check_interrupted_conversion(image, ROWS)
 
 
 # --- The reader of the demo, which shares no code with the storage

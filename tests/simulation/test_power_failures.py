@@ -12,7 +12,6 @@ from unittest.mock import Mock, patch
 import pytest
 
 from etcdmeta.agent.datadir import DataDirectory, find_identity
-from etcdmeta.reference import without_journal
 from etcdmeta.reference.parquet import ParquetStorage, block_plans, compaction
 from etcdmeta.replication import Gate
 from etcdmeta.replication.markers import MarkerFolder
@@ -32,7 +31,6 @@ from tests.reference.test_parquet_journal import (
     NEW_ROW,
     WRITES,
     check_after_crash,
-    check_interrupted_conversion,
     prepare_write,
     read_plainly,
 )
@@ -208,17 +206,6 @@ def test_a_power_failure_loses_no_row_while_a_restart_finishes_what_a_kill_has_l
         disk.put_back(image)
         assert read(ParquetStorage(storage.folder)) in (rows, [*rows, NEW_ROW])
         assert read_plainly(storage) in (rows, [*rows, NEW_ROW])
-
-
-def test_a_power_failure_at_any_step_of_the_conversion_loses_no_row(disk, monkeypatch):
-    storage, rows = prepare_write("append", disk.folder / "shards", monkeypatch)
-    during = list_power_failures(disk, lambda: without_journal.convert(storage.folder))
-    afterwards = list_power_failures(disk, lambda: None)
-    for image in during:
-        disk.put_back(image)
-        if image in afterwards:
-            assert list_path(storage).read_text().startswith("etcdmeta parquet 2\n")
-        check_interrupted_conversion(storage.folder, rows)
 
 
 @pytest.mark.long

@@ -144,9 +144,6 @@ class FileList:
         others = (other for other in self.blocks if files.isdisjoint(other.files))
         return FileList(self.next_number, (*others, block), self._remove_loose(files))
 
-    def dissolve_blocks(self) -> FileList:
-        return FileList(self.next_number, (), PersistentMap.from_dict({file.name: file for file in self.files}))
-
     def _remove_loose(self, files: Iterable[ListedFile]) -> PersistentMap[str, ListedFile]:
         loose = self.loose_by_name
         for file in files:

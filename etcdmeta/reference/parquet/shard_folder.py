@@ -308,12 +308,6 @@ class ShardFolder:
         with self._undoing_on_error():
             self._commit(self._write_index(self.file_list, block.files, index))
 
-    def dissolve_blocks(self) -> None:
-        """Makes all files loose, and gives the list the format for that. The indexes are gone before it has that."""
-        with self._undoing_on_error():
-            self._commit(self.file_list.dissolve_blocks())
-        self.convert_list(FORMAT_WITHOUT_BLOCKS)
-
     def convert_list(self, list_format: str) -> None:
         """Gives the list another format. The next change gives it the latest one."""
         with self._undoing_on_error():

@@ -197,12 +197,9 @@ class ParquetStorage(ColumnStorage):
         self._use(shard_id).check_files()
 
     def shards(self) -> list[int]:
-        return list(self.parquet_shards().union(self._sqlite.shards()))
-
-    def parquet_shards(self) -> set[int]:
-        """The shards that have a folder, or the remains of one that a crash has left half created or half deleted."""
+        """Includes the remains of a folder that a crash has left half created or half deleted."""
         matches = (_FOLDER_NAME.fullmatch(path.name) for path in self.folder.iterdir())
-        return {int(match["id"]) for match in matches if match}
+        return list({int(match["id"]) for match in matches if match}.union(self._sqlite.shards()))
 
     def shard_bytes(self, shard_id: int) -> int:
         total = self._sqlite.shard_bytes(shard_id)
@@ -214,10 +211,6 @@ class ParquetStorage(ColumnStorage):
 
     def drop(self, shard_id: int) -> None:
         self._sqlite.drop(shard_id)
-        self.drop_parquet_files(shard_id)
-
-    def drop_parquet_files(self, shard_id: int) -> None:
-        """Like `drop`, but leaves the shard's SQLite file, and the files that were set aside."""
         self._forget(shard_id)
         path, temporary = self.shard_path(shard_id), self.temporary_path(shard_id)
         delete_path(temporary)
