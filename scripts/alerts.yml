@@ -9,7 +9,7 @@ groups:
       # Remembers the node of an agent that no longer answers, for as long as it is a target.
       - record: instance:etcdmeta_node_id
         expr: >-
-          max by (job, instance) (etcdmeta_node_id or etcdmeta_start_time_seconds * 0)
+          max by (job, instance) (etcdmeta_node_id)
           or last_over_time(instance:etcdmeta_node_id[6h]) and on (job, instance) up
       - record: instance:etcdmeta_in_maintenance
         expr: >-
@@ -27,18 +27,15 @@ groups:
       # The same, and the seconds before it is clear whether etcd only pauses. Idle agents check it every 3 s.
       - record: job:etcdmeta_interrupted
         expr: job:etcdmeta_unsettled or group by (job) (min by (job) (etcdmeta_cache_age_seconds) > 5)
-      # The second part is for older agents, which know no maintenance.
       - record: job:etcdmeta_nodes_without_agent
-        expr: >-
-          (max by (job) (etcdmeta_nodes_down{cause="agent"})
-          or max by (job) (etcdmeta_nodes{liveness="down"} unless on (job, instance) etcdmeta_node_id)) > 0
+        expr: max by (job) (etcdmeta_nodes_down{cause="agent"}) > 0
       # Agents that may belong to a node that is down: they do not answer, or have no lease.
       - record: instance:etcdmeta_missing
         expr: >-
           group by (job, instance) (up == 0 and on (job) instance:etcdmeta_node_id or etcdmeta_live == 0)
           unless on (job, instance) instance:etcdmeta_in_maintenance
       # The agents for which EtcdmetaNodeDown stands. Prometheus does not know the node of an agent that it has never
-      # read, and older agents do not say which nodes are down. Then it is enough that the numbers fit.
+      # read, and in a large cluster only a few agents name the nodes. Then it is enough that the numbers fit.
       - record: instance:etcdmeta_node_down
         expr: >-
           (count_values by (job, instance) ("node", instance:etcdmeta_node_id) and on (job, node) etcdmeta_node_down
@@ -112,7 +109,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.reason }}"
           description: "`etcdmeta agent status` explains the problem, and `etcdmeta health` shows the next step."
-      # The second part is for older agents, which only count the nodes. The same goes for EtcdmetaDatabaseDown.
+      # In a large cluster only a few agents name the nodes. The second part fires if Prometheus reads none of them.
+      # The same goes for EtcdmetaDatabaseDown.
       - alert: EtcdmetaNodeDown
         expr: >-
           (max by (job, node) (etcdmeta_node_down unless etcdmeta_maintenance_end_timestamp_seconds)
@@ -184,13 +182,12 @@ groups:
         annotations:
           summary: "agents cannot decode {{ $value }} records"
           description: "A newer version has written them, or they are damaged. They are kept, and commands do not change them. `etcdmeta shard status` lists them."
-      # The parts: any incident; one before the first scrape; one at an older agent.
+      # The parts: any incident; one before the first scrape.
       - record: instance_outcome:etcdmeta_recent_incidents
         expr: >-
           max by (job, instance, outcome) (increase(etcdmeta_commands_total{outcome=~"unknown|defect"}[5m]) > 0
           or etcdmeta_commands_total{outcome=~"unknown|defect"} > 0
-          and on (job, instance) time() - etcdmeta_start_time_seconds < 300
-          or increase(etcdmeta_command_seconds_count{outcome=~"unknown|defect"}[5m]) > 0)
+          and on (job, instance) time() - etcdmeta_start_time_seconds < 300)
       # A lost connection explains an unknown outcome, but no defect. The wait gives it time to show.
       - alert: EtcdmetaCommandsUnknown
         expr: >-
@@ -225,27 +222,21 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} lacks {{ $value }} commits that other agents had three minutes ago"
           description: "`etcdmeta agent status` shows where it gets its data."
-      # The leader may be an agent that Prometheus does not read, so the others are asked. Older agents do not say whether
-      # they know a leader. Then the agents of all live nodes must be read.
+      # The leader may be an agent that Prometheus does not read, so the others are asked.
       - alert: EtcdmetaServiceNotRun
         expr: >-
           sum by (job, service) (etcdmeta_service_leads unless on (job, instance) instance:etcdmeta_cut_off) == 0
           unless on (job, service) etcdmeta_service_leads == 1
           unless on (job, service) (etcdmeta_service_has_leader == 1 unless on (job, instance) instance:etcdmeta_cut_off)
-          unless on (job) (sum by (job) (etcdmeta_live) < max by (job) (etcdmeta_nodes{liveness="live"})
-          unless on (job) etcdmeta_service_has_leader)
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "no agent runs the service {{ $labels.service }}"
           description: "No agent could be elected as its leader. See `etcdmeta agent status` and the logs of the agents."
-      # The second part is for older agents, which also count the failures that a pause of etcd causes.
       - alert: EtcdmetaServiceFails
         expr: >-
-          max by (job, service) (etcdmeta_service_failing >= 5
-          or increase(etcdmeta_service_failures_total[2m]) > 0 unless on (job, instance) etcdmeta_service_failing
-          unless on (job, instance) instance:etcdmeta_cut_off)
+          max by (job, service) (etcdmeta_service_failing >= 5)
           unless on (job) job:etcdmeta_unsettled
         for: 5m
         labels:
@@ -319,7 +310,7 @@ groups:
         annotations:
           summary: "{{ if $labels.node }}the database of node {{ $labels.node }} is down although its agent runs{{ else }}databases are down although their agents run: {{ $value }}{{ end }}"
           description: "`etcdmeta node list` shows the nodes, and `etcdmeta node show` why the check fails."
-      # The value is the share of the writes. It is 0 in the second part, which is for older nodes and other requests.
+      # The value is the share of the writes. It is 0 in the second part, which is for other requests.
       - alert: EtcdmetaNodeBusy
         expr: >-
           (sum without (operation, reason) (rate(etcdmeta_refused_requests_total{operation="write", reason="busy"}[2m]))
@@ -433,7 +424,6 @@ groups:
         annotations:
           summary: "{{ $value }} shards have no intact copy that serves"
           description: "Run `etcdmeta shard status`, and follow the lines after Next."
-      # Older agents also count the shards that other alerts explain, so this rule and the next ones take the lowest number.
       - alert: EtcdmetaShardsDegraded
         expr: >-
           min by (job) (etcdmeta_troubled_shards{trouble="too-few-copies"}) > 0
@@ -518,10 +508,9 @@ groups:
         annotations:
           summary: "the files of {{ $value }} former copies cannot be handed over, and still take space"
           description: "`etcdmeta cluster files` shows why, and how to discard them."
-      # The second part is for older agents.
       - alert: EtcdmetaPlanBlocked
         expr: >-
-          (max by (job) (etcdmeta_unexplained_blocked_plans) or max by (job) (etcdmeta_plans{state="blocked"})) > 0
+          max by (job) (etcdmeta_unexplained_blocked_plans) > 0
           unless on (job) job:etcdmeta_unsettled
         for: 10m
         labels:

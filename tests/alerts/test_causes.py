@@ -109,13 +109,6 @@ CAUSES = {
         LONG,
     ),
     "a node is dead": Cause(f"{DEAD_NODE}; {WAITING_FOR_A_NODE}", ("NodeDown",), LONG, is_alone=True),
-    "a node is dead, among older agents": Cause(
-        f"{DEAD_AGENT}; node_id instance=a,b,c: stale; start_time_seconds instance=a,b: 1; nodes liveness=down: 0→1",
-        ("NodeDown",),
-    ),
-    "a node is dead, and one agent is older": Cause(
-        f"{DEAD_NODE}; {WAITING_FOR_A_NODE}; troubled_shards trouble=too-few-copies instance=b: 0→6", ("NodeDown",), 32
-    ),
     "a node was dead before Prometheus saw it": Cause(f"up instance=d: stale→0; {node_down(4)}", ("NodeDown",)),
     "a node is dead, and another is behind a firewall": Cause(f"{DEAD_NODE}; {FIREWALL}", ("NodeDown", "AgentDown")),
     "a node that is no target is dead, and another is behind a firewall": Cause(
@@ -180,7 +173,6 @@ CAUSES = {
         ("ServiceFails",),
         LONG,
     ),
-    "a service fails at an older agent": Cause("service_failures_total: +6", ("ServiceFails",), ends_within=2),
     "a record is unreadable": Cause(f"quarantined_records {ALL}: 0→1", ("Quarantine",)),
     "a clock is behind": Cause(
         f"clock_offset_seconds node=2 {ALL}: stale→-86400", ("ClockWrong",), LONG, ends_within=2, is_alone=True

@@ -59,9 +59,9 @@ CASES = {
     ),
     "NodeDown": (
         3,
-        ["nodes_down cause=agent: 1", "nodes liveness=down: 1"],
+        ["nodes_down cause=agent: 1"],
         [
-            "nodes_down cause=agent: 0; nodes_down cause=maintenance: 1; nodes instance=old liveness=down: 1",
+            "nodes_down cause=agent: 0; nodes_down cause=maintenance: 1; nodes liveness=down: 1",
             "node_id: 1; nodes liveness=down: 1",  # the agent's data is old
         ],
     ),
@@ -80,7 +80,6 @@ CASES = {
         [
             "commands_total outcome=unknown: 0 0 1 1",
             "commands_total outcome=defect: 1; start_time_seconds: 0",
-            "command_seconds_count outcome=unknown: 1 2",
         ],
         ["commands_total outcome=unknown: 1; start_time_seconds: -1000", "commands_total outcome=refused: 0+9x3"],
     ),
@@ -98,25 +97,15 @@ CASES = {
     "ServiceNotRun": (
         6,
         [
-            f"{NO_LEADER}; live: 1; nodes liveness=live: 2",
+            NO_LEADER,
             f"{NO_LEADER}; {ETCD_IS_WELL}; service_has_leader instance=c: 1; cache_age_seconds instance=c: 99",
-            "service_leads: 0; live: 1; nodes liveness=live: 1",  # an older agent
         ],
         [
             "service_leads: 0; service_leads instance=b: 1",
             "service_leads: 0; service_has_leader: 1",  # Prometheus does not read the leader
-            "service_leads: 0; live: 1; nodes liveness=live: 2",  # the same with an older agent
         ],
     ),
-    "ServiceFails": (
-        10,
-        ["service_failing: 5+6x10", "service_failures_total: 0+1x10"],
-        [
-            "service_failing: 4",
-            "service_failing: 0; service_failures_total: 0+6x10",
-            "service_failures_total: 9x4 19x5",
-        ],
-    ),
+    "ServiceFails": (10, ["service_failing: 5+6x10"], ["service_failing: 4", "service_failures_total: 0+6x10"]),
     "ServiceWaits": lasting("service_waiting", 60),
     "JobNotRun": (
         6,
@@ -213,8 +202,8 @@ CASES = {
     "HandOverBlocked": lasting("blocked_hand_overs", 60, "blocked_hand_overs: 1; nodes_down cause=agent: 1"),
     "PlanBlocked": (
         11,
-        ["unexplained_blocked_plans: 1", "plans state=blocked: 1"],
-        ["unexplained_blocked_plans: 1x9 0x2", "plans state=running: 1"],
+        ["unexplained_blocked_plans: 1"],
+        ["unexplained_blocked_plans: 1x9 0x2", "plans state=blocked: 1"],
     ),
     "RetentionOverdue": lasting("overdue_groups", 60, "overdue_groups: 9; held: 1"),
     "ClusterRestored": (
@@ -309,7 +298,7 @@ def test_alerts_about_nodes_name_them():
     why = "writes, because the cluster has too much load"
     cases = [
         ("NodeDown", down.format("node", "agent"), {"node": "2"}, "node 2 is down"),
-        ("NodeDown", "nodes liveness=down: 2", {}, "database nodes are down: 2"),
+        ("NodeDown", "nodes_down cause=agent: 2", {}, "database nodes are down: 2"),
         (
             "DatabaseDown",
             down.format("database", "database"),
