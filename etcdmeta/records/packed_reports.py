@@ -1,7 +1,6 @@
 """Packs the lists of a file report that would otherwise be too large for one record.
 
-A report stays as it is while it fits, because older releases read only its plain lists. `PackedLists` in
-``schemas/etcdmeta/v1/records.proto`` has the format, and says what these releases see of a packed report.
+`PackedLists` in ``schemas/etcdmeta/v1/records.proto`` has the format.
 """
 
 from __future__ import annotations
@@ -24,18 +23,13 @@ _Step = tuple[int, int]
 
 
 def pack_report(report: pb.FileReport, max_bytes: int) -> None:
-    """Packs as little of a report as is necessary to get below ``max_bytes``. Its plain lists must be complete."""
+    """Packs a report if it has more than ``max_bytes``. Its plain lists must be complete."""
     report.ClearField("packed")
     if report.ByteSize() <= max_bytes:
         return
     merged, failed = _read_steps(report)
     _write_steps(report, [], [])
-    if report.ByteSize() <= max_bytes:
-        report.packed = _pack(merged, failed, {}, epoch=0)
-        if report.ByteSize() <= max_bytes:
-            return
     report.packed = _pack(merged, failed, {name: getattr(report, name)[:] for name in _SHARD_LISTS}, report.epoch)
-    # Older releases must not take the empty lists for the truth: they would delete the kept files.
     for name in ("epoch", *_SHARD_LISTS):
         report.ClearField(name)
 
@@ -50,7 +44,8 @@ def unpack_report(report: pb.FileReport) -> None:
     def find_ids(gaps: Sequence[int]) -> list[int]:
         return [ids[position] for position in accumulate(gaps[:])]
 
-    # An older release can have added steps to the plain lists, or have cleared them for a new request.
+    # Releases up to 0.7.0 could pack the steps alone. One that knew no packing can then have added steps to the plain
+    # lists, or have cleared them for a new request.
     merged, failed = _read_steps(report)
     for steps in packed.steps:
         source = steps.source

@@ -1,4 +1,4 @@
-"""File reports of 100,000 shards fit into a record and into the requests to an agent, and mislead no older release."""
+"""File reports of 100,000 shards fit into a record and into the requests to an agent."""
 
 import random
 import zlib
@@ -12,6 +12,7 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.files_after_restore_record import FileReport, MergeState
 from etcdmeta.model.files_after_restore_rules import MergeStep, next_report
 from etcdmeta.records import codec, keys
+from etcdmeta.records.packed_reports import read_packed_lists
 from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.rpc.commands import command_from_wire, command_to_wire
 
@@ -33,8 +34,6 @@ REPORT = FileReport(
     failed_sources=tuple(source for _, source in FAILED),
     failure="no answer",
 )
-ONLY_STEPS_PACKED, ALL_PACKED = 4000, 1000
-"""Limits in bytes at which `REPORT` has these forms."""
 
 
 def decode(value):
@@ -43,7 +42,7 @@ def decode(value):
 
 @pytest.fixture
 def encode(monkeypatch):
-    """Encodes a report as if records had a smaller limit. Returns the message, of which older releases see a part."""
+    """Encodes a report as if records had a smaller limit. Returns the message."""
 
     def encode_within(report, limit):
         monkeypatch.setattr(codec, "_MAX_PLAIN_REPORT_BYTES", limit)
@@ -54,21 +53,24 @@ def encode(monkeypatch):
     return encode_within
 
 
-def test_older_releases_see_all_or_fewer_steps_or_no_report(encode):
+def test_a_report_is_packed_only_while_it_is_too_large(encode):
     plain = encode(REPORT, 1 << 20)
     assert (plain.packed, tuple(plain.merged_shards)) == (b"", REPORT.merged_shards)
 
-    without_steps = encode(REPORT, ONLY_STEPS_PACKED)
-    assert (without_steps.epoch, tuple(without_steps.shards), tuple(without_steps.kept)) == (7, IDS, REPORT.kept)
-    assert not without_steps.merged_shards
-
-    hidden = encode(REPORT, ALL_PACKED)
-    assert (hidden.epoch, hidden.kept) == (0, [])
-    assert encode(decode(hidden.SerializeToString()), 1 << 20) == plain, "a report that fits again is plain again"
+    packed = encode(REPORT, 1000)
+    assert (packed.kept, packed.merged_shards) == ([], [])
+    assert encode(decode(packed.SerializeToString()), 1 << 20) == plain
 
 
-def test_what_an_older_release_writes_over_packed_steps_counts(encode):
-    message = encode(REPORT, ONLY_STEPS_PACKED)
+def test_a_stored_report_of_which_only_the_steps_are_packed_is_read(encode):
+    steps = read_packed_lists(encode(REPORT, 1000).packed)
+    message = encode(REPORT, 1 << 20)
+    message.packed = zlib.compress(pb.PackedLists(ids=steps.ids, steps=steps.steps).SerializeToString())
+    for name in ("merged_shards", "merged_sources", "failed_shards", "failed_sources"):
+        message.ClearField(name)
+    assert decode(message.SerializeToString()).model_dump() == REPORT.model_dump()
+
+    # A release that knew no packing has written over it.
     message.merged_shards.append(FAILED[0][0])
     message.merged_sources.append(FAILED[0][1])
     report = decode(message.SerializeToString())
