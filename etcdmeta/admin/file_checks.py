@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from etcdmeta.commands.file_check import RequestFileCheck
-from etcdmeta.errors import OutcomeUnknown, PermissionDenied, ReadOnly, Unavailable, UnknownCommand
+from etcdmeta.errors import OutcomeUnknown, PermissionDenied, ReadOnly, Unavailable
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import can_push
 from etcdmeta.report.stop_check import FileFindings
@@ -18,7 +18,7 @@ PATIENCE_SECONDS = 60.0
 _RETRY_SECONDS = 5.0
 """The pause before a node is asked again that could not look at its files."""
 
-_CANNOT_CHECK = "the database is too old, cannot push its rows, or has not opted in"
+_CANNOT_CHECK = "the database cannot push its rows, or has not opted in"
 
 
 @dataclass
@@ -88,8 +88,6 @@ class FileChecks:
             self._refusal = "asking needs the permission to write to the cluster"
         except ReadOnly:
             self._refusal = "the cluster is read-only"
-        except UnknownCommand:
-            self._refusal = "the agent in --endpoints is too old"
         except OutcomeUnknown as error:  # the request changes nothing that the caller would have to look up
             raise Unavailable(f"cannot ask node {node_id} to check its files", remedy="try again") from error
         else:

@@ -22,13 +22,7 @@ from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.errors import Refused, WaitTimedOut
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.leftover_files_rules import (
-    Origin,
-    find_leftovers,
-    find_listed_leftovers,
-    find_released,
-    is_known_to_use_copying,
-)
+from etcdmeta.model.leftover_files_rules import Origin, find_leftovers, find_listed_leftovers, find_released
 from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import can_push
@@ -45,7 +39,6 @@ PATIENCE_SECONDS = 5.0
 _RECENT_SECONDS = 120
 """After this time, each node has looked at its files, however busy it is."""
 _CAUSES = (DropDatabase, DropPolicy, DeleteShardGroup, ExpireShardGroups, RemoveOwner, CancelCopy, ReleaseFiles)
-_RELEASES_WITHOUT_LISTS = (["0", "1"], ["0", "2"])
 _ORIGINS = {Origin.DROPPED: "dropped", Origin.DELETED: "in deleted groups", Origin.MOVED: "moved away"}
 
 _Chosen = Mapping[int, Mapping[int, Origin]]
@@ -144,7 +137,7 @@ def _find_turn_seconds(snapshot: Snapshot) -> float:
 
 def _is_late(snapshot: Snapshot, node_id: int, cause: HistoryEntry) -> bool:
     record = snapshot.leftovers(node_id)
-    if snapshot.is_live(node_id) is False or _runs_older_release(snapshot, node_id):
+    if snapshot.is_live(node_id) is False:
         return False
     if record is not None and record.mod_revision >= cause.revision:
         return False
@@ -156,22 +149,12 @@ def _is_late(snapshot: Snapshot, node_id: int, cause: HistoryEntry) -> bool:
     return bool(find_leftovers(snapshot, node_id, moved - (record.shard_ids if record else set())))
 
 
-def _runs_older_release(snapshot: Snapshot, node_id: int) -> bool:
-    """Only the version of the agent is known. The database may be newer, and then it shows that by its records."""
-    agent = snapshot.liveness(node_id)
-    if agent is None or is_known_to_use_copying(snapshot, node_id):
-        return False
-    return agent.version.split(".")[:2] in _RELEASES_WITHOUT_LISTS
-
-
 # --- What the operator is told
 
 
 def _describe_unreached(snapshot: Snapshot, node_ids: Sequence[int], late: Collection[int]) -> Iterator[str]:
     if down := [node_id for node_id in node_ids if snapshot.is_live(node_id) is False]:
         yield f"down: {name_nodes(down)}; files that are not listed yet need this command again after the return"
-    if old := [node_id for node_id in node_ids if _runs_older_release(snapshot, node_id)]:
-        yield f"an older release runs on {name_nodes(old)}: it lists no files, so this command cannot reach them"
     if late and (turn := _find_turn_seconds(snapshot)):
         yield (
             f"no new files are listed by {name_nodes(late)} since the last change: there may be none, but after a "
@@ -180,7 +163,7 @@ def _describe_unreached(snapshot: Snapshot, node_ids: Sequence[int], late: Colle
     elif late:
         yield (
             f"no new files are listed by {name_nodes(late)} since the last change: there are none, or the database "
-            "is busy, does not run, uses an older release, or does not use Copying; you can repeat this command"
+            "is busy, does not run, or does not use Copying; you can repeat this command"
         )
 
 

@@ -381,7 +381,7 @@ class _Inquiry:
         if snapshot.is_live(self.node_id) is False:
             self._give_up(describe_down(snapshot, self.node_id))
         elif not can_push(snapshot, self.node_id):
-            self._give_up(f"node {self.node_id} cannot compare rows: it is too old, is a ShardServer, or lacks `share`")
+            self._give_up(f"node {self.node_id} cannot compare rows: it is a ShardServer, or lacks `share`")
         elif not self._awaited:
             self._ask()
         elif time.monotonic() - self._heard_at >= patience:

@@ -17,9 +17,9 @@ from pathlib import Path
 from etcdmeta.agent.datadir import DataDirectory, NodeIdentity, find_agent_directory, find_identity, hash_secret
 from etcdmeta.agent.status import live_agent_addresses
 from etcdmeta.commands.base import Command
-from etcdmeta.commands.node import BeginNodeRemoval, FinishNodeRemoval, format_weight
+from etcdmeta.commands.node import BeginNodeRemoval, FinishNodeRemoval
 from etcdmeta.consensus.base import DelegatingStrategy
-from etcdmeta.errors import AccessRefused, ConfigurationInvalid, NodeIdentityRefused, NodeNotFound, UnsupportedVersion
+from etcdmeta.errors import AccessRefused, ConfigurationInvalid, NodeIdentityRefused, NodeNotFound
 from etcdmeta.model.entities import Node
 from etcdmeta.model.states import NodeState
 from etcdmeta.rpc.pb import agent_pb2 as pb
@@ -33,19 +33,17 @@ from etcdmeta.store.preparation import before_commit
 log = logging.getLogger("etcdmeta.agent")
 
 
-def join_node(
-    store: MetaStore, request: pb.JoinRequest, *, via: str = "", needs_weight: bool = False, timeout: float
-) -> pb.JoinResponse:
+def join_node(store: MetaStore, request: pb.JoinRequest, *, via: str = "", timeout: float) -> pb.JoinResponse:
     """Adds a node to the cluster, or recognises one that was a member before.
 
     Returns when the store's snapshot shows the result. Repeating the request with the same operation id returns the
-    same response. ``via``: see `_submit`. ``needs_weight``: see `join_through_agents`. Raises the errors of
-    `etcdmeta.commands.join.JoinNode`.
+    same response. ``via``: see `_submit`. Raises the errors of `etcdmeta.commands.join.JoinNode`.
     """
     identity_hash = hash_secret(request.secret)
     strategy, deadline = store.strategy, time.monotonic() + timeout
     if isinstance(strategy, DelegatingStrategy):  # this process does not reach etcd, so an agent must do it
-        return join_through_agents(strategy, request, needs_weight=needs_weight, deadline=deadline)
+        joined: pb.JoinResponse = strategy.call("Join", request, deadline=deadline)
+        return joined
     command = join_command(
         request.host,
         identity_hash,
@@ -74,31 +72,6 @@ def join_node(
         generation=snapshot.generation,
         cluster=store.cluster_name,
     )
-
-
-def join_through_agents(
-    agents: DelegatingStrategy, request: pb.JoinRequest, *, needs_weight: bool, deadline: float
-) -> pb.JoinResponse:
-    """Sends a join to another agent.
-
-    One of an older release ignores the weight in the request. With ``needs_weight`` it refuses the call instead, and
-    this function raises `UnsupportedVersion`.
-    """
-    try:
-        response: pb.JoinResponse = agents.call(
-            "JoinWithWeight" if needs_weight else "Join", request, deadline=deadline
-        )
-    except UnsupportedVersion as error:
-        if not needs_weight:
-            raise
-        raise UnsupportedVersion(
-            f"cannot set the weight {format_weight(request.weight)} of {request.host} through the other agent",
-            value=request.weight,
-            rule="only an agent of a release after 0.2.0 passes a weight on",
-            remedy="upgrade the agents of --join, and check their addresses; or start this one without --weight, and "
-            "see `etcdmeta node weight --help`",
-        ) from error
-    return response
 
 
 def leave_node(store: MetaStore, request: pb.LeaveRequest, *, via: str = "", timeout: float) -> pb.LeaveResponse:

@@ -13,7 +13,7 @@ from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.datadir import DataDirectory, NodeIdentity, save_identity
 from etcdmeta.agent.found_cache import FoundCache
 from etcdmeta.agent.heartbeat import LEASE_EXPIRY_GRACE_SECONDS, MAX_TTL_SECONDS, lease_seconds
-from etcdmeta.agent.join import join_node, join_through_agents
+from etcdmeta.agent.join import join_node
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.sources import connect_agents
 from etcdmeta.commands.join import placeholder_host
@@ -117,7 +117,7 @@ class NodeMembership:
         )
 
     def _has_labels(self, node: Node, *, is_read_only: bool) -> bool:
-        """Older releases do not record the agent's labels. That alone must not keep a node down while none can join."""
+        """A record of an older release lacks the agent's labels. That must not keep a node down while none can join."""
         labels = dict(self._config.labels)
         return labels in ({}, dict(node.agent_labels)) or (is_read_only and labels.items() <= node.labels.items())
 
@@ -128,13 +128,10 @@ class NodeMembership:
 
     def must_join_again(self, snapshot: Snapshot) -> bool:
         """Whether the node's record lacks something that `join_again` adds."""
-        return self._is_record_lost(snapshot) or self._is_weight_pending(snapshot)
-
-    def _is_record_lost(self, snapshot: Snapshot) -> bool:
-        return self.is_forgotten(snapshot) or self.has_lost_address(snapshot)
+        return self.is_forgotten(snapshot) or self.has_lost_address(snapshot) or self._is_weight_pending(snapshot)
 
     def _is_weight_pending(self, snapshot: Snapshot) -> bool:
-        """That happens after a restore, a start in a read-only cluster, or a return through an older agent."""
+        """That happens after a restore, or a start in a read-only cluster."""
         node = snapshot.find_node(self.identity.node_id)
         if self._config.weight is None or node is None or node.state == NodeState.REMOVED:
             return False
@@ -154,19 +151,15 @@ class NodeMembership:
         return not snapshot.has_unaccepted_restore and (node is None or not node.identity_hash)
 
     def join_again(self, store: MetaStore, timeout: float) -> None:
-        """Like `join`, as a new operation. Raises `UnsupportedVersion` if it is for a weight that would be ignored."""
+        """Like `join`, as a new operation."""
         self._operation_id = new_operation_id()
-        self._join(store, timeout, is_for_weight=not self._is_record_lost(store.latest()))
+        self.join(store, timeout)
 
     def join(self, store: MetaStore | None, timeout: float) -> pb.JoinResponse:
         """Joins with the agent's store or, before there is one, through the agents in the configuration.
 
-        Raises the errors of `join_node`, and `Unavailable` if no agent answers. An older agent cannot give a new node
-        its weight, which raises `UnsupportedVersion`. A node that returns through one gets it later, from `join_again`.
+        Raises the errors of `join_node`, and `Unavailable` if no agent answers.
         """
-        return self._join(store, timeout, is_for_weight=not self.identity.node_id)
-
-    def _join(self, store: MetaStore | None, timeout: float, *, is_for_weight: bool) -> pb.JoinResponse:
         config, found = self._config, self._found_cache
         for warning in find_label_warnings(config.labels):
             log.warning("%s", warning)
@@ -184,7 +177,7 @@ class NodeMembership:
             weight=config.weight,
         )
         try:
-            response = self._send(request, store, timeout, needs_weight=is_for_weight and config.weight is not None)
+            response = self._send(request, store, timeout)
         except NodeAlreadyRunning:
             raise  # the identity was accepted
         except (NodeIdentityRefused, WrongCluster) as refusal:
@@ -193,9 +186,6 @@ class NodeMembership:
                 raise found.make_refusal() from refusal
             raise self._name_identity_file(refusal) from None
         self._live_elsewhere_since = self._found_cache = None
-        if request.node_id:
-            # An older agent may have ignored the weight. The join that adds it is another operation.
-            self._operation_id = new_operation_id()
         identity = NodeIdentity(self.identity.secret, response.node_id, response.cluster_id, config.cluster)
         if identity != self.identity:
             save_identity(self._directory.identity_file, identity)
@@ -209,15 +199,14 @@ class NodeMembership:
         )
         return response
 
-    def _send(
-        self, request: pb.JoinRequest, store: MetaStore | None, timeout: float, *, needs_weight: bool
-    ) -> pb.JoinResponse:
+    def _send(self, request: pb.JoinRequest, store: MetaStore | None, timeout: float) -> pb.JoinResponse:
         if store is not None:
             with self._noticing_elections(store.strategy, timeout):
-                return join_node(store, request, needs_weight=needs_weight, timeout=timeout)
+                return join_node(store, request, timeout=timeout)
         agents = connect_agents(self._config, self._config.join)
         with closing(agents), self._noticing_elections(agents, timeout):
-            return join_through_agents(agents, request, needs_weight=needs_weight, deadline=time.monotonic() + timeout)
+            response: pb.JoinResponse = agents.call("Join", request, deadline=time.monotonic() + timeout)
+            return response
 
     # --- failed attempts
 

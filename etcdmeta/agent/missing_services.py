@@ -7,7 +7,7 @@ through an agent or with the role of a reader, so a node looks for them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from etcdmeta.agent.times import AgentTimes
@@ -15,10 +15,9 @@ from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.entities import NodeProblem, NodeProblemKind
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.services.election import LeaderRecord, read_leaders
+from etcdmeta.services.election import read_leaders
 from etcdmeta.services.plans import PlanService
 from etcdmeta.services.precreation import PrecreationService
-from etcdmeta.services.retention import RetentionService
 from etcdmeta.services.tiering import TieringService
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import run_in_thread
@@ -32,7 +31,6 @@ class _Look(NamedTuple):
 
     vacant: Sequence[str] = ()
     rollover_obstacle: str = ""
-    max_size_obstacle: str = ""
     tiering_obstacle: str = ""
 
 
@@ -46,7 +44,6 @@ class MissingServices:
         self._times = times
         self._missing: list[str] = []
         self._rollover_obstacle = ""
-        self._max_size_obstacle = ""
         self._tiering_obstacle = ""
 
     def find_problems(self) -> Iterator[NodeProblem]:
@@ -54,8 +51,6 @@ class MissingServices:
             yield NodeProblem(kind=NodeProblemKind.NO_SERVICES, detail=", ".join(missing))
         if obstacle := self._rollover_obstacle:
             yield NodeProblem(kind=NodeProblemKind.NO_ROLLOVER, detail=obstacle)
-        if obstacle := self._max_size_obstacle:
-            yield NodeProblem(kind=NodeProblemKind.MAX_SIZE_IGNORED, detail=obstacle)
         if obstacle := self._tiering_obstacle:
             yield NodeProblem(kind=NodeProblemKind.NO_TIERING, detail=obstacle)
 
@@ -66,7 +61,6 @@ class MissingServices:
             look = await run_in_thread(self._look)
             self._missing = [name for name in look.vacant if name in before.vacant]
             self._rollover_obstacle = look.rollover_obstacle if before.rollover_obstacle else ""
-            self._max_size_obstacle = look.max_size_obstacle if before.max_size_obstacle else ""
             self._tiering_obstacle = look.tiering_obstacle if before.tiering_obstacle else ""
             before = look
             await asyncio.sleep(self._times.lasting_problem)
@@ -82,35 +76,18 @@ class MissingServices:
         return _Look(
             vacant=[name for name in self._names if name not in leaders],
             rollover_obstacle=_find_rollover_obstacle(snapshot, leaders),
-            max_size_obstacle=_find_max_size_obstacle(snapshot, leaders),
             tiering_obstacle=_find_tiering_obstacle(snapshot, leaders),
         )
 
 
-def _find_rollover_obstacle(snapshot: Snapshot, leaders: Mapping[str, LeaderRecord | None]) -> str:
+def _find_rollover_obstacle(snapshot: Snapshot, leaders: Collection[str]) -> str:
     """Returns why nobody would end a full shard group. Empty if somebody would, or no policy needs that."""
     service = PrecreationService.name
-    obstacle = (
-        _describe_older_leader(service, leaders) if service in leaders else f"no agent runs the service {service}"
-    )
-    return obstacle if obstacle and any(snapshot.policies_with_short_groups()) else ""
+    is_missing = service not in leaders and any(snapshot.policies_with_short_groups())
+    return f"no agent runs the service {service}" if is_missing else ""
 
 
-def _find_max_size_obstacle(snapshot: Snapshot, leaders: Mapping[str, LeaderRecord | None]) -> str:
-    """Returns why the leader of retention would ignore a max size. A missing leader is a problem of its own."""
-    obstacle = _describe_older_leader(RetentionService.name, leaders)
-    return obstacle if obstacle and any(snapshot.policies_with_max_size()) else ""
-
-
-def _find_tiering_obstacle(snapshot: Snapshot, leaders: Mapping[str, LeaderRecord | None]) -> str:
+def _find_tiering_obstacle(snapshot: Snapshot, leaders: Collection[str]) -> str:
     """Returns why nobody would move an old shard. Empty if somebody would, or no policy needs that."""
     vacant = [name for name in (TieringService.name, PlanService.name) if name not in leaders]
     return f"no agent runs the service {vacant[0]}" if vacant and any(snapshot.policies_with_tiering()) else ""
-
-
-def _describe_older_leader(service: str, leaders: Mapping[str, LeaderRecord | None]) -> str:
-    """Returns a sentence if an earlier release leads the service, and "" otherwise."""
-    leader = leaders.get(service)
-    if leader is None or leader.version:
-        return ""
-    return f"an earlier release leads the service {service}: {leader.name}"

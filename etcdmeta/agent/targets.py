@@ -44,7 +44,7 @@ class ScrapeTargets:
         changed = {
             record.node_id: record.metrics_address
             for record in filter(None, map(snapshot.liveness, node_ids))
-            # An agent of an older release does not say whether it has an HTTP port. After a rollback it still has.
+            # The records in a cache file of 0.2.0 or earlier lack the address.
             if record.metrics_address is not None and record.metrics_address != self._addresses.get(record.node_id)
         }
         if changed:

@@ -352,9 +352,8 @@ _UNUSED_KEYS: Final = re.compile(
     r'|shardSizeBytes": 0|maxSizeBytes": 0|exceededMaxSizeBytes": 0|dropAttempt": 0|customRecords": \[\]'
     r'|nodeSelector": \{\}|moveAfter": "0s",\n +"moveTo": \{\})'
 )
-"""These keys are left out, so that older releases find nothing unknown in the document of a cluster that does not use
-them. No value can match, because JSON escapes its line breaks. A serializer in Python would be called for each of
-300,000 owners."""
+"""These keys are left out while they have their defaults, which keeps a large document smaller. No value can match,
+because JSON escapes its line breaks. A serializer in Python would be called for each of 300,000 owners."""
 
 
 def write_document(metadata: ClusterMetadata) -> bytes:

@@ -70,7 +70,7 @@ _FIRST_KINDS: Final = frozenset(
         "user name",
     }
 )
-"""The kinds of records that every release knows. Never add one: older releases would refuse the backups."""
+"""The kinds of records that a backup counts by name. Never add one: some stored backups count it as another."""
 
 
 class ArchiveDamaged(InvalidInput):
@@ -83,7 +83,7 @@ class Backup:
 
     ``end`` has the SHA-256 and the number of records of each kind. Keys are relative to the cluster's prefix.
     ``unreadable`` has the keys of records that cannot be decoded: etcd had the same values. ``size`` is in bytes.
-    ``uncounted`` has the keys of the records that older releases skip in this file. ``end`` includes them.
+    ``uncounted`` has the keys of the records that the file does not count. ``end`` includes them.
     """
 
     header: pb.BackupHeader
@@ -129,7 +129,7 @@ def encode_backup(header: pb.BackupHeader, records: Iterable[RawKeyValue]) -> by
     for record in records:
         kind = _record_kind(record.key)
         if kind == RecordKind.FILE_REPORT:
-            # Release 0.2.0 would count it as "file report", and the releases before it as "other".
+            # The format leaves file reports out of the counts: see backup.proto.
             section = block.uncounted
         else:
             section = block.records

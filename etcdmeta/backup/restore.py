@@ -209,8 +209,8 @@ def _make_marker(
 def _find_later_nodes(snapshot: Snapshot, known: Sequence[Snapshot], running: Iterable[Liveness]) -> list[Node]:
     """Records for the nodes that joined after the snapshot, from the newest known one and from their liveness.
 
-    With them, a merge waits for the files of these nodes, and agents of older releases can return. An agent adds what
-    its liveness lacks, identity, labels and weight, when it joins again.
+    With them, a merge waits for the files of these nodes. An agent adds what its liveness lacks, identity, labels and
+    weight, when it joins again.
     """
     newest = max(known, key=lambda other: other.generation, default=snapshot)
     candidates = {live.node_id: Node(id=live.node_id, host=live.host, reports_liveness=True) for live in running}
@@ -276,8 +276,8 @@ def _make_last_records(
 # their position: id, place or name. If that would change the order, the next record must be in another transaction.
 #
 # The same file always gives the same order. An interrupted restore relies on this: its marker says how many records are
-# written, and the next process skips that many. That process may be an older release, which does not see the uncounted
-# records of the file. They come last, so that the number means the same to it.
+# written, and the next process skips that many. The uncounted records of the file come last, because the markers
+# of all releases count in that order.
 
 KEYS_WRITTEN_LAST: Final = frozenset({keys.CLUSTER, keys.GENERATION})
 """The last transaction creates these records with new values."""

@@ -18,7 +18,7 @@ from etcdmeta.cache.metadata import load_snapshot
 from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.commands.restore import AnnounceRestore
 from etcdmeta.consensus.base import Strategy
-from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput, Unavailable
+from etcdmeta.errors import EtcdMetaError, InvalidInput, Unavailable
 from etcdmeta.model.entities import ClusterRecord
 from etcdmeta.model.epochs import Ancestry, ClusterState, KnownHistory, compare_states
 from etcdmeta.model.snapshot import Snapshot
@@ -245,8 +245,6 @@ def ask_agents(
                     for page in agent.fetch_last_good(keyspace.cluster, page_timeout=max(timeout, _PAGE_TIMEOUT))
                     for kv in page.kvs
                 ]
-        except ClusterDestroyed:
-            return replace(source, problem=f"etcdmeta {status.version} does not send it: copy its file picture.cache")
         except EtcdMetaError as error:
             return replace(source, problem=error.message)
         # Most agents have the same commit. They share one copy of it.

@@ -129,10 +129,10 @@ class TablesBuilder:
     ``owner_counts``: the number of owners per node, which `finish` brings up to date; None if it is not known.
     """
 
-    def __init__(self, tables: Tables, owner_counts: Mapping[int, int] | None = None) -> None:
+    def __init__(self, tables: Tables, owner_counts: OwnerCounts | None = None) -> None:
         self._original = tables
         self._tables = tables.copy()
-        self.owner_counts = owner_counts if isinstance(owner_counts, OwnerCounts) else None
+        self.owner_counts = owner_counts
         self._owner_changes: defaultdict[PolicyKey, _GroupValues] = defaultdict(lambda: _GroupValues([], []))
         self._changed_policies: set[tuple[Any, Any]] = set()
         """Those whose own record, or that of their database, was written or removed."""

@@ -192,7 +192,7 @@ class CountStart(Command):
 class RaiseStartCount(Command):
     """Records that a running node has raised its count of starts, because it has stored rows.
 
-    The number has a field of its own, because other nodes of any release compare their shards when ``starts`` rises.
+    The number has a field of its own, because other nodes compare their shards when ``starts`` rises.
 
     Compares: ``mod(verification/N)``.
     Writes: ``verification/N``.
@@ -213,7 +213,7 @@ class RaiseStartCount(Command):
 class CountWithoutPush(Command):
     """Records the count of starts of a node that cannot push its rows, at a start or later. It never decreases.
 
-    The number has a record of its own, because every release takes ``verification/N`` to mean that the node can push.
+    The number has a record of its own, because ``verification/N`` means that the node can push.
 
     Compares: ``mod(starts/N)``.
     Writes: ``starts/N``.

@@ -78,7 +78,7 @@ def _read_check(snapshot: Snapshot, node_id: int) -> tuple[Verification, FileChe
             f"node {node.id} cannot check its files",
             value=node.id,
             rule="only a database that has offered it at its last start is asked",
-            remedy="upgrade the database of this node",
+            remedy="`etcdmeta help copies` says which databases can",
         )
     return record, record.current_file_check
 

@@ -3,10 +3,6 @@
 The ledger stores the fingerprint of each operation. A command that is sent with the same operation id again must have
 the same one, also if another release has committed it. So a field that has its default value is left out, unless the
 field is listed in `ALWAYS_INCLUDED`. A new field needs no entry there: give it a default, and declare it last.
-
-An older release can still get `OperationIdReused` for a command that this one has committed: 0.2.0 for
-`ExpireShardGroups` without ``group_ids``, and 0.1.0 for `CreateSubscription` with a secret in a URL. The command is not
-executed again.
 """
 
 from __future__ import annotations
@@ -67,7 +63,7 @@ ALWAYS_INCLUDED: Final[Mapping[str, tuple[str, ...]]] = {
     "untruncate shard groups": ("database", "group_ids", "policy"),
     "update node": ("host", "labels", "state"),
 }
-"""For each command, the optional fields that the releases up to 0.2.0 expect in its fingerprint. Never change this."""
+"""For each command, the optional fields that the stored fingerprints of every release include. Never change this."""
 
 _CANONICAL_JSON: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import ClassVar
 
 from etcdmeta.commands.base import (
@@ -13,9 +12,7 @@ from etcdmeta.commands.base import (
     check_reason,
     unchanged,
 )
-from etcdmeta.model.job_nodes import describe_older_nodes, find_older_nodes
 from etcdmeta.model.jobs import JobRecord, check_name
-from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 
@@ -37,13 +34,13 @@ class PauseJob(Command):
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         record = _find_record(context.snapshot, self.name)
         reason = check_reason(self.reason) or record.reason
-        result, notices = {"name": self.name}, list(_warn_of_other_releases(context.snapshot))
+        result = {"name": self.name}
         if record.paused_at and reason == record.reason:
-            return unchanged(f"the job {self.name} is paused", result, notices)
+            return unchanged(f"the job {self.name} is paused", result)
         paused_at = record.paused_at or context.now
         builder = TransactionBuilder().update(keys.job(self.name), record, paused_at=paused_at, reason=reason)
         summary = f"paused the job {self.name}"
-        return builder.build(f"{summary}: {reason}" if reason else summary, result, notices=notices)
+        return builder.build(f"{summary}: {reason}" if reason else summary, result)
 
 
 class ResumeJob(Command):
@@ -73,11 +70,3 @@ class ResumeJob(Command):
 def _find_record(snapshot: Snapshot, name: str) -> JobRecord:
     check_name(name)
     return snapshot.job_record(name)
-
-
-def _warn_of_other_releases(snapshot: Snapshot) -> Iterator[str]:
-    if older := find_older_nodes(snapshot):
-        yield f"{describe_older_nodes(older)}; stop or upgrade each of these that has the job"
-    silent = [node.id for node in snapshot.nodes() if node.reports_liveness and snapshot.liveness(node.id) is None]
-    if silent:
-        yield f"down: {name_nodes(silent)}; a node that starts with a release before 0.6.0 will not obey the pause"

@@ -6,7 +6,6 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from etcdmeta.commands.max_size import name_groups
-from etcdmeta.commands.shard_size_notices import find_older_nodes
 from etcdmeta.model.durations import HOUR
 from etcdmeta.model.entities import RetentionPolicy, Shard
 from etcdmeta.model.expiry import find_overdue_excess
@@ -184,9 +183,4 @@ def _describe_waiting_nodes(snapshot: Snapshot, node_ids: Collection[int]) -> It
         yield (
             f"a max size frees no space on {name_nodes(endless)}, because the grace period is endless there; "
             "`etcdmeta cluster delete-files` deletes the files"
-        )
-    if older := set(find_older_nodes(snapshot) if node_ids else ()).intersection(node_ids) - endless:
-        yield (
-            f"a max size frees the space on {name_nodes(older)} only days later, because an earlier release runs "
-            "there, which also ignores the max size while it leads the service retention; upgrade all nodes"
         )

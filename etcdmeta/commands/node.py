@@ -598,7 +598,7 @@ SPELLINGS = "spellings"
 def exclude_other_spellings(builder: TransactionBuilder, snapshot: Snapshot, node_id: int, host: str) -> None:
     """Makes sure that no other node gets this free address in another spelling at the same time.
 
-    The key of an address has the spelling that was given, because older releases look for that. So a command with
+    The key of an address has the spelling that was given, as in stored records and in 0.7.0. So a command with
     another spelling than the canonical one also writes a key that each new address compares. It is kept among the
     identities, which every release caches and none deletes. Only its revision matters.
     """

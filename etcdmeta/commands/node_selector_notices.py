@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from typing import Final, NamedTuple
 
-from etcdmeta.commands.shard_size_notices import find_older_nodes
 from etcdmeta.model.entities import ZONE_LABEL, Node, RetentionPolicy
 from etcdmeta.model.labels import find_label_warnings, show_label, show_node_selector
 from etcdmeta.model.names import format_policy, format_size, list_some, name_nodes, pluralize
@@ -83,11 +82,8 @@ def _describe_tier(snapshot: Snapshot, tier: _Subject, existing: PolicyView | No
     if is_new:
         yield from find_label_warnings(tier.selector)
         yield _describe_matches(snapshot, tier.selector, matching)
-    if not tier.is_old:
-        if existing is not None and (is_new or _has_more_groups(tier, existing)):
-            yield from _describe_misplaced(existing, tier, unmatched, now, can_move=bool(matching))
-        if is_new and (older := find_older_nodes(snapshot)):
-            yield _describe_older_nodes(older)
+    if not tier.is_old and existing is not None and (is_new or _has_more_groups(tier, existing)):
+        yield from _describe_misplaced(existing, tier, unmatched, now, can_move=bool(matching))
     yield from _describe_too_few(tier, matching)
     yield from _describe_single_zone(snapshot, tier, matching)
 
@@ -150,7 +146,7 @@ def describe_sizes(sizes: Sequence[int | None]) -> str:
 
 
 def warn_of_node_selectors(snapshot: Snapshot) -> list[str]:
-    """Returns a warning for each policy whose matching nodes are too few or in one zone, and one about older nodes."""
+    """Returns a warning for each policy whose matching nodes are too few or in one zone."""
     tiers = _Subject.list_for(snapshot.policies_with_node_selector())
     if not tiers:
         return []
@@ -159,10 +155,7 @@ def warn_of_node_selectors(snapshot: Snapshot) -> list[str]:
     for tier in tiers:
         warnings += _describe_too_few(tier, list_matching(tier.find_unmatched(preferences)))
     warnings = _shorten(warnings, "too few nodes match {} as well; see `etcdmeta rp list -o wide`")
-    warnings += _warn_of_single_zones(snapshot, tiers)
-    if older := find_older_nodes(snapshot):
-        warnings.append(_describe_older_nodes(older))
-    return warnings
+    return warnings + _warn_of_single_zones(snapshot, tiers)
 
 
 def _warn_of_single_zones(snapshot: Snapshot, tiers: Iterable[_Subject], leaving: Collection[int] = ()) -> list[str]:
@@ -215,14 +208,6 @@ def _describe_single_zone(snapshot: Snapshot, tier: _Subject, matching: Sequence
             f"all {which} {show_node_selector(tier.selector)} are in zone {zones.pop()}, so the "
             f"copies of a shard of {tier.name} can fail together; label a node in another zone"
         )
-
-
-def _describe_older_nodes(node_ids: Sequence[int]) -> str:
-    verb = "runs" if len(node_ids) == 1 else "run"
-    return (
-        f"{name_nodes(node_ids)} {verb} an earlier release, which ignores node selectors; the groups and plans that "
-        "such a node makes can have misplaced copies, so upgrade all nodes"
-    )
 
 
 # --- When labels change

@@ -28,7 +28,7 @@ from etcdmeta.records.codec import encode_record
 class AnnounceRestore(Command):
     """Makes a restore of etcd known, so that every process refuses writes until `AcceptRestore`.
 
-    It also sets the read-only flag, which older releases obey. Further agents add what only they know.
+    It also sets the read-only flag, as 0.7.0 expects. Further agents add what only they know.
     ``lost_epochs``, ``generation``, ``highest``: what the agent has seen; see `KnownHistory`.
 
     Writes: ``cluster``.
@@ -72,7 +72,7 @@ class AnnounceRestore(Command):
 class CompleteRestore(Command):
     """Adds what is missing from an accepted restore. It holds the cluster, but does not refuse writes.
 
-    - An older release only replaces the epoch. This command does the rest of `begin_epoch`.
+    - If 0.1.0 has accepted it, only the epoch was replaced. This command does the rest of `begin_epoch`.
     - An agent that was away may know ids above the margin. This command skips them.
 
     The fields are those of `AnnounceRestore`, and the id counters as they were read: their values in ``reserved``, and

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Iterator
 from typing import Final
 
@@ -12,8 +11,7 @@ from etcdmeta.model import group_lengths
 from etcdmeta.model.durations import DAY, Duration
 from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.group_lengths import choose_length, find_growth
-from etcdmeta.model.job_nodes import list_liveness
-from etcdmeta.model.names import format_policy, format_size, name_nodes, pluralize
+from etcdmeta.model.names import format_policy, format_size, pluralize
 from etcdmeta.model.node_preferences import NodePreferences
 from etcdmeta.model.shares import MAX_OWNERS_PER_GROUP, MAX_SHARDS_PER_GROUP
 from etcdmeta.model.snapshot import PolicyView, Snapshot
@@ -22,8 +20,6 @@ from etcdmeta.quoting import quote_arguments
 PRACTICAL_SHARDS: Final = 100_000
 """The most shards that a cluster should have, because every process holds the metadata of all of them."""
 _YEAR: Final = 365 * DAY
-_FIRST_RELEASE: Final = (0, 7)
-"""The first release that knows the shard size, the max size, the node selector and the moves by age."""
 _MAX_WARNINGS: Final = 3
 
 
@@ -38,8 +34,6 @@ def describe_shard_size(
     notices = [_describe_forecast(name, settings, growth, _count_new_shards(snapshot, settings, now))]
     if existing is not None:
         notices += _find_obstacles(existing, settings, growth, now)
-    if older := find_older_nodes(snapshot):
-        notices.append(_describe_older_nodes(older))
     return notices
 
 
@@ -54,10 +48,6 @@ def warn_of_shard_sizes(snapshot: Snapshot, now: int) -> list[str]:
     if (more := len(warnings) - _MAX_WARNINGS) > 0:
         others = pluralize(more, "other policy", "other policies")
         warnings[_MAX_WARNINGS:] = [f"the shard size of {others} cannot be kept either"]
-    # A node of this release reports it if an older one leads the service.
-    older = find_older_nodes(snapshot) if policies else []
-    if older and len(older) == len(snapshot.tables.live_node_ids):
-        warnings.append(_describe_older_nodes(older))
     return warnings
 
 
@@ -135,21 +125,3 @@ def _describe_fast_growth(policy_name: str, settings: RetentionPolicy, shortest_
         return f"{problem}; choose a larger size, because enough shards per group would be too many for a cluster"
     command = f"etcdmeta rp alter {quote_arguments(policy_name, options=f'--shards-per-group {needed}')}"
     return f"{problem}; choose a larger size, or give new groups more shards: `{command}`"
-
-
-def find_older_nodes(snapshot: Snapshot) -> list[int]:
-    """Returns the live nodes whose agents know none of a policy's sizes and node selectors."""
-
-    def is_older(version: str) -> bool:
-        numbers = re.match(r"([0-9]{1,9})\.([0-9]{1,9})", version)
-        return numbers is not None and tuple(map(int, numbers.groups())) < _FIRST_RELEASE
-
-    return [liveness.node_id for liveness in list_liveness(snapshot) if is_older(liveness.version)]
-
-
-def _describe_older_nodes(node_ids: list[int]) -> str:
-    verb = "runs" if len(node_ids) == 1 else "run"
-    return (
-        f"{name_nodes(node_ids)} {verb} an earlier release, which ignores the shard size; shards can exceed it while "
-        "such a node leads the service precreation, so upgrade all nodes"
-    )

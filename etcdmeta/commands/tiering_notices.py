@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import Final
 
 from etcdmeta.commands.node_selector_notices import describe_sizes
-from etcdmeta.commands.shard_size_notices import find_older_nodes
 from etcdmeta.model.disks import LOW_WATERMARK
 from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.labels import show_node_selector
@@ -44,11 +43,6 @@ def describe_tiering(
     if not settings.node_selector:
         notices.append(f"new groups of {name} use all nodes, also those for old shards; --nodes keeps them off those")
     notices += _describe_missing_gates(snapshot)
-    if older := find_older_nodes(snapshot):
-        notices.append(
-            f"{name_nodes(older)} {'runs' if len(older) == 1 else 'run'} an earlier release, which has no service "
-            "tiering, and can send an old shard to any node if its target fails, so upgrade all nodes"
-        )
     return notices
 
 

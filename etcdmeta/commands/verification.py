@@ -67,7 +67,7 @@ class RequestVerification(Command):
                 f"node {self.node_id} cannot compare its rows",
                 value=self.node_id,
                 rule="only a database that can push its rows takes part in verification",
-                remedy="upgrade the database of this node",
+                remedy="`etcdmeta help copies` says which databases can",
             )
         request = record.request + 1
         shards = f"shard {self.shard_ids[0]}" if count == 1 else pluralize(count, "shard")

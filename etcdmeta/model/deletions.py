@@ -13,5 +13,5 @@ def can_delete_points(snapshot: Snapshot, node_id: int) -> bool:
     record = snapshot.verification(node_id)
     if record is None or not record.deletion_offer:
         return False
-    # An older release keeps the offer as an unknown field, but raises the number of starts.
+    # A start with a release before 0.4.0 has left the offer in the record, and raised the number of starts.
     return record.deletion_offer == record.starts

@@ -679,9 +679,7 @@ class NodeProblemKind(StrEnum):
     NO_SERVICES = "no-services"
     """Neither its own agent nor another one runs retention, or prunes the ledger."""
     NO_ROLLOVER = "no-rollover"
-    """A policy has a shard size or a max size, but the service precreation has no leader, or an older one."""
-    MAX_SIZE_IGNORED = "max-size-ignored"
-    """A policy has a max size, but an earlier release leads the service retention."""
+    """A policy has a shard size or a max size, but the service precreation has no leader."""
     NO_TIERING = "no-tiering"
     """A policy moves its old shards, but the service tiering or plans has no leader."""
 
@@ -748,15 +746,15 @@ class Liveness(Record):
     - ``epoch``: the one that ``generation`` belongs to, 0 if unknown.
     - ``storage_problems``: at most one of each kind, the worst first. The node stays live.
     - ``disk``: None if the agent does not know how full the database's disk is.
-    - ``metrics_address``: ``host:port`` of the agent's HTTP port. Empty if it has none, None for an older release.
+    - ``metrics_address``: ``host:port`` of the agent's HTTP port. Empty if it has none, None if unknown.
     - ``database_unchecked``: the agent is a process of its own and has no check of its database, so the node is live
-      even if no database runs. False for an older release.
-    - ``clock_report``: None for an older release.
+      even if no database runs.
+    - ``clock_report``: None if the node takes no part in the cluster's time.
     - ``other_etcd``: None if the agent knows of no other etcd that runs the cluster.
     - ``load``: None if the node does not report it.
     - ``problems``: at most one of each kind. The node stays live.
-    - ``reports_jobs``: False for an older release, whose ``jobs`` are unknown.
-    - ``probes``: None if the node does not use the port between nodes, or is of an older release.
+    - ``reports_jobs``: every agent sets it, because 0.7.0 warns of a node without it.
+    - ``probes``: None if the node does not use the port between nodes.
     """
 
     node_id: Id

@@ -27,12 +27,6 @@ def was_restored(snapshot: Snapshot) -> bool:
     return cluster is not None and bool(cluster.epochs or cluster.generation_base or snapshot.tables.file_reports)
 
 
-def nodes_ignoring_hold(snapshot: Snapshot) -> list[int]:
-    """While the cluster is held: the nodes with a live agent of version 0.1, whose services do not know the hold."""
-    agents = map(snapshot.liveness, sorted(snapshot.tables.liveness)) if snapshot.is_held else ()
-    return [agent.node_id for agent in agents if agent and agent.version.split(".")[:2] == ["0", "1"]]
-
-
 def kept_files(snapshot: Snapshot) -> dict[int, tuple[int, ...] | None]:
     """By node id, the shards whose files it keeps; None if it has not reported. Empty if there was no restore."""
     reports = {node.id: snapshot.file_report(node.id) for node in snapshot.nodes()} if was_restored(snapshot) else {}

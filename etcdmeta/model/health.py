@@ -216,7 +216,7 @@ class OwnerDetails(NamedTuple):
 
     @property
     def healing_problem(self) -> str:
-        """Why the node could not remove the damaged parts. An older release leaves this in the record for too long."""
+        """Why the node could not remove the damaged parts. An older release may have left this in the record."""
         is_waiting = self.record.damage and self.status != OwnerStatus.COPYING
         return self.record.healing_problem if is_waiting else ""
 

@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import JobReport, Liveness
 from etcdmeta.model.jobs import JobRuns
-from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 
 FAILURES_BEFORE_RESIGNING: Final = 3
@@ -31,16 +30,6 @@ def list_liveness(snapshot: Snapshot) -> Iterator[Liveness]:
 def list_holders(snapshot: Snapshot) -> Iterator[JobHolder]:
     """One for each job of each node."""
     return (JobHolder(liveness.node_id, report) for liveness in list_liveness(snapshot) for report in liveness.jobs)
-
-
-def find_older_nodes(snapshot: Snapshot) -> list[int]:
-    """Those whose agents run a release that neither reports its jobs nor obeys a pause."""
-    return [liveness.node_id for liveness in list_liveness(snapshot) if not liveness.reports_jobs]
-
-
-def describe_older_nodes(node_ids: list[int]) -> str:
-    verb = "runs" if len(node_ids) == 1 else "run"
-    return f"{name_nodes(node_ids)} {verb} an earlier release, which neither reports its jobs nor obeys a pause"
 
 
 def is_about_to_stop(snapshot: Snapshot, node_id: int, now: int) -> bool:

@@ -147,13 +147,13 @@ class Snapshot:
         self._size_sums: SizeSums | None = None
         self._least_group_sizes: dict[bytes, SizeTotal] = {}
         """By the stored value of the group, which contains its id."""
-        self.cached_owner_counts: Mapping[int, int] | None = None
+        self.cached_owner_counts: OwnerCounts | None = None
         """The result of `owner_counts` if it is already known."""
 
     def __repr__(self) -> str:
         return f"<Snapshot generation {self.generation} revision {self.revision}>"
 
-    def with_tables(self, tables: Tables, revision: int, owner_counts: Mapping[int, int] | None = None) -> Snapshot:
+    def with_tables(self, tables: Tables, revision: int, owner_counts: OwnerCounts | None = None) -> Snapshot:
         """The snapshot that follows this one in the same history. It shares the decoder and the cache."""
         new = Snapshot(tables, revision, self.decoder, cache=self._cache, restores=self.restores)
         new.cached_owner_counts = owner_counts
@@ -498,8 +498,7 @@ class Snapshot:
         return self._count_owners().by_policy
 
     def _count_owners(self) -> OwnerCounts:
-        # A program of an earlier release may have set a mapping that lacks the policies.
-        if not isinstance(self.cached_owner_counts, OwnerCounts):
+        if self.cached_owner_counts is None:
             self.cached_owner_counts = OwnerCounts.of(self.tables, self.decoder)
         return self.cached_owner_counts
 
@@ -622,10 +621,6 @@ class Snapshot:
     def storage_hangs(self, node_id: int) -> bool:
         """Whether the node reports that its storage hangs."""
         return self.storage_problem(node_id, StorageProblemKind.HANGS) is not None
-
-    def is_storage_unusable(self, node_id: int) -> bool:
-        """Whether the node's storage hangs or its disk is missing. For decisions, ask `capabilities` instead."""
-        return any(problem.prevents_reads for problem in self.storage_problems(node_id))
 
     def all_storage_problems(self) -> dict[int, tuple[StorageProblem, ...]]:
         """The `storage_problems` of each node that has any, ordered by node id."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from etcdmeta.model.entities import MAX_NAMED_IDS, Liveness, NodeProblem, NodeProblemKind
+from etcdmeta.model.entities import Liveness, NodeProblem, NodeProblemKind
 
 MIN_REPORTERS: Final = 2
 
@@ -40,8 +40,6 @@ def is_trusted(reporter: Liveness, live_nodes: int) -> bool:
     report = find_report(reporter)
     if report is None or report.is_widespread:
         return False
-    if reporter.probes is None and len(report.node_ids) >= MAX_NAMED_IDS:
-        return False  # An older release does not say how many more it misses.
     return not is_over_a_third(len(report.node_ids), live_nodes)
 
 

@@ -108,6 +108,6 @@ class Verification(Record):
 
     @property
     def current_file_check(self) -> FileCheck | None:
-        """None unless the node can check its files. An older release keeps the field, but raises ``starts``."""
+        """None unless the node can check its files. An offer counts only for the start that has made it."""
         is_current = self.file_check is not None and self.file_check.starts == self.starts
         return self.file_check if is_current else None

@@ -150,7 +150,7 @@ def _has_useless_target(snapshot: Snapshot, move: Move) -> bool:
 
 
 def _is_unwanted(snapshot: Snapshot, tiers: TierLookup, move: Move) -> bool:
-    """Whether a rule or a label has changed before the copy is made, or an older release has changed the target."""
+    """Whether a rule or a label has changed before the copy is made."""
     if move_state(snapshot, move) not in UNCOPIED_MOVE_STATES:
         return False
     tier = tiers.of_shard(move.shard_id)

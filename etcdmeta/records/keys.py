@@ -297,7 +297,7 @@ def job_lock_name(name: str) -> str:
 
 
 def job_runs(name: str) -> bytes:
-    """What the leaders of a job pass on. The restores of older releases refuse any new prefix, but not ``grace/``."""
+    """What the leaders of a job pass on. A restore by 0.7.0 refuses any new prefix, but not ``grace/``."""
     return b"grace/job/" + name.encode()
 
 

@@ -197,7 +197,7 @@ class ReadResult(NamedTuple):
     ``more``: the range has more keys than the limit allowed. ``age`` and ``live`` are set if an agent answered from its
     own snapshot; they mean the same as in `AgentWatchResponse`. ``epoch``: that of this snapshot's position.
     ``relayed_term``: set if an agent has passed the read on, because the header then hides etcd's raft term.
-    ``range_size``: the number of keys in the range of a read, whatever its limit; 0 if the server does not say.
+    ``range_size``: the number of keys in the range of a read, whatever its limit.
     """
 
     header: RawHeader

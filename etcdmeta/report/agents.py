@@ -88,7 +88,7 @@ class ServiceItem(Item):
     - ``notes``: what the latest run left for people to decide.
     - ``waitsForEtcd``: whether the latest run, or the election, failed because etcd is away or full.
     - ``failuresInARow``: failed runs since the last success, except those that etcd or a cluster that refuses all
-      changes explains; 0 unless this agent is the leader. This and ``waitsForEtcd`` are null for older agents.
+      changes explains; 0 unless this agent is the leader.
     """
 
     name: str
@@ -106,8 +106,8 @@ class ServiceItem(Item):
     problem_at: OptionalTime
     failing: bool
     notes: ListOf[ServiceNoteItem]
-    waits_for_etcd: bool | None = None
-    failures_in_a_row: int | None = None
+    waits_for_etcd: bool
+    failures_in_a_row: int
 
 
 class JobItem(ServiceItem):
@@ -115,7 +115,7 @@ class JobItem(ServiceItem):
 
     - ``obstacle``: why this node cannot run the job now.
     - ``overdue``: whether a run on this node has lasted longer than a minute, and than the interval.
-    - ``paused``: whether this node knows of a pause, which an earlier release does not.
+    - ``paused``: whether this node knows of a pause.
     - ``unendedRuns``: the runs in a row that never ended. Like ``failuresInARow``, it includes those at earlier
       leaders, and is 0 unless this node is the leader.
     """
@@ -211,7 +211,7 @@ def make_agent_listing(
 
 def _lacks_only_etcd(item: AgentItem) -> bool:
     """False for an agent whose services fail for another reason, such as a wrong password."""
-    has_other_trouble = any(service.failing and service.waits_for_etcd is False for service in item.services)
+    has_other_trouble = any(service.failing and not service.waits_for_etcd for service in item.services)
     return item.state == "stale" and not has_other_trouble
 
 
@@ -363,16 +363,9 @@ def _find_trouble(agent: AgentItem, service: ServiceItem) -> ServiceTrouble | No
         # An agent notices that etcd is gone before its next attempt to become the leader has timed out.
         is_cut_off = not service.leads and not agent.live
         return ServiceTrouble(_name_agent(agent), waits_for_etcd=True) if is_cut_off else None
-    waits_for_etcd = service.waits_for_etcd
-    if waits_for_etcd is None:  # an older agent does not say it
-        waits_for_etcd = agent.source != "etcd"
-    if waits_for_etcd and agent.problem:
-        return ServiceTrouble(_name_agent(agent), waits_for_etcd)
-    failed_at = service.problem_at or 0
-    is_earlier_problem = not service.leads and failed_at < (service.pass_began or 0)
-    if service.problem is None or is_earlier_problem:  # an older agent records nothing if a defect ends the service
-        return ServiceTrouble(_name_agent(agent), waits_for_etcd=False, reason="see the agent's log")
-    return ServiceTrouble(_name_agent(agent), waits_for_etcd, service.problem, failed_at)
+    if service.waits_for_etcd and agent.problem:
+        return ServiceTrouble(_name_agent(agent), waits_for_etcd=True)
+    return ServiceTrouble(_name_agent(agent), service.waits_for_etcd, service.problem or "", service.problem_at or 0)
 
 
 def _name_agent(agent: AgentItem) -> str:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from etcdmeta.model.files_after_restore_rules import kept_files, merge_status, nodes_ignoring_hold, unmerged_files
+from etcdmeta.model.files_after_restore_rules import kept_files, merge_status, unmerged_files
 from etcdmeta.model.leftover_files_rules import find_last_copies
 from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.plans import PlanState
@@ -54,8 +54,6 @@ def find_file_warnings(snapshot: Snapshot) -> Iterator[str]:
         yield f"files from before a restore are kept: {describe_kept_files(kept)}; see `etcdmeta cluster files`"
     if (kept or snapshot.is_held) and (unknown := [f"n{n}" for n, shard_ids in by_node.items() if shard_ids is None]):
         yield f"it is unknown which files from before the restore are on {list_some(unknown)}: not reported"
-    if old := [f"n{node_id}" for node_id in nodes_ignoring_hold(snapshot)]:
-        yield f"older agents ignore the hold, and may run plans and retention: upgrade or stop {list_some(old)}"
     yield from find_hand_over_warnings(snapshot)
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from etcdmeta.errors import EtcdMetaError, PermissionDenied, RecordUnreadable
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.health import Health, format_seconds
-from etcdmeta.model.job_nodes import JobHolder, describe_older_nodes, find_older_nodes, list_holders, list_liveness
+from etcdmeta.model.job_nodes import JobHolder, list_holders, list_liveness
 from etcdmeta.model.jobs import SUSPICIOUS_UNENDED_RUNS, JobRecord, JobRuns, count_unended_run
 from etcdmeta.model.names import name_nodes
 from etcdmeta.model.states import NodeState
@@ -46,9 +46,9 @@ class JobState(StrEnum):
 class ClusterJobItem(Item, kind="JobList", plural="jobs"):
     """A job that the programs of the nodes have added.
 
-    - ``state``: paused, overdue, unknown, crashing, failing, no leader, running or waiting. It is unknown if the leader
-      runs an earlier release, or if etcd does not show the runs. The fields from ``interval`` on are then null.
-    - ``leader``: such as ``n2``. ``nodeIds``: the running nodes that have the job, except those of an earlier release.
+    - ``state``: paused, overdue, unknown, crashing, failing, no leader, running or waiting. It is unknown if etcd does
+      not show the runs. The fields from ``interval`` on are then null.
+    - ``leader``: such as ``n2``. ``nodeIds``: the running nodes that have the job.
     - ``problems``: what needs attention, in words.
     - ``overdueSince``: the start of a run that has lasted longer than a minute, and than the interval.
     - ``running``: whether a run is in progress, in any state.
@@ -87,7 +87,6 @@ class JobFacts:
     holders: Sequence[JobHolder]
     leader: str
     runs: JobRuns | None
-    is_led_by_older_node: bool = False
     is_record_unreadable: bool = False
 
     @property
@@ -139,8 +138,6 @@ class JobFacts:
         if self.record.paused_at:
             reason = f": {quote_text(self.record.reason)}" if self.record.reason else ""
             yield f"has been paused since {format_time_to_second(self.record.paused_at)}{reason}"
-        if self.record.paused_at and self.is_led_by_older_node:
-            yield f"still runs on {self.leader}, whose earlier release cannot obey the pause"
         if self.record.paused_at and self.is_running:
             yield f"still has a run in progress on {self.leader}"
         for holder in self.overdue:
@@ -161,9 +158,7 @@ class JobFacts:
         if self.overdue:
             nodes = name_nodes(holder.node_id for holder in self.overdue)
             yield Advice(remark=f"If the run of {self.name} hangs, restart {nodes}.")
-        if self.state is JobState.PAUSED and self.is_led_by_older_node:
-            yield Advice(remark=f"To stop {self.name}, stop or upgrade {self.leader}.")
-        elif self.state is JobState.PAUSED:
+        if self.state is JobState.PAUSED:
             yield Advice(resume, "when it may run again")
         elif self.state is JobState.CRASHING:
             yield Advice(f"etcdmeta job pause {self.name}", "if it is the cause")
@@ -176,13 +171,10 @@ class ClusterJobs:
     """``unread``: why the runs and the leaders are unknown; None if they are known."""
 
     jobs: Sequence[JobFacts]
-    older_nodes: list[int]
     unread: EtcdMetaError | None
 
     def describe_gaps(self) -> Iterator[str]:
         """Why jobs may be missing."""
-        if self.older_nodes:
-            yield describe_older_nodes(self.older_nodes)
         if self.unread is not None:
             yield describe_unread(self.unread)
 
@@ -208,7 +200,7 @@ def read_jobs(store: MetaStore, snapshot: Snapshot, deadline: float) -> ClusterJ
     stranded = [name for name, runs in stored.runs.items() if _is_silent(snapshot, runs.node_id)]
     names = sorted({*holders, *paused, *stranded, *stored.locks})
     jobs = [_collect_facts(snapshot, name, holders[name], None if unread else stored) for name in names]
-    return ClusterJobs(jobs, find_older_nodes(snapshot), unread)
+    return ClusterJobs(jobs, unread)
 
 
 def _is_silent(snapshot: Snapshot, node_id: int) -> bool:
@@ -228,11 +220,9 @@ def _collect_facts(snapshot: Snapshot, name: str, holders: Sequence[JobHolder], 
         return JobFacts(record, holders, "", count_unended_run(runs))
     if lock.election == runs.election:
         return JobFacts(record, holders, f"n{runs.node_id}", runs)
-    # This leader has not stored anything yet, or never will.
+    # This leader has not stored anything yet.
     node = next((each for each in list_liveness(snapshot) if lock.holder == f"agent {each.agent_address}"), None)
     leader = lock.holder if node is None else f"n{node.node_id}"
-    if node is not None and not node.reports_jobs:
-        return JobFacts(record, holders, leader, runs=None, is_led_by_older_node=True)
     return JobFacts(record, holders, leader, count_unended_run(runs))
 
 
@@ -244,8 +234,6 @@ def find_job_troubles(found: ClusterJobs) -> Iterator[Trouble]:
             yield Trouble(TroubleKind.JOB, Health.OK, f"the job {job.name} {problem}", job.advise)
     if more := troubled[_MAX_JOBS_IN_HEALTH:]:
         yield Trouble(TroubleKind.JOB, Health.OK, f"further jobs need attention: {len(more)}; see `etcdmeta job list`")
-    if found.older_nodes and any(job.record.paused_at for job in found.jobs):
-        yield Trouble(TroubleKind.JOB, Health.OK, describe_older_nodes(found.older_nodes))
     if found.jobs and found.unread is not None:
         yield Trouble(TroubleKind.JOB, Health.OK, describe_unread(found.unread))
 

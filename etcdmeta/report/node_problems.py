@@ -22,7 +22,7 @@ class NodeProblemItem(Item):
     """Something that a live node cannot do. The report ends by itself when its cause has ended.
 
     - ``kind``: writes-fail, reads-fail, unreachable, check-hangs, work-fails, versions-ahead, no-services,
-      no-rollover, max-size-ignored, or no-tiering.
+      no-rollover, or no-tiering.
     - ``text``: the problem with its cause. ``nextStep``: what to do.
     - ``failsClients``: whether it makes the verdict degraded.
     - ``nodeIds``, ``databases``: some of the other nodes, and of the databases, that it concerns.
@@ -94,8 +94,6 @@ class ReportedProblem:
                 return f"no agent runs these services, so old data is not deleted: {problem.detail}"
             case NodeProblemKind.NO_ROLLOVER:
                 return f"shards can exceed the shard size of their policy: {problem.detail}"
-            case NodeProblemKind.MAX_SIZE_IGNORED:
-                return f"policies can exceed their max size: {problem.detail}"
             case NodeProblemKind.NO_TIERING:
                 return f"old shards do not move: {problem.detail}"
         return f"{reporters}: {problem.kind}: {problem.detail}"
@@ -131,11 +129,9 @@ class ReportedProblem:
             case NodeProblemKind.NO_SERVICES:
                 return 'Start an agent with --services all, or in Python with services=("all",).'
             case NodeProblemKind.NO_ROLLOVER:
-                return "Let an agent run the service precreation, as with --services all. Upgrade it if it is older."
-            case NodeProblemKind.MAX_SIZE_IGNORED:
-                return "Upgrade the agent that leads the service retention."
+                return "Let an agent run the service precreation, as with --services all."
             case NodeProblemKind.NO_TIERING:
-                return "Let an agent of this release run the services tiering and plans, as with --services all."
+                return "Let an agent run the services tiering and plans, as with --services all."
         return f"Read the log of {reporters}."
 
     def _describe_step_for_versions(self) -> str:

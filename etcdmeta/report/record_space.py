@@ -160,8 +160,7 @@ def _divide_ledger(store: MetaStore, deadline: float) -> list[_Period]:
     def read(since: int, until: int) -> _Period:
         start, end = (store.keyspace.absolute(_make_first_key(at)) for at in (since, until))
         page = store.strategy.read(start, range_end=end, limit=_SAMPLED_ENTRIES, deadline=deadline)
-        # An older agent does not count the entries. Then only those that were read are known to exist.
-        return _Period(until, page.kvs, max(page.range_size, len(page.kvs)))
+        return _Period(until, page.kvs, page.range_size)
 
     now = store.internal.clock.now()
     periods = [read(now - _LEDGER_DAYS * DAY, now + MILLISECOND)]

@@ -30,7 +30,7 @@ _MIN_RENEWAL_PAUSE_SECONDS = 0.2
 class LeaderRecord(NamedTuple):
     """The value of ``lead/<service>``: the name of the leader, for people, and since when it leads (nanoseconds).
 
-    ``version`` is the leader's release. It is empty up to 0.6.0.
+    ``version`` is the leader's release. 0.7.0 reports a problem if it is empty.
 
     Transactions never compare this value: they compare the key's create revision, which changes with every new leader.
     """

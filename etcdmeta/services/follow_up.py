@@ -2,7 +2,7 @@
 
 From its start on, a plan keeps new shards off its nodes. The planner ignores shards that another plan moves, so
 planning again finds just the rest. The service ``plans`` does that before it ends a plan. `etcdmeta.admin` does it
-right after the start, because it knows the zone label, and because the leader may be an agent of an older release.
+right after the start, because it knows the zone label.
 """
 
 from __future__ import annotations

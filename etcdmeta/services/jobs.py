@@ -161,7 +161,7 @@ class JobService(ClusterService):
         if record.resumed_at != self._runs.resumed_at:
             self._schedule(jobs.after_resumption(self._runs, self._now(), record.resumed_at))
             self._save()
-        if record.paused_at:  # The leader keeps its lock, so that no node of an older release gets the job.
+        if record.paused_at:  # The leader keeps its lock, so that a resumption needs no election.
             self._clear_running()
             self._save()
             return _LOOK_SECONDS

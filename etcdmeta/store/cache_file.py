@@ -5,7 +5,7 @@ and SHA-256 checksum, followed by all records.
 
 A large file is continued by a *changes file*, whose name has the suffix ``.changes``. It has the same form, and the
 records that have changed since the cache file was written; of several with one key, the last counts. It applies only to
-the file whose checksum it names. The oldest releases ignore it.
+the file whose checksum it names.
 
 The changes file grows in place: records are appended and synced, and then the header is overwritten, which fits into
 one sector of a disk. A reader ignores what lies behind the size in the header, so a crash between the two loses nothing

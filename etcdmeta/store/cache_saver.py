@@ -27,7 +27,7 @@ log = logging.getLogger("etcdmeta.cache")
 SAVE_INTERVAL_SECONDS = 60.0
 """Changes that are not urgent are saved after this time."""
 SMALL_FILE_BYTES = 256 << 10
-"""A file up to this size is always written as a whole. Then it is all that a recovery or an older release needs."""
+"""A file up to this size is always written as a whole. Then it is all that a recovery needs."""
 MAX_CHANGED_RECORDS = 10_000
 """After more changes than that since the last save, the next one writes the whole file."""
 MAX_CHANGES_RATIO = 2

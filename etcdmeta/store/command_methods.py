@@ -640,7 +640,7 @@ class CommandMethods(ABC):
         """
         from etcdmeta.placement.plan_space import require_space  # noqa: PLC0415 - the planners load slowly
 
-        # `StartPlan` cannot check this, because an agent of an older release would refuse a field that overrides it.
+        # `StartPlan` cannot check this, because an agent of 0.7.0 would refuse a field that overrides it.
         snapshot = self._wait_for_snapshot(self._deadline(timeout))
         if snapshot.find_plan(plan_id) is None:
             with before_commit():

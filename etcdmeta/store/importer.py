@@ -75,7 +75,7 @@ class ImportRequest:
     def stored_digests(self) -> tuple[bytes, ...]:
         """The digest that the import's record gets, followed by the others under which it is continued."""
         if list_custom_records(self.metadata.snapshot):
-            # Releases up to 0.4.0 leave these records out. They must not finish this import, nor this release theirs.
+            # An import that a release up to 0.4.0 has begun leaves these records out, so it must not be continued.
             return (hashlib.sha256(self.digest + b"with custom records").digest(),)
         return (self.digest, *self.earlier_digests)
 

@@ -22,7 +22,6 @@ from etcdmeta.consensus.base import Ambiguous, DelegatingStrategy, Strategy
 from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import EtcdMetaError, Fenced, InvalidDuration, LeaseHeld, RecordUnreadable, Unavailable
 from etcdmeta.model.names import check_printable_name
-from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.pb import records_pb2
@@ -35,9 +34,8 @@ _EXPIRY_POLL_SECONDS = 0.05
 _TTL_SUFFIX = b"/ttl"
 _CLAIM_SUFFIX = b"/claim"
 _CLAIMABLE_MARK = "\N{ZERO WIDTH SPACE}"
-"""Follows the holder's name in a lease that may be claimed. Release 0.2 renews a lease without deleting the claim, so
-it must not recognise the holder of such a lease. No name has this character, and it does not show when printed."""
-_RELEASE_WITHOUT_CLAIMS = "0.2."
+"""Follows the holder's name in a lease that may be claimed. 0.7.0 looks for it, and ignores the claims on a lease
+without it. No name has this character, and it does not show when printed."""
 _CLOCK_RATE_MARGIN = 1.01
 """The holder's clock may run 1 % slower than the clock that measures the age of a claim."""
 _CLAIM_TIMEOUT_SECONDS = 1.0
@@ -74,7 +72,6 @@ def acquire_lease(
     deadline: float,
     *,
     claim_ages: ClaimAges,
-    snapshot: Snapshot,
 ) -> NamedLease:
     """See `MetaStore.acquire_lease`."""
     key = _key(keyspace, name)
@@ -95,7 +92,7 @@ def acquire_lease(
         response = strategy.call("AcquireLease", request, deadline=deadline)
         granted, token = response.ttl, response.token
     else:
-        granted, token = _Request(strategy, key, name, holder, deadline).acquire(int(ttl), claim_ages, snapshot)
+        granted, token = _Request(strategy, key, name, holder, deadline).acquire(int(ttl), claim_ages)
     return NamedLease(name, holder, granted, token, asked_at + granted)
 
 
@@ -164,7 +161,7 @@ class _Request:
         self._holder = holder
         self._deadline = deadline
 
-    def acquire(self, ttl: int, claim_ages: ClaimAges, snapshot: Snapshot) -> tuple[int, int]:
+    def acquire(self, ttl: int, claim_ages: ClaimAges) -> tuple[int, int]:
         """Returns the granted seconds and the token."""
         while time.monotonic() < self._deadline:
             stored = self._read()
@@ -175,7 +172,7 @@ class _Request:
             elif stored.holder != self._holder:
                 self._end_or_refuse(stored, claim_ages)
             elif (granted := self._renew(stored)) > 0:
-                if not stored.is_claimable and not _has_older_agent(snapshot):
+                if not stored.is_claimable:
                     self._try_to_make_claimable(stored, granted)
                 return granted, stored.kv.create_revision
             else:
@@ -268,12 +265,6 @@ class _Request:
             return self._strategy.transact(txn, deadline=self._deadline).succeeded
         except Ambiguous:
             return False
-
-
-def _has_older_agent(snapshot: Snapshot) -> bool:
-    """Whether an agent runs that could not renew a claimable lease for its callers."""
-    reports = (snapshot.liveness(node.id) for node in snapshot.nodes())
-    return any(report is not None and report.version.startswith(_RELEASE_WITHOUT_CLAIMS) for report in reports)
 
 
 def _read_holder(kv: RawKeyValue, name: str) -> str:

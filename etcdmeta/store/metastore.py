@@ -481,16 +481,7 @@ class MetaStore(CommandMethods, RecordMethods):
             has_cluster = snapshot.cluster is not None or self._cache.read_consistent(deadline).cluster is not None
         if not has_cluster:
             raise NotInitialised("there is no cluster", remedy="check its name, or run `etcdmeta cluster init`")
-        return acquire_lease(
-            self._strategy,
-            self._keyspace,
-            name,
-            holder,
-            ttl,
-            deadline,
-            claim_ages=self._claim_ages,
-            snapshot=snapshot,
-        )
+        return acquire_lease(self._strategy, self._keyspace, name, holder, ttl, deadline, claim_ages=self._claim_ages)
 
     def release_lease(self, lease: NamedLease, *, timeout: float | None = None) -> None:
         """End a lease early. Does nothing if it has ended, even if it was taken again since. Raises `Unavailable`."""

@@ -18,10 +18,10 @@ from etcdmeta.commands.group import DeleteShardGroup
 from etcdmeta.commands.hold import ReleaseFiles
 from etcdmeta.commands.leftovers import DiscardShardFiles, MarkShardDropped
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy
-from etcdmeta.commands.query import ONLY_STORED_NOTICE, DropContinuousQuery
-from etcdmeta.commands.subscription import NOT_FORWARDED_NOTICE, CreateSubscription
+from etcdmeta.commands.query import DropContinuousQuery
+from etcdmeta.commands.subscription import CreateSubscription
 from etcdmeta.commands.user import CreateUser, SetPassword
-from etcdmeta.errors import InvalidInput, NotFound, SubscriptionExists, UnknownCommand
+from etcdmeta.errors import InvalidInput, NotFound, SubscriptionExists
 from etcdmeta.influxql.results import Series, StatementResult
 from etcdmeta.influxql.show import show_metadata
 from etcdmeta.influxql.statements import DataAccess, DropShard, NewContinuousQuery, NewPassword, Show, Statement
@@ -39,8 +39,6 @@ from etcdmeta.version import __version__
 
 IDEMPOTENT_DROPS = (DropDatabase, DropPolicy, DropContinuousQuery)
 """In InfluxQL these succeed if the object does not exist."""
-_NEWER_PARTS_OF_DROP = (MarkShardDropped, DiscardShardFiles)
-"""The commands of ``DROP SHARD`` that an older agent may not know, the newest first."""
 _DATA_REMEDY = "send it to a database node, or to the HTTP port of an agent that runs with --data-url"
 _DELETION_REMEDY = (
     "POST it to a database node, as in `curl 'http://HOST/query?db=NAME&dry_run=true' --data-urlencode \"q=…\"` with "
@@ -80,7 +78,7 @@ class StatementExecutor:
         with before_commit():
             commands = self.commands(statement, timeout)
         try:
-            outcomes = self._commit(commands, timeout)
+            outcomes = self.commit(commands) if self.commit else self.store.execute_all(commands, timeout=timeout)
         except NotFound as error:
             if not isinstance(action, IDEMPOTENT_DROPS):
                 raise
@@ -92,12 +90,8 @@ class StatementExecutor:
                 check_same_password(self.store.verify_password, action.user, action.password, timeout)
             case CreateSubscription() if not changed:  # the only CREATE that InfluxDB does not let one repeat
                 raise SubscriptionExists(outcomes[0].summary, value=action.name, remedy="drop it first")
-            case CreatePolicy() | AlterPolicy() | DropPolicy():
+            case CreatePolicy() | AlterPolicy() | DropPolicy() | NewContinuousQuery() | CreateSubscription():
                 warnings = outcomes[0].notices
-            case NewContinuousQuery():
-                warnings = (ONLY_STORED_NOTICE,)  # An outcome from an older agent lacks this notice.
-            case CreateSubscription():
-                warnings = (NOT_FORWARDED_NOTICE,)
             case DropShard() if not commands:
                 return StatementResult(summary=f"shard {action.shard_id} does not exist")
             case DropShard() if not self.store.latest().group_of_shard(action.shard_id).is_deleted:
@@ -105,23 +99,7 @@ class StatementExecutor:
                     f"shard {action.shard_id} stays in its group, without owners, and takes no points: "
                     "`etcdmeta shard repair` gives it an empty copy",
                 )
-                if len(outcomes) < len(commands):
-                    warnings += (
-                        "an older agent cannot discard all its files, so its points could return with a new owner: "
-                        f"`etcdmeta cluster delete-files --shard {action.shard_id} --discard` through a newer one",
-                    )
         return StatementResult((), warnings, changed, "; ".join(outcome.summary for outcome in outcomes))
-
-    def _commit(self, commands: Sequence[Command], timeout: float | None) -> tuple[Outcome, ...]:
-        """An older agent gets only the commands that it knows."""
-        try:
-            return self.commit(commands) if self.commit else self.store.execute_all(commands, timeout=timeout)
-        except UnknownCommand:
-            for newest in _NEWER_PARTS_OF_DROP:
-                known = [command for command in commands if not isinstance(command, newest)]
-                if len(known) < len(commands):
-                    return self._commit(known, timeout)
-            raise
 
     def commands(self, statement: Statement, timeout: float | None = None) -> list[Command]:
         """The commands that a statement would execute now. Raises `InvalidInput` for a statement about data."""
@@ -172,7 +150,7 @@ def _drop_shard(action: DropShard, snapshot: Snapshot) -> list[Command]:
     """If the shard stays in its group, it gets a mark, by which each node finds its own files from before the drop.
 
     The files that the metadata knows of are discarded at once. Otherwise a repair that follows directly could be
-    quicker than their nodes, and nodes of older releases do not know the mark.
+    quicker than their nodes.
     """
     commands, shard_id, epoch = action.commands(snapshot), action.shard_id, snapshot.position.epoch
     if find_live_shard(snapshot, shard_id) is None or any(isinstance(each, DeleteShardGroup) for each in commands):

@@ -25,7 +25,7 @@ STEP = SECOND // 100
 class Machine:
     """A node, and its wall clock, which is ahead by ``error``."""
 
-    def __init__(self, cluster, error, *, is_older=False):
+    def __init__(self, cluster, error, *, reports_clock=True):
         self.error = error
         self._cluster = cluster
         self.id = cluster.store.add_node(f"db-{len(cluster.store.latest().tables.nodes)}:1").id
@@ -33,7 +33,7 @@ class Machine:
         self.versions = Versions(self.clock.version_time)
         self.heartbeat = Heartbeat(
             cluster.store, self.id, host="h:1", version="1", clock=self, monotonic=lambda: cluster.time / SECOND,
-            cluster_clock=None if is_older else self.clock,
+            cluster_clock=self.clock if reports_clock else None,
         )  # fmt: skip
         self._on_their_way = deque()
         self.stop_watching = cluster.store.internal.tap(self._send)
@@ -239,11 +239,11 @@ def test_a_single_node_follows_a_jump_ahead_and_its_correction_but_never_goes_be
         assert alone.error_in_use() == expected
 
 
-def test_older_agents_have_no_vote_and_are_not_waited_for(cluster):
-    cluster.start(DAY, DAY, is_older=True)
-    (newer,) = cluster.start(0)
-    assert newer.clock.wait_until_checked(0)
-    assert (newer.error_in_use(), cluster.named()) == (0, [])
+def test_nodes_without_a_clock_report_have_no_vote_and_are_not_waited_for(cluster):
+    cluster.start(DAY, DAY, reports_clock=False)
+    (node,) = cluster.start(0)
+    assert node.clock.wait_until_checked(0)
+    assert (node.error_in_use(), cluster.named()) == (0, [])
 
 
 def test_the_start_waits_for_the_answers(cluster):

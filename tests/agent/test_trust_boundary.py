@@ -196,15 +196,15 @@ def test_a_node_proves_its_identity_with_its_secret(agents: Agents, nodes: tuple
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["mutual TLS", "agent of a node", "agent without a node"])
-def test_a_delegating_agent_that_sends_no_secret_is_told_to_upgrade(
+def test_a_caller_without_a_secret_cannot_make_another_node_live(
     agent: SecureAgent, agents: Agents, nodes: tuple[Node, Node], kind: str
 ) -> None:
-    old, other = nodes
+    node, other = nodes
     if kind != "mutual TLS":
-        old.stub = agents.add().stub
+        node.stub = agents.add().stub
         agents.served[-1].info.node_id = other.id if kind == "agent of a node" else 0
-    error, _ = expect_error(lambda: old.put(keys.liveness(old.id), liveness(old.id), **NO_IDENTITY))
-    assert "upgrade delegating agents first" in error.message
+    error, _ = expect_error(lambda: node.put(keys.liveness(node.id), liveness(node.id), **NO_IDENTITY))
+    assert isinstance(error, PermissionDenied | NodeIdentityRefused)
 
 
 def test_leases_are_limited(nodes: tuple[Node, Node]) -> None:

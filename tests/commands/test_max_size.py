@@ -18,7 +18,6 @@ from etcdmeta.commands.shard import FailOwner
 from etcdmeta.errors import ClusterHeld, PointsRefused, RecordUnreadable
 from etcdmeta.model.damage import DELETED_FOR_SIZE
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, WEEK, Duration
-from etcdmeta.model.entities import Liveness
 from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.model.health import ShardStatusBuilder
 from etcdmeta.model.max_size import measure_usage
@@ -422,14 +421,12 @@ def test_a_node_that_reports_far_too_little_does_not_end_the_limit_in_silence(sm
 
 def test_nodes_that_keep_the_files_are_named():
     cluster = make_cluster(1, replicas=3)
-    for node_id, version, grace in ((1, "0.7.0", None), (2, "0.6.0", DAY), (3, "0.7.0", DAY)):
-        cluster.put(keys.liveness(node_id), Liveness(node_id=node_id, instance=1, since=1, version=version))
+    for node_id, grace in ((1, None), (2, DAY)):
         batch = {"shards": ((99,),), "delete_at": (None,), "problems": ("",)}
         cluster.run(ReportLeftovers(node_id=node_id, epoch=cluster.snapshot.position.epoch, grace=grace, **batch))
-    endless, older = warn(cluster)
+    (endless,) = warn(cluster)
     assert "no space on n1, because the grace period is endless" in endless
-    assert "on n2 only days later" in older
-    assert alter(cluster, max_size=2 * LIMIT) == (endless, older)
+    assert alter(cluster, max_size=2 * LIMIT) == (endless,)
     alter(cluster, max_size=0)
     assert warn(cluster) == []
 

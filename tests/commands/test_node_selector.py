@@ -15,11 +15,9 @@ from etcdmeta.commands.rollover import RollOverShardGroup
 from etcdmeta.commands.shard import AssignOwner, BeginCopy, FailOwner, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import DatabaseExists, InvalidInput, PolicyExists
 from etcdmeta.model.durations import DAY, HOUR, WEEK, Duration
-from etcdmeta.model.entities import Liveness
 from etcdmeta.model.labels import MAX_LABELS, to_node_selector
 from etcdmeta.model.plans import Move
 from etcdmeta.model.states import OwnerStatus
-from etcdmeta.records import keys
 from tests.commands.conftest import MONDAY, SimulatedCluster
 from tests.commands.test_shard_size import report
 from tests.store.every_command import create_plan
@@ -246,16 +244,6 @@ def test_only_the_first_selector_in_the_cluster_says_that_other_policies_use_all
     assert not is_first(create_policy(cluster.copy(), node_selector=SSD))
     cluster.run_all_steps(DropDatabase(name="d"))
     assert is_first(alter(cluster, node_selector=SSD))
-
-
-def test_nodes_of_an_earlier_release_are_named_once_a_selector_is_set():
-    cluster = make_cluster()
-    for node_id, version in ((1, "0.7.0"), (3, "0.6.0")):
-        cluster.put(keys.liveness(node_id), Liveness(node_id=node_id, instance=1, since=1, version=version))
-    assert warn_of_node_selectors(cluster.snapshot) == []
-    notice = alter(cluster, node_selector=SSD).notices[2]
-    assert notice.startswith("n3 runs an earlier release, which ignores node selectors")
-    assert warn_of_node_selectors(cluster.snapshot) == [notice]
 
 
 def test_the_warnings_of_many_policies_are_counted():

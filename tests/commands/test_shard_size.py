@@ -17,10 +17,8 @@ from etcdmeta.commands.shard_size_notices import warn_of_shard_sizes
 from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.errors import NodesRequired
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, SECOND, WEEK, Duration
-from etcdmeta.model.entities import Liveness
 from etcdmeta.model.retention import group_window, is_expired
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.records import keys
 from etcdmeta.replication.groups import find_retention_start
 from tests.commands.conftest import MONDAY, SimulatedCluster
 
@@ -437,13 +435,3 @@ def test_the_warnings_of_many_policies_are_counted():
         cluster.add_group(cluster.now, policy=name)
     *named, rest = warn_of_shard_sizes(cluster.snapshot, cluster.now)
     assert (len(named), rest) == (3, "the shard size of 2 other policies cannot be kept either")
-
-
-@pytest.mark.parametrize(("other", "is_warned"), [("0.5.0", True), ("0.7.0", False), ("0.10.0", False), ("", False)])
-def test_nodes_of_an_earlier_release_are_named(other, is_warned):
-    cluster = make_cluster(hourly=MIB)
-    for node_id, version in ((1, "0.6.0"), (2, other)):
-        cluster.put(keys.liveness(node_id), Liveness(node_id=node_id, instance=1, since=1, version=version))
-    _, notice = alter(cluster, shard_size=2 * SIZE)
-    assert notice.startswith("n1, n2 run an earlier release" if is_warned else "n1 runs an earlier release")
-    assert warn_of_shard_sizes(cluster.snapshot, cluster.now) == [notice] * is_warned

@@ -192,12 +192,6 @@ def test_a_new_rule_says_what_would_keep_it_from_working():
     assert "no shard moves for now: 2 of 4 nodes are down" in say(cluster, **RULE)
 
 
-def test_a_new_rule_warns_of_an_earlier_release():
-    cluster = make_cluster()
-    cluster.report_liveness(2, version="0.6.0")
-    assert "n2 runs an earlier release, which has no service tiering" in say(cluster, **RULE)
-
-
 def test_a_rule_without_a_node_selector_says_that_new_groups_use_the_cheap_nodes_too():
     assert "new groups of metrics.autogen use all nodes" in say(make_cluster(), node_selector={}, **RULE)
 

@@ -113,7 +113,7 @@ def test_what_cannot_be_verified_is_named(cluster):
 
     result = verify(cluster, [shard, deleted])
     assert result.problems == {
-        shard: "node 2 cannot compare rows: it is too old, is a ShardServer, or lacks `share`",
+        shard: "node 2 cannot compare rows: it is a ShardServer, or lacks `share`",
         deleted: "the shard was deleted",
     }
     assert (result.is_complete, result.verified, two.points) == (False, [], {shard: {1, 2}})

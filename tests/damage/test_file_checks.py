@@ -9,8 +9,7 @@ import pytest
 
 from etcdmeta import MetaStore, admin
 from etcdmeta.commands.damage import CountStart
-from etcdmeta.commands.file_check import RequestFileCheck
-from etcdmeta.errors import InvalidInput, UnknownCommand, WaitTimedOut
+from etcdmeta.errors import WaitTimedOut
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from etcdmeta.testing.stores import serve_agent
@@ -158,11 +157,11 @@ def assert_unchecked(answer, why):
 
 
 @pytest.mark.long
-def test_a_node_that_has_gone_back_to_an_older_release_is_not_awaited(site):
+def test_a_node_whose_last_start_has_not_offered_checks_is_not_awaited(site):
     start(site, 3)
     site.nodes[3].stop()
     site.store.execute(CountStart(node_id=3, starts=2))
-    assert_unchecked(admin.ok_to_stop(site.store, 1, 2), "too old")
+    assert_unchecked(admin.ok_to_stop(site.store, 1, 2), "has not opted in")
 
 
 @pytest.mark.long
@@ -178,24 +177,6 @@ def test_a_read_only_cluster_cannot_be_asked(site):
     start(site, 3)
     site.store.set_read_only(True)
     assert_unchecked(admin.ok_to_stop(site.store, 1, 2), "may be lost: the cluster is read-only")
-
-
-@pytest.mark.long
-def test_an_older_agent_hinders_neither_the_answer_nor_the_start_of_a_node(site, monkeypatch):
-    def refuse(commands, **options):
-        if isinstance(commands[0], RequestFileCheck):
-            raise UnknownCommand("unknown command")
-        if isinstance(commands[0], CountStart) and commands[0].checks_files:
-            raise InvalidInput("unknown field")
-        return execute_all(commands, **options)
-
-    start(site, 3)
-    execute_all = site.store.execute_all
-    monkeypatch.setattr(site.store, "execute_all", refuse)
-    monkeypatch.setattr(site.store, "execute", lambda command, **options: refuse([command], **options)[0])
-    assert_unchecked(admin.ok_to_stop(site.store, 1, 2), "the agent in --endpoints is too old")
-    start(site, 2)
-    assert site.nodes[2].record().current_file_check is None
 
 
 @pytest.mark.long

@@ -4,11 +4,7 @@ import json
 
 import pytest
 
-from etcdmeta.model.entities import Liveness
 from etcdmeta.page.documents import read_state
-from etcdmeta.records import keys
-from etcdmeta.records.codec import encode_record
-from etcdmeta.records.transaction import Put
 from tests.hold.restores import create_group, running, wait_kept
 from tests.hold.test_kept_files import lose_changes
 
@@ -75,13 +71,3 @@ def test_removing_a_node_names_the_files_that_it_keeps(site):
     assert warning in site.run("node", "replace", "2", "3", code=2).messages
     site.store.release_files(2, [1, created])
     assert "restore" not in site.run("node", "remove", "2", code=2).messages
-
-
-@pytest.mark.long
-def test_older_agents_are_named(site):
-    site.store.accept_restore()
-    for node_id, version in ((1, "0.1.0"), (2, "0.10.0")):
-        liveness = Liveness(node_id=node_id, instance=1, since=1, version=version)
-        site.world.commit(Put(keys.liveness(node_id), encode_record(liveness)))
-    warnings = site.run("health", "-o", "json", code=10).json["warnings"]
-    assert any(warning.endswith("upgrade or stop n1") for warning in warnings)

@@ -2,14 +2,12 @@
 
 import pytest
 
-from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, MarkShardDropped, ReportLeftovers
-from etcdmeta.errors import InvalidInput, Refused, UnknownCommand
-from etcdmeta.influxql.parser import parse_query
+from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
+from etcdmeta.errors import InvalidInput, Refused
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.leftover_files_rules import OTHER_PROBLEM, Fate, make_batches
 from etcdmeta.records.codec import encode_record
-from etcdmeta.store.query import StatementExecutor
-from tests.leftovers.steps import add_shard, leftovers_rig, report
+from tests.leftovers.steps import leftovers_rig, report
 from tests.store.worlds import NOW, agent_world, local_world
 
 MINUTE = 60 * 10**9
@@ -85,20 +83,3 @@ def test_a_full_list_passes_through_an_agent(tmp_path):
         record = site.store.snapshot().leftovers(1)
         last = LeftoverBatch(shards=(2**63,), delete_at=NOW + 1, problem="123")
         assert (record.batches, record.due) == ((LeftoverBatch(shards=dropped), last), dropped)
-
-
-@pytest.mark.parametrize("unknown", [(MarkShardDropped,), (MarkShardDropped, DiscardShardFiles)])
-def test_drop_shard_through_an_older_agent_says_how_to_discard_the_files(site, unknown):
-    def commit(commands):
-        if any(isinstance(command, unknown) for command in commands):
-            raise UnknownCommand("unknown command")
-        return site.store.execute_all(commands)
-
-    shard_id = add_shard(site)
-    report(site, 1)
-    (statement,) = parse_query(f"DROP SHARD {shard_id}", "")
-    result = StatementExecutor(site.store, commit=commit).execute(statement)
-    assert site.store.snapshot().shard(shard_id).owners == ()
-    assert f"`etcdmeta cluster delete-files --shard {shard_id} --discard`" in result.warnings[-1]
-    assert bool(site.store.snapshot().leftovers(1).discarded) == (DiscardShardFiles not in unknown)
-    assert not StatementExecutor(site.store, commit=commit).execute(statement).changed

@@ -6,10 +6,6 @@ import shlex
 import pytest
 
 from etcdmeta.commands.damage import CountWithoutPush
-from etcdmeta.model.entities import Liveness
-from etcdmeta.records import keys
-from etcdmeta.records.codec import encode_record
-from etcdmeta.records.transaction import Put
 from etcdmeta.store import MetaStore
 from tests.leftovers.steps import report, start, wait_listed
 from tests.report.reported_sizes import report_sizes
@@ -29,8 +25,7 @@ def _impatient(monkeypatch):
 def test_the_printed_command_frees_the_space_after_a_drop(site, monkeypatch):
     monkeypatch.setattr("etcdmeta.admin.leftovers.PATIENCE_SECONDS", 60.0)
     site.set_live(2, 3)
-    site.set_down(2)
-    site.world.commit(Put(keys.liveness(3), encode_record(Liveness(node_id=3, instance=1, since=1, version="0.2.0"))))
+    site.set_down(2, 3)
     said = site.run("db", "drop", "d", "--yes").err
     assert "the files of 3 shards stay on n1 until the database deletes them; if it uses Copying" in said
     command = shlex.split(re.search("`etcdmeta (.*)`", said)[1])
@@ -44,8 +39,7 @@ def test_the_printed_command_frees_the_space_after_a_drop(site, monkeypatch):
     monkeypatch.setattr(MetaStore, "wait_for", start_the_node_when_awaited)
     result = site.run(*command, stdin="y\n", terminal=True)
     assert "this deletes the files of 3 shards on n1 now (3 shards dropped)" in result.messages
-    assert "warning: down: n2" in result.messages
-    assert "warning: an older release runs on n3" in result.messages
+    assert "warning: down: n2, n3" in result.messages
     assert "asked node 1 to delete its leftover files of 3 shards" in result.out
     site.nodes[1].wait_for()
     wait_listed(site)

@@ -12,7 +12,7 @@ from etcdmeta.model.catch_up import NoCatchUp, find_backlog, why_no_catch_up
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import Liveness, NodeProblem, ProbeReport
 from etcdmeta.model.moves import allowed_sources, assess_move
-from etcdmeta.model.node_problems import choose_ids, select_reported
+from etcdmeta.model.node_problems import select_reported
 from etcdmeta.model.plans import Move, PlanState
 from etcdmeta.model.probes import choose_named, choose_sample, find_probed_nodes, find_probers, is_widespread
 from etcdmeta.model.retargeting import find_lost_nodes
@@ -35,9 +35,9 @@ from tests.report.test_damage import change_node, explain, gated, view_of
 from tests.report.test_shard_advice import BY_HAND, behind, plan, planned, suggest
 
 
-def make_record(node_id, *missed, reached=(), is_older=False, **fields):
+def make_record(node_id, *missed, reached=(), uses_port=True, **fields):
     report = NodeProblem(kind="unreachable", detail="why", since=NOW - 5 * MINUTE, node_ids=missed, **fields)
-    probes = None if is_older else ProbeReport(reached_node_ids=reached)
+    probes = ProbeReport(reached_node_ids=reached) if uses_port else None
     return Liveness(node_id=node_id, instance=1, since=1, problems=(report,) if missed else (), probes=probes)
 
 
@@ -115,16 +115,6 @@ def test_who_is_unreachable(nodes, fault, unreachable):
     assert find_unreachable_nodes(find_faults(make_cluster(nodes), fault)) == list(unreachable)
 
 
-@pytest.mark.parametrize(("nodes", "fault", "unreachable"), [FAULTS[name] for name in list(FAULTS)[:11]])
-def test_reports_of_an_older_release_give_the_same_verdict(nodes, fault, unreachable):
-    cluster, node_ids = make_cluster(nodes), range(1, nodes + 1)
-    for one in node_ids:
-        report(
-            cluster, one, *choose_ids(other for other in node_ids if other != one and fault(one, other)), is_older=True
-        )
-    assert find_unreachable_nodes(cluster.snapshot()) == unreachable
-
-
 def test_the_verdict_ends_with_a_report_or_its_reporter():
     builder = SnapshotBuilder()
     snapshot = find_faults(make_cluster(3), blocked(2))
@@ -135,7 +125,7 @@ def test_the_verdict_ends_with_a_report_or_its_reporter():
 
 @pytest.mark.parametrize("nodes", [2, 3, 4, 5, 6, 24, 100])
 def test_each_node_has_a_few_probers_among_those_that_use_the_port(nodes):
-    snapshot = report(make_cluster(nodes + 1), 2, is_older=True).snapshot()
+    snapshot = report(make_cluster(nodes + 1), 2, uses_port=False).snapshot()
     assert not find_probed_nodes(snapshot, 2) | find_probers(snapshot, 2)
     for node_id in snapshot.tables.probing_node_ids:
         probers = find_probers(snapshot, node_id)

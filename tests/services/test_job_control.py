@@ -60,7 +60,6 @@ def test_a_job_is_paused_and_resumed_while_all_nodes_are_down(rig, monkeypatch):
 
     answer = rig.do("job pause means --reason 'too much memory'")
     assert "paused the job means: too much memory" in answer
-    assert "down: n1; a node that starts with a release before 0.6.0 will not obey" in answer
     assert "nothing changed" in rig.do("job pause means")
     item = rig.find_job()
     assert (item.state, item.reason, item.unended_runs) == ("paused", "too much memory", 0)

@@ -92,7 +92,7 @@ def test_a_large_file_is_continued_by_its_changes(large, store, path):
     assert not changes_file_of(path).exists()
     assert list_records(load_snapshot(path, "prod").snapshot) == expected
     line, _, body = path.read_bytes().partition(b"\n")
-    assert json.loads(line)["sha256"] == hashlib.sha256(body).hexdigest(), "older releases check this"
+    assert json.loads(line)["sha256"] == hashlib.sha256(body).hexdigest(), "0.7.0 checks this"
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_CHANGED_RECORDS", 1), ("MAX_CHANGES_RATIO", 0)])
@@ -120,7 +120,7 @@ def test_the_regular_save_appends_only_what_is_new(large, store, path, monkeypat
         assert after.startswith(before)
         assert len(after) - len(before) < 1100
     header = json.loads(changes.read_bytes().partition(b"\n")[0])
-    assert header["sha256"] == hashlib.sha256(bodies[-1]).hexdigest(), "older releases check this"
+    assert header["sha256"] == hashlib.sha256(bodies[-1]).hexdigest(), "0.7.0 checks this"
 
 
 def test_a_crash_while_changes_are_appended_keeps_the_earlier_ones(large, store, path):

@@ -41,8 +41,8 @@ def deadline():
     return time.monotonic() + TIMEOUT
 
 
-def read_as_release_0_2(store):
-    """The holder and etcd's lease. That release renews the lease if the holder is its caller, and writes nothing."""
+def read_stored(store):
+    """The holder as it is stored, and etcd's lease."""
     (kv,) = store.strategy.read(store.keyspace.absolute(keys.named_lease("cq")), deadline=deadline()).kvs
     return records_pb2.Leader.FromString(kv.value).who, kv.lease
 
@@ -110,29 +110,18 @@ def test_a_renewal_and_a_takeover_never_both_succeed(
     assert sum(isinstance(result, NamedLease) for result in results) == 1
 
 
-def test_the_lease_of_an_older_release_is_left_to_etcd_until_this_release_renews_it(etcd_store, stopwatch):
+def test_a_lease_without_the_mark_is_left_to_etcd_until_it_is_renewed(etcd_store, stopwatch):
     _, token = put_with_lease(etcd_store, keys.named_lease("cq"), records_pb2.Leader(who="a"))
     for _ in range(2):
         assert try_lease(etcd_store, "b") is None
         stopwatch.seconds += 2 * TTL
-    assert read_as_release_0_2(etcd_store)[0] == "a"
+    assert read_stored(etcd_store)[0] == "a"
 
     assert etcd_store.acquire_lease("cq", "a").token == token
-    # No caller of the older release can have this name, so none renews the lease without ending the claims.
-    assert not read_as_release_0_2(etcd_store)[0].isprintable()
+    assert read_stored(etcd_store)[0] == "a\N{ZERO WIDTH SPACE}", "0.7.0 looks for this mark"
     assert try_lease(etcd_store, "b") is None
     stopwatch.seconds += 2 * TTL
     assert try_lease(etcd_store, "b")
-
-
-def test_an_older_agent_can_renew_a_lease_that_was_taken_while_it_runs(etcd_store):
-    node = etcd_store.add_node("db-1:8088")
-    put_with_lease(etcd_store, keys.liveness(node.id), records_pb2.Liveness(instance=1, version="0.2.0"))
-    etcd_store.wait_for(lambda snapshot: snapshot.liveness(node.id))
-
-    etcd_store.acquire_lease("cq", "a", ttl=TTL)
-
-    assert read_as_release_0_2(etcd_store)[0] == "a"
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ READ_PATHS = ("/read", "/aggregate", "/measurements", "/tags", "/tag-values", "/
 INCOMPLETE_HEADER = "X-May-Be-Incomplete"
 """In the answer to a read that has found its shards in the cache."""
 SELECTS_HEADER = "X-Selects"
-"""Shows a client that the node knows selections. One of an earlier release ignores them."""
+"""Shows a client that the node knows selections. A node without them may ignore their parameters."""
 
 _LIKE_DB = re.compile(r"\W*db(\W.*)?", re.IGNORECASE | re.DOTALL)
 """Some servers take ``DB`` or ``db[]`` for ``db``."""

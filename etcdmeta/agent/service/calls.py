@@ -145,22 +145,13 @@ class UnaryMethods:
 
     # --- nodes
 
-    async def join(self, call: Call, request: pb.JoinRequest, *, needs_weight: bool = False) -> pb.JoinResponse:
+    async def join(self, call: Call, request: pb.JoinRequest) -> pb.JoinResponse:
         """Adds a node to the cluster, or recognizes one that was a member before. See `join_node`."""
         response = await call.run_in_thread(
-            join_node,
-            self._store,
-            request,
-            via=call.actor_suffix,
-            needs_weight=needs_weight,
-            timeout=call.remaining_seconds(),
+            join_node, self._store, request, via=call.actor_suffix, timeout=call.remaining_seconds()
         )
         response.agents[:] = dict.fromkeys(filter(None, (self._info.address, *response.agents)))
         return response
-
-    async def join_with_weight(self, call: Call, request: pb.JoinRequest) -> pb.JoinResponse:
-        """Like `join`, but it is not forwarded to an agent that would ignore the weight."""
-        return await self.join(call, request, needs_weight=True)
 
     async def leave(self, call: Call, request: pb.LeaveRequest) -> pb.LeaveResponse:
         """Removes a node that owns no shards. See `leave_node`."""

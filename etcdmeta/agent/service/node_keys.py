@@ -39,8 +39,6 @@ MAX_LEASES = 10
 """Leases of one node at a time. It needs one, and gets others if answers are lost."""
 MAX_VALUE_BYTES = 4096
 """Size of an ephemeral record. Every cache of the cluster receives it. 500 bytes are usual."""
-_UPGRADE_ORDER = "(if the caller is an older agent: upgrade delegating agents first)"
-"""Part of messages, because those agents do not log the remedy of an error."""
 
 
 def is_own_process(call: Call, certificates: ServerCertificates | None) -> bool:
@@ -78,7 +76,7 @@ class NodeKeys:
         if node.secret or is_own_process(call, self._certificates):
             return
         raise PermissionDenied(
-            f"{call.client} is not allowed to act for the node of this agent {_UPGRADE_ORDER}",
+            f"{call.client} is not allowed to act for the node of this agent",
             value=call.client,
             rule="a process beside an agent reports the progress of copies with the agent's certificate",
             remedy="connect to the agent of your own node, with the files of its --tls-cert and --tls-key",
@@ -89,7 +87,7 @@ class NodeKeys:
         node_id = node.node_id if node.secret else self._info.node_id
         if not node_id:
             raise NodeIdentityRefused(
-                f"the caller and this agent have no node {_UPGRADE_ORDER}",
+                "the caller and this agent have no node",
                 rule="leases and ephemeral keys belong to a node that has joined",
                 remedy="connect to the agent of your own node",
             )
@@ -173,24 +171,11 @@ class NodeKeys:
         if len(request.writes) != 1 or request.writes[0].type != pb.Event.PUT:
             raise InvalidInput("an Advise request without a record", rule="an Advise request puts one ephemeral record")
         record = request.writes[0].kv
-        if not request.node.secret:
-            self._check_not_other_liveness(record, node_id)
         compares = (*map(self._parse_compare, request.compares), *self._check_record(record, node_id, deadline))
         txn = Transaction(compares, (Put(record.key, record.value, record.lease),), (Read(record.key),))
         result = strategy.transact(txn, deadline=deadline)
         reads = [pb.AdviseResponse.Found(kvs=map(record_to_wire, kvs)) for kvs in result.reads]
         return pb.AdviseResponse(succeeded=result.succeeded, header=header_to_wire(result.header), reads=reads)
-
-    def _check_not_other_liveness(self, record: pb.Record, node_id: int) -> None:
-        """Raises `PermissionDenied` for a delegating agent of a version that does not send its node's secret."""
-        kind, ids = keys.parse_key(self._store.keyspace.relative(record.key))
-        if kind is RecordKind.LIVENESS and ids != (node_id,):
-            raise PermissionDenied(
-                f"the caller does not prove that it is node {ids[0]} {_UPGRADE_ORDER}",
-                value=record.key,
-                rule="a node proves its identity with its secret, which agents of the first release do not send",
-                remedy="upgrade the agent of that node",
-            )
 
     def _check_record(self, record: pb.Record, node_id: int, deadline: float) -> Sequence[Compare]:
         """Checks that a node may write a record now. Returns what must still be true when it is written.

@@ -73,7 +73,7 @@ class AgentServer:
             "VerifyPassword": unary.verify_password,
             "PruneLedger": unary.prune_ledger,
             "Join": unary.join,
-            "JoinWithWeight": unary.join_with_weight,
+            "JoinWithWeight": unary.join,  # 0.7.0 calls it
             "Leave": unary.leave,
             "Lease": node_keys.lease,
             "Advise": node_keys.advise,

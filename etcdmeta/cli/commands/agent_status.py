@@ -203,16 +203,9 @@ def make_agent_item(address: str, answer: pb.StatusResponse | EtcdMetaError, nod
         source=_SOURCES.get(freshness.source, "unknown"),
         source_address=freshness.source_address,
         history=history,
-        services=[_make_service_item(service) for service in answer.services],
+        services=[ServiceItem.model_validate(service, from_attributes=True) for service in answer.services],
         jobs=[JobItem.model_validate(job, from_attributes=True) for job in answer.jobs],
     )
-
-
-def _make_service_item(service: pb.ServiceStatus) -> ServiceItem:
-    item = ServiceItem.model_validate(service, from_attributes=True)
-    if service.HasField("waits_for_etcd"):
-        return item
-    return item.model_copy(update={"waits_for_etcd": None, "failures_in_a_row": None})  # an older agent
 
 
 # --- The table of services: for each, its leader and the result of the last run.

@@ -46,10 +46,10 @@ OnlyShards = Annotated[
     "files",
     epilog="LEFTOVER: why the node no longer needs the files; the shard has moved, its group is deleted, or it was "
     "dropped. DELETION: when the grace period ends. That of a deleted group begins after pruning, when retention has "
-    "removed its record. Nodes without Copying, or of an older release, list no leftover files.\n\n"
+    "removed its record. Nodes without Copying list no leftover files.\n\n"
     "After a restore, KEPT: shards of which the node has files, although it does not serve them. UNLISTED: those "
     "that the restored metadata does not have. UNMERGED: those whose owners may lack points of these files. ?: the "
-    "node has not reported, because its database does not run or uses an older version.",
+    "node has not reported, because its database does not run.",
 )
 def files(session: CliSession) -> None:
     """List leftover files, and those kept after a restore."""

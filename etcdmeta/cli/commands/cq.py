@@ -54,12 +54,7 @@ def create(
     `etcdmeta help jobs`.
     """
     command = CreateContinuousQuery(database=database, name=name, query=query)
-    execute(
-        session,
-        command,
-        show=lambda snap: make_query_listing(snap, [snap.database(database).query(name)]),
-        notice=ONLY_STORED_NOTICE,
-    )
+    execute(session, command, show=lambda snap: make_query_listing(snap, [snap.database(database).query(name)]))
 
 
 @subcommand(app, "drop", YES, DRY_RUN)

@@ -73,7 +73,6 @@ def create(
         session,
         command,
         show=lambda snap: make_subscription_listing(snap, [snap.policy(database, rp).subscription(name)]),
-        notice=NOT_FORWARDED_NOTICE,
     )
 
 

@@ -33,7 +33,6 @@ def execute(
     show: ListingFactory | Listing[Any],
     question: str = "",
     only_changes: bool = False,
-    notice: str = "",
 ) -> None:
     """Execute commands in order, each with all its steps, and print the result.
 
@@ -42,7 +41,6 @@ def execute(
 
     If there is a ``question``, it is asked first; see `confirm`. If a command is refused, the error comes before the
     question. ``only_changes``: do not tell people of commands whose work an earlier one has done.
-    ``notice``: one that the commands always have. It is also printed if an older agent has executed them without it.
 
     Raises what the commands raise, or `PartlyDone` if an earlier one had already changed something.
     """
@@ -69,8 +67,6 @@ def execute(
             raise
         _print_outcomes(session, outcomes, show)
         raise PartlyDone(f"{pluralize(changed, 'operation')} had already been done", error) from error
-    if notice and not any(notice in outcome.notices for outcome in outcomes):
-        session.note(notice, level="warning")
     if only_changes and session.output.is_table:
         outcomes = [outcome for outcome in outcomes if outcome.changed]
     _print_outcomes(session, outcomes, show)

@@ -228,8 +228,8 @@ def test_services_are_listed_with_leader_and_last_run(cli: Cli, serve: Serve) ->
         "problemAt": "2026-11-23T00:30:00Z",
         "failing": False,
         "notes": [{"text": "retention is held back by its cap", "things": 213}],
-        "waitsForEtcd": None,
-        "failuresInARow": None,
+        "waitsForEtcd": False,
+        "failuresInARow": 0,
     }
     assert result.items[1]["services"][-1]["leader"] is None
     assert "retention=leads,plans=leads" in cli("agent", "status", leading, "-o", "csv").out
@@ -246,7 +246,6 @@ def test_the_last_change_has_its_own_time(cli: Cli, serve: Serve) -> None:
 
 
 def failed(name: str, problem: str, **fields: object) -> pb.ServiceStatus:
-    """Without ``waits_for_etcd``, it is the answer of an older agent."""
     return pb.ServiceStatus(name=name, failing=True, problem=problem, problem_at=1795392002 * 10**9, **fields)
 
 
@@ -260,11 +259,11 @@ def cut_off(*services: pb.ServiceStatus, node_id: int) -> pb.StatusResponse:
 def test_waiting_for_etcd_is_said_once(cli: Cli, serve: Serve) -> None:
     """The leader that these agents saw last may be gone, and one that they cannot see may exist."""
     gone = f"agent {UNREACHABLE}"
-    new = cut_off(
+    first = cut_off(
         failed("plans", "no leader", waits_for_etcd=True, leader=gone), not_leading("ledger", gone), node_id=1
     )
-    old = cut_off(failed("plans", "no leader", leader=gone), failed("ledger", "timeout"), node_id=2)
-    result = cli("agent", "status", serve(new), serve(old))
+    second = cut_off(not_leading("plans", gone), failed("ledger", "timeout", waits_for_etcd=True), node_id=2)
+    result = cli("agent", "status", serve(first), serve(second))
     assert result.err == "warning: the services plans, ledger wait for etcd on n1, n2\n"
     assert [line.split()[:3] for line in result.lines[-2:]] == [["plans", "unknown", "-"], ["ledger", "unknown", "-"]]
 
@@ -285,7 +284,6 @@ AT = "at 2026-11-23T00:00:02Z"
             [f"the services a, b failed on n3 {AT}: why"],
             id="the leader fails",
         ),
-        pytest.param({"leads": True}, [f"the services a, b failed on n3 {AT}: why"], id="an older leader fails"),
         pytest.param(
             {"leads": True, "waits_for_etcd": True},
             [f"the services a, b wait for etcd on n3; the last try failed {AT}: why"],
@@ -296,11 +294,6 @@ AT = "at 2026-11-23T00:00:02Z"
             ["no agent runs the services a, b", f"the services a, b failed on n3 {AT}: why"],
             id="the election is refused",
         ),
-        pytest.param(
-            {"pass_began": 1795393000 * 10**9},
-            ["no agent runs the services a, b", "the services a, b failed on n3: see the agent's log"],
-            id="a defect has ended them on an older agent",
-        ),
     ],
 )
 def test_services_with_the_same_trouble_share_a_warning(
@@ -309,7 +302,7 @@ def test_services_with_the_same_trouble_share_a_warning(
     address = serve(with_services(failed("a", "why", **fields), failed("b", "why", **fields)))
     result = cli("agent", "status", address, "-o", "json")
     assert result.json["warnings"] == warnings
-    assert result.items[0]["services"][0]["waitsForEtcd"] == fields.get("waits_for_etcd")
+    assert result.items[0]["services"][0]["waitsForEtcd"] == fields["waits_for_etcd"]
 
 
 def test_services_are_listed_for_each_cluster(cli: Cli, serve: Serve) -> None:

@@ -7,7 +7,6 @@ import subprocess
 import sys
 import time
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,7 +16,6 @@ from etcdmeta.cli.runtime.exit_codes import PartlyDone
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.cluster import InitCluster
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
-from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import DatabaseNotFound
 from etcdmeta.model.times import parse_time
@@ -259,13 +257,7 @@ def test_precreate(metrics: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_older_agent", [False, True])
-def test_continuous_queries_are_said_to_be_only_stored(
-    metrics: Cli, monkeypatch: pytest.MonkeyPatch, is_older_agent: bool
-) -> None:
-    if is_older_agent:
-        prepare = CreateContinuousQuery.prepare
-        monkeypatch.setattr(CreateContinuousQuery, "prepare", lambda *given: replace(prepare(*given), notices=()))
+def test_continuous_queries_are_said_to_be_only_stored(metrics: Cli) -> None:
     statement = "CREATE CONTINUOUS QUERY r ON metrics BEGIN SELECT v INTO t FROM m END"
     for command in (("cq", "create", "metrics", "q", "SELECT 1"), ("query", statement)):
         created = metrics(*command)
