@@ -11,14 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from etcdmeta import AsyncMetaStore, Change, MetaStore, errors
-from etcdmeta.api.offered import find_members
 from etcdmeta.embedded import Cluster
 from tests.store.worlds import TIMEOUT, running_threads, wait_until
 
 
 def test_every_method_has_an_asynchronous_form() -> None:
     methods = {name for name, _ in inspect.getmembers(MetaStore, inspect.isroutine) if not name.startswith("_")}
-    methods &= find_members(MetaStore).keys()  # not the deprecated ones
     assert methods - set(dir(AsyncMetaStore)) == {"batch", "follow_history"}
 
 
