@@ -25,8 +25,8 @@ find_offered_once = cache(find_offered)
 """Each command would search the same package again."""
 
 INTERNAL_TYPES = {
-    "AgentInfo", "AgentServer", "MutualTls", "PolicyKey", "RawHeader", "RawKeyValue", "ShardIndex", "ShardStatuses",
-    "SizeSums",
+    "AgentInfo", "AgentServer", "MutualTls", "OwnerCounts", "PolicyKey", "RawHeader", "RawKeyValue", "ShardIndex",
+    "ShardStatuses", "SizeSums",
 }  # fmt: skip
 """A public signature names them, but programs do not need them."""
 
