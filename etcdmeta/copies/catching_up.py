@@ -82,10 +82,7 @@ class CatchingUp(NodeJob):
         return Urgency.USUAL if may_concern_copy or must_announce else Urgency.NONE
 
     async def step(self) -> Sleep:
-        """Begins the next copy, if one is due.
-
-        If an older agent does not know the command, the step fails. So all shards pause, and not only this one.
-        """
+        """Begins the next copy, if one is due."""
         await self._announce_gate()
         command = await self._context.threads.run(self.find_next)
         if command is None:

@@ -56,8 +56,7 @@ class Commits:
         """Commits the commands in one transaction, and repeats that for as long as it can still succeed.
 
         - If they are refused, the metadata has changed in the meantime. Then there is nothing left to do.
-        - An older agent does not know each command and field. Then this raises `InvalidInput`, and the job decides
-          what it does instead.
+        - If one is invalid, for example too large, a repetition cannot help. Then this raises `InvalidInput`.
 
         ``after_pause`` is awaited before each repetition.
         """

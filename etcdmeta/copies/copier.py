@@ -31,7 +31,7 @@ from etcdmeta.copies.headway import Headway, Headways
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.retries import Retries, Retry
 from etcdmeta.copies.transfer_calls import copy_shard
-from etcdmeta.errors import CopyCancelled, EtcdMetaError, InvalidInput, StoreClosed
+from etcdmeta.errors import CopyCancelled, EtcdMetaError, StoreClosed
 from etcdmeta.model.capabilities import Impairment
 from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.names import format_size
@@ -334,7 +334,7 @@ class Copier(NodeJob):
             await self._forget_failures(copy)
 
     async def _forget_failures(self, copy: RequestedCopy) -> None:
-        """Resets the owner's count of failures. If that is refused, for example by an older agent, the copy goes on."""
+        """Resets the owner's count of failures. If that fails, the copy goes on."""
         context = self._context
         current = self._find_current(context.store.latest(), copy)
         if current is not None and current.owner(context.node_id).retries:
@@ -350,10 +350,7 @@ class Copier(NodeJob):
     async def _commit_damage(self, copy: RequestedCopy, damage: str) -> None:
         """Only an attempt that begins after the damaged parts were removed can make the copy complete."""
         context = self._context
-        try:
-            await context.commits.commit(ReportDamage(shard_id=copy.shard.id, node_id=context.node_id, reason=damage))
-        except InvalidInput as error:  # from an older agent; the attempt must end all the same
-            log.warning("cannot record the damage of shard %d: %s", copy.shard.id, error.message)
+        await context.commits.commit(ReportDamage(shard_id=copy.shard.id, node_id=context.node_id, reason=damage))
         await self._fail_attempt(copy, "damaged")
 
     async def _commit_failure(self, copy: RequestedCopy, failure: BaseException) -> None:
@@ -367,15 +364,15 @@ class Copier(NodeJob):
 
         An earlier task of this copy may have finished it, although the cache does not show that yet.
         """
-        context = self._context
-        plain = FailOwner(shard_id=copy.shard.id, node_id=context.node_id, reason=reason, attempt=copy.attempt)
-        with_source = plain.model_copy(update={"by_source": by_source})
-        with_all_fields = with_source.model_copy(update={"unless_finished": True})
-        for fail in (with_all_fields, with_source):
-            with suppress(InvalidInput):  # An older agent lacks the newer fields. The attempt must end all the same.
-                await context.commits.commit(fail, *then)
-                return
-        await context.commits.commit(plain, *then)
+        fail = FailOwner(
+            shard_id=copy.shard.id,
+            node_id=self._context.node_id,
+            reason=reason,
+            attempt=copy.attempt,
+            by_source=by_source,
+            unless_finished=True,
+        )
+        await self._context.commits.commit(fail, *then)
 
 
 def _has_more_room(disk: DiskUsage | None, retry: Retry) -> bool:

@@ -48,8 +48,8 @@ class Findings(NamedTuple):
 class FileInventory:
     """Decides which files a node keeps, and stores that as its `FileReport`.
 
-    If the report cannot be stored, for example through an older agent, this process remembers it. The next one then
-    starts again, and so keeps at least the same files.
+    If the report cannot be stored, this process remembers it. The next one then starts again, and so keeps at least
+    the same files.
     """
 
     def __init__(self, context: JobContext) -> None:
@@ -123,7 +123,7 @@ class FileInventory:
         )
 
     def _ledger_shows_restore(self, snapshot: Snapshot) -> bool:
-        """Older releases can accept a restore without any other trace. The ledger is read once in an epoch."""
+        """Release 0.1.0 may have accepted a restore without any other trace. The ledger is read once in an epoch."""
         cluster = snapshot.cluster
         if cluster is None or cluster.mod_revision == cluster.create_revision:
             return False

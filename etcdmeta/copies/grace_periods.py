@@ -75,7 +75,7 @@ class UnownedShards:
         ``current`` must come from a linearizable read.
 
         A node becomes an owner only by a commit that raises the shard's ``last_attempt``, and never of a shard that is
-        gone. So that commit ends a saved period before the node takes any data, whichever release runs there.
+        gone. So that commit ends a saved period before the node takes any data.
         """
         now, then = self._describe_look(current), saved.last_look
         if (now.cluster_id, now.node_id) != (then.cluster_id, then.node_id):

@@ -11,7 +11,7 @@ from etcdmeta.commands.leftovers import ReportHandOver
 from etcdmeta.copies.cancellation import cancel_once
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.sharing import ShareOutcome, ShareResult, Sharing
-from etcdmeta.errors import EtcdMetaError, InvalidInput
+from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.entities import DataLoss, Shard
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
@@ -118,8 +118,6 @@ class HandOver:
         if not (report.sent or report.sent_tombstones):
             return
         outcome = context.commits.try_once(report)
-        if report.sent and report.sent_tombstones and isinstance(outcome, InvalidInput):  # an older agent
-            outcome = context.commits.try_once(report.model_copy(update={"sent_tombstones": ()}))
         if isinstance(outcome, EtcdMetaError):
             gifts = format_rows_and_tombstones(sum(result.sent.values()), sum(result.sent_tombstones.values()))
             log.warning("handed over %s of shard %d, but cannot record that: %s", gifts, shard_id, outcome.message)

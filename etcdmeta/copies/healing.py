@@ -12,7 +12,7 @@ from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.context import DamageGate, JobContext
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.shard_tasks import ShardTasks
-from etcdmeta.errors import EtcdMetaError, StoreClosed, UnknownCommand
+from etcdmeta.errors import EtcdMetaError, StoreClosed
 from etcdmeta.model.damage import may_salvage, must_step_back
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.files_after_restore_rules import find_owner
@@ -73,7 +73,6 @@ class Healing(NodeJob):
         self._unhealed: set[int] = set()
         """Shards whose record may still say that this node's copy is damaged, whether or not the gate does."""
         self._salvaging: set[int] = set()
-        self._is_agent_old = False
         self._leftovers: set[int] = set()
         """Damaged shards that the node does not own, and of which it has files. They wait for their deletion."""
 
@@ -83,7 +82,7 @@ class Healing(NodeJob):
     async def step(self) -> Sleep:
         """Starts the salvages that are possible, and reports new damage.
 
-        The report comes last: with an older agent it fails each time, and the salvage must begin all the same.
+        The report comes last, so that its failure does not hold up the salvage of other shards.
         """
         check = self._context.times.check
         await self._search_changed_groups()
@@ -114,12 +113,7 @@ class Healing(NodeJob):
             if shard_id not in self._salvaging and self._must_report(snapshot, shard_id)
         ]
         for start in range(0, len(reports), _REPORTS_PER_COMMIT):
-            try:
-                context.commits.execute(*reports[start : start + _REPORTS_PER_COMMIT])
-            except UnknownCommand:  # an older agent commits for this node, so the screens cannot say "damaged"
-                self._is_agent_old = True
-                mark_own_copies(context, snapshot, [report.shard_id for report in reports], "damaged")
-                raise
+            context.commits.execute(*reports[start : start + _REPORTS_PER_COMMIT])
 
     def _must_report(self, snapshot: Snapshot, shard_id: int) -> bool:
         found = _find_own_copy(snapshot, self._context.node_id, shard_id)
@@ -195,8 +189,8 @@ class Healing(NodeJob):
         if found is None:
             return False
         shard, owner = found
-        is_recorded = bool(owner.damage) or self._is_agent_old  # otherwise the history would never show the damage
-        return is_recorded and may_salvage(snapshot, shard, owner)
+        # The damage must be recorded first, or the history would never show it.
+        return bool(owner.damage) and may_salvage(snapshot, shard, owner)
 
     async def _start_tasks(self, work: _Work) -> None:
         """Replaces the shards that wait for a task.
@@ -232,10 +226,7 @@ class Healing(NodeJob):
             await self._context.threads.run(context.commits.try_once, report)
 
     async def _heal(self, shard_id: int) -> None:
-        """Has the damaged parts of a shard removed.
-
-        If an older agent does not know `EndDamage`, the damage stays recorded, and the shard heals again later.
-        """
+        """Has the damaged parts of a shard removed."""
         context = self._context
         with context.reservations.hold(shard_id) as is_reserved:
             if not is_reserved or not context.find_damage(shard_id):

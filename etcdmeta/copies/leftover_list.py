@@ -9,7 +9,7 @@ from typing import NamedTuple
 from etcdmeta import clock
 from etcdmeta.commands.leftovers import DiscardShardFiles, ReportLeftovers
 from etcdmeta.copies.context import JobContext
-from etcdmeta.errors import EtcdMetaError, InvalidInput
+from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
@@ -83,10 +83,7 @@ class LeftoverList:
             self.store_again_at = due_at
             return
         command = ReportLeftovers.of(record.model_copy(update={"batches": batches, "grace": self._grace}))
-        outcome = context.commits.try_once(command)
-        if command.gave_intact_rows and isinstance(outcome, InvalidInput):  # An older agent does not know that field.
-            outcome = context.commits.try_once(command.model_copy(update={"gave_intact_rows": ()}))
-        if not isinstance(outcome, EtcdMetaError):
+        if not isinstance(context.commits.try_once(command), EtcdMetaError):
             self._schedule.note_report(clock.monotonic())
 
     def _find_turn(

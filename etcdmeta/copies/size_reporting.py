@@ -13,7 +13,7 @@ from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.own_shards import OwnShards
 from etcdmeta.copies.times import CopyTimes
-from etcdmeta.errors import InvalidInput, ReadOnly
+from etcdmeta.errors import ReadOnly
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.report_schedule import Pace, ReportSchedule
 from etcdmeta.model.size_record import page_of, to_size
@@ -111,9 +111,6 @@ class SizeReporting(NodeJob):
             return Sleep()
         except ReadOnly:
             return Sleep(context.times.idle_measure)
-        except InvalidInput as error:
-            log.debug("the sizes are not reported, probably because the agent is older: %s", error.message)
-            return Sleep(context.times.longest_retry, rest=context.times.longest_retry)
 
     async def _follow_disk(self, epoch: int) -> Sleep:
         if self._is_look_due():

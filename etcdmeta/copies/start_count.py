@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 
 from etcdmeta.commands.damage import CountStart, CountWithoutPush, RaiseStartCount
 from etcdmeta.copies.context import DamageGate, JobContext
 from etcdmeta.copies.healing import mark_own_copies
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
-from etcdmeta.errors import EtcdMetaError, InvalidInput
+from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.gate import OLD_DISK
@@ -24,7 +23,7 @@ _STOP_TIMEOUT_SECONDS = 2.0
 class StartCount(NodeJob):
     """Raises the count at the start, and then from time to time if the node has stored rows.
 
-    Each commit is repeated until it succeeds. Through an older agent, that is after the agent's upgrade.
+    Each commit is repeated until it succeeds.
 
     A node with neither ``share`` nor ``shard_exists`` counts only if its gate finds an older image by an earlier count.
     The gate would otherwise refuse all requests for ever.
@@ -106,16 +105,14 @@ class StartCount(NodeJob):
         context.commits.execute(command(node_id=context.node_id, count=count), timeout=timeout)
 
     def _commit_start(self, starts: int) -> None:
-        """An older agent refuses an offer that it does not know, so the offers are given up from the newest on."""
         context = self._context
-        without_offers = CountStart(node_id=context.node_id, starts=starts)
-        with_file_checks = without_offers.model_copy(update={"checks_files": context.can_check_files})
-        with_all_offers = with_file_checks.model_copy(update={"deletes_points": context.can_delete_points})
-        for start in (with_all_offers, with_file_checks):
-            with suppress(InvalidInput):
-                context.commits.execute(start)
-                return
-        context.commits.execute(without_offers)
+        start = CountStart(
+            node_id=context.node_id,
+            starts=starts,
+            checks_files=context.can_check_files,
+            deletes_points=context.can_delete_points,
+        )
+        context.commits.execute(start)
 
     def _count_on_disk(self) -> int:
         context = self._context

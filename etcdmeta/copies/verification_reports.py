@@ -43,13 +43,10 @@ class VerificationReports:
     async def report_difference(self, finding: Finding, epoch: int) -> None:
         sent = format_rows_and_tombstones(finding.sent_rows, finding.sent_tombstones)
         log.warning("shard %d: node %d lacked %s, which it has now", finding.shard_id, finding.node_id, sent)
-        command = self._make_command(finding, epoch)
-        if not await self._commit(command) and finding.sent_tombstones and finding.sent_rows:
-            await self._commit(command.model_copy(update={"sent_tombstones": 0}))
+        await self._commit(self._make_command(finding, epoch))
 
     async def report_answer(self, answer: AnswerVerification) -> None:
-        if not await self._commit(answer) and answer.sent_tombstones:
-            await self._commit(answer.model_copy(update={"sent_tombstones": ()}))
+        await self._commit(answer)
 
     async def report_problem(self, finding: Finding, epoch: int) -> None:
         """Does nothing if the problem is known, or if so many are that this one would only push out another."""
@@ -159,17 +156,12 @@ class VerificationReports:
         outcome = await self._context.threads.run(self._context.commits.try_once, command)
         return not isinstance(outcome, EtcdMetaError)
 
-    async def _commit(self, command: Command) -> bool:
-        """For reports that must not get lost. The news are applied meanwhile, so that they do not pile up.
-
-        Returns False if an older agent does not know the command or one of its fields. Verification works without it.
-        """
+    async def _commit(self, command: Command) -> None:
+        """For reports that must not get lost. The news are applied meanwhile, so that they do not pile up."""
         try:
             await self._context.commits.commit(command, after_pause=self._news.apply)
-        except InvalidInput as error:
-            log.info("%s has failed: %s", command.NAME, error.message)
-            return False
-        return True
+        except InvalidInput as error:  # If the step failed, the node would verify the same shards again and again.
+            log.warning("%s has failed: %s", command.NAME, error.message)
 
 
 def _summarise_schedule(schedule: VerificationSchedule, limit: int) -> Sequence[VerifiedSpan]:

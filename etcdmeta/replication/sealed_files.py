@@ -24,7 +24,7 @@ def unseal(content: bytes) -> bytes | None:
 
 
 def overwrite(path: Path, content: bytes, max_read_bytes: int) -> None:
-    """Raises OSError. Readers of all releases ignore spaces at the end of the file.
+    """Raises OSError. Readers ignore spaces at the end of the file.
 
     The size of a file reaches the disk separately from its contents. So the write of the content must not change it.
     """

@@ -8,7 +8,7 @@ from etcdmeta.commands.replication import Mark
 from etcdmeta.commands.shard import ForgetFailedCopies
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.replication.marks import commit_marks
-from tests.copies.test_older_agent import make_unknown
+from tests.copies.test_refused_commands import refuse_as_invalid
 from tests.rigs.parts import PartsRig
 from tests.rigs.parts_node import Node
 from tests.rigs.waiting import TIMEOUT, wait_until
@@ -126,8 +126,8 @@ def test_progress_also_counts_if_a_router_ends_the_attempt(rig):
     assert rig.wait_status(2, "failed").failed_copies == 1
 
 
-def test_a_copy_goes_on_although_an_older_agent_keeps_its_failures(rig, monkeypatch):
-    refused = make_unknown(monkeypatch, ForgetFailedCopies)
+def test_a_copy_goes_on_although_its_failures_cannot_be_reset(rig, monkeypatch):
+    refused = refuse_as_invalid(monkeypatch, ForgetFailedCopies)
     start(rig, [None, (5, 35), (10, 35)])
     assert [run_attempt(rig).status for _ in range(2)] == ["failed", "active"]
     assert refused

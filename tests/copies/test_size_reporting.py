@@ -14,7 +14,7 @@ from etcdmeta.copies.size_reporting import SizeReporting
 from etcdmeta.model.size_record import MAX_NUMBER
 from etcdmeta.testing.stores import serve_agent
 from tests.agent.certs import Authority, write
-from tests.copies.test_older_agent import make_unknown, rig
+from tests.copies.test_refused_commands import rig
 from tests.rigs.parts import PartsRig
 from tests.rigs.times import quick_size_times
 from tests.rigs.waiting import TIMEOUT, wait_until
@@ -95,12 +95,17 @@ def test_a_new_copy_is_listed_when_it_is_complete(rig, node):
 
 
 @pytest.mark.long
-def test_reports_wait_quietly_for_an_older_agent_and_a_read_only_cluster(rig, node, caplog):
-    with pytest.MonkeyPatch.context() as older:
-        refused = make_unknown(older, ReportSizes)
-        disk = Disk(node, {1: 100})
-        wait_until(lambda: len(refused) > 1)
-        rig.store.execute(SetReadOnly(read_only=True))
+def test_reports_wait_quietly_for_a_read_only_cluster(rig, node, caplog, monkeypatch):
+    step, sleeps = SizeReporting.step, []
+
+    async def note_step(job):
+        sleeps.append(await step(job))
+        return sleeps[-1]
+
+    monkeypatch.setattr(SizeReporting, "step", note_step)
+    rig.store.execute(SetReadOnly(read_only=True))
+    disk = Disk(node, {1: 100})
+    wait_until(lambda: len(sleeps) > 1)
     assert count_reports(rig) == 0
     rig.store.execute(SetReadOnly(read_only=False))
     disk.wait_for_report({1: 100, 2: 0, 3: 0})

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from etcdmeta.commands.damage import RaiseStartCount
-from etcdmeta.errors import ReadOnly, UnknownCommand
+from etcdmeta.errors import InvalidInput, ReadOnly
 from etcdmeta.replication.tickets import Ticket
 from tests.rigs.parts import SHORT_TIMES, sharing_rig
 from tests.rigs.waiting import TIMEOUT, wait_until
@@ -94,7 +94,7 @@ def test_a_copy_raises_the_count_of_its_target_and_not_of_idle_nodes(rig):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("error", [UnknownCommand, ReadOnly])
+@pytest.mark.parametrize("error", [InvalidInput, ReadOnly])
 def test_a_refused_raise_is_logged_once_and_made_up_for(rig, monkeypatch, caplog, error):
     node, counts = rig.nodes[1], []
 

@@ -6,7 +6,7 @@ import pytest
 
 from etcdmeta.commands.hold import ReleaseCluster, ReleaseFiles, ReportFiles
 from etcdmeta.consensus.agent import AgentStrategy
-from etcdmeta.errors import NotFound, Refused, UnknownCommand
+from etcdmeta.errors import NotFound, RecordTooLarge, Refused
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.model.files_after_restore_rules import kept_files
@@ -77,15 +77,15 @@ def test_a_snapshot_of_etcd_is_restored_under_a_running_node(etcd_cluster_factor
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("agent", ["current", "older"])
-def test_space_is_freed_as_usual(site, agent, monkeypatch):
+@pytest.mark.parametrize("is_report_refused", [False, True])
+def test_space_is_freed_as_usual(site, is_report_refused, monkeypatch):
     backup(site)
     lost = create_group(site, 2)[1]
     restore(site)
-    if agent == "older":
+    if is_report_refused:
 
         def refuse(*_):
-            raise UnknownCommand("unknown command 'report files'")
+            raise RecordTooLarge("the report is too large")
 
         monkeypatch.setattr(ReportFiles, "prepare", refuse)
     with running(site, 1) as disk:

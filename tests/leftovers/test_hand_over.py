@@ -10,7 +10,7 @@ from etcdmeta.commands.leftovers import DeleteLeftovers, ReportLeftovers
 from etcdmeta.copies.leftover_list import REPORTS_IN_A_ROW
 from etcdmeta.copies.sharing import ShareResult
 from etcdmeta.copies.times import CopyTimes
-from etcdmeta.errors import TooStale, UnknownCommand
+from etcdmeta.errors import InvalidInput, TooStale
 from tests.leftovers.steps import add_shard, fail, hang, lose, start, wait_listed, wait_problem
 from tests.rigs import nodes
 from tests.store.worlds import HOUR, TIMEOUT, wait_until
@@ -21,13 +21,13 @@ def give_empty_owner(store, shard_id, node_id):
 
 
 def refuse_reports(store, monkeypatch):
-    """As an older agent does. Returns a list that gets each attempt."""
+    """Returns a list that gets each attempt."""
     execute, refused = store.execute_all, []
 
     def refuse(commands, **options):
         if isinstance(commands[0], ReportLeftovers):
             refused.extend(commands)
-            raise UnknownCommand("unknown command")
+            raise InvalidInput("the report is invalid")
         return execute(commands, **options)
 
     monkeypatch.setattr(store, "execute_all", refuse)

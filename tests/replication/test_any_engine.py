@@ -18,7 +18,7 @@ from etcdmeta.replication import Gate
 from etcdmeta.replication.gate import OLD_DISK, find_checks
 from etcdmeta.replication.gate_file import GateFile
 from tests.cli.conftest import cli, environ, etcd_cli
-from tests.copies.test_older_agent import make_unknown
+from tests.copies.test_refused_commands import refuse_as_invalid
 from tests.rigs.log_store import LogStore
 from tests.rigs.waiting import TIMEOUT, wait_until
 from tests.store.worlds import etcd_world
@@ -495,7 +495,7 @@ def test_an_older_image_heals_after_the_option_was_removed(db):
 @pytest.mark.long
 def test_a_refused_count_holds_up_no_healing_and_is_made_up_for(db, monkeypatch):
     node, _ = db.create(nodes=2, replicas=2)
-    refused = make_unknown(monkeypatch, CountWithoutPush)
+    refused = refuse_as_invalid(monkeypatch, CountWithoutPush)
     node.file(1).unlink()
     node.start()
     wait_until_healed(db, node)

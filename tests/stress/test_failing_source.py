@@ -2,7 +2,6 @@
 
 import pytest
 
-from etcdmeta import MetaStore, errors
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.moves import allowed_sources
 from etcdmeta.model.plans import Move
@@ -46,21 +45,6 @@ def test_target_that_cannot_write_is_at_fault_itself(site, shard):
     shard.others[0].storage.fail("merge", no_space())
     target = fail_copy(site, shard)
     assert (target.status, target.blamed_source) == ("failed", None)
-
-
-def test_attempt_ends_although_an_older_agent_refuses_the_blame(site, shard, monkeypatch):
-    execute_all = MetaStore.execute_all
-
-    def refuse_new_field(store, commands, **options):
-        if any(getattr(command, "by_source", False) for command in commands):
-            raise errors.InvalidInput("fail owner: unknown field 'by_source'")
-        return execute_all(store, commands, **options)
-
-    monkeypatch.setattr(MetaStore, "execute_all", refuse_new_field)
-    shard.owners[0].storage.fail("scan", no_space())
-    target = fail_copy(site, shard)
-    assert target.blamed_source is None
-    assert target.reason.startswith("its source")
 
 
 def test_plan_does_not_copy_from_an_old_owner_that_hangs(site):

@@ -1,16 +1,14 @@
-"""A command that an agent never accepts, as an older one, holds up no job. On real etcd, through an agent."""
+"""A command that is refused as invalid holds up no other work, and is made up for. On real etcd, through an agent."""
 
 import pytest
 
 from etcdmeta import MetaStore
-from etcdmeta.commands.damage import AcceptDamage, CountStart, EndDamage, ReportDamage
+from etcdmeta.commands.damage import AcceptDamage, EndDamage, ReportDamage
 from etcdmeta.commands.replication import BeginCatchUp, Mark
-from etcdmeta.commands.shard import FailOwner, FinishCopy
+from etcdmeta.commands.shard import FinishCopy
 from etcdmeta.consensus.agent import AgentStrategy
-from etcdmeta.copies.copy_failure import SourceFailed
 from etcdmeta.copies.times import CopyTimes
-from etcdmeta.errors import InvalidInput, Refused, UnknownCommand
-from etcdmeta.model.deletions import can_delete_points
+from etcdmeta.errors import InvalidInput, Refused
 from etcdmeta.replication.marks import commit_marks
 from etcdmeta.testing.stores import serve_agent
 from tests.rigs.parts import PartsRig
@@ -31,33 +29,21 @@ def rig(etcd_cluster, etcd_prefix, tmp_path):
                 yield rig
 
 
-def make_unknown(monkeypatch, kind):
-    """Until ``monkeypatch.undo()``, the agent does not know this command. Returns a list that gets each such one."""
+def refuse_as_invalid(monkeypatch, kind):
+    """Until ``monkeypatch.undo()``, the agent refuses this command. Returns a list that gets each such one."""
     refused = []
 
     def refuse(command, _context):
         refused.append(command)
-        raise UnknownCommand(f"unknown command {kind.NAME!r}")
+        raise InvalidInput(f"{kind.NAME} is invalid")
 
     monkeypatch.setattr(kind, "prepare", refuse)
     return refused
 
 
-def make_field_unknown(monkeypatch, kind, field):
-    """A field is sent only if it differs from its default, so the agent accepts the other commands."""
-    prepare = kind.prepare
-
-    def refuse(command, context):
-        if getattr(command, field):
-            raise InvalidInput(f"{kind.NAME}: unknown field {field!r}")
-        return prepare(command, context)
-
-    monkeypatch.setattr(kind, "prepare", refuse)
-
-
-def test_a_damaged_copy_fails_although_its_damage_cannot_be_reported(rig, monkeypatch):
+def test_a_damaged_copy_fails_once_its_damage_can_be_reported(rig, monkeypatch):
     source, target = rig.populate(nodes=2, shards=1).nodes.values()
-    make_unknown(monkeypatch, ReportDamage)
+    refused = refuse_as_invalid(monkeypatch, ReportDamage)
 
     def lose_source_and_find_damage():
         # With an intact owner elsewhere, healing would mark the target, and so end the attempt in another way.
@@ -67,23 +53,17 @@ def test_a_damaged_copy_fails_although_its_damage_cannot_be_reported(rig, monkey
     rig.after_export = lose_source_and_find_damage
     target.start()
     rig.store.begin_copy(1, source.id, target.id)
-    assert rig.wait_status(target.id, "failed").reason == "damaged"
+    wait_until(lambda: len(refused) > 2, lambda: "the report is not tried again")
+    assert rig.store.read_consistent().shard(1).owner(target.id).status == "copying"
+    monkeypatch.undo()
+    owner = rig.wait_status(target.id, "failed")
+    assert (owner.reason, owner.damage) == ("damaged", "a row has changed")
 
 
 @pytest.mark.long
-def test_a_failure_keeps_the_fields_that_the_agent_knows(rig, monkeypatch):
-    source, target = rig.populate(nodes=2, shards=1).nodes.values()
-    make_field_unknown(monkeypatch, FailOwner, "unless_finished")
-    source.error = SourceFailed("its disk is gone")
-    target.start()
-    rig.store.begin_copy(1, source.id, target.id)
-    assert rig.wait_status(target.id, "failed").faulty_source == source.id
-
-
-@pytest.mark.long
-def test_all_shards_are_salvaged_and_their_damage_ends_after_the_upgrade(rig, monkeypatch):
+def test_all_shards_are_salvaged_and_their_damage_ends_after_the_refusals(rig, monkeypatch):
     (node,) = rig.populate(nodes=1, shards=2).nodes.values()
-    refused = make_unknown(monkeypatch, EndDamage)
+    refused = refuse_as_invalid(monkeypatch, EndDamage)
     for shard_id in rig.shards:
         rig.store.execute(ReportDamage(shard_id=shard_id, node_id=node.id, reason="a row has changed"))
         rig.store.execute(AcceptDamage(shard_id=shard_id, node_id=node.id))
@@ -95,9 +75,9 @@ def test_all_shards_are_salvaged_and_their_damage_ends_after_the_upgrade(rig, mo
 
 
 @pytest.mark.long
-def test_a_node_catches_up_after_the_upgrade(rig, monkeypatch):
+def test_a_node_catches_up_after_the_refusals(rig, monkeypatch):
     source, target = rig.populate(nodes=2, replicas=2, shards=1).nodes.values()
-    refused = make_unknown(monkeypatch, BeginCatchUp)
+    refused = refuse_as_invalid(monkeypatch, BeginCatchUp)
     commit_marks(rig.store, target.id, [Mark(1, 0, source.id)], "missed writes", lambda: None)
     target.start()
     wait_until(lambda: refused, lambda: "the node does not try to catch up")
@@ -106,7 +86,7 @@ def test_a_node_catches_up_after_the_upgrade(rig, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("error", [soak(Refused), UnknownCommand])
+@pytest.mark.parametrize("error", [soak(Refused), InvalidInput])
 def test_a_copy_whose_result_is_not_accepted_lets_the_next_one_run(rig, monkeypatch, error):
     source, target = rig.populate(nodes=2, shards=2).nodes.values()
     prepare = FinishCopy.prepare
@@ -123,16 +103,3 @@ def test_a_copy_whose_result_is_not_accepted_lets_the_next_one_run(rig, monkeypa
     rig.wait_status(target.id, "active", shard_id=2)
     monkeypatch.undo()
     rig.wait_status(target.id, "active", shard_id=1)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("knows_deletions", [True, False])
-def test_a_start_records_the_offers_that_the_agent_knows(rig, monkeypatch, knows_deletions):
-    (node,) = rig.populate(nodes=1, shards=1).nodes.values()
-    if not knows_deletions:
-        make_field_unknown(monkeypatch, CountStart, "deletes_points")
-    monkeypatch.setattr(type(node), "can_check_files", True)
-    monkeypatch.setattr(type(node), "can_delete_points", True, raising=False)
-    node.start(can_share=True)
-    assert node.record().current_file_check is not None
-    assert can_delete_points(node.store.latest(), node.id) == knows_deletions
