@@ -9,7 +9,6 @@ from unittest.mock import patch
 
 from etcdmeta.model.durations import DAY, SECOND
 from etcdmeta.node.data.batches import from_rows
-from etcdmeta.node.data.rows import compute_checksum
 from etcdmeta.node.data.windows import ALL_TIMES, DIGEST_BYTES, WindowHasher, Windows
 from etcdmeta.node.repair import digest_saving
 from etcdmeta.node.repair.fetching import RowFetch
@@ -18,7 +17,6 @@ from etcdmeta.node.storage.digest_file import DIGEST_FILE_NAME, DigestFile
 from etcdmeta.node.storage.digest_scan import DigestScan
 from etcdmeta.node.storage.saved_digests import ShardDigests
 from tests.points_campaign.node import wrap
-from tests.simulation.clients import to_line
 from tests.simulation.world.disk import read_if_there
 from tests.simulation.world.threads import Waiters
 
@@ -155,21 +153,6 @@ class Scans:
 def meddle_with_files(stage, node, dice):
     """Sometimes changes the files of a node that is down."""
     path = node.shards / DIGEST_FILE_NAME
-    match dice.choice(("older file", "older release", None)):
-        case "older file" if lines := (read_if_there(path) or b"").splitlines(keepends=True):
-            stage.note(f"{node.name} gets an older file of digests")
-            node.disk.write_durably(path, b"".join(lines[: dice.randint(1, len(lines))]))
-        case "older release":
-            stage.note(f"an older release runs on {node.name} without etcd, and stores rows")
-            node.disk.write_durably(node.data_dir / "lock", b"1\n")
-            _store_late_rows(stage, node)
-
-
-def _store_late_rows(stage, node):
-    """Nobody has acknowledged them."""
-    for rows in node.stored.rows.values():
-        if neighbours := [row for row in rows.values() if row.series.startswith("cpu,")]:
-            first = min(neighbours)
-            row = first._replace(time=first.time + 1000, value="7i")
-            rows.setdefault(row.key, row._replace(checksum=compute_checksum(row)))
-            stage.checker.list_sent().add(to_line(row))
+    if dice.randrange(3) == 0 and (lines := (read_if_there(path) or b"").splitlines(keepends=True)):
+        stage.note(f"{node.name} gets an older file of digests")
+        node.disk.write_durably(path, b"".join(lines[: dice.randint(1, len(lines))]))

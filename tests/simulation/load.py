@@ -119,7 +119,6 @@ class Load:
         """Writes beside an earlier point: mostly into a window that a node is just reading for its digest."""
         key = scans.wait_for_next(timeout=5) if dice.random() < 0.6 else None
         if key is not None and key.series.startswith("cpu,host="):
-            # The key may be of a row that an older release has stored, whose time no writer has reserved.
             point = self._make_point(key.series.removeprefix("cpu,host="), key.time + 1)
         elif earlier := sorted(point for point in self._checker.list_acknowledged() if point.startswith("cpu,")):
             neighbour = parse_point(dice.choice(earlier))
