@@ -21,7 +21,7 @@ OwnerAnswer: TypeAlias = pa.Table | EtcdMetaError
 
 def ask_owner(owner: Destination, path: str, query: str, body: bytes | None, timeout: float) -> OwnerAnswer:
     """For a path that answers as a query does. Raises `NotOffered` if the node does not know the path."""
-    known = KnownPeers(_NO_NODE, can_share=lambda _: False)
+    known = KnownPeers(_NO_NODE)
     not_offered = NotOffered(f"the node does not know {path}")
     try:
         answer = asyncio.run(_ask(known, owner, path, query, body, timeout))

@@ -50,7 +50,7 @@ class Aggregation(BoundedModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
-    # Owners of release 0.4.0 refuse unknown fields, so a further field must not be encoded while it has its default.
+    # The previous release refuses unknown fields, so a further field must not be encoded while it has its default.
     every: PositiveInt | None = None
     by: str | Annotated[tuple[str, ...], Field(min_length=1, max_length=MAX_GROUPING_TAGS)] | None = None
     functions: tuple[Function, ...] = FUNCTIONS

@@ -41,20 +41,17 @@ _MAX_TOKENS = 200 * MAX_STATEMENTS
 _SMALL_FORM_BYTES = 2**20
 
 
-async def delete_points(
-    node: DatabaseNode, request: web.Request, *, large_forms: asyncio.Lock | None = None
-) -> web.Response:
+async def delete_points(node: DatabaseNode, request: web.Request, *, large_forms: asyncio.Lock) -> web.Response:
     """Checks the whole request, and only then executes its statements, up to the first that fails.
 
     ``large_forms``: lets one large request run at a time, because each takes several times its size in memory.
-    Copies of an earlier ``front.py`` pass none.
     """
     if is_from_web_page(request):
         refusal = PermissionDenied("a web page cannot delete points at this port", remedy="use a program such as curl")
         return encode_error(refusal, HTTPStatus.FORBIDDEN)
     actor = find_actor(request)  # The certificate is no longer known once the client has disconnected.
     async with AsyncExitStack() as turn:
-        if large_forms is not None and _may_be_large(request):
+        if _may_be_large(request):
             await turn.enter_async_context(large_forms)
         posted = await read_form(request)
         if sum(map(len, posted.parameters.values())) <= _SMALL_FORM_BYTES:

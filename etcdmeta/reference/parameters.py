@@ -188,7 +188,7 @@ async def refuse_false_selections(
 ) -> AsyncGenerator[pa.RecordBatch, None]:
     """Passes on the rows of a read, unless an unknown parameter seems to ask for fewer of them.
 
-    Other unknown parameters are ignored, because programs that were written against a release may send them.
+    Other unknown parameters are ignored, because clients such as InfluxDB's send their own.
     """
     unknown = _find_unknown(request, _OF_READ)
     has_selection = _get_selection(request) != Selection()

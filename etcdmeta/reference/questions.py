@@ -1,24 +1,22 @@
 """`Questions`: asks the cluster for the aggregates and the lists of names that the front returns."""
 
 import asyncio
-import copy
 from collections.abc import Iterable
 from urllib.parse import urlencode
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.errors import InvalidInput, QueriesUnsupported
+from etcdmeta.errors import InvalidInput
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import DatabaseNode, Selection
 from etcdmeta.node.asking.reading import WantedRows
 from etcdmeta.node.data.listings import TAG_PREFIX
-from etcdmeta.node.data.queries import EDGES, Edge
+from etcdmeta.node.data.queries import Edge
 from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.operators import find_suspect_tags, refuse_if_operator
 
 _MIN_TIMEOUT_SECONDS = 0.001
-_UPGRADE_REMEDY = "if the owners run release 0.4.0, which lacks first, last and a repeated by, upgrade the nodes"
 
 
 class Questions:
@@ -67,15 +65,9 @@ class Questions:
         return pa.concat_tables([await self._query(aggregation, find=edge) for edge in aggregation.edges])
 
     async def _query(self, aggregation: Aggregation, find: Edge | None) -> pa.Table:
-        try:
-            return await self._node.query_async(
-                request=aggregation.encode(), find=find, timeout=self._seconds_left(), **self._wanted._asdict()
-            )
-        except QueriesUnsupported as error:
-            needs_new_owners = isinstance(aggregation.by, tuple) or any(edge in aggregation.functions for edge in EDGES)
-            if needs_new_owners:
-                raise _advise_upgrade(error) from error
-            raise
+        return await self._node.query_async(
+            request=aggregation.encode(), find=find, timeout=self._seconds_left(), **self._wanted._asdict()
+        )
 
     async def _list_names_of(self, wanted: WantedRows, only: str) -> pa.Table:
         return await self._node.list_series_async(only=only, timeout=self._seconds_left(), **wanted._asdict())
@@ -107,10 +99,3 @@ def _guess_names(tag: str) -> list[str]:
 def _refuse_misspelled(parameter: str, tag: str, remedy: str) -> InvalidInput:
     rule = f"{parameter} is the name of one tag, without {TAG_PREFIX!r} before it, and not a list with commas"
     return InvalidInput(f"no selected series has a tag {tag!r}", value=tag, rule=rule, remedy=remedy)
-
-
-def _advise_upgrade(error: QueriesUnsupported) -> QueriesUnsupported:
-    """An older owner takes the request for that of another program, so its own remedy misleads."""
-    advice = copy.copy(error)
-    advice.remedy = _UPGRADE_REMEDY if error.remedy is None else f"{_UPGRADE_REMEDY}; otherwise {error.remedy}"
-    return advice

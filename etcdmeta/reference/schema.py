@@ -14,7 +14,7 @@ TIME_CHECK = 65521
 """The column ``time_check`` is the remainder of the time by this prime, which any one changed byte alters.
 
 The name in the file's header, times this prime, is added to it. So a block from the file of another shard shows,
-although its checksums are right. Rows of release 0.3.0 have no name, and that release reads those that have one.
+although its checksums are right. Rows of release 0.3.0 have no name.
 """
 
 # The column `received` has the version of the row.

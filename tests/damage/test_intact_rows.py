@@ -5,8 +5,6 @@ from functools import partial
 
 import pytest
 
-from etcdmeta.copies.commits import Commits
-from etcdmeta.errors import InvalidInput
 from etcdmeta.node import Row, Selection
 from etcdmeta.node.data.batches import from_rows
 from etcdmeta.node.wire import client as abilities
@@ -147,7 +145,7 @@ def test_a_merge_gets_past_damage_that_its_comparison_meets(cluster, storage, rn
     if asks_for_ranges_first:  # A node does so for a large page, once an answer has shown what the source knows.
         monkeypatch.setattr("etcdmeta.node.repair.fetching.RANGE_ROWS", 4)
         knowing = partial(abilities.Abilities, knows_columns=True, knows_windows=True)
-        monkeypatch.setattr(abilities, "Abilities", lambda can_share, **_: knowing(can_share))
+        monkeypatch.setattr(abilities, "Abilities", knowing)
 
     def harm(shard, node):
         shard.write(node, range(POINTS, 2 * POINTS))
@@ -222,23 +220,6 @@ def test_a_repair_brings_all_intact_rows_of_leftover_files(cluster, storage, rng
     # The problem may still be that of an earlier attempt, and each change of the shard withdraws the offer for a while.
     cluster.wait_for(lambda _: offer_discard(cluster, shard) == [True, True])
     assert old.has_files(shard)
-
-
-def test_an_older_agent_still_gets_the_reports_without_their_new_fields(cluster, rng, monkeypatch):
-    def execute_like_older_agent(commits, *commands, **options):
-        if any(command.model_dump().get(name) for command in commands for name in new_fields):
-            raise InvalidInput("unknown field")
-        return execute(commits, *commands, **options)
-
-    execute, new_fields = Commits.execute, ("sent_tombstones", "gave_intact_rows")
-    monkeypatch.setattr(Commits, "execute", execute_like_older_agent)
-    shard, old, new = leave_files(cluster, ParquetStorage, lambda shard, node: delete_points(shard, node, 50, 60))
-    intact = damage(shard, old, rng)
-    lose_tombstones(new, shard)
-
-    lose_new_copy(cluster, shard, new)
-    assert shard.read(new) == intact
-    wait_for_failed_hand_over(cluster, old, "is damaged")
 
 
 @pytest.mark.parametrize("storage", [ParquetStorage, soak(Storage)])

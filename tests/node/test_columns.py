@@ -108,28 +108,28 @@ def test_a_catch_up_and_a_verification_send_only_what_differs(site, with_rows):
 
 @pytest.mark.long
 @pytest.mark.parametrize("refusal", [soak("answers"), "hangs up"])
-def test_a_peer_that_goes_back_and_is_upgraded_again_is_not_marked(own_site, monkeypatch, refusal):
-    announce, write, bodies, is_old = NodeServer._announce_abilities, NodeServer._write, [], False
+def test_a_peer_that_knows_no_columns_for_a_while_is_not_marked(own_site, monkeypatch, refusal):
+    announce, write, bodies, knows_only_json = NodeServer._announce_abilities, NodeServer._write, [], False
 
-    async def announce_if_new(*arguments):
-        if not is_old:
+    async def announce_or_not(*arguments):
+        if not knows_only_json:
             await announce(*arguments)
 
-    async def write_as_release(server, request):
+    async def note_and_write(server, request):
         bodies.append("columns" if request.content_type == encoding.COLUMNS_TYPE else "json")
-        if is_old and bodies[-1] == "columns":
+        if knows_only_json and bodies[-1] == "columns":
             if refusal == "hangs up":
                 request.transport.abort()
             row_json.decode_rows(row_arrow.encode_batch(from_rows([])))
         return await write(server, request)
 
-    monkeypatch.setattr(NodeServer, "_announce_abilities", announce_if_new)
-    monkeypatch.setattr(NodeServer, "_write", write_as_release)
+    monkeypatch.setattr(NodeServer, "_announce_abilities", announce_or_not)
+    monkeypatch.setattr(NodeServer, "_write", note_and_write)
     router, peer = own_site.start_nodes(2, verify_every=None)
     shard = own_site.create_shard(replicas=2)
     owners = shard.record().owners
     for number in range(6):
-        is_old = number in (2, 3)
+        knows_only_json = number in (2, 3)
         router.write(shard.database, make_points(1, first=number), timeout=TIMEOUT)
     assert bodies == ["json", "columns", "columns", "json", "json", "json", "columns"]
     assert (peer.storage.times(shard.id), shard.record().owners) == (times(make_points(6)), owners)

@@ -311,7 +311,7 @@ def test_rows_that_cannot_be_erased_are_reported_and_are_in_no_read_or_copy(rig)
     assert rig.run(f"shard verify {shard.id}").code != 0
 
     response, body = owner.request("GET", f"/shard/export?ticket={shard.ticket(owner)}")
-    assert (response.status, "upgrade" in json.loads(body)["error"]) == (503, True)
+    assert (response.status, "tombstones first" in json.loads(body)["error"]) == (503, True)
     shard.move(owner, other)
     assert other.storage.times(shard.id) == [last]
 

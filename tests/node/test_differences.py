@@ -10,7 +10,6 @@ from unittest.mock import Mock, patch
 import pytest
 
 from etcdmeta import admin, errors
-from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import Row, RowDigest, Selection
 from etcdmeta.node.data.batches import from_rows, to_checked_rows
@@ -271,23 +270,19 @@ def test_a_row_that_is_on_its_way_is_no_difference(settling_site, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("is_old", "status"), [(True, "active"), (False, "failed")])
-def test_only_an_old_source_that_hangs_up_is_copied_in_full(site, monkeypatch, is_old, status):
+def test_a_source_that_hangs_up_is_not_copied_in_full(site, monkeypatch):
     shard = site.create_shard(replicas=1, points=30)
     [source], [target] = shard.owners, shard.others
-    target.store.wait_for(lambda now: now.verification(source.node_id) is not None)
 
     async def hang_up(request, *_):
         request.transport.abort()
         raise errors.Unavailable("it has hung up")
 
     monkeypatch.setattr("etcdmeta.node.wire.server.read_body", hang_up)
-    if is_old:
-        monkeypatch.setattr(Snapshot, "verification", lambda *_: None)
     site.store.begin_copy(shard.id, source.node_id, target.node_id)
     site.store.wait_for(lambda now: now.shard(shard.id).owner(target.node_id).status != "copying")
-    assert shard.statuses()[target.node_id] == status
-    assert len(target.storage.times(shard.id)) == 30 * is_old
+    assert shard.statuses()[target.node_id] == "failed"
+    assert not target.storage.times(shard.id)
 
 
 @pytest.mark.long

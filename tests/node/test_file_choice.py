@@ -77,7 +77,7 @@ def test_a_file_reaches_into_exactly_the_windows_of_its_rows(times, random):
     assert reached == sorted(set(map(WINDOWS.index_at, times)))
 
 
-def test_gaps_leave_the_wide_fingerprints_as_older_releases_make_them():
+def test_gaps_leave_the_wide_fingerprints_as_they_are():
     ours = Fingerprints.of(WholeFiles("test", [EARLY, WIDE]), WINDOWS, {WIDE: [(5, 55)]})
     assert ours.wide[1].hex() == "d9b5d972237ce8a51f09fd2e45e1bd26"  # Commit d184e961 has computed it.
     without = make_fingerprints(WholeFiles("test", [EARLY]), WINDOWS)

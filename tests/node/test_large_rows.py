@@ -148,7 +148,7 @@ def test_a_storage_is_asked_for_few_large_rows_and_for_many_small_ones(tmp_path)
     assert PAGE_ROWS in map(len, pages)
 
 
-def test_a_large_page_of_an_older_source_is_stored_in_parts(tmp_path):
+def test_a_large_page_of_a_source_is_stored_in_parts(tmp_path):
     storage, rows = MeasuringStorage(tmp_path), make_rows([LARGE] * 50)
     run(storage, lambda shards: shards.merge_copied(1, from_rows(rows)))
     assert max(storage.merged) < ABOUT_A_PAGE

@@ -116,9 +116,9 @@ class WithoutGaps(Files):
 
 @pytest.mark.long
 def test_equal_files_are_not_decoded_if_only_one_node_knows_their_gaps(begin):
-    """Like an older release, the other node has only wide fingerprints, and ignores the narrow ones."""
+    """The other node has only wide fingerprints, and ignores the narrow ones."""
 
-    def decode_like_an_older_release(content):
+    def decode_without_narrow(content):
         request = decode(content)
         return request._replace(fingerprints=request.fingerprints._replace(narrow=request.fingerprints.wide))
 
@@ -126,7 +126,7 @@ def test_equal_files_are_not_decoded_if_only_one_node_knows_their_gaps(begin):
     scene.write(LATE_AND_NEW)
     scene.copy()
     with (
-        patch.object(file_encoding, "decode_check_request", decode_like_an_older_release),
+        patch.object(file_encoding, "decode_check_request", decode_without_narrow),
         noting_decoded_hours() as hours,
     ):
         assert not scene.verify().differences

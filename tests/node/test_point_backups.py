@@ -97,7 +97,7 @@ BAD_FILES = {
     "sent as text": (STREAM.replace(b"\n", b"\r\n"), "damaged"),
     "saved by PowerShell": (STREAM.decode("latin-1").encode("utf-16"), "not a backup"),
     "an error": (b'{"error": "no owner"}', "no owner.*the read has failed"),
-    "of an older node": (b"cpu load=1 1\n", "without format=arrow"),
+    "line protocol": (b"cpu load=1 1\n", "without format=arrow"),
     "rewritten": (rewrite_with_pyarrow(STREAM), "another program"),
     "cut gzip": (gzip.compress(STREAM)[:-1], "cut off"),
     "gzip of a cut stream": (gzip.compress(FIRST), "cut off"),

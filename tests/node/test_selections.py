@@ -225,7 +225,7 @@ def test_whole_key_needs_only_its_shard(site):
 
 
 @pytest.mark.long
-def test_older_owner_is_filtered_by_the_asker_and_answers_no_query(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
+def test_plain_owner_is_filtered_by_the_asker_and_answers_no_query(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
     async def answer_any_path(*_, **__):
         return web.Response(text="<html>")
 

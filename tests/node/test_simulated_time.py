@@ -64,7 +64,7 @@ def test_the_jobs_drop_a_shard_after_its_grace_period_without_a_thread(meta_stor
             await write_point(meta_store, guarded)
             assert [storage.times(shard_id) for shard_id in storage.rows] == [[NOW]]
             meta_store.drop_database("metrics")
-            peers = Peers(1, guarded, None, Mock())
+            peers = Peers(1, guarded, None)
             context = JobContext(meta_store, 1, RowTransfer(meta_store, 1, shards, peers, DEFAULT_TIMES), gate=gate)
             jobs = NodeJobs(context, at_once=1, grace=300, look_every=60, verify_every=None)
             asyncio.get_running_loop().call_later(500, jobs.stop)

@@ -56,7 +56,7 @@ def test_probes_and_requests_name_the_fault(rig, certificates, caplog, own, thei
 
     async def ask():
         server = NodeServer(refuse, [], certificates.get(theirs), None, print)
-        client, host = NodeClient(certificates.get(own), KnownPeers(1, lambda _: True)), rig.reserve_address()
+        client, host = NodeClient(certificates.get(own), KnownPeers(1)), rig.reserve_address()
         await server.start("127.0.0.1", int(host.partition(":")[2]))
         try:
             assert cause in await client.probe(2, host)

@@ -323,7 +323,7 @@ def answered(nodes, monkeypatch):
         ),
     ],
 )
-def test_requests_of_release_0_4_keep_their_form_between_nodes(nodes, answered, parameters, encoded, columns):
+def test_requests_keep_their_form_between_nodes(nodes, answered, parameters, encoded, columns):
     get_everywhere(nodes, f"/aggregate?field=load&{parameters}")
     assert {(query.request, summary.schema) for query, summary in answered} == {(encoded, pa.schema(columns))}
 

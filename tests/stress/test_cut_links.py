@@ -183,7 +183,7 @@ def test_live_writes_do_not_keep_a_hopeless_copy_alive(start, monkeypatch, stora
 
 @pytest.mark.long
 def test_cuts_at_changing_places_do_not_keep_a_copy_alive_that_keeps_nothing(start, monkeypatch):
-    """An older source sends a cut file again from its beginning."""
+    """A source that ignores ``begun`` sends a cut file again from its beginning."""
     monkeypatch.setattr(BegunFile, "matches", lambda *_: False)
     scene = start(Files, link_outage=0)
     scene.fill()

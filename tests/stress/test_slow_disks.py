@@ -114,7 +114,7 @@ def test_owner_that_works_for_other_routers_is_not_taken_for_silent(site, accept
 
 @pytest.mark.long
 def test_owner_that_does_not_join_is_not_marked_because_its_peer_does(site, accepted):
-    """Like one of an earlier release, it has a queue of three seconds, where its peer needs two merges."""
+    """It has a queue of three seconds, where its peer needs two merges."""
     start_impatient_nodes(site, 3)
     shard, merges = site.create_shard(replicas=2, points=1), Counter()
     older, joining = shard.owners
@@ -153,12 +153,12 @@ def test_full_owner_refuses_only_routers_that_can_wait(site, accepted, monkeypat
     with node.storage.hold("merge") as is_held:
         first = send_rows(node, shard, 1, {})
         assert is_held.wait(TIMEOUT)
-        of_older_router = send_rows(node, shard, 2, {})
+        without_header = send_rows(node, shard, 2, {})
         with closing(send_rows(node, shard, 3, CAN_WAIT)) as connection:
             refusal = connection.getresponse()
         assert refusal.status == 503
         assert [refusal.headers[name] for name in ("X-Reason", "Retry-After", "X-Progress")] == ["NODE_BUSY", "1", "1"]
-    for connection in (first, of_older_router):
+    for connection in (first, without_header):
         with closing(connection):
             assert connection.getresponse().status == 204
     assert node.storage.times(shard.id) == [NOW, NOW + 1, NOW + 2]

@@ -50,7 +50,6 @@ class SentRequest(NamedTuple):
     to: Destination
     path: str
     body_type: str
-    may_lack_path: bool
 
 
 class PeerClient(ABC):
@@ -118,7 +117,7 @@ class PeerClient(ABC):
             headers[encoding.CAN_WAIT_HEADER] = "1"
             good_statuses.add(HTTPStatus.ACCEPTED)
         timeout = _SILENCE if on_progress is None else _WHILE_ROUTER_WAITS
-        sent = SentRequest(to, path, body_type, self._may_lack_path(to, path))
+        sent = SentRequest(to, path, body_type)
         has_answer = False
         self.unanswered_since.setdefault(to.node_id, clock.monotonic())
         try:
@@ -140,13 +139,9 @@ class PeerClient(ABC):
             failure = ShardUnavailable(f"no complete answer from {to.host}: {cause}", remedy=remedy)
             raise note_silence(failure, Silence.NO_CONNECTION) from error
 
-    def _may_lack_path(self, _to: Destination, _path: str) -> bool:
-        """Returns whether the node may be too old for this path. It is called before the request is sent."""
-        return False
-
     @abstractmethod
     async def _check_answer(self, sent: SentRequest, response: ClientResponse) -> None:
-        """Raises an error if the node does not know the request. A route of its author may have answered instead."""
+        """Raises an error if the answer shows that the node does not know the request."""
 
     def _explain_hang_up(self, sent: SentRequest) -> None:  # noqa: B027 - it is optional
         """May raise another error if the node has closed the connection without an answer."""

@@ -1,6 +1,6 @@
 """How pages, answers and errors look between nodes. etcdmeta/docs/wire.md describes it for other languages.
 
-Nodes of all releases share a cluster, so nothing here may change. A node need not know `CAN_WAIT_HEADER`.
+Nodes of the previous release and of other languages rely on it. The latter need not know `CAN_WAIT_HEADER`.
 """
 
 from __future__ import annotations

@@ -280,7 +280,7 @@ async def receive_write(
 
 
 async def _wait_for_room(request: web.Request, writes: WriteQueue[Items], ticket: Ticket) -> None:
-    """Holds the write of an older router, with its body unread. That router would mark this node for `NodeBusy`."""
+    """Holds a write without `CAN_WAIT_HEADER`, with its body unread. Its sender would mark this node for `NodeBusy`."""
     while writes.find_refusal(ticket) is not None:
         _require_sender(request)
         await asyncio.sleep(LOOK_SECONDS)

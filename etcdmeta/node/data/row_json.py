@@ -1,4 +1,4 @@
-"""Rows as JSON, for the wire and for the file of a salvage. All releases read this form, so it may not change."""
+"""Rows as JSON, for the wire and for the file of a salvage. Other languages and old files have this form."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ NO_GAPS: FileGaps = MappingProxyType({})
 class Fingerprints(NamedTuple):
     """The two fingerprints of each window. Nodes that have one of them in common have equal rows in that window.
 
-    A ``wide`` one stands for the files whose times include a part of the window. Each release knows these.
+    A ``wide`` one stands for the files whose times include a part of the window. It needs no gaps.
     A ``narrow`` one leaves out the files that have a gap there, so a late point changes it only for its own window.
     """
 

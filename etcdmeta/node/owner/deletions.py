@@ -65,7 +65,7 @@ class GuardedDeletions:
             raise TombstonesFirst(
                 f"shard {ticket.shard_id} has deleted points, and the asking node does not know deletions",
                 value=ticket.shard_id,
-                remedy="upgrade that node",
+                remedy="that node must fetch the tombstones first; see `etcdmeta help wire`",
             )
 
     async def await_erasure(self, ticket: Ticket) -> Answering:

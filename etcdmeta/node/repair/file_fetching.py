@@ -13,7 +13,7 @@ from etcdmeta.copies.copy_failure import SourceFailed
 from etcdmeta.copies.copy_kinds import CopyRules
 from etcdmeta.copies.copying import CopyJob
 from etcdmeta.dataplane.wire.source_errors import blaming_source
-from etcdmeta.errors import EtcdMetaError, NodeBusy, PointsRefused, ShardUnavailable
+from etcdmeta.errors import EtcdMetaError, NodeBusy, PointsRefused
 from etcdmeta.model.names import format_size
 from etcdmeta.node.data.file_choice import BegunFile, FileRequest
 from etcdmeta.node.data.whole_files import OfferedDigest, WholeFiles, remove_name
@@ -75,8 +75,6 @@ class FileFetch:
             self._resumption.has_checked_own_files = True
         with self._shards.files.receiving(self._shard_id):
             end = await self._receive(self._ask(request, has_tombstones=has_tombstones), request)
-            if end is None:
-                self._require_answer()
         if end is None:
             return ranges
         self._resumption.cut_file = None
@@ -93,14 +91,6 @@ class FileFetch:
         """Call it when the deleted rows are erased."""
         await self._shards.files.take_over_digests(self._shard_id, self._windows, self._offered_digests)
         await self._shards.digests.write_file()
-
-    def _require_answer(self) -> None:
-        """Fails the try if a source that has sent files now hangs up.
-
-        Otherwise it would count as a release without whole files, and all rows would travel instead.
-        """
-        if self._resumption.has_got_files and not self._peers.known[self._source.node_id].knows_files:
-            raise ShardUnavailable(f"no answer from {self._source.host}: it hangs up") from ConnectionResetError()
 
     async def _check_own_files(self, present: WholeFiles) -> None:
         if present.files:
@@ -145,7 +135,6 @@ class FileFetch:
                     await self._reports.report_files()
 
     async def _take(self, sent: SentFile, request: FileRequest) -> None:
-        self._resumption.has_got_files = True
         if sent.skipped and self._begun is not None:
             sent = sent._replace(content=self._begun.content + sent.content, skipped=0)
         if not sent.is_cut:

@@ -20,7 +20,7 @@ class Resumption:
 
     ``cut_file`` has the beginning of the file that was arriving when a connection failed.
     The rest holds for one attempt. During it, the node gets all writes, so compared times need no second comparison.
-    ``has_got_files`` includes cut ones. ``file_bytes`` are those of the files that it has adopted.
+    ``file_bytes`` are those of the files that it has adopted.
     """
 
     def __init__(self, attempt: Hashable = None, cut_file: SentFile | None = None) -> None:
@@ -28,7 +28,6 @@ class Resumption:
         self.cut_file = cut_file
         self.has_room_for_cut_file = True
         self.has_checked_own_files = False
-        self.has_got_files = False
         self.file_bytes = 0
         self._compared: tuple[TimeRange, ...] = ()
 
@@ -38,7 +37,7 @@ class Resumption:
             self._compared = unite_times([*self._compared, times])
 
     def skip_compared(self, ranges: Iterable[TimeRange]) -> list[TimeRange]:
-        """Returns the ranges without their compared beginnings. Their ends stay, which an older source may need."""
+        """Returns the ranges without their compared beginnings. The ends stay, because a source may ignore an end."""
         left = []
         for times in ranges:
             start = next((each.end for each in self._compared if each.start <= times.start < each.end), times.start)

@@ -38,7 +38,7 @@ class Entry(NamedTuple):
 
 
 class NoteKeeper(Protocol):
-    """Keeps a short text in a file from which earlier releases remove it.
+    """Keeps a short text in a file from which a release without saved digests removes it.
 
     The gate's method returns when the text is durable. That of the agent's lock need not: its note only changes with
     the token, and an earlier token does not match the gate's.
@@ -54,8 +54,9 @@ class NoteKeeper(Protocol):
 class DigestFile:
     """A log of entries. A start trusts it only if the notes in the gate's file and in the agent's lock vouch for it.
 
-    Both notes have the log's token, so they show that no earlier release has run. The gate's note also has the length
-    of the log at its last removal, so it shows that the log is not an older one.
+    Both notes have the log's token, so they show that no release without saved digests has changed rows since. Release
+    0.7.0 looks for them, too. The gate's note also has the length of the log at its last removal, so it shows that the
+    log is not an older one.
 
     All methods block, and only one thread at a time may call them. ``require_disk`` raises if the disk is missing.
     """

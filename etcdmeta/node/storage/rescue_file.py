@@ -1,7 +1,7 @@
 """The pages in the file in which a salvage keeps the valid rows. The whole file is compressed with gzip.
 
-A page is a line of JSON, which release 0.3.0 can read. For a storage of columns it is a line with a length and a
-CRC-32, and then a Parquet file. In any other form, the rows would need many times the space of their shard.
+A page is a line of JSON. For a storage of columns it is a line with a length and a CRC-32, and then a Parquet file. In
+any other form, the rows would need many times the space of their shard.
 """
 
 from __future__ import annotations

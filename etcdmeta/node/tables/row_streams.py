@@ -255,10 +255,7 @@ def _refuse_other_format(beginning: bytes) -> PointsRefused:
     elif beginning.startswith(b'{"error"'):
         remedy = "the read has failed with this error, so save the points again"
     else:
-        remedy = (
-            "unpack it if it is compressed; if it is line protocol, which older nodes return for every format, "
-            "write it without format=arrow"
-        )
+        remedy = "unpack it if it is compressed; if it is line protocol, write it without format=arrow"
     shown = beginning.decode(errors="replace")
     return PointsRefused(
         f"this is not a backup of points: it begins with {shown!r}",

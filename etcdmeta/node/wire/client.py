@@ -1,11 +1,11 @@
-"""`NodeClient`, and what other nodes can do. They may run an older release, or be written in another language."""
+"""`NodeClient`, and what other nodes can do. One in another language may lack the optional parts of the wire."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
 from http import HTTPStatus
 
 from aiohttp import ClientResponse
@@ -23,19 +23,12 @@ from etcdmeta.replication import Destination
 
 _UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
 _SELECTING_PATHS = (encoding.SELECT_PATH, encoding.QUERY_PATH, encoding.LIST_SERIES_PATH)
-_REPLACEABLE_PATHS = (
-    encoding.SELECT_PATH,
-    encoding.LIST_SERIES_PATH,
-    encoding.EXPORT_DIGESTS_PATH,
-    *encoding.FILES_PATHS,
-)
-"""Without one of these, a node gets the same result in a slower way."""
 _COMPARING_PATHS = (encoding.READ_DIFFERENCES_PATH, encoding.EXPORT_DIFFERENCES_PATH)
 _ROW_OWNER_MEMORY_SECONDS = 60.0
 
 
 class CannotCompare(Exception):
-    """The other node does not know digests. It is of an older release, or in another language."""
+    """The other node does not know digests."""
 
 
 class PathUnknown(Exception):
@@ -43,7 +36,7 @@ class PathUnknown(Exception):
 
 
 class ColumnsUnknown(Exception):
-    """A node that took columns may have gone back to an older release."""
+    """A write of columns has got no answer that shows that the node knows them. The rows must be sent in JSON."""
 
 
 class DeletionsUnknown(ShardUnavailable):
@@ -52,10 +45,8 @@ class DeletionsUnknown(ShardUnavailable):
 
 @dataclass(slots=True)
 class Abilities:
-    """What one node can do, as far as its latest answer and its record in the metadata show that."""
+    """What one node can do, as far as its latest answer shows that."""
 
-    knows_digests: Callable[[], bool]
-    """Looks up whether it has recorded that it takes part in verification. A node without that may know them, too."""
     knows_columns: bool = False
     """It takes rows as columns, and knows selections and queries."""
     knows_deletions: bool = False
@@ -64,7 +55,7 @@ class Abilities:
     knows_files: bool = False
 
     def note_answer(self, headers: Mapping[str, str]) -> None:
-        """Takes over what an answer says. A node loses abilities when it goes back to an older release."""
+        """Takes over what an answer says."""
         self.knows_columns = encoding.KEEPS_HEADER in headers
         self.knows_deletions = encoding.DELETIONS_HEADER in headers
         self.knows_windows = encoding.WINDOWS_HEADER in headers
@@ -72,17 +63,14 @@ class Abilities:
 
 
 class KnownPeers:
-    """Has the `Abilities` of each node, by its id. ``can_share`` looks up `Abilities.knows_digests`."""
+    """Has the `Abilities` of each node, by its id."""
 
-    def __init__(self, own_id: int, can_share: Callable[[int], bool]) -> None:
-        self._can_share = can_share
-        self._abilities = {own_id: Abilities(lambda: True, knows_columns=True, knows_deletions=True)}
+    def __init__(self, own_id: int) -> None:
+        self._abilities = defaultdict(Abilities, {own_id: Abilities(knows_columns=True, knows_deletions=True)})
         self._rows_met_at: float | None = None
         """When an owner that keeps rows last answered a write. None before any owner has answered one."""
 
     def __getitem__(self, node_id: int) -> Abilities:
-        if node_id not in self._abilities:
-            self._abilities[node_id] = Abilities(partial(self._can_share, node_id))
         return self._abilities[node_id]
 
     def note_write(self, *, has_columns: bool) -> None:
@@ -114,43 +102,29 @@ class NodeClient(PeerClient):
         request = self.request("GET" if body is None else "POST", owner, path, query=query, body=body)
         return receive_stream(owner, request, questions.receive_answer)
 
-    def _may_lack_path(self, to: Destination, path: str) -> bool:
-        # Older nodes refuse an unknown path in many ways, or hang up. From a newer one that is a fault, and a copy
-        # without digests would lose the checksums of its rows.
-        return path in _COMPARING_PATHS and not self.known[to.node_id].knows_digests()
-
     async def _check_answer(self, sent: SentRequest, response: ClientResponse) -> None:
-        peer, status, reason = self.known[sent.to.node_id], response.status, response.headers.get(REASON_HEADER)
+        peer, status = self.known[sent.to.node_id], response.status
         peer.note_answer(response.headers)
-        _require_abilities(sent.to, peer, sent.path, sent.body_type, status)
-        if status in (HTTPStatus.OK, HTTPStatus.NO_CONTENT):
-            return
-        if reason == TombstonesFirst.reason:
+        _require_abilities(sent, peer, status)
+        is_success = status in (HTTPStatus.OK, HTTPStatus.NO_CONTENT)
+        if not is_success and response.headers.get(REASON_HEADER) == TombstonesFirst.reason:
             raise TombstonesFirst((await read_error(sent.to, response)).message)
-        is_refusal_of_gate = status == HTTPStatus.SERVICE_UNAVAILABLE and bool(reason)
-        is_unknown_path = sent.path in _COMPARING_PATHS and status in _UNKNOWN_PATH
-        if is_unknown_path or (sent.may_lack_path and not is_refusal_of_gate):
-            raise CannotCompare
 
     def _explain_hang_up(self, sent: SentRequest) -> None:
-        peer = self.known[sent.to.node_id]
-        if sent.may_lack_path:
-            raise CannotCompare
-        if sent.path in encoding.FILES_PATHS and peer.knows_files:
-            peer.knows_files = False  # Rows take far longer, so only a second hang-up counts as an older release.
-        elif sent.path in _REPLACEABLE_PATHS:
+        """The specification of the wire has these two exceptions. Any other hang-up is a failure."""
+        if sent.path == encoding.EXPORT_DIGESTS_PATH:
             raise PathUnknown
         if sent.body_type == encoding.COLUMNS_TYPE:
             raise ColumnsUnknown
 
 
-def _require_abilities(to: Destination, peer: Abilities, path: str, body_type: str, status: int) -> None:
-    """Raises an error if the node that has just answered does not know the request.
-
-    At an older node, the author's routes get a request for an unknown path, and may answer it in any way.
-    """
-    if body_type == encoding.COLUMNS_TYPE and not peer.knows_columns:
+def _require_abilities(sent: SentRequest, peer: Abilities, status: int) -> None:
+    """Raises an error if the node that has just answered does not know the request."""
+    path = sent.path
+    if sent.body_type == encoding.COLUMNS_TYPE and not peer.knows_columns:
         raise ColumnsUnknown
+    if path in _COMPARING_PATHS and status in _UNKNOWN_PATH:
+        raise CannotCompare
     if path in _SELECTING_PATHS and (not peer.knows_columns or status in _UNKNOWN_PATH):
         raise PathUnknown
     if path == encoding.EXPORT_DIGESTS_PATH and not peer.knows_windows:
@@ -158,4 +132,4 @@ def _require_abilities(to: Destination, peer: Abilities, path: str, body_type: s
     if path in encoding.FILES_PATHS and not peer.knows_files:
         raise PathUnknown
     if path in encoding.DELETION_PATHS and not peer.knows_deletions:
-        raise DeletionsUnknown(f"{to.host} does not know deletions; upgrade it")
+        raise DeletionsUnknown(f"{sent.to.host} does not know deletions")

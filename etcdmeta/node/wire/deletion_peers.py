@@ -93,7 +93,7 @@ class DeletionPeers:
         return self._client.ask(owner, encoding.ERASURE_PATH)
 
     async def require_not_deleted(self, owner: Destination, refused: Batch) -> None:
-        """Raises `RowsDeleted` if tombstones explain a refusal. On the wire, older routers would mark for that."""
+        """Raises `RowsDeleted` if tombstones explain a refusal. The wire has no reason of its own for that."""
         if not self._client.known[owner.node_id].knows_deletions:
             return
         tombstones = await run_in_thread(TombstoneSet, await self.list_tombstones(owner, TicketUse.WRITE))

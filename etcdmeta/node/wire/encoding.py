@@ -1,7 +1,8 @@
 """How the requests for rows look between nodes. etcdmeta/docs/wire.md describes it for other languages.
 
-Nodes of all releases share a cluster, so nothing here may change. A node need not know the paths for differences,
-digests, whole files, selections, queries and deletions, or `COLUMNS_TYPE`.
+Nodes of the previous release and of other languages rely on it. The latter need not know the paths for differences,
+digests, whole files, selections, queries and deletions, or `COLUMNS_TYPE`. Release 0.7.0 uses an ability only if the
+answers have its header.
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ class _OptionalDigests(BoundedModel, RootModel[_DigestsBody | None]):
 
 
 def encode_comparison(comparison: Comparison) -> bytes:
-    # Digests of columns need no counts. With valid ones, a node that has just gone back a release still answers.
+    # Digests of columns need no counts. The receiver checks their limit all the same.
     ranges = [(*digest.last, min(digest.rows, _MAX_ROWS_PER_DIGEST), digest.sha256) for digest in comparison.digests]
     body = {"after": comparison.after, "ranges": ranges, "to_end": comparison.to_end}
     if comparison.as_columns:

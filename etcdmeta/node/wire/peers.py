@@ -37,7 +37,7 @@ from etcdmeta.threads import run_in_thread
 
 
 class _Download(NamedTuple):
-    """An answer with rows. The receiver applies ``still_to_select``, because an older owner sends all rows."""
+    """An answer with rows. The receiver applies ``still_to_select``, for an owner that knows no selections."""
 
     response: ClientResponse
     pages: OwnerPages
@@ -48,19 +48,12 @@ class Peers:
     """Reaches other nodes over the wire, and this node directly. Belongs to one event loop.
 
     Whichever node is asked, the methods raise only what `remote_error` returns. ``certificates``: for mutual TLS.
-    ``can_share``: whether a node has recorded that it takes part in verification.
     """
 
-    def __init__(
-        self,
-        node_id: int,
-        own: GuardedShards,
-        certificates: ServerCertificates | None,
-        can_share: Callable[[int], bool],
-    ) -> None:
+    def __init__(self, node_id: int, own: GuardedShards, certificates: ServerCertificates | None) -> None:
         self._node_id = node_id
         self._own = own
-        self.known = KnownPeers(node_id, can_share)
+        self.known = KnownPeers(node_id)
         self.client = NodeClient(certificates, self.known)
         self.deletions = DeletionPeers(node_id, own, self.client)
         self.files = FilePeers(self.client)
@@ -170,7 +163,7 @@ class Peers:
                 async for step in steps:
                     yield step
         except PathUnknown:
-            raise QueriesUnsupported(f"{owner.host} does not know queries; upgrade it") from None
+            raise QueriesUnsupported(f"{owner.host} does not know queries") from None
 
     async def _list_remote(self, owner: Destination, question: Question, timeout: float) -> Answering:
         """Asks for the list, or makes it from the rows of an owner that does not know lists."""

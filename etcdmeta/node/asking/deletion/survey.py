@@ -194,5 +194,5 @@ def require_able_nodes(snapshot: Snapshot, nodes: Mapping[int, NodeFindings]) ->
             f"nothing is deleted, because {', and '.join(reasons)}",
             value=list(unable),
             rule="every node of the cluster must be able to delete points",
-            remedy="upgrade the node and its storage, or remove it; see `etcdmeta help deleting`",
+            remedy="add deletions to the node or its storage, or remove the node; see `etcdmeta help deleting`",
         )
