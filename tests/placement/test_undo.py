@@ -159,7 +159,7 @@ def draw_draft(data: st.DataObject, simulation: PlanSimulation) -> PlanDraft:
     """Draws a plan from any planner, or with any moves that a plan can have."""
     snapshot = simulation.snapshot
     nodes = [node.id for node in snapshot.nodes()]
-    kind = data.draw(st.sampled_from(PLAN_KINDS), "kind")
+    kind = data.draw(st.sampled_from(PLAN_KINDS), label="kind")
     event(kind)
     match kind:
         case "rebalance":
@@ -186,7 +186,7 @@ def draw_draft(data: st.DataObject, simulation: PlanSimulation) -> PlanDraft:
 def draw_steps(data: st.DataObject, simulation: PlanSimulation, plan_id: int, *, copies_may_fail: bool = False) -> None:
     """Does some steps of a plan, in any order."""
     numbers = range(simulation.snapshot.plan(plan_id).moves)
-    for _ in range(data.draw(st.integers(0, 12), "steps")):
+    for _ in range(data.draw(st.integers(0, 12), label="steps")):
         copies = simulation.copies()
         choices = [*numbers, *range(-len(copies), 0)]
         if not choices:
@@ -205,11 +205,11 @@ def draw_end(data: st.DataObject, simulation: PlanSimulation, plan_id: int) -> N
     """Starts a plan, and completes it or aborts it at any point."""
     simulation.run(StartPlan(plan_id=plan_id))
     draw_steps(data, simulation, plan_id, copies_may_fail=True)
-    if data.draw(st.booleans(), "pause"):
+    if data.draw(st.booleans(), label="pause"):
         simulation.run(PausePlan(plan_id=plan_id))
-        if data.draw(st.booleans(), "continue"):
+        if data.draw(st.booleans(), label="continue"):
             simulation.run(StartPlan(plan_id=plan_id))
-    if simulation.snapshot.plan(plan_id).state == PlanState.RUNNING and data.draw(st.booleans(), "complete"):
+    if simulation.snapshot.plan(plan_id).state == PlanState.RUNNING and data.draw(st.booleans(), label="complete"):
         simulation.carry_out(plan_id)
     if simulation.snapshot.plan(plan_id).is_active:
         simulation.run(AbortPlan(plan_id=plan_id))
@@ -222,7 +222,7 @@ def draw_manual_changes(data: st.DataObject, simulation: PlanSimulation) -> set[
     changed_shards: set[int] = set()
     shards, nodes = list(simulation.owners()), [node.id for node in simulation.snapshot.nodes()]
     min_serving, simulation.min_serving = simulation.min_serving, Counter()
-    for _ in range(data.draw(st.integers(1, 3), "commands")):
+    for _ in range(data.draw(st.integers(1, 3), label="commands")):
         shard, node = data.draw(st.sampled_from(shards)), data.draw(st.sampled_from(nodes))
         other = data.draw(st.sampled_from(nodes))
         commands: list[Command] = [
@@ -359,11 +359,11 @@ def test_undo_of_an_undo_repeats_the_plan(simulation: PlanSimulation, data: st.D
 @given(any_simulation, st.data())
 def test_plan_that_has_not_ended_cannot_be_undone(simulation: PlanSimulation, data: st.DataObject) -> None:
     plan_id = simulation.propose(draw_draft(data, simulation))
-    if data.draw(st.booleans(), "start"):
+    if data.draw(st.booleans(), label="start"):
         simulation.run(StartPlan(plan_id=plan_id))
         draw_steps(data, simulation, plan_id)
     owners = simulation.owners()
-    if data.draw(st.booleans(), "abort"):
+    if data.draw(st.booleans(), label="abort"):
         simulation.run(AbortPlan(plan_id=plan_id))
     state = simulation.snapshot.plan(plan_id).state
     event(str(state))
@@ -391,7 +391,7 @@ def test_undo_after_manual_changes_keeps_all_shards_available(simulation: PlanSi
     changed = draw_manual_changes(data, simulation)
     undo = plan_undo(simulation.snapshot, plan_id)
     undo_id = start_undo(simulation, undo, before)
-    if data.draw(st.booleans(), "change again"):
+    if data.draw(st.booleans(), label="change again"):
         changed |= draw_manual_changes(data, simulation)
     serving, wanted = simulation.serving(), simulation.snapshot.policy("metrics").replicas
     for shard, count in simulation.min_serving.items():
