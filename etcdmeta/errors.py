@@ -405,7 +405,7 @@ class TooManyRecords(Refused):
 
 
 class OldAgentsRunning(Refused):
-    """The schema cannot be upgraded yet, because agents are running that would not support it."""
+    """The cluster cannot be upgraded yet, or an agent cannot start, because agents of an older release are running."""
 
 
 class QueriesUnsupported(Refused):

@@ -80,6 +80,8 @@ from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.clocks import is_clock_suspect
 from etcdmeta.model.entities import NodeLoad, ProbeReport, StorageProblem, StorageProblemKind
 from etcdmeta.model.outages import describe_age
+from etcdmeta.model.releases import check_can_start
+from etcdmeta.records.codec import SCHEMA_VERSION
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.services.jobs import JobService, JobSettings
@@ -125,9 +127,9 @@ class Agent:
     An object can be used once.
 
     All three methods raise the error that ends the agent: `NodeAlreadyRunning`, `NodeRemoved` and other kinds of
-    `NodeIdentityRefused`, `WrongCluster`, `ConfigurationInvalid`, `AccessRefused`, `SchemaTooNew`, and `Refused` for
-    endpoints of another etcd while the cluster still uses the old one. An unreachable etcd does not end it: the agent
-    logs that, with the loggers below ``etcdmeta``, and waits.
+    `NodeIdentityRefused`, `WrongCluster`, `ConfigurationInvalid`, `AccessRefused`, `SchemaTooNew`, `OldAgentsRunning`,
+    and `Refused` for endpoints of another etcd while the cluster still uses the old one. An unreachable etcd does not
+    end it: the agent logs that, with the loggers below ``etcdmeta``, and waits.
 
     The start has these steps:
 
@@ -599,6 +601,7 @@ class Agent:
         """Completes the start: waits for current data, joins, and starts what needs both."""
         config, store, membership = self.config, self.store, self._membership
         await self._retry(partial(store.wait_live, self._times.attempt), f"no current data yet from {self._sources}")
+        await self._retry(self._check_other_releases, "cannot see yet which releases the other nodes run")
         if self._other_etcd is not None:
             # Once the new endpoints are saved, no later start checks them.
             await self._other_etcd.finish_move_check()
@@ -650,6 +653,12 @@ class Agent:
             elif not await run_in_thread(self._clock.wait_until_checked, self._times.attempt):
                 log.warning("node %d uses its own clock until other nodes have answered with theirs", node_id)
         self._start_services()
+
+    def _check_other_releases(self) -> None:
+        """Asks etcd, because the cache file may still show nodes that have stopped. An upgrade has locked them out."""
+        cluster = self.store.latest().cluster
+        if cluster is not None and cluster.schema_version < SCHEMA_VERSION:
+            check_can_start(self.store.internal.read_with_liveness(self._times.attempt), self.node_id)
 
     def _look_for_missing_services(self) -> None:
         names = [name for name in NEEDED_SERVICES if name not in self._service_names]

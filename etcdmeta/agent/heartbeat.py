@@ -542,13 +542,13 @@ class Heartbeat:
             other_etcd=self._other_etcd(),
             load=self._load(),
             problems=self._problems(),
-            reports_jobs=True,
+            reports_jobs=True,  # release 0.7.0 looks for it
             jobs=self._jobs(),
             probes=self._probes(),
         )
 
     def _reports_time(self) -> bool:
-        """The other nodes leave their clocks out instead of letting them age, because every release skips those."""
+        """The other nodes leave their clocks out instead of letting them age, because readers skip those."""
         snapshot, fence = self._store.latest(), self.key.fence()
         if fence is None or snapshot.revision < fence.create_revision:
             return ClusterSize.of_members(snapshot).is_speaker(self._node_id)

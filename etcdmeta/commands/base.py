@@ -74,7 +74,7 @@ class ReservedIds:
     """Ids that were reserved before a command is prepared. They are handed out in order.
 
     Because ids are an input, preparing the same command again on the same snapshot gives the same transaction.
-    The kinds are listed in `etcdmeta.commands.cluster.ID_KINDS`.
+    The kinds are listed in `etcdmeta.model.epochs.ID_KINDS`.
     """
 
     def __init__(self, reserved: Mapping[str, Sequence[int]] | None = None) -> None:

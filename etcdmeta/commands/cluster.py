@@ -8,19 +8,17 @@ from typing import ClassVar
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.errors import InvalidInput, NotInitialised, OldAgentsRunning, PrefixNotEmpty, Refused
 from etcdmeta.model.entities import ClusterRecord
-from etcdmeta.model.epochs import ID_KINDS as ID_KINDS  # noqa: PLC0414 - programs import it from here
 from etcdmeta.model.epochs import ID_MARGIN, KnownHistory, begin_epoch, unaccepted_restore
+from etcdmeta.model.job_nodes import list_liveness
 from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
+from etcdmeta.model.releases import name_agents
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
-from etcdmeta.records.codec import encode_id_counter, encode_record
-
-MAX_AGENTS_NAMED = 10
-"""In the error of `UpgradeSchema`."""
+from etcdmeta.records.codec import SCHEMA_VERSION, encode_id_counter, encode_record
 
 
 class InitCluster(Command):
-    """Creates the cluster, without a node. If it exists, nothing changes.
+    """Creates the cluster, without a node, and with this program's schema version. If it exists, nothing changes.
 
     ``cluster_id`` and ``epoch`` are candidates: random numbers that are used only if there is no cluster yet. Every
     client may propose its own. The cluster gets those of the first transaction that etcd commits. InfluxDB does the
@@ -66,7 +64,10 @@ def init_cluster(builder: TransactionBuilder, snapshot: Snapshot, cluster_id: in
         )
     builder.require_absent(keys.CLUSTER)
     builder.require_empty_range(keys.STATE_PREFIX, keys.prefix_end(keys.STATE_PREFIX))
-    builder.put(keys.CLUSTER, encode_record(ClusterRecord(cluster_id=cluster_id, epoch=epoch)))
+    record = ClusterRecord(
+        cluster_id=cluster_id, epoch=epoch, oldest_reader=SCHEMA_VERSION, oldest_writer=SCHEMA_VERSION
+    )
+    builder.put(keys.CLUSTER, encode_record(record))
 
 
 def _all_tables(snapshot: Snapshot) -> tuple[Sized, ...]:
@@ -180,7 +181,9 @@ class SetReadOnly(Command):
 
 
 class UpgradeSchema(Command):
-    """Raises the lowest schema version that may read and write the cluster. Then records can be written in a new form.
+    """Raises the lowest schema version that may read and write the cluster, which locks out older releases.
+
+    Whatever the previous release cannot bear waits for this, by looking at `ClusterRecord.schema_version`.
 
     ``version``: the schema version of the program that requests the upgrade.
 
@@ -197,22 +200,15 @@ class UpgradeSchema(Command):
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         cluster, snapshot = _require_cluster(context), context.snapshot
-        current = min(cluster.oldest_reader, cluster.oldest_writer)
-        if current >= self.version:
-            return unchanged(f"the cluster already requires schema version {current}", {"version": current})
-        old = [
-            f"n{node.id} ({node.host}, etcdmeta {liveness.version or 'of unknown version'})"
-            for node in snapshot.nodes()
-            if (liveness := snapshot.liveness(node.id)) is not None and liveness.schema_version < self.version
-        ]
-        if old:
-            names = ", ".join(old[:MAX_AGENTS_NAMED]) + (" …" if len(old) > MAX_AGENTS_NAMED else "")
+        if old := [agent for agent in list_liveness(snapshot) if agent.schema_version < self.version]:
             raise OldAgentsRunning(
-                f"agents are running that do not support schema version {self.version}: {names}",
+                f"agents are running that do not support schema version {self.version}: {name_agents(old)}",
                 value=len(old),
                 rule="after the upgrade, older programs can neither read nor change the metadata",
                 remedy="install this version of etcdmeta on these machines, restart their agents, and try again",
             )
+        if (current := cluster.schema_version) >= self.version:
+            return unchanged(f"the cluster already requires schema version {current}", {"version": current})
         builder = TransactionBuilder().require_no_new_key(*keys.LIVENESS_RANGE, snapshot.revision)
         changed = cluster.model_copy(update={"oldest_reader": self.version, "oldest_writer": self.version})
         builder.put(keys.CLUSTER, encode_record(changed))

@@ -479,6 +479,11 @@ class ClusterRecord(Record):
         return hash((self.cluster_id, self.epoch, self.mod_revision))  # a mapping has no hash
 
     @property
+    def schema_version(self) -> int:
+        """The version that every program in the cluster supports. `etcdmeta cluster upgrade` raises it."""
+        return min(self.oldest_reader, self.oldest_writer)
+
+    @property
     def epoch_start(self) -> EpochStart | None:
         """How the current epoch began. None for the first one, and for one that an older release began."""
         return self.epochs[-1] if self.epochs and self.epochs[-1].epoch == self.epoch else None

@@ -69,9 +69,9 @@ from etcdmeta.records.keys import RecordKind, format_key
 from etcdmeta.records.packed_reports import pack_report, read_packed_lists, unpack_report
 from etcdmeta.records.pb import records_pb2 as pb
 
-SCHEMA_VERSION = 1
-"""The version of ``schemas/etcdmeta/v1/records.proto`` that this program reads and writes. Raise it with a change that
-older programs would misread or damage ("Changing the schema" in schemas/README.md)."""
+SCHEMA_VERSION = 2
+"""The newest version of ``schemas/etcdmeta/v1/records.proto`` that this program reads and writes. Each release raises
+it by one ("Changing the schema" in schemas/README.md)."""
 
 M = TypeVar("M", bound=Message)
 R = TypeVar("R", bound=Record)
@@ -79,7 +79,7 @@ R = TypeVar("R", bound=Record)
 MAX_VALUE_BYTES = 1 << 20
 """Maximum size of a record: a transaction holds at most 1 MiB (invariant I5, schemas/README.md)."""
 _MAX_PLAIN_REPORT_BYTES = MAX_VALUE_BYTES - 4096
-"""It leaves room for the keys in the transaction, and for the text of a failure that an older release adds."""
+"""It leaves room for the keys in the transaction."""
 
 
 # --- Records

@@ -17,6 +17,7 @@ from etcdmeta.errors import ClusterDestroyed, ClusterRestored
 from etcdmeta.model.health import Health, NodeCondition, ShardStatus, condition_of
 from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
+from etcdmeta.model.releases import can_upgrade, find_too_old_agents, name_agents
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import find_underused_nodes
 from etcdmeta.placement.overdue_moves import find_overdue_moves
@@ -262,6 +263,19 @@ def _other_etcd(facts: Facts) -> Iterator[Trouble]:
         yield Trouble(TroubleKind.OTHER_ETCD, Health.OK, split.warning)
 
 
+def _releases(facts: Facts) -> Iterator[Trouble]:
+    """An upgrade that is not finished is only a warning, because an operator may want to keep the way back."""
+    if facts.health is None:
+        return
+    if old := find_too_old_agents(facts.snapshot):
+        steps = _just(Advice("etcdmeta help changes", "says how to upgrade"))
+        yield Trouble(TroubleKind.RELEASE, Health.DEGRADED, f"too old for this cluster: {name_agents(old)}", steps)
+    elif can_upgrade(facts.snapshot):
+        words = "all nodes run the new release, but the upgrade is not finished"
+        steps = _just(Advice("etcdmeta cluster upgrade", "finishes it; then no node can go back"))
+        yield Trouble(TroubleKind.RELEASE, Health.OK, words, steps)
+
+
 def _idle_nodes(facts: Facts) -> Iterator[Trouble]:
     """Names the live nodes that get no writes.
 
@@ -402,6 +416,7 @@ _FINDERS = (
     _busy_nodes,
     _clocks,
     _other_etcd,
+    _releases,
     _unavailable_shards,
     _hold,
     _node_problems,

@@ -34,6 +34,7 @@ class TroubleKind(Enum):
     JOB = auto()  # of a builder
     CLOCK = auto()
     OTHER_ETCD = auto()
+    RELEASE = auto()
     STORAGE = auto()
     DISK = auto()
     HOLD = auto()

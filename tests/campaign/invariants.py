@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
-from etcdmeta.commands.cluster import ID_KINDS
+from etcdmeta.model.epochs import ID_KINDS
 from etcdmeta.records import keys
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.pb import records_pb2 as pb

@@ -25,11 +25,11 @@ import pytest
 import etcdmeta.commands
 from etcdmeta.cache.diff import list_records
 from etcdmeta.commands.base import Command, PreparedTransaction
-from etcdmeta.commands.cluster import ID_KINDS
 from etcdmeta.commands.group_maintenance import TruncateShardGroups
 from etcdmeta.commands.imports import AbortImport
 from etcdmeta.consensus.local import LocalCluster
 from etcdmeta.errors import ClusterRestored, ConflictPersists, EtcdMetaError, OutcomeUnknown
+from etcdmeta.model.epochs import ID_KINDS
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Compare, KeyValue
 from etcdmeta.store.ledger import decode_entry

@@ -126,8 +126,8 @@ def read_only(
 def upgrade(session: CliSession) -> None:
     """Finish an upgrade, when all agents run the new version.
 
-    Shows the version of each agent, and fails if one does not support what the new version stores. Asks for
-    confirmation.
+    Shows the version of each agent, and fails if one is older. Asks for confirmation, because the older version cannot
+    start afterwards.
     """
     command = UpgradeSchema(version=SCHEMA_VERSION)
     snapshot, _ = session.read_snapshot()

@@ -1,132 +1,141 @@
-"""``cluster upgrade`` on a real etcd, with agents of this version and of a newer one.
+"""The rule for mixed versions, on a real etcd. `tests.compat.test_rolling_upgrade` runs the previous release itself."""
 
-The newer programs are this version, in which ``SCHEMA_VERSION`` is 2.
-"""
-
-from __future__ import annotations
-
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
-from pathlib import Path
-from typing import Any
+from dataclasses import replace
 
 import pytest
 
-from etcdmeta import MetaStore, errors
+from etcdmeta import Agent, AgentConfig, errors
+from etcdmeta.agent.times import DEFAULT_TIMES
 from etcdmeta.commands.cluster import UpgradeSchema
-from etcdmeta.embedded import Cluster
 from etcdmeta.model.entities import Liveness
 from etcdmeta.records import keys
-from etcdmeta.records.codec import encode_record
-from etcdmeta.records.transaction import Put, Transaction
-from tests.agent.processes import AgentProcess
-from tests.cli.conftest import Cli, CliResult
+from etcdmeta.records.codec import SCHEMA_VERSION, encode_record
+from etcdmeta.records.transaction import Delete, Put, Transaction
+from etcdmeta.version import PREVIOUS_RELEASE, __version__
+from tests.store.worlds import TIMEOUT, new_deadline, wait_until
 
-TIMEOUT = 60.0
+OLD_SCHEMA = SCHEMA_VERSION - 1
+ASKS_FOR_UPGRADE = "etcdmeta cluster upgrade"
+
+
+def write(store, key, record):
+    key = store.keyspace.absolute(key)
+    change = Delete(key) if record is None else Put(key, encode_record(record))
+    store.strategy.transact(Transaction((), (change,)), deadline=new_deadline())
+
+
+def report(store, node_id, version):
+    """Writes what the agent of a release writes."""
+    schema = SCHEMA_VERSION if version == __version__ else OLD_SCHEMA
+    record = Liveness(node_id=node_id, instance=1, since=1, version=version, schema_version=schema)
+    write(store, keys.liveness(node_id), record)
+
+
+def read_schema(store):
+    cluster = store.read_consistent().cluster
+    return cluster.oldest_reader, cluster.oldest_writer
 
 
 @pytest.fixture
-def newer(tmp_path: Path) -> dict[str, str]:
-    """The environment in which etcdmeta is a newer version."""
-    code = "from etcdmeta.records import codec\ncodec.SCHEMA_VERSION = 2\n"
-    (tmp_path / "sitecustomize.py").write_text(code)
-    return {"PYTHONPATH": str(tmp_path)}
+def upgraded(etcd_store):
+    for number in (1, 2):
+        etcd_store.join_node(f"db-{number}:8088", bytes([number]) * 32)
+    return etcd_store
 
 
 @pytest.fixture
-def start_agent(tmp_path: Path, etcd_cluster: Cluster, etcd_store: MetaStore) -> Iterator[Callable[..., AgentProcess]]:
-    with ExitStack() as running:
-
-        def start(name: str, env: dict[str, str] | None = None) -> AgentProcess:
-            options = {
-                "--data-dir": str(tmp_path / name),
-                "--host": f"{name}:8088",
-                "--listen": "127.0.0.1:0",
-                "--endpoints": ",".join(etcd_cluster.endpoints),
-                "--cluster": etcd_store.cluster_name,
-            }
-            words = [word for option in options.items() for word in option]
-            return running.enter_context(AgentProcess(tmp_path, *words, env=env))
-
-        yield start
+def rolling(upgraded):
+    """A cluster that the previous release has created."""
+    old = {"oldest_reader": OLD_SCHEMA, "oldest_writer": OLD_SCHEMA}
+    write(upgraded, keys.CLUSTER, upgraded.snapshot().cluster.model_copy(update=old))
+    upgraded.read_consistent()
+    return upgraded
 
 
-@pytest.mark.long
-def test_rolling_upgrade(
-    etcd_cli: Cli, etcd_cluster: Cluster, etcd_store: MetaStore, start_agent: Any, newer: dict[str, str]
-) -> None:
-    def run_newer(*arguments: str) -> CliResult:
-        with pytest.MonkeyPatch.context() as patch:
-            for module in ("cli.commands.cluster", "cache.continuity", "store.commit_requests"):
-                patch.setattr(f"etcdmeta.{module}.SCHEMA_VERSION", 2)
-            return etcd_cli(*arguments)
+@pytest.fixture
+def config(etcd_cluster, etcd_store, tmp_path):
+    place = {"endpoints": etcd_cluster.endpoints, "cluster": etcd_store.cluster_name}
+    return AgentConfig(tmp_path / "db-3", "db-3:8088", "127.0.0.1:0", **place)
 
-    def run_newer_process(*arguments: str) -> subprocess.CompletedProcess[str]:
-        connection = ("--endpoints", ",".join(etcd_cluster.endpoints), "--cluster", etcd_store.cluster_name)
-        return subprocess.run(
-            [sys.executable, "-m", "etcdmeta", *connection, *arguments],
-            env=newer,
-            capture_output=True,
-            text=True,
-            timeout=TIMEOUT,
-            check=False,
-        )
 
-    old = start_agent("db-1")
-    old.wait_for_log("ready")
-    start_agent("db-2", newer).wait_for_log("ready")
-    etcd_store.add_node("db-3:8088")
-    result = etcd_cli("cluster", "upgrade", "--yes")
-    assert result.code == 0
-    assert "the cluster already requires schema version 1; nothing changed" in result.lines[-1]
+def test_a_new_cluster_begins_upgraded(upgraded, etcd_cli):
+    assert read_schema(upgraded) == (SCHEMA_VERSION, SCHEMA_VERSION)
+    assert f"already requires schema version {SCHEMA_VERSION}; nothing changed" in etcd_cli("cluster", "upgrade").out
 
-    refused = run_newer("cluster", "upgrade", "--yes")
+
+def test_health_asks_for_the_upgrade_once_all_nodes_are_new(rolling, etcd_cli):
+    report(rolling, 1, __version__)
+    assert ASKS_FOR_UPGRADE not in etcd_cli("health").out, "the node that is down may be old"
+
+    report(rolling, 2, PREVIOUS_RELEASE)
+    health, refused = etcd_cli("health"), etcd_cli("cluster", "upgrade", "--yes")
+    assert (health.code, ASKS_FOR_UPGRADE in health.out) == (0, False)
     assert refused.code == 4
-    shown = {words[1]: words[3] for words in map(str.split, refused.lines[1:])}
-    assert shown == {"db-1:8088": "1", "db-2:8088": "2", "db-3:8088": "?"}
-    assert "n1 (db-1:8088, etcdmeta " in refused.err
-    assert "db-2" not in refused.err
+    assert f"schema version {SCHEMA_VERSION}: n2 (etcdmeta {PREVIOUS_RELEASE})" in refused.messages
+    assert [line.split()[2] for line in refused.lines[1:]] == [__version__, PREVIOUS_RELEASE]
 
-    assert old.end() == 0
-    start_agent("db-1", newer).wait_for_log("ready")
-    result = etcd_cli("node", "list", "-o", "json")
-    assert [item["schemaVersion"] for item in result.items] == [2, 2, None]
-    assert "dry run: nothing was written" in run_newer("cluster", "upgrade", "--dry-run").err
-    assert "add --yes" in run_newer("cluster", "upgrade").err
-    etcd_store.create_database("metrics")  # older programs still write
+    report(rolling, 2, __version__)
+    health = etcd_cli("health")
+    assert (health.code, f"Next: {ASKS_FOR_UPGRADE}" in health.out) == (0, True), health.out
+    assert "dry run: nothing was written" in etcd_cli("cluster", "upgrade", "--dry-run").err
+    assert "add --yes" in etcd_cli("cluster", "upgrade").err
+    assert read_schema(rolling) == (OLD_SCHEMA, OLD_SCHEMA)
 
-    done = run_newer_process("cluster", "upgrade", "--yes")  # The store in this process must stay old meanwhile.
-    assert "the cluster now requires schema version 2 (generation " in done.stdout, done.stderr
-
-    with pytest.raises(errors.SchemaTooNew):
-        etcd_store.create_database("logs")
-    assert etcd_store.snapshot().find_database("metrics") is not None, "the last snapshot is kept"
-    assert start_agent("db-4").wait() == 7
-    result = etcd_cli("db", "list")
-    assert result.code == 7
-    assert "upgrade etcdmeta on this machine" in result.err
-
-    again = run_newer("cluster", "upgrade", "--yes")
-    assert "the cluster already requires schema version 2; nothing changed" in again.out
-    assert run_newer("db", "list", "-o", "name").out == "metrics\n"
+    assert etcd_cli("cluster", "upgrade", "--yes").code == 0
+    assert read_schema(rolling) == (SCHEMA_VERSION, SCHEMA_VERSION)
+    assert ASKS_FOR_UPGRADE not in etcd_cli("health").out
 
 
-def test_agent_that_joins_meanwhile(etcd_store: MetaStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A compare finds the new agent, so the upgrade is prepared again, and refused."""
-    node, transact = etcd_store.add_node("db-1:8088"), etcd_store.strategy.transact
-    live_key = etcd_store.keyspace.absolute(keys.liveness(node.id))
+@pytest.mark.parametrize(("cluster", "version"), [("upgraded", PREVIOUS_RELEASE), ("rolling", "0.6.0")])
+def test_an_agent_that_is_too_old_is_named(cluster, version, etcd_cli, request):
+    """The first was cut off from etcd during the upgrade. The second has started after the others."""
+    store = request.getfixturevalue(cluster)
+    report(store, 1, __version__)
+    report(store, 2, version)
+    health = etcd_cli("health")
+    assert (health.code, f"too old for this cluster: n2 (etcdmeta {version})" in health.out) == (10, True)
+    assert etcd_cli("cluster", "upgrade", "--yes").code == 4
 
-    def transact_late(transaction: Transaction, **options: Any) -> Any:
+
+def test_the_upgrade_is_refused_if_an_agent_starts_meanwhile(rolling, monkeypatch):
+    transact = rolling.strategy.transact
+
+    def transact_late(transaction, **options):
         monkeypatch.undo()
-        record = Liveness(node_id=node.id, instance=1, since=1, version="0.1")
-        transact(Transaction((), (Put(live_key, encode_record(record)),)), **options)
+        report(rolling, 1, PREVIOUS_RELEASE)
         return transact(transaction, **options)
 
-    monkeypatch.setattr(etcd_store.strategy, "transact", transact_late)
-    with pytest.raises(errors.OldAgentsRunning, match=r"n1 \(db-1:8088, etcdmeta 0\.1\)"):
-        etcd_store.execute(UpgradeSchema(version=2))
-    cluster = etcd_store.snapshot().cluster
-    assert cluster is not None
-    assert (cluster.oldest_reader, cluster.oldest_writer) == (1, 1)
+    monkeypatch.setattr(rolling.strategy, "transact", transact_late)
+    with pytest.raises(errors.OldAgentsRunning, match="n1 "):
+        rolling.execute(UpgradeSchema(version=SCHEMA_VERSION))
+    assert read_schema(rolling) == (OLD_SCHEMA, OLD_SCHEMA)
+
+
+def test_an_agent_does_not_start_beside_one_from_before_the_previous_release(rolling, config):
+    report(rolling, 1, "0.6.0")
+    report(rolling, 2, "0.10.0")
+    with pytest.raises(errors.OldAgentsRunning, match=r"beside n1 \(etcdmeta 0\.6\.0\);.* stop all agents and nodes"):
+        Agent(config).start()
+    assert len(rolling.read_consistent().nodes()) == 2
+
+    report(rolling, 1, PREVIOUS_RELEASE)
+    with Agent(config) as agent:
+        assert agent.node_id == 3
+
+    report(rolling, 1, "0.6.0")
+    with pytest.raises(errors.OldAgentsRunning):  # Its cache file does not show that.
+        Agent(config).start()
+
+    write(rolling, keys.liveness(1), None)
+    with Agent(config) as agent:  # Now its cache file has the old node.
+        assert agent.fence() is not None
+
+
+def test_an_agent_waits_for_the_lease_of_its_own_old_process(rolling, config, caplog):
+    with Agent(config):
+        pass
+    report(rolling, 3, "0.6.0")
+    with Agent(config, times=replace(DEFAULT_TIMES, attempt=0.1)):
+        wait_until(lambda: "is not live yet" in caplog.text, "the agent waits")
+        write(rolling, keys.liveness(3), None)
+        rolling.wait_for(lambda snapshot: (live := snapshot.liveness(3)) and live.version == __version__, TIMEOUT)
