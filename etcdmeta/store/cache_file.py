@@ -35,12 +35,14 @@ from etcdmeta.model.durations import DAY
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.reading import MAX_BACKUP_BYTES, MAX_SETTINGS_BYTES, read_file
 from etcdmeta.records import keys
+from etcdmeta.records.codec import SCHEMA_VERSION
 from etcdmeta.records.keys import RecordRef
 from etcdmeta.records.transaction import KeyValue
 
 log = logging.getLogger("etcdmeta.cache")
 
-CACHE_FILE_FORMAT = "etcdmeta cache 1"
+CACHE_FILE_FORMATS = ("etcdmeta cache 1", "etcdmeta cache 2")
+"""They differ only in their names; see `choose_format`."""
 CHANGES_FILE_FORMAT = "etcdmeta cache changes 1"
 CHANGES_SUFFIX = ".changes"
 _RECORD_HEADER = struct.Struct(">IIQQQ")
@@ -102,6 +104,12 @@ def changes_file_of(path: Path) -> Path:
 # --- Writing
 
 
+def choose_format(snapshot: Snapshot) -> str:
+    """Release 0.7.0 would start from the file of an upgraded cluster, because it checks no schema version there."""
+    first, second = CACHE_FILE_FORMATS
+    return second if snapshot.cluster is not None and snapshot.cluster.oldest_reader > 1 else first
+
+
 def save_snapshot(
     path: Path, cluster: str, snapshot: Snapshot, *, age: float, changes_above: int | None = None
 ) -> WrittenFile:
@@ -112,7 +120,11 @@ def save_snapshot(
     """
     body = b"".join(_encode_record(snapshot, *record) for record in list_records(snapshot))
     has_changes_file = changes_above is not None and len(body) > changes_above
-    header = {"format": CACHE_FILE_FORMAT, **_describe(cluster, snapshot, age), "hasChangesFile": has_changes_file}
+    header = {
+        "format": choose_format(snapshot),
+        **_describe(cluster, snapshot, age),
+        "hasChangesFile": has_changes_file,
+    }
     sha256 = hashlib.sha256(body).hexdigest()
     replace_file(path, _encode_header(header, len(body), sha256) + b"\n" + body)
     stamp = _read_stamp(path)  # at once, because damage before this moment is never noticed
@@ -205,8 +217,8 @@ def _read_stamp(path: Path) -> _Stamp:
 def load_snapshot(path: Path, cluster: str) -> CachedSnapshot | None:
     """Read a snapshot from a cache file and its changes file.
 
-    Returns None if the file does not exist or is damaged. A damaged file is logged and does not prevent a start. Raises
-    `ConfigurationInvalid` if the file belongs to another cluster.
+    Returns None if the file does not exist, is damaged, or has a newer schema. That does not prevent a start, because
+    etcd may have an older schema again. Raises `ConfigurationInvalid` if the file belongs to another cluster.
     """
     try:
         raw = read_file(path, _find_limit)
@@ -226,6 +238,9 @@ def load_snapshot(path: Path, cluster: str) -> CachedSnapshot | None:
             rule="each cluster needs a cache file of its own",
             remedy="check the name of the cluster; if that is right, delete the file, or choose another one",
         )
+    if (record := parsed.cached.snapshot.cluster) is not None and record.oldest_reader > SCHEMA_VERSION:
+        log.warning("the cache file %s needs a newer version of etcdmeta: starting without it", path)
+        return None
     if parsed.warning:
         log.warning("%s", parsed.warning)
     return parsed.cached
@@ -242,7 +257,7 @@ def parse_cache_file(raw: bytes, changes_file: Path | None = None) -> ParsedCach
 
     ``changes_file``: is read, too, if the cache file has one.
     """
-    base = _parse_content(raw, CACHE_FILE_FORMAT)
+    base = _parse_content(raw, *CACHE_FILE_FORMATS)
     if base is None:
         return None
     changes, warning = None, ""
@@ -282,14 +297,14 @@ def _read_changes(path: Path, base: _Content) -> _Content:
     return changes
 
 
-def _parse_content(raw: bytes, format_name: str) -> _Content | None:
+def _parse_content(raw: bytes, *formats: str) -> _Content | None:
     """None if it is damaged, or has another format."""
     line, _, body = raw.partition(b"\n")
     try:
         header = json.loads(line)
-        if format_name == CHANGES_FILE_FORMAT:
+        if header["format"] == CHANGES_FILE_FORMAT:
             body = body[: header["bytes"]]
-        if header["format"] != format_name or hashlib.sha256(body).hexdigest() != header["sha256"]:
+        if header["format"] not in formats or hashlib.sha256(body).hexdigest() != header["sha256"]:
             return None
         # Older releases write no checksum of the header.
         if _HEADER_CHECKSUM in header and header[_HEADER_CHECKSUM] != _hash_header(header):

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from etcdmeta.cache.changes import Change
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind, RecordRef
-from etcdmeta.store.cache_file import CachedSnapshot, ChangesFile, WrittenFile, save_snapshot
+from etcdmeta.store.cache_file import CachedSnapshot, ChangesFile, WrittenFile, choose_format, save_snapshot
 from etcdmeta.supervision import Supervisor
 from etcdmeta.throttle import Throttle
 
@@ -159,8 +159,9 @@ class CacheSaver:
             is_published = current.snapshot is self._published
             changes = self._changes if is_published else None
             self._changes = {} if is_published else None
+        is_same_format = base is not None and choose_format(base.snapshot) == choose_format(current.snapshot)
         try:
-            if changes_file is not None and changes is not None:
+            if changes_file is not None and changes is not None and is_same_format:
                 changes_file.append(current, changes)  # also without any, so that the file reports its true age
             elif not is_saved:
                 self._save_whole(current)

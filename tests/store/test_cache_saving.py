@@ -13,6 +13,7 @@ from etcdmeta.cache.diff import list_records
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.errors import InvalidInput
 from etcdmeta.records import keys
+from etcdmeta.records.codec import SCHEMA_VERSION, encode_record
 from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.store import cache_file, cache_saver
 from etcdmeta.store.cache_file import changes_file_of, load_snapshot, parse_cache_file
@@ -222,3 +223,26 @@ def test_a_changed_header_is_damage_and_that_of_an_older_release_is_not(store, p
     older = {name: header[name] for name in ("format", "cluster", "revision", "provenAt", "bytes", "sha256")}
     path.write_bytes(json.dumps(older).encode() + b"\n" + body)
     assert load_snapshot(path, "prod").snapshot.revision == header["revision"]
+
+
+def require_schema(store, version):
+    record = store.snapshot().cluster.model_copy(update={"oldest_reader": version, "oldest_writer": version})
+    put = Put(store.keyspace.absolute(keys.CLUSTER), encode_record(record))
+    store.strategy.transact(Transaction((), (put,)), deadline=new_deadline())
+    store.read_consistent()
+
+
+def test_the_file_of_an_upgraded_cluster_has_a_format_that_0_7_0_refuses(large, store, path):
+    store.add_node("n1:1")
+    store.create_database("d", group_duration="1h")
+    for version in (2, 1, 2):
+        require_schema(store, version)
+        create_group(store, path, len(list(store.snapshot().groups())))
+        assert json.loads(path.read_bytes().partition(b"\n")[0])["format"] == f"etcdmeta cache {version}"
+
+
+def test_a_file_with_a_newer_schema_is_not_used(store, path, monkeypatch, caplog):
+    create_group(store, path, 0)
+    monkeypatch.setattr(cache_file, "SCHEMA_VERSION", SCHEMA_VERSION - 1)
+    assert load_snapshot(path, "prod") is None
+    assert "needs a newer version of etcdmeta" in caplog.text
