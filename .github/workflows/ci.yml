@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [package, simulation, tests, long, releases, versions]
+        part: [package, simulation, tests, long, versions]
     uses: ./.github/workflows/debian.yml
     with:
       command: .ci/run ${{ matrix.part }}

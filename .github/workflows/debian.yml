@@ -27,7 +27,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # scripts/compat installs earlier releases from the history
+          fetch-depth: 0 # the tests install the previous release from the history
           persist-credentials: false
 
       # The base image has git, curl and openssl. .ci/run installs the other programs that the tests need, except these:

@@ -21,7 +21,6 @@ jobs:
           - .ci/soak points --minutes 30
           - scripts/soak year --seed ${{ github.run_number }}
           - .ci/soak tests --minutes 0
-          - scripts/compat --soak
           - scripts/matrix
     uses: ./.github/workflows/debian.yml
     with:

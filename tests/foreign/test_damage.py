@@ -4,6 +4,7 @@ import asyncio
 import math
 import time
 
+import pyarrow.parquet as pq
 import pytest
 
 from etcdmeta import errors
@@ -13,7 +14,6 @@ from etcdmeta.agent.service.remote_transfer import ShareProgress
 from etcdmeta.commands.damage import AcceptDamage, ReportDamage
 from etcdmeta.demo.nodes import reference_nodes
 from tests.agent.client import wait_until
-from tests.compat.mixed_nodes import read_parquet
 from tests.foreign import node as foreign
 from tests.foreign.checked_node import CheckedNode
 from tests.foreign.test_calls import next_task, refusal
@@ -170,4 +170,6 @@ def test_it_is_verified_together_with_a_reference_node(etcd_cluster, etcd_store,
     assert result.is_complete, result.problems
     assert {found.node_id: found.sent_rows for found in result.differences} == {node.id: 1, python.id: 2}
     assert numbers(node.rows(shard_id)) == {1, 2, 3, 4}
-    assert {row["series"] for row in read_parquet(python, shard_id)} == {f"cpu,n={number}" for number in (1, 2, 3, 4)}
+    files = python.shards.glob(f"{shard_id}/*.parquet")
+    stored = {series for file in files for series in pq.ParquetFile(file).read()["series"].to_pylist()}
+    assert stored == {f"cpu,n={number}" for number in (1, 2, 3, 4)}

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.compat.versions import ROOT
+from tests.docs.pages import ROOT
 from tests.sizes import soak
 
 

@@ -17,7 +17,9 @@ from tests.benchmarks.ingest.tsbs import START, Load
 from tests.benchmarks.measure import Scale, seconds
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.processes import pid_of, read_cpu_seconds, read_peak_megabytes
-from tests.compat.versions import REFERENCE_PROGRAM, ROOT
+from tests.docs.pages import ROOT
+
+REFERENCE_PROGRAM = ("-m", "etcdmeta.reference")
 
 GROUP_DURATION = 7 * 24 * 3600 * 10**9
 """The default of a policy that keeps its points forever."""

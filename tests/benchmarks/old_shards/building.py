@@ -18,12 +18,12 @@ from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from tests.benchmarks import fleet
 from tests.benchmarks.ingest.baselines import Baseline
 from tests.benchmarks.ingest.client import CLIENTS, WRITE, connect, request
-from tests.benchmarks.ingest.nodes import Nodes, start_nodes
+from tests.benchmarks.ingest.nodes import REFERENCE_PROGRAM, Nodes, start_nodes
 from tests.benchmarks.ingest.tsbs import INTERVAL, START, Load, iterate_bodies
 from tests.benchmarks.measure import FULL, Scale
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.processes import read_cpu_seconds
-from tests.compat.versions import REFERENCE_PROGRAM, ROOT
+from tests.docs.pages import ROOT
 
 HOUR = 3600 * 10**9
 HOURS = 12

@@ -14,7 +14,7 @@ from tests.benchmarks.ingest.tsbs import INTERVAL, START
 from tests.benchmarks.old_shards.building import PROGRAMS, OldShard, make_intervals, place_files
 from tests.benchmarks.old_shards.idling import wait_until_at_rest
 from tests.benchmarks.processes import pid_of, read_cpu_seconds
-from tests.compat.versions import ROOT
+from tests.docs.pages import ROOT
 
 LATE_POINTS = 20
 TIMEOUT = 7200

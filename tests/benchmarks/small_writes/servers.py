@@ -7,10 +7,9 @@ from typing import NamedTuple
 from etcdmeta.embedded.ports import PortLease
 from tests.benchmarks.ingest.baselines import Influxd
 from tests.benchmarks.ingest.client import DATABASE
-from tests.benchmarks.ingest.nodes import start_nodes
+from tests.benchmarks.ingest.nodes import REFERENCE_PROGRAM, start_nodes
 from tests.benchmarks.small_writes import own_route
 from tests.benchmarks.small_writes.client import Target
-from tests.compat.versions import REFERENCE_PROGRAM
 
 USER, PASSWORD = "collector", "only-for-benchmarks"
 _LOGIN = f"{USER}:{PASSWORD}"
