@@ -622,6 +622,10 @@ class Snapshot:
         """Whether the node reports that its storage hangs."""
         return self.storage_problem(node_id, StorageProblemKind.HANGS) is not None
 
+    def is_storage_unusable(self, node_id: int) -> bool:
+        """Whether the node's storage hangs or its disk is missing. For decisions, ask `capabilities` instead."""
+        return any(problem.prevents_reads for problem in self.storage_problems(node_id))
+
     def all_storage_problems(self) -> dict[int, tuple[StorageProblem, ...]]:
         """The `storage_problems` of each node that has any, ordered by node id."""
         return {node.id: found for node in self.nodes() if (found := self.storage_problems(node.id))}

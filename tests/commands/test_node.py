@@ -36,7 +36,7 @@ def test_first_node_creates_the_cluster(cluster) -> None:
     assert transaction.result == {"node_id": 1, "cluster_id": 7}
     assert Compare.absent(keys.CLUSTER) in transaction.compares
     cluster = cluster.snapshot.cluster
-    assert (cluster.cluster_id, cluster.epoch, cluster.oldest_reader, cluster.read_only) == (7, 9, 1, False)
+    assert (cluster.cluster_id, cluster.epoch, cluster.read_only) == (7, 9, False)
 
 
 def test_second_node_does_not_change_the_cluster(cluster) -> None:

@@ -139,12 +139,12 @@
 
 - name: a schema that is too new stops the follower, and the last snapshot stays published
   given: {history: [init, database metrics], after: [follow]}
-  inputs: ["etcd: cluster oldest_reader=2", watch 4, wait 1000]
+  inputs: ["etcd: cluster oldest_reader=99", watch 4, wait 1000]
   actions: [cancel, stale SchemaTooNew]
   published: []
 
 - name: first start with a schema that is too new publishes nothing
-  given: {history: [init oldest_reader=2]}
+  given: {history: [init oldest_reader=99]}
   inputs: [start, list]
   actions: [list a, syncing, cold SchemaTooNew]
 

@@ -138,14 +138,14 @@ def test_schema_for_newer_writers_is_read_only(world: World) -> None:
     store = world.open()
     store.init_cluster()
     newer = read_cluster_record(world)
-    newer.oldest_writer = 2
+    newer.oldest_writer = 99
     wait_for_revision(store, world.put_record(keys.CLUSTER, newer.SerializeToString()))
     late = world.open()
     records, ledger = world.records(), len(world.ledger())
     for each in (store, late):
         with pytest.raises(errors.SchemaTooNew) as caught:
             each.create_database("metrics")
-        assert caught.value.value == 2
+        assert caught.value.value == 99
         assert caught.value.remedy is not None
         with pytest.raises(errors.SchemaTooNew), each.batch() as batch:
             batch.execute(CreateDatabase(name="metrics"))
@@ -166,7 +166,7 @@ def test_schema_for_newer_readers_stops_the_cache(world: World) -> None:
     store.init_cluster()
     before = store.snapshot()
     newer = read_cluster_record(world)
-    newer.oldest_reader = newer.oldest_writer = 2
+    newer.oldest_reader = newer.oldest_writer = 99
     world.put_record(keys.CLUSTER, newer.SerializeToString())
     wait_until(lambda: isinstance(store.freshness().problem, errors.SchemaTooNew), "the store sees the schema")
     assert store.snapshot() is before, "the last snapshot is kept"
