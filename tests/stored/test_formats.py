@@ -1,11 +1,16 @@
 """The folder of each release has every format that this release writes."""
 
+import os
 import re
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
+from etcdmeta import __version__
 from tests.stored.files import HISTORY
-from tests.stored.recorded import FOLDER, RELEASES, since
+from tests.stored.recorded import FOLDER, RELEASES, find_version
 
 FORMATS = [
     # The version that brought it, the one that ended it, files, and a pattern that one of them has.
@@ -55,12 +60,23 @@ def test_no_release_is_missing():
     assert commits <= {release.partition("-")[2] for release in RELEASES}
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_it_has_each_of_its_formats(release):
-    missing = [
+def find_missing(folder, version):
+    return [
         (files, pattern)
         for first, end, files, pattern in FORMATS
-        if release in since(first) and not (end and release in since(end))
-        if not any(re.search(pattern, file.read_bytes()) for file in (FOLDER / release).glob(files))
+        if find_version(first) <= version and not (end and find_version(end) <= version)
+        if not any(re.search(pattern, file.read_bytes()) for file in folder.glob(files))
     ]
-    assert missing == []
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_it_has_each_of_its_formats(release):
+    assert find_missing(FOLDER / release, find_version(release)) == []
+
+
+@pytest.mark.soak
+def test_todays_code_can_be_recorded(tmp_path):
+    environ = {name: value for name, value in os.environ.items() if name in ("PATH", "ETCDMETA_ETCD_DIR")}
+    environ |= {"HOME": str(tmp_path), "PYTHONPATH": str(Path(__file__).parents[2])}
+    subprocess.run([sys.executable, "-m", "tests.stored.recorder", tmp_path / "today"], env=environ, check=True)
+    assert find_missing(tmp_path / "today", find_version(__version__)) == []

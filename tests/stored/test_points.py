@@ -18,7 +18,7 @@ from etcdmeta import MetaStore, admin
 from etcdmeta.agent import AgentConfig
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.model.durations import DAY, HOUR, SECOND
-from etcdmeta.model.times import MAX_TIME
+from etcdmeta.model.times import MAX_TIME, format_time
 from etcdmeta.node import DatabaseNode, Job, Selection, ShardQuery
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.reference.front import make_routes
@@ -35,7 +35,7 @@ GRACE = 22 * HOUR
 """The recorded grace period has run for 20 hours, of a day."""
 INTERVAL = DAY
 """It differs from that of the release, and so shows that today's leader has stored the runs of the job."""
-JOB_HISTORY = ("pausedAt", "reason", "lastSuccess", "failuresInARow", "error", "failedNodeId", "unendedRuns")
+JOB_HISTORY = ("pausedAt", "reason", "failuresInARow", "error", "failedNodeId", "unendedRuns")
 
 
 def copy_release(release, target):
@@ -93,6 +93,8 @@ class Upgraded:
     def check_points(self):
         for node in (0, 1):
             assert {database: self.read(database, node=node) for database in self.points} == self.points
+        selected = [line for line in self.points["replicated"] if line.startswith("cpu,host=h1 ")]
+        assert self.read("replicated", **{"tag.host": "h1"}) == selected
         result = admin.verify_shards(self.store, [self.shard_ids["replicated"]], timeout=TIMEOUT)
         assert (result.is_complete, result.differences) == (True, [])
 
@@ -130,6 +132,8 @@ class Upgraded:
         wait_until(lambda: describe_job()["intervalNs"] == INTERVAL)
         then, now = read_json(self.folder / "job.json"), describe_job()
         assert [now[key] for key in JOB_HISTORY] == [then[key] for key in JOB_HISTORY]
+        # A leader whose clock is behind that of the recording replaces this time by its own.
+        assert now["lastSuccess"] == then["lastSuccess"] or format_time(time.time_ns()) < then["lastSuccess"]
         assert self.job_runs == []
 
 
@@ -138,8 +142,6 @@ def test_todays_nodes_continue(release, tmp_path, etcd_binaries, caplog):
     """The second node has missed a write. Since 0.3.0, the first was in the middle of a salvage."""
     caplog.set_level(logging.INFO, "etcdmeta.node")
     folder, expected = copy_release(release, tmp_path)
-    versions_file = folder / "db-1/agent/versions.json"
-    old_versions = read_json(versions_file)["databases"] if release in since("0.6") else {}
     with start_etcd(folder, etcd_binaries) as endpoint, MetaStore.open(endpoint, timeout=TIMEOUT) as store:
         nodes = Upgraded(folder, expected, endpoint, store)
         with nodes.running():
@@ -156,8 +158,11 @@ def test_todays_nodes_continue(release, tmp_path, etcd_binaries, caplog):
         snapshot = store.read_consistent()
         assert snapshot.cluster.restore_notice is None
         rewritten = {str(snapshot.database(name).id) for name in ("sqlite", "replicated")}
-    versions = read_json(versions_file)["databases"]
-    assert {key for key, version in old_versions.items() if versions.get(key) != version} <= rewritten
+    if release in since("0.6"):
+        # A node that had not read the file would replace it by one with only the databases that it has written.
+        then, now = (read_json(each / "db-1/agent/versions.json") for each in (FOLDER / release / "points", folder))
+        assert then["databases"].keys() < now["databases"].keys()
+        assert {key for key, version in then["databases"].items() if now["databases"][key] != version} <= rewritten
 
 
 @pytest.mark.parametrize("release", since("0.3"))

@@ -1,5 +1,8 @@
 """Lets the installed etcdmeta store data in every format. ``scripts/record-release`` runs this."""
 
+import os
 import platform
 
-platform.node = lambda: "example"  # The ledger would have the name of the machine.
+# The ledger would have the names of the user and the machine, and the records the size of its disk.
+os.environ |= {"LOGNAME": "operator", "ETCDMETA_DISK_REPORT": "off", "ETCDMETA_OUTPUT": "json"}
+platform.node = lambda: "example"

@@ -69,7 +69,7 @@ class Recording:
     # --- What the steps share
 
     def start(self, node):
-        node.start("--endpoints", self.endpoint, "--ttl", "60", "--services", "none", "--verify-every", "never")
+        node.start("--endpoints", self.endpoint, "--ttl", "60s", "--services", "none", "--verify-every", "never")
 
     def ask(self, path, body=None, **parameters):
         url = f"http://{self.first.host}{path}?{urlencode(parameters)}"
