@@ -22,8 +22,8 @@ FORMATS = [
     ("0.1", None, f"metadata/{HISTORY}", rb"/restoring/restore/marker"),
     ("0.1", None, "metadata/metadata.backup", rb"state/db/"),
     ("0.1", None, "metadata/document.json", rb'"apiVersion": "etcdmeta/v1"'),
-    ("0.1", None, "metadata/closed.cache", rb'"etcdmeta cache 1"'),
-    ("0.1", None, "metadata/agent/picture.cache", rb'"etcdmeta cache 1"'),
+    ("0.1", "0.8", "metadata/closed.cache", rb'"etcdmeta cache 1"'),
+    ("0.1", "0.8", "metadata/agent/picture.cache", rb'"etcdmeta cache 1"'),
     ("0.1", None, "metadata/agent/node.json", rb'"version": 1'),
     ("0.1", None, "metadata/agent/sources.json", rb'"version": 1'),
     ("0.1", None, "metadata/fingerprints.json", rb'"create database"'),
@@ -52,6 +52,8 @@ FORMATS = [
     ("0.7", None, "points/db-1/shards/*/files.journal", rb"\.parquet .* \d+-\d+\n"),
     ("0.7", None, "points/db-1/shards/gate.grace", rb'"etcdmeta grace 1".*"seconds"'),
     ("0.7", None, "points/db-1/shards/gate.expired/*", rb""),
+    ("0.8", None, "metadata/closed.cache", rb'"etcdmeta cache 2"'),
+    ("0.8", None, "metadata/agent/picture.cache", rb'"etcdmeta cache 2"'),
 ]
 
 
