@@ -18,7 +18,7 @@
 #
 # ETCDMETA_ETCD_IMAGE       another etcd image; scripts/etcd-image builds one without access to a registry
 # ETCDMETA_AGENT_IMAGE      name of the nodes' image; if it does not exist, it is built from this checkout.
-#                           `docker compose build` renews it, which an image from before release 0.3.0 needs.
+#                           `docker compose build` renews it.
 #                           scripts/agent-image builds one without access to a registry
 # ETCDMETA_BASE_IMAGE       base of the nodes' image, see scripts/Dockerfile
 # ETCDMETA_ETCD_PORT_1…3    the members' client ports on loopback

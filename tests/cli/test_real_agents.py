@@ -13,7 +13,7 @@ from etcdmeta import MetaStore
 from etcdmeta.cli.runtime.known_agents import KnownAgents
 from etcdmeta.model.entities import Liveness
 from etcdmeta.records import keys
-from etcdmeta.records.codec import encode_record
+from etcdmeta.records.codec import SCHEMA_VERSION, encode_record
 from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.store import SystemClock
 from etcdmeta.testing import LocalCluster, LocalStrategy, local_store
@@ -114,7 +114,7 @@ def _check(cli: Cli, connection: tuple[str, ...], word: str) -> str:
 
 def _report_live(store: MetaStore, agent: InProcessAgent, node_id: int) -> None:
     """Returns when the agent serves the report, which is a moment after its own store has it."""
-    record = Liveness(node_id=node_id, instance=1, since=1)
+    record = Liveness(node_id=node_id, instance=1, since=1, schema_version=SCHEMA_VERSION)
     key = store.keyspace.absolute(keys.liveness(node_id))
     store.strategy.transact(Transaction((), (Put(key, encode_record(record)),)), deadline=time.monotonic() + 20)
     with MetaStore.open(f"agent://{agent.address}", cluster=NAME, timeout=20) as client:

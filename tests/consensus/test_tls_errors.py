@@ -59,6 +59,12 @@ def files(tmp_path_factory):
     }
 
 
+@pytest.fixture(autouse=True)
+def _few_authorities_in_the_system(files, monkeypatch):
+    """On a busy machine, a probe would need longer to parse all public ones than an error waits for it."""
+    monkeypatch.setenv("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", str(files["foreign"].client_ca))
+
+
 @pytest.fixture(scope="module")
 def addresses(files, etcd_binaries, etcd_cluster, tmp_path_factory):
     """By the kind of the server, and by its certificate."""
