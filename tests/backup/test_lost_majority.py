@@ -100,6 +100,7 @@ def site(etcd_cluster_factory, tmp_path, monkeypatch):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_a_current_survivor_needs_no_recovery_and_grows_to_three_members(site):
     site.let_survivor_lead()
     write(site.writer, NEW)

@@ -148,6 +148,7 @@ DAILY_BURSTS = [day * 24 * HOUR + at for day in range(10) for at in BURST[:300]]
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("changes", "others"),
     [

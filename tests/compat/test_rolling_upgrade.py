@@ -204,8 +204,9 @@ def test_nodes(previous, etcd_cluster, etcd_prefix, tmp_path):
             check_points()
             ask(node, "/write?db=metrics", "\n".join(f"gone,host=h{n} n=1 {time.time_ns()}" for n in range(20)))
 
-        with Writer([node.host for node in nodes], "metrics", tmp_path / "cpu.log", ages=(0, 8 * DAY)) as writer:
-            writer.wait_for_more(50)
+        hosts = [node.host for node in nodes]
+        with Writer(hosts, "metrics", tmp_path / "cpu.log", ages=(0, 8 * DAY), interval=0.25) as writer:
+            writer.wait_for_more(30)
             restart(first, TODAY)
             shard = next(each for each in next(store.snapshot().groups()).shards if not each.owner(first.id))
             source = shard.owners[0].node_id

@@ -101,6 +101,7 @@ def stopped_etcd(compose):
             compose.wait_for_health(name)
 
 
+@pytest.mark.soak
 def test_a_copy_that_only_an_old_cache_file_asks_for_is_not_made(compose, store, servers):
     servers.start(1)
     store.create_database("metrics")

@@ -179,6 +179,7 @@ def wait_for_output(nodes, text):
     return next(node for node in nodes if text in node.output())
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(600)
 def test_every_mean_is_right_after_one_leader_is_killed_and_the_next_is_paused(
     etcd_cluster, etcd_prefix, etcd_store, tmp_path, monkeypatch

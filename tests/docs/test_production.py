@@ -87,6 +87,7 @@ def test_the_guide_leads_to_the_status_page(tmp_path, etcd_cluster_factory):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_a_node_is_live_only_while_a_database_runs(tmp_path, etcd_cluster_factory):
     with install_site(tmp_path, etcd_cluster_factory, 1, bare_agents=True) as site, site.open_store() as store:
         [machine] = site.machines
@@ -160,6 +161,7 @@ def test_a_certificate_of_a_node_gives_no_rights_at_etcd(tmp_path, etcd_cluster_
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_the_trial_restore_needs_a_role_that_agents_do_not_get(tmp_path, etcd_cluster_factory):
     with install_site(tmp_path, etcd_cluster_factory, 1) as site, site.open_store() as store:
         [machine] = site.machines

@@ -11,7 +11,7 @@ from selenium.webdriver.support.wait import WebDriverWait
 
 from tests.docs.pages import ROOT
 
-pytestmark = [pytest.mark.long, pytest.mark.xdist_group("site"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.soak, pytest.mark.xdist_group("site"), pytest.mark.timeout(900)]
 PATIENCE_SECONDS = 120
 
 

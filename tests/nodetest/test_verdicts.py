@@ -43,6 +43,7 @@ def assert_passes(command, rules):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.xdist_group("foreign-node")
 def test_the_foreign_node_passes_without_selections_and_deletions():
     result = run_node_test(FOREIGN, timeout=TIMEOUT)
@@ -100,6 +101,7 @@ def test_the_node_of_the_manual_passes(tmp_path, rules):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_the_reference_node_passes_the_optional_rules_for_reads():
     assert_passes([sys.executable, "-m", "etcdmeta.reference", *EMBEDDED], ["selection", "listing", "last-value"])
 
@@ -165,6 +167,7 @@ def test_a_scan_that_continues_without_the_field_breaks_its_rule(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_an_earlier_fault_does_not_hide_a_mistake():
     """After its start without etcd, an agent follows another one, through which it would learn of the copy."""
     result = run_node_test([*FOREIGN, "--mistake", "mark-acknowledges"], only=["floor", "mark"], timeout=TIMEOUT)

@@ -443,6 +443,7 @@ count_groups(Aggregation(every=1, functions=EDGES), "m", 1, f'"{LONG}"')
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_memory_follows_the_answer():
     """It has a process of its own, because Arrow cannot reset its peak. The large answers have 80 MB, the last 320."""
     output = subprocess.run([sys.executable, "-c", PEAK_PROGRAM], capture_output=True, check=True).stdout

@@ -10,6 +10,7 @@ from tests.sizes import soak
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("case", "memory_megabytes", "disk_megabytes"),
     [

@@ -19,6 +19,7 @@ def read_gauge(site: InstalledSite, name: str) -> list[float]:
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_a_pause_of_etcd_is_no_failure_of_the_services(tmp_path: Path, etcd_cluster_factory) -> None:
     with install_site(tmp_path, etcd_cluster_factory, 2) as site:
         site.start()

@@ -312,6 +312,7 @@ def test_a_thousand_nodes_share_their_entries(night):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_many_nodes_that_fail_one_after_the_other_cause_few_entries(night):
     night.add_nodes(1000)
     for node_id in range(1, 121):  # ten minutes

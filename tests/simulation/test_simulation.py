@@ -10,21 +10,20 @@ import pytest
 
 from tests.simulation.planting import RULES
 from tests.simulation.themes import LANES, PLAYED_ONCE
-from tests.sizes import soak
 
 pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[2]
 PLANTED = [
     ("unsynced-folders", "crash", "a power failure could lose"),
-    soak("no-min-copies", "burst", "min_copies"),
+    ("no-min-copies", "burst", "min_copies"),
     ("mark-any-attempt", "gate-races", "a write of another attempt"),
     ("short-search", "read truncate", "a search .* lacks"),
     ("adopted-digest", "file-races", "a window that has a digest"),
     ("outdated-note", "file-races", "counts as complete"),
-    soak("unchecked-bytes", "file-races", "pass although"),
-    soak("unreported-failures", "lasting", "health has said OK"),
-    soak("catch-up-while-unreachable", "half-working", "do not come to rest"),
+    ("unchecked-bytes", "file-races", "pass although"),
+    ("unreported-failures", "lasting", "health has said OK"),
+    ("catch-up-while-unreachable", "half-working", "do not come to rest"),
 ]
 FIRST_SEEDS = {
     # In an earlier seed, another check finds this mistake first: its repeated marks make a write fail.
@@ -84,6 +83,7 @@ def test_a_failure_prints_its_story_and_the_command_that_repeats_it(run):
     assert find_fingerprint(repeated) == find_fingerprint(failed)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("mistake", "events", "finding"), PLANTED)
 def test_a_planted_mistake_is_found(run, mistake, events, finding):
     """It has only the events that matter, to save time."""

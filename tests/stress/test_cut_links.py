@@ -23,7 +23,6 @@ from tests.rigs.nodes import HOUR, NOW, NodeRig
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import TIMEOUT, wait_until
 from tests.rigs.whole_files import make_patches
-from tests.sizes import soak
 
 PARTS = 12
 PART_ROWS = 200
@@ -129,6 +128,7 @@ def test_a_drain_by_files_has_one_target_and_sends_little_twice(start, monkeypat
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("storage", [Storage, Columns])
 def test_a_drain_by_rows_does_not_begin_its_comparison_again(start, monkeypatch, storage):
     monkeypatch.setattr("etcdmeta.node.repair.fetching._RANGES_PER_REQUEST", 2)
@@ -148,7 +148,8 @@ def test_a_drain_by_rows_does_not_begin_its_comparison_again(start, monkeypatch,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("storage", [Files, Storage, soak(Columns)])
+@pytest.mark.soak
+@pytest.mark.parametrize("storage", [Files, Storage, Columns])
 @pytest.mark.parametrize("place", ["middle", "end"])
 def test_live_writes_do_not_keep_a_hopeless_copy_alive(start, monkeypatch, storage, place):
     scene = start(storage, page_rows=50 if storage is Storage else 2)

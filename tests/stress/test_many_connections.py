@@ -14,7 +14,6 @@ from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded.ports import PortLease
 from tests.agent import certs, http2
 from tests.rigs.waiting import TIMEOUT
-from tests.sizes import soak
 from tests.stress.crowded_node import FILES
 
 CONNECTIONS = FILES + 20
@@ -131,9 +130,10 @@ def ask_as_peer(connection):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("has_tls", "kinds"),
-    [(False, list(_REQUESTS)), (True, [_UNREAD_ANSWER]), soak(True, list(_REQUESTS))],
+    [(False, list(_REQUESTS)), (True, [_UNREAD_ANSWER]), (True, list(_REQUESTS))],
     ids=["plain", "tls", "tls-all"],
 )
 def test_a_node_works_while_clients_crowd_its_ports(etcd_cluster, tmp_path, has_tls, kinds):

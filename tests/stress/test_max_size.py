@@ -22,7 +22,6 @@ from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import HOUR, NodeRig
 from tests.rigs.times import quick_size_times
 from tests.rigs.waiting import TIMEOUT, wait_until
-from tests.sizes import soak
 from tests.stress.full_disks import small_disk
 from tests.stress.hurried_node import HURRIED_PROGRAM, LEAST_LENGTH
 
@@ -151,8 +150,9 @@ class Collector:
         assert (lost, surplus) == (0, 0)
 
 
+@pytest.mark.soak
 @pytest.mark.xdist_group("max-size")  # It is slow, so it must start early.
-@pytest.mark.parametrize(("capacities", "hours_in_max_size"), [(2, 4), soak(5, 4), soak(5, 10)])
+@pytest.mark.parametrize(("capacities", "hours_in_max_size"), [(2, 4), (5, 4), (5, 10)])
 def test_small_disks_take_more_than_their_capacity(capacities, hours_in_max_size, etcd_cluster, etcd_prefix, tmp_path):
     """Through a restart of each node, and without any command. The nodes keep their grace period of a day."""
     with ExitStack() as stack:

@@ -167,6 +167,7 @@ def has_measured_with_leftovers(snapshot, node_id, shard_ids):
     return bool(leftovers and usage) and leftovers.shard_ids == shard_ids and usage.revision >= leftovers.mod_revision
 
 
+@pytest.mark.soak
 def test_operator_relieves_a_node_with_the_commands_that_health_names(etcd_cluster_factory, tmp_path):
     """With mutual TLS and etcd's authentication. Nobody has told the cluster that the first disk is smaller."""
     with ExitStack() as stack:

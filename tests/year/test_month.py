@@ -78,6 +78,7 @@ def describe_extremes(cluster):
     return f"{cluster.least:.3f} to {cluster.most:.3f} of the max size, {len(cluster.deleted)} groups deleted"
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("start", [11 * HOUR, *OTHER_STARTS])
 def test_a_month(start):
     with open_limited_cluster(start, shard_size=SIZE, max_size=MAX_SIZE) as cluster:

@@ -10,7 +10,6 @@ from etcdmeta.commands.plan import MAX_ENDED_PLANS
 from etcdmeta.model.durations import SECOND
 from etcdmeta.placement.overdue_moves import OVERDUE_AFTER, find_overdue_moves
 from etcdmeta.report.health_check import find_snapshot_warnings
-from tests.sizes import soak
 from tests.year.cluster import DAY, HOUR, MINUTE, Machine
 from tests.year.test_month import SIZE, STEADY, daily_rhythm
 from tests.year.tiered_cluster import CHEAP, FAST, TieredCluster
@@ -124,9 +123,10 @@ def list_other_cases():
     for number in range(8):
         start = number * (19 * HOUR + 7 * MINUTE)
         services, name = (WITH_REPAIR, "repair") if number % 2 else (DEFAULT_SERVICES, "no repair")
-        yield soak(start, services, REPORT_SECONDS if number < 2 else COARSE, id=f"{name}-{number}")
+        yield pytest.param(start, services, REPORT_SECONDS if number < 2 else COARSE, id=f"{name}-{number}")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("start", "services", "quiet_step"),
     [pytest.param(11 * HOUR, WITH_REPAIR, COARSE, id="repair"), *list_other_cases()],

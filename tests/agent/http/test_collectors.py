@@ -138,6 +138,7 @@ async def start_forwarding(stack, http_agent, handler):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize(("start_port", "has_tls"), each_value_once([start_node_port, start_agent_port], [False, True]))
 def test_connections_outlast_a_pause_of_minutes(start_port, has_tls, tmp_path):
     count = examples(200) if has_tls else 2000  # Handshakes are dear.

@@ -17,7 +17,6 @@ from etcdmeta.services.tiering import TieringService
 from tests.rigs.waiting import TIMEOUT, wait_until
 from tests.shard_server.log_store.clients import START, WEEK, Clients, tolerating_outages
 from tests.shard_server.log_store.cluster import LogStore
-from tests.sizes import soak
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -36,7 +35,8 @@ def cluster(etcd_cluster_factory, tmp_path):
         yield cluster
 
 
-@pytest.mark.parametrize("disk_of_leader", ["ssd", soak("hdd")])
+@pytest.mark.soak
+@pytest.mark.parametrize("disk_of_leader", ["ssd", "hdd"])
 def test_old_shards_move_to_the_cheap_nodes_although_the_leader_is_killed(cluster, disk_of_leader):
     """On a fast node, the leader is also a source of the moves. On a cheap one, it is a target."""
     cluster.start(nodes=4, replicas=2)
