@@ -18,6 +18,7 @@ from etcdmeta.reference.parquet.compaction import is_large
 from etcdmeta.reference.parquet.gaps import are_gaps, find_gaps, parse_gaps
 from etcdmeta.reference.parquet.list_format import FORMAT_WITH_BLOCKS
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
+from tests.reference.old_lists import write_old_list
 from tests.reference.test_parquet import SHARD, listed_files, make_storage, no_fsync, read, row, write  # noqa: F401 - a fixture
 from tests.reference.test_parquet_erasure import erase, keys_of
 
@@ -79,7 +80,7 @@ def test_gaps_outlast_a_restart_a_copy_and_an_erasure_but_not_an_older_list(tmp_
 
     erase(storage, keys_of([row(HOUR)]))
     assert list_known_gaps(make_storage(storage.folder)) == [[(SECOND, 2 * HOUR)]]
-    ShardFolder(storage.shard_path(SHARD), SHARD).convert_list(FORMAT_WITH_BLOCKS)
+    write_old_list(ShardFolder(storage.shard_path(SHARD), SHARD), FORMAT_WITH_BLOCKS)
     assert list_known_gaps(make_storage(storage.folder)) == []
 
 

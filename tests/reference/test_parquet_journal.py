@@ -30,6 +30,7 @@ from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.stored_list import read_list
 from tests.damage.faults import change_byte_at, inflict
 from tests.damage.shard_faults import put_back_image, take_image
+from tests.reference.old_lists import write_old_list
 from tests.reference.test_parquet import (
     SHARD,
     SPARE_JOURNAL_BYTES,
@@ -118,7 +119,7 @@ def make_full_shard(folder, files):
     for rows, place in zip(batches[: files // 2], itertools.cycle([0, 0, 1, 2])):
         opened.adopt(encode_file(SHARD, rows, COMPACTED), opened.file_list.blocks[-1].files if place else ())
     opened.add(batches[files // 2 :], COMPACTED)
-    opened.convert_list("etcdmeta parquet 3")
+    opened.rewrite_list()
     write(storage, [row(0)])  # The first write of a process looks at everything.
     return storage
 
@@ -400,14 +401,14 @@ def test_a_write_deletes_no_replaced_file_if_the_one_that_replaced_it_is_missing
 def test_a_query_takes_no_empty_journal_for_that_of_an_earlier_list(tmp_path):
     """The query begins while a write compacts, and the list is replaced between its looks at the two files."""
     storage = make_shard(tmp_path, [row(time) for time in range(8)])
-    open_folder(storage).convert_list("etcdmeta parquet 3")
+    open_folder(storage).rewrite_list()
     storage.check_files(SHARD)
     write(restart(storage), [NEW_ROW])  # Like a write that is still running, it leaves the known list as it is.
 
     def read_and_replace_list(*arguments):
         patched.undo()
         content = os.pread(*arguments)
-        open_folder(storage).convert_list("etcdmeta parquet 3")
+        open_folder(storage).rewrite_list()
         return content
 
     with pytest.MonkeyPatch.context() as patched:
@@ -475,7 +476,7 @@ def prepare_write(kind, folder, monkeypatch):
     elif kind == "after a torn append":
         tear_an_append(storage)
     elif kind.startswith("in format"):
-        open_folder(storage).convert_list(kind.replace("in format", "etcdmeta parquet"))
+        write_old_list(open_folder(storage), kind.replace("in format", "etcdmeta parquet"))
     return storage, rows
 
 
@@ -622,7 +623,7 @@ def test_the_regular_check_tidies_up_after_a_crash_so_that_queries_are_quick_aga
 
 @pytest.mark.parametrize("list_format", ["etcdmeta parquet 1", "etcdmeta parquet 2"])
 def test_a_list_without_a_journal_stays_as_it_is_until_the_first_write(storage, list_format):
-    open_folder(storage).convert_list(list_format)
+    write_old_list(open_folder(storage), list_format)
     before, restarted = contents(storage.folder), restart(storage)
     restarted.check_files(SHARD)
     assert read(restarted) == ROWS
@@ -633,7 +634,7 @@ def test_a_list_without_a_journal_stays_as_it_is_until_the_first_write(storage, 
 
 
 def test_no_change_goes_to_an_empty_journal_beside_a_list_that_has_none(storage):
-    open_folder(storage).convert_list("etcdmeta parquet 2")
+    write_old_list(open_folder(storage), "etcdmeta parquet 2")
     journal_path(storage).touch()
     write(restart(storage), [NEW_ROW])
     assert (read_format(storage), read(restart(storage))) == ("etcdmeta parquet 3", [*ROWS, NEW_ROW])
@@ -642,7 +643,7 @@ def test_no_change_goes_to_an_empty_journal_beside_a_list_that_has_none(storage)
 def test_a_list_without_a_journal_can_have_blocks(tmp_path):
     storage = make_full_shard(tmp_path, 8)
     files, blocks = listed_files(storage), listed_blocks(storage)
-    open_folder(storage).convert_list("etcdmeta parquet 2")
+    write_old_list(open_folder(storage), "etcdmeta parquet 2")
     assert (listed_files(storage), listed_blocks(storage)) == (files, blocks)
 
 

@@ -69,8 +69,7 @@ class TextEnd(NamedTuple):
 
 def encode_list(shard_id: int, listed: FileList, list_format: str) -> bytes:
     head = f"{list_format}\nshard {shard_id}\nnext {listed.next_number}\n".encode()
-    files = listed.files if list_format == FORMAT_WITH_JOURNAL else [file._replace(gaps="") for file in listed.files]
-    lines = b"".join([head, *map(_format_file, files), *map(_format_block, listed.blocks)])
+    lines = b"".join([head, *map(_format_file, listed.files), *map(_format_block, listed.blocks)])
     return lines + _format_checksum(zlib.crc32(lines))
 
 

@@ -308,19 +308,19 @@ class ShardFolder:
         with self._undoing_on_error():
             self._commit(self._write_index(self.file_list, block.files, index))
 
-    def convert_list(self, list_format: str) -> None:
-        """Gives the list another format. The next change gives it the latest one."""
+    def rewrite_list(self) -> None:
+        """Writes the list anew, in the latest format."""
         with self._undoing_on_error():
-            self.state = self.state._replace(stored=replace_list(self.path, self.shard_id, self.file_list, list_format))
+            self.state = self.state._replace(stored=replace_list(self.path, self.shard_id, self.file_list))
 
     def renew_torn_journal(self) -> None:
         """Replaces the list if its journal is torn. Until then, each call compares the whole folder with the list."""
         if self.state.stored.has_torn_journal:
-            self.convert_list(FORMAT_WITH_JOURNAL)
+            self.rewrite_list()
 
     def _allow_blocks(self) -> None:
         if self.state.stored.format == FORMAT_WITHOUT_BLOCKS:
-            self.convert_list(FORMAT_WITH_JOURNAL)
+            self.rewrite_list()
 
     @contextmanager
     def _undoing_on_error(self) -> Iterator[None]:

@@ -66,7 +66,7 @@ class StoredList(NamedTuple):
         """Makes the names in the folder durable, and then the list that has ``added`` and ``removed`` these files."""
         has_room = self.journal_end.size < self.list_end.size + _SPARE_JOURNAL_BYTES
         if not (self.can_append and has_room and changed.blocks is self.listed.blocks):
-            return replace_list(self.path, self.shard_id, changed, FORMAT_WITH_JOURNAL)
+            return replace_list(self.path, self.shard_id, changed)
         lines = format_change(added, removed)
         end = self.journal_end.extend(lines)
         sync_folder(self.path)
@@ -101,19 +101,17 @@ def read_list(path: Path, shard_id: int, known: StoredList | None = None) -> Sto
     return StoredList(path, shard_id, listed, list_format, list_end, journal_end, can_append)
 
 
-def replace_list(path: Path, shard_id: int, listed: FileList, list_format: str) -> StoredList:
-    """Makes the names in the folder durable, and then this list. It gets an empty journal if its format has one."""
-    content = encode_list(shard_id, listed, list_format)
+def replace_list(path: Path, shard_id: int, listed: FileList) -> StoredList:
+    """Makes the names in the folder durable, and then this list. It gets the latest format, and an empty journal."""
+    content = encode_list(shard_id, listed, FORMAT_WITH_JOURNAL)
     write_durably(f"{path}/{NEW_LIST_NAME}", content)
     sync_folder(path)
     os.replace(f"{path}/{NEW_LIST_NAME}", f"{path}/{LIST_NAME}")
     sync_folder(path)  # Until now, a power failure would have needed the journal.
-    has_journal = list_format == FORMAT_WITH_JOURNAL
     (path / JOURNAL_NAME).unlink(missing_ok=True)
-    if has_journal:
-        write_durably(f"{path}/{JOURNAL_NAME}", b"")
+    write_durably(f"{path}/{JOURNAL_NAME}", b"")
     end = check_list(shard_id, content)
-    return StoredList(path, shard_id, listed, list_format, end, end.begin_journal(), can_append=has_journal)
+    return StoredList(path, shard_id, listed, FORMAT_WITH_JOURNAL, end, end.begin_journal(), can_append=True)
 
 
 def _read_journal(path: Path, shard_id: int) -> bytes | None:

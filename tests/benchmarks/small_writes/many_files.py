@@ -16,7 +16,6 @@ from etcdmeta.node.data.batches import Batch, from_rows
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.parquet.data_file import COMPACTED, encode_file
 from etcdmeta.reference.parquet.file_list import EMPTY_LIST, Block, ListedFile
-from etcdmeta.reference.parquet.list_format import FORMAT_WITH_BLOCKS
 from etcdmeta.reference.parquet.stored_list import replace_list
 from tests.benchmarks.ingest.tsbs import INTERVAL, START
 from tests.benchmarks.measure import Pair, Result, Scale, format_rounds, ratio
@@ -67,7 +66,7 @@ class Shard:
         listed = EMPTY_LIST.add(files)
         for start in range(0, file_count, FILES_PER_BLOCK) if has_blocks else ():
             listed = listed.set_block(Block(tuple(files[start : start + FILES_PER_BLOCK])))
-        replace_list(self._storage.shard_path(SHARD), SHARD, listed, FORMAT_WITH_BLOCKS)
+        replace_list(self._storage.shard_path(SHARD), SHARD, listed)
 
     def _write_full_file(self, number: int) -> ListedFile:
         encoded = encode_file(SHARD, self._make_row(), COMPACTED)
