@@ -601,7 +601,7 @@ class Agent:
         """Completes the start: waits for current data, joins, and starts what needs both."""
         config, store, membership = self.config, self.store, self._membership
         await self._retry(partial(store.wait_live, self._times.attempt), f"no current data yet from {self._sources}")
-        await self._retry(self._check_other_releases, "cannot see yet which releases the other nodes run")
+        await run_in_thread(self._check_other_releases)
         if self._other_etcd is not None:
             # Once the new endpoints are saved, no later start checks them.
             await self._other_etcd.finish_move_check()
@@ -655,10 +655,15 @@ class Agent:
         self._start_services()
 
     def _check_other_releases(self) -> None:
-        """Asks etcd, because the cache file may still show nodes that have stopped. An upgrade has locked them out."""
+        """An upgraded cluster has locked out the older ones. Otherwise the cache must first have the current liveness.
+
+        A cache file can show nodes that have stopped. An agent that reaches only its peers goes by their data.
+        """
         cluster = self.store.latest().cluster
         if cluster is not None and cluster.schema_version < SCHEMA_VERSION:
-            check_can_start(self.store.internal.read_with_liveness(self._times.attempt), self.node_id)
+            with suppress(EtcdMetaError):
+                self.store.internal.read_with_liveness(self._times.attempt)
+            check_can_start(self.store.latest(), self.node_id)
 
     def _look_for_missing_services(self) -> None:
         names = [name for name in NEEDED_SERVICES if name not in self._service_names]

@@ -1,10 +1,12 @@
 """The rule for mixed versions, on a real etcd. `tests.compat.test_rolling_upgrade` runs the previous release itself."""
 
+import socket
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
-from etcdmeta import Agent, AgentConfig, errors
+from etcdmeta import Agent, AgentConfig, MetaStore, errors
 from etcdmeta.agent.times import DEFAULT_TIMES
 from etcdmeta.commands.cluster import UpgradeSchema
 from etcdmeta.model.entities import Liveness
@@ -16,6 +18,7 @@ from tests.store.worlds import TIMEOUT, new_deadline, wait_until
 
 OLD_SCHEMA = SCHEMA_VERSION - 1
 ASKS_FOR_UPGRADE = "etcdmeta cluster upgrade"
+SHORT_ATTEMPTS = replace(DEFAULT_TIMES, attempt=0.1)
 
 
 def write(store, key, record):
@@ -135,7 +138,22 @@ def test_an_agent_waits_for_the_lease_of_its_own_old_process(rolling, config, ca
     with Agent(config):
         pass
     report(rolling, 3, "0.6.0")
-    with Agent(config, times=replace(DEFAULT_TIMES, attempt=0.1)):
+    with Agent(config, times=SHORT_ATTEMPTS):
         wait_until(lambda: "is not live yet" in caplog.text, "the agent waits")
         write(rolling, keys.liveness(3), None)
         rolling.wait_for(lambda snapshot: (live := snapshot.liveness(3)) and live.version == __version__, TIMEOUT)
+
+
+def test_an_agent_that_reaches_only_a_peer_goes_by_its_data(rolling, config):
+    with closing(socket.socket()) as unused, Agent(config) as peer:
+        unused.bind(("127.0.0.1", 0))
+        sources = {"endpoints": (f"127.0.0.1:{unused.getsockname()[1]}",), "join": (peer.address,)}
+        cut_off = AgentConfig(listen="127.0.0.1:0", cluster=config.cluster, **sources)
+        with Agent(cut_off, times=SHORT_ATTEMPTS) as agent:
+            assert len(agent.store.snapshot().nodes()) == 3
+
+        report(rolling, 1, "0.6.0")
+        with MetaStore.open(f"agent://{peer.address}", cluster=config.cluster, timeout=TIMEOUT) as client:
+            client.wait_for(lambda snapshot: snapshot.is_live(1))
+        with pytest.raises(errors.OldAgentsRunning):
+            Agent(cut_off, times=SHORT_ATTEMPTS).start()
