@@ -150,6 +150,7 @@ def _make_columns(
     labels_priority = 0 if any(item.labels for item in items) else 1
     weight_priority = 0 if any(item.weight != 1 for item in items) else 5
     disk_priority = 0 if any(item.disk_level for item in items) else 4
+    version_priority = 0 if len({item.version for item in items if item.version}) > 1 else 3
     lacks_sizes = not snapshot.tables.sizes
     lacks_rates = all(item.points_written_per_second is None for item in items)
     # A lag comes and goes with each commit, and must not displace the rate. Among equals, the left column goes first.
@@ -163,7 +164,7 @@ def _make_columns(
         Column("SHARDS", lambda item: item.owners, right=True),
         Column("GENERATION", lambda item: format_generation(snapshot, item), right=True, drop_priority=2),
         Column("LAG", format_lag, right=True, drop_priority=lag_priority),
-        Column("VERSION", lambda item: item.version or "?", drop_priority=3),
+        Column("VERSION", lambda item: item.version or "?", drop_priority=version_priority),
         Column("WEIGHT", lambda item: f"{item.weight:g}", right=True, drop_priority=weight_priority),
         Column("DISK", _format_disk, style=_disk_colour, drop_priority=disk_priority),
         Column("ADDRESS", lambda item: item.agent_address or "?", wide=True),

@@ -84,7 +84,11 @@ def test_join_means_the_same_as_for_an_agent(program, monkeypatch, more):
 
 @pytest.mark.parametrize(
     ("variables", "file", "text"),
-    [({"ETCDMETA_NO_SYNC": "perhaps"}, "", "ETCDMETA_NO_SYNC"), ({}, '[agent]\nttl = "soon"', "soon")],
+    [
+        ({"ETCDMETA_NO_SYNC": "perhaps"}, "", "ETCDMETA_NO_SYNC"),
+        ({"ETCDMETA_TIMEOUT": "soon"}, "", "ETCDMETA_TIMEOUT"),
+        ({}, '[agent]\nttl = "soon"', "--ttl: 'soon'"),
+    ],
 )
 def test_a_bad_setting_stops_the_node(program, tmp_path, capsys, variables, file, text):
     (tmp_path / "config.toml").write_text(file)

@@ -16,6 +16,7 @@ from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.cluster import InitCluster, SetReadOnly, UpgradeSchema
 from etcdmeta.model.epochs import ID_MARGIN
+from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.codec import SCHEMA_VERSION
 from etcdmeta.records.keys import Keyspace
@@ -135,6 +136,8 @@ def upgrade(session: CliSession) -> None:
         session.output.print_listing(make_version_listing(snapshot))
     changes = session.store().plan(command, timeout=session.remaining_seconds()).changed
     question = "this locks out older versions of etcdmeta, and cannot be undone" if changes else ""
+    if question and (down := [n.id for n in snapshot.nodes() if n.reports_liveness and not snapshot.liveness(n.id)]):
+        question += f"; nodes that are down can return only with this version: {name_nodes(down)}"
     execute(session, command, show=partial(make_listing, session), question=question)
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from etcdmeta.cli.tree import LOG_FORMATS, OUTPUT_FORMATS
-from etcdmeta.errors import ConfigurationInvalid
+from etcdmeta.errors import ConfigurationInvalid, InvalidDuration
 from etcdmeta.reading import MAX_SETTINGS_BYTES, expand_home, parse_toml, read_text
 from etcdmeta.report.printed_commands import without_password
 
@@ -173,7 +173,11 @@ def parse_seconds(text: str, what: str) -> float:
 
     if text.isdigit():
         raise ConfigurationInvalid(f"{what}: {text!r} has no unit", value=text, remedy=f"write {text}s")
-    seconds = Duration.parse(text) / 1e9
+    try:
+        seconds = Duration.parse(text) / 1e9
+    except InvalidDuration as error:
+        error.message = f"{what}: {error.message}"
+        raise
     if seconds <= 0:
         raise ConfigurationInvalid(
             f"{what}: {text!r} is not greater than 0", value=text, remedy="leave it out to get the default"

@@ -69,11 +69,13 @@ def test_a_new_cluster_begins_upgraded(upgraded, etcd_cli):
 def test_health_asks_for_the_upgrade_once_all_nodes_are_new(rolling, etcd_cli):
     report(rolling, 1, __version__)
     assert ASKS_FOR_UPGRADE not in etcd_cli("health").out, "the node that is down may be old"
+    assert "can return only with this version: n2" in etcd_cli("cluster", "upgrade").messages
 
     report(rolling, 2, PREVIOUS_RELEASE)
     health, refused = etcd_cli("health"), etcd_cli("cluster", "upgrade", "--yes")
     assert (health.code, ASKS_FOR_UPGRADE in health.out) == (0, False)
     assert refused.code == 4
+    assert PREVIOUS_RELEASE in etcd_cli("node", "list", terminal=True, env={"COLUMNS": "60"}).out
     assert f"schema version {SCHEMA_VERSION}: n2 (etcdmeta {PREVIOUS_RELEASE})" in refused.messages
     assert [line.split()[2] for line in refused.lines[1:]] == [__version__, PREVIOUS_RELEASE]
 
