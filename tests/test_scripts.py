@@ -37,7 +37,7 @@ def test_the_last_line_tells_how_the_run_ended(tmp_path, tests_do, code, verdict
 def run_script(folder, script, *arguments, tests_do=""):
     """Runs a script in a checkout whose programs do nothing, except for pytest, which runs the shell code given."""
     tools = ".venv/bin/ruff", ".venv/bin/mypy", ".venv/bin/lint-imports"
-    bodies = dict.fromkeys(("scripts/venv", "scripts/gen-proto", "scripts/agent-image", *tools), "")
+    bodies = dict.fromkeys(("scripts/venv", "scripts/gen-proto", *tools), "")
     for name, body in {**bodies, ".venv/bin/python": tests_do}.items():
         program = folder / name
         program.parent.mkdir(parents=True, exist_ok=True)

@@ -90,6 +90,7 @@ def run_project(folder, *options):
     return values
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("options", "names", "examples"),
     [

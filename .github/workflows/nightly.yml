@@ -22,6 +22,7 @@ jobs:
           - scripts/soak year --seed ${{ github.run_number }}
           - .ci/soak tests --minutes 0
           - scripts/matrix
+          - scripts/oldest-pyarrow
     uses: ./.github/workflows/debian.yml
     with:
       command: ${{ matrix.command }}

@@ -180,6 +180,7 @@ def test_the_estimate_follows_the_entries_and_not_the_revisions(etcd_cluster_fac
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_a_burst_of_changes_is_not_blamed_for_later_revisions(store):
     for number in range(20):
         store.execute_all([SetRecord.of(f"count{part}", number) for part in range(40)])

@@ -210,6 +210,7 @@ print(json.dumps([call(line) for line in sys.argv[1:]]))
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @on_real_etcd
 def test_refusals_need_little_memory_and_time(tmp_path, environ, etcd_cluster, etcd_prefix):
     start, data = b'{"apiVersion":"etcdmeta/v1","kind":"ClusterDocument",', Data(**COUNTERS).SerializeToString()

@@ -31,7 +31,7 @@ from tests.docker.compose import AGENTS, NAMES, Compose, run
 from tests.docs.pages import ROOT
 from tests.store.worlds import wait_until
 
-pytestmark = [pytest.mark.docker, pytest.mark.xdist_group("docker-agents"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.docker, pytest.mark.soak, pytest.mark.xdist_group("docker-agents"), pytest.mark.timeout(600)]
 """The long timeout includes building the images."""
 
 HEADER = (ROOT / "docker-compose.yml").read_text().partition("\n\n")[0]
@@ -189,7 +189,6 @@ def test_nodes_take_over_the_identities_and_shards_of_bare_agents(agents: Compos
 
 
 @pytest.mark.parametrize("network", ["etcd", "agents"])
-@pytest.mark.soak
 def test_nodes_reach_each_other_without_one_network(agents: Compose, network: str) -> None:
     with network_failure(agents) as repairs:
         disconnect(agents, repairs, "agent-1", network)
@@ -230,7 +229,6 @@ def test_an_agent_without_etcd_follows_a_peer(agents: Compose, store: MetaStore)
     assert store.read_consistent().database(DATABASE).find_query("through it")
 
 
-@pytest.mark.soak
 def test_an_agent_without_peers_follows_etcd(agents: Compose, store: MetaStore) -> None:
     with open_store(agents, "agent-1") as own_store, network_failure(agents) as repairs:
         connect_separately(agents, repairs, "agent-1", *NAMES)
@@ -243,7 +241,6 @@ def test_an_agent_without_peers_follows_etcd(agents: Compose, store: MetaStore) 
         wait_for(agents, "agent-1", follows_etcd)
 
 
-@pytest.mark.soak
 def test_an_agent_without_etcd_and_peers_serves_old_data(agents: Compose) -> None:
     with open_store(agents, "agent-1") as own_store, open_store(agents, *others("agent-1")) as other_store:
         create(other_store, "before")
@@ -303,7 +300,6 @@ def test_an_agent_that_only_reaches_an_isolated_etcd_leader(agents: Compose) -> 
             assert found is None
 
 
-@pytest.mark.soak
 def test_rolling_restarts_with_active_clients(agents: Compose) -> None:
     points = write_everywhere(agents, "before_restarts")
     with never_goes_back(agents), Traffic(agents) as traffic:

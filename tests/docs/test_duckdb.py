@@ -143,6 +143,7 @@ def test_a_shard_with_mixed_types_heals_and_can_be_restored(rig, node, program, 
 # --- Means
 
 
+@pytest.mark.soak
 @shares_nodes
 def test_the_job_catches_up_in_steps_beside_a_database_that_fails(rig, node, program):
     def run_job(now):

@@ -37,6 +37,7 @@ def test_the_type_checker_finds_each_planted_mistake_and_nothing_else(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("left_out", [ORDINARY_METHODS, soak(set())], ids=["each kind", "all"])
 def test_an_editor_shows_the_arguments_and_the_text_of_each_asynchronous_method(tmp_path, monkeypatch, left_out):
     import jedi

@@ -12,6 +12,7 @@ from etcdmeta.testing import EngineTests
 from tests.engines.append_engine import AppendEngine, AppendTests, encode
 from tests.engines.mistakes import MISTAKES, TakesEachCutForACrash
 from tests.rigs.memory_folder import folder_in_memory
+from tests.sizes import soak
 
 
 @pytest.fixture
@@ -34,8 +35,15 @@ class Planted(AppendTests):
         self.engine_class = engine_class
 
 
+FIRST_OF_EACH_RULE = {mistake.test: mistake for mistake in reversed(MISTAKES)}.values()
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.engine_class.__name__)
+@pytest.mark.parametrize(
+    "mistake",
+    [mistake if mistake in FIRST_OF_EACH_RULE else soak(mistake) for mistake in MISTAKES],
+    ids=lambda mistake: mistake.engine_class.__name__,
+)
 def test_a_planted_mistake_is_found(mistake, tmp_path):
     with pytest.raises(pytest.fail.Exception) as failure:
         getattr(Planted(mistake.engine_class), mistake.test)(tmp_path)

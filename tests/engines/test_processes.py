@@ -159,6 +159,7 @@ def test_a_killed_pytest_leaves_no_process(tmp_path):
     wait_until(lambda: not any(map(is_running, pids)))
 
 
+@pytest.mark.soak
 def test_files_that_cannot_be_imported_by_name_work_and_a_failed_import_is_shown(tmp_path):
     for folder, first_line in {
         "a-b": "",

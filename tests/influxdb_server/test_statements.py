@@ -70,6 +70,7 @@ def test_queries_of_a_renamed_database(start_server: Callable[..., InfluxServer]
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("count", [60, soak(200)])
 def test_the_result_of_random_statements_is_read(
     start_server: Callable[..., InfluxServer], seed: int, count: int

@@ -201,6 +201,7 @@ def test_each_route_refuses_a_flood_under_a_cap(routes, capped_node, element, co
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("filler", [b"x", soak(b"\n")])
 def test_each_route_releases_a_body_that_it_has_refused(routes, capped_node, filler):
     host, ticket = capped_node

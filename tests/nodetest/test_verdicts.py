@@ -79,6 +79,7 @@ def test_a_node_with_selections_need_not_offer_lists_and_last_values(kind, statu
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("storage", "problem", "name"),
     [("keeps-deleted-series", "deleted", "mem,host=a free"), soak("lacks-new-series", "lacks", "cpu,host=a load")],
@@ -141,6 +142,7 @@ def node_in_memory(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_the_node_in_memory_works(node_in_memory):
     assert run_node_test(node_in_memory, only=["storage", "copy", "versions"], timeout=TIMEOUT).passed
 

@@ -255,6 +255,7 @@ def find_peak_megabytes(node):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.parametrize("repetitions", [1, soak(2_000_000)], ids=["distinct fields", "also one field repeated"])
 def test_large_bodies_need_little_memory(etcd_cluster, etcd_prefix, tmp_path, unforked, repetitions):

@@ -66,6 +66,7 @@ def test_examples_pass_and_every_test_has_its_own_store(project: pytest.Pytester
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_seed_is_printed_and_can_be_repeated(project: pytest.Pytester) -> None:
     project.makepyfile(
         """

@@ -142,6 +142,7 @@ def test_a_month_without_a_shard_size(start):
     check_tenths(start, MAX_SIZE, *((count * DAY, load) for count, load in days))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("load", "ahead"), [(office_hours, 0), (tenfold, 2 * HOUR)], ids=["quiet nights", "a clock that is ahead"]
 )
