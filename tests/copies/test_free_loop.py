@@ -97,6 +97,7 @@ def put_shards(rig, database, *owners):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @patch("etcdmeta.copies.verification_schedule._DISCARDS_AT_ONCE", SHARDS // 5)
 @patch("os.fsync", lambda _: None)  # The gate writes a file for each damaged shard.
 def test_jobs_neither_block_the_loop_nor_pass_over_all_shards_on_it(etcd_cluster, etcd_prefix, tmp_path, watch):

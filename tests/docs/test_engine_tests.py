@@ -38,6 +38,7 @@ def test_the_log_store_passes(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_a_merge_that_replaces_the_shard_fails_as_the_page_shows(tmp_path):
     merging = "db.executemany(INSERT, json.loads(part))"
     assert FAILURE in run_page(

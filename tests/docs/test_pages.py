@@ -102,6 +102,7 @@ def test_the_examples_of_a_store_print_what_the_page_says(on_etcd: bool, etcd_cl
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.timeout(600)  # without mypy's cache, it checks the whole package
 def test_python_examples_pass_the_type_checker(tmp_path: Path) -> None:
     files, names = [], {block: name for name, block in read_log_store().items()}

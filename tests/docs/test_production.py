@@ -193,6 +193,7 @@ def test_the_trial_restore_needs_a_role_that_agents_do_not_get(tmp_path, etcd_cl
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_a_removed_cluster_leaves_nothing_and_spares_its_neighbour(tmp_path, etcd_cluster_factory):
     blocks = [block.text for block in read_blocks(ROOT / "etcdmeta" / "docs" / "operating.md")]
 

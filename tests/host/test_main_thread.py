@@ -4,6 +4,7 @@ import pytest
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("moment", ["early", "late"])
 def test_a_server_in_a_thread_outlives_the_script(run_program, moment):
     expected = ["members: 1", "databases: metrics", "metrics: True", "points: 10001", "checked: True"]

@@ -207,6 +207,7 @@ def test_an_emptied_file_is_noticed_although_its_windows_are_equal(start_owners,
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("answer", ["404", "hangs up", "other windows"])
 def test_a_source_without_the_same_windows_is_compared_in_full(start_owners, monkeypatch, answer):
     async def hang_up(_server, request):

@@ -210,6 +210,7 @@ def test_invalid_point_in_a_later_batch_stores_nothing(site, monkeypatch):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_huge_write_and_huge_points(site, monkeypatch):
     monkeypatch.setattr("etcdmeta.node.data.pages.PAGE_ROWS", 20_000)
     shard = site.create_shard(replicas=2)

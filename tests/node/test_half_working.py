@@ -206,6 +206,7 @@ def test_a_node_that_reaches_nobody_condemns_nobody_and_may_be_stopped(rig, fire
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("half", [6, soak(12)])
 def test_an_even_partition_condemns_nobody(rig, firewall, half):
     """From twelve nodes on, the four regular probes of a node cannot show that it misses over a third."""

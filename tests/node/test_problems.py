@@ -130,6 +130,7 @@ def test_a_name_that_only_its_own_machine_knows(rig, names, leads_to):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_clients_that_give_up_waiting_for_a_silent_node(rig, names):
     rig.start_nodes(2)
     shard = rig.create_shard(replicas=1, points=1)

@@ -119,6 +119,7 @@ def test_a_node_with_another_storage_passes(module, not_passed):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("kind", "statuses", "reason"),
     [

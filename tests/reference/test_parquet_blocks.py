@@ -215,6 +215,7 @@ def test_late_points_neither_rewrite_a_block_nor_send_its_rows_through_a_merge(s
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_many_late_points_are_merged_into_the_block(storage):
     again = make_fleet(range(10 * TIMES_PER_FILE), version=2)
     write_in_files(storage, again)

@@ -212,6 +212,7 @@ def test_rights_of_clients(install):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_the_python_client_writes_as_one_user_and_curl_reads_as_another(install):
     site = install(2)
     site.start()
@@ -255,6 +256,7 @@ def test_a_user_drops_several_hosts_in_one_request(install):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_renewed_certificates_need_no_restart(install):
     """With a new authority, too, so that no connection can succeed with an old file on either side."""
     site = install(2)

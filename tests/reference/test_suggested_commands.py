@@ -16,6 +16,7 @@ from tests.store.worlds import wait_until
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_the_command_of_a_rebuilt_node_works_with_the_settings_of_the_guide(tmp_path, etcd_cluster_factory):
     with install_site(tmp_path, etcd_cluster_factory, 1) as site:
         [machine] = site.machines

@@ -53,6 +53,7 @@ def servers(rig):
         yield Servers(rig, stack)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("interval", ["20ms", "1d"])
 def test_a_job_that_ends_its_process_spares_the_third_node(rig, servers, interval):
     poison = rig.folder / "poison"

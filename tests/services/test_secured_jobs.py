@@ -58,6 +58,7 @@ def outlive_tokens(store):
     wait_until(has_third_token)
 
 
+@pytest.mark.soak
 def test_records_and_a_job_outlive_their_tokens_at_a_slow_etcd(site, config, tmp_path, monkeypatch):
     monkeypatch.setattr("etcdmeta.agent.agent.ServiceRunner", make_runner)
     monkeypatch.setattr(tokens, "_BUSY_SECONDS", -SECONDS)  # each response counts as slow

@@ -33,6 +33,7 @@ def rig(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_the_history_and_the_log_tell_the_night(rig, names, monkeypatch, caplog):
     caplog.set_level(logging.INFO, "etcdmeta")
     broken, evening = set(), format_time(time.time_ns())

@@ -205,6 +205,7 @@ def taking_all_room(disk):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("sqlite_database", ["later", soak("moved")])
 def test_reference_node_on_a_real_full_disk(sqlite_database, etcd_cluster, etcd_prefix, tmp_path):
     with ExitStack() as stack:

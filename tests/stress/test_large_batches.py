@@ -32,6 +32,7 @@ def healthy_disk():
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.last
 def test_four_clients_with_large_batches_mark_nobody(etcd_cluster, etcd_prefix, healthy_disk):
     with reference_nodes(2, healthy_disk, program=("-m", "tests.stress.slow_sqlite_node")) as nodes:

@@ -22,7 +22,7 @@ from tests.rigs.nodes import NOW, NodeRig
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import TIMEOUT, wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.last]
+pytestmark = [pytest.mark.long, pytest.mark.soak, pytest.mark.last]
 
 NODES = 28
 RENEWAL_SECONDS = 6
