@@ -655,9 +655,10 @@ class Agent:
         self._start_services()
 
     def _check_other_releases(self) -> None:
-        """An upgraded cluster has locked out the older ones. Otherwise the cache must first have the current liveness.
+        """Raises `OldAgentsRunning` if a live node is too old. None can start in an upgraded cluster.
 
-        A cache file can show nodes that have stopped. An agent that reaches only its peers goes by their data.
+        The read removes nodes that only the cache file still shows. If it fails, as it does for an agent that reaches
+        only its peers, the check uses the data that the agent has.
         """
         cluster = self.store.latest().cluster
         if cluster is not None and cluster.schema_version < SCHEMA_VERSION:

@@ -18,7 +18,10 @@ def name_agents(agents: Iterable[Liveness]) -> str:
 
 
 def find_too_old_agents(snapshot: Snapshot) -> list[Liveness]:
-    """Those that cannot work in this cluster. They started after the others, or were cut off during the upgrade."""
+    """Returns the agents that cannot work in this cluster.
+
+    Such an agent has started after the newer ones, or was cut off from etcd during the upgrade.
+    """
     required = snapshot.cluster.schema_version if snapshot.cluster else 0
     return [each for each in list_liveness(snapshot) if each.schema_version < required or _is_before_previous(each)]
 
@@ -47,7 +50,7 @@ def check_can_start(snapshot: Snapshot, node_id: int) -> None:
 
 
 def _is_before_previous(agent: Liveness) -> bool:
-    """The schema version cannot tell, because all releases up to 0.7.0 have the same one."""
+    """Compares the numbers of the releases, because all releases up to 0.7.0 have the same schema version."""
     return [] < _read_numbers(agent.version) < _read_numbers(PREVIOUS_RELEASE)
 
 

@@ -105,7 +105,10 @@ def changes_file_of(path: Path) -> Path:
 
 
 def choose_format(snapshot: Snapshot) -> str:
-    """Release 0.7.0 would start from the file of an upgraded cluster, because it checks no schema version there."""
+    """Returns the second format for an upgraded cluster.
+
+    Release 0.7.0 would start from a file in the first one, because it does not check the schema version in the file.
+    """
     first, second = CACHE_FILE_FORMATS
     return second if snapshot.cluster is not None and snapshot.cluster.oldest_reader > 1 else first
 
