@@ -637,6 +637,7 @@ class Agent:
                 disk=self._info.disk_usage,
                 metrics_address=self._metrics_address(),
                 database_unchecked=self._is_database_unchecked,
+                insecure=config.insecure,
                 cluster_clock=self._clock,
                 other_etcd=lambda: self._info.other_etcd_report,
                 load=self._measure_load,

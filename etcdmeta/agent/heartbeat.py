@@ -114,6 +114,7 @@ class Heartbeat:
         disk: Callable[[], DiskUsage | None] = lambda: None,
         metrics_address: str = "",
         database_unchecked: bool = False,
+        insecure: bool = False,
         cluster_clock: ClusterClock | None = None,
         other_etcd: Callable[[], OtherEtcdReport | None] = lambda: None,
         load: Callable[[], NodeLoad | None] = lambda: None,
@@ -132,7 +133,7 @@ class Heartbeat:
         - ``database``: returns the state of the node's database, without waiting. Call `wake` when it changes.
         - ``storage_problems``: the same for the problems of the node's storage.
         - ``disk``: the same for the usage of its disk. Each new result costs a write.
-        - ``metrics_address``, ``database_unchecked``: see `Liveness`.
+        - ``metrics_address``, ``database_unchecked``, ``insecure``: see `Liveness`.
         - ``cluster_clock``: it compares the clocks of the nodes through this heartbeat's record.
         - ``other_etcd``: like ``database``, for the nodes that run the cluster on another etcd.
         - ``load``: returns the node's recent work, at each renewal of the lease. Each new result costs a write.
@@ -180,6 +181,7 @@ class Heartbeat:
         self._disk = disk
         self._metrics_address = metrics_address
         self._database_unchecked = database_unchecked
+        self._insecure = insecure
         self._cluster_clock = cluster_clock
         self._other_etcd = other_etcd
         self._load = load
@@ -538,6 +540,7 @@ class Heartbeat:
             disk=self._disk(),
             metrics_address=self._metrics_address,
             database_unchecked=self._database_unchecked,
+            insecure=self._insecure,
             clock_report=clock_report,
             other_etcd=self._other_etcd(),
             load=self._load(),

@@ -460,6 +460,7 @@ class ClusterRecord(Record):
     - ``held``: set by every restore, until an operator releases the cluster.
     - ``ids_before_restore``: for each kind, the highest id that may be from before the last restore.
     - ``ledger_lost_at``: the time of the last recovery from agents. They have the commits, but not the ledger.
+    - ``had_admin``: an admin was dropped, or has lost that right. See `Snapshot.requires_login`.
     """
 
     cluster_id: Id
@@ -474,6 +475,7 @@ class ClusterRecord(Record):
     held: bool = False
     ids_before_restore: FrozenMapping[str, int] = Field(default_factory=dict, validate_default=True)
     ledger_lost_at: int = 0
+    had_admin: bool = False
 
     def __hash__(self) -> int:
         return hash((self.cluster_id, self.epoch, self.mod_revision))  # a mapping has no hash
@@ -760,6 +762,7 @@ class Liveness(Record):
     - ``problems``: at most one of each kind. The node stays live.
     - ``reports_jobs``: every agent sets it, because 0.7.0 warns of a node without it.
     - ``probes``: None if the node does not use the port between nodes.
+    - ``insecure``: the agent runs with ``--insecure``, which waives TLS.
     """
 
     node_id: Id
@@ -788,6 +791,7 @@ class Liveness(Record):
     reports_jobs: bool = False
     jobs: tuple[JobReport, ...] = ()
     probes: ProbeReport | None = None
+    insecure: bool = False
 
     def has_same_problems(self, other: "Liveness") -> bool:
         """Whether both records say the same about the database and the storage."""

@@ -272,6 +272,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         agent_address=words,
         metrics_address=_optional(words),
         database_unchecked=st.booleans(),
+        insecure=st.booleans(),
         reports_jobs=st.booleans(),
         jobs=st.lists(st.builds(JobReport, name=words, can_run=st.booleans(), gave_up_at=times), max_size=3).map(tuple),
         load=_optional(

@@ -154,6 +154,7 @@ def _describe_agent(node_id):
         disk=DiskUsage(used_bytes=9, free_bytes=1, database_bytes=8, revision=1),
         metrics_address="member:9188",
         database_unchecked=True,
+        insecure=True,
         clock_report=ClockReport(question=1, answered_revision=1, offset=DAY, is_corrected=True),
         other_etcd=OtherEtcdReport(node_ids=(9,), is_successor=True),
         load=NodeLoad(
@@ -190,7 +191,7 @@ def _write_directly(store):
     new_progress = {"missing_bytes": 10**6, "fraction_done": 0.5, "fraction_per_second": 0.01}
     records = {
         progress_key: encode_record(progress.model_copy(update=new_progress)),
-        keys.CLUSTER: encode_record(snapshot.cluster.model_copy(update={"ledger_lost_at": 1})),
+        keys.CLUSTER: encode_record(snapshot.cluster.model_copy(update={"ledger_lost_at": 1, "had_admin": True})),
         keys.node(2): encode_record(snapshot.node(2).model_copy(update={"copies_failed_at": NOW})),
         keys.plan(plan.id): encode_record(plan.model_copy(update={"relieved": {2: 10**9}})),
         keys.liveness(member.id): encode_record(_describe_agent(member.id)),

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Cluster(_message.Message):
-    __slots__ = ("cluster_id", "epoch", "oldest_reader", "oldest_writer", "generation_base", "ledger_floor", "read_only", "epochs", "restore_notice", "held", "ids_before_restore", "ledger_lost_at")
+    __slots__ = ("cluster_id", "epoch", "oldest_reader", "oldest_writer", "generation_base", "ledger_floor", "read_only", "epochs", "restore_notice", "held", "ids_before_restore", "ledger_lost_at", "had_admin")
     class IdsBeforeRestoreEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -27,6 +27,7 @@ class Cluster(_message.Message):
     HELD_FIELD_NUMBER: _ClassVar[int]
     IDS_BEFORE_RESTORE_FIELD_NUMBER: _ClassVar[int]
     LEDGER_LOST_AT_FIELD_NUMBER: _ClassVar[int]
+    HAD_ADMIN_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     epoch: int
     oldest_reader: int
@@ -39,7 +40,8 @@ class Cluster(_message.Message):
     held: bool
     ids_before_restore: _containers.ScalarMap[str, int]
     ledger_lost_at: int
-    def __init__(self, cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., oldest_reader: _Optional[int] = ..., oldest_writer: _Optional[int] = ..., generation_base: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., read_only: _Optional[bool] = ..., epochs: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., restore_notice: _Optional[_Union[RestoreNotice, _Mapping]] = ..., held: _Optional[bool] = ..., ids_before_restore: _Optional[_Mapping[str, int]] = ..., ledger_lost_at: _Optional[int] = ...) -> None: ...
+    had_admin: bool
+    def __init__(self, cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., oldest_reader: _Optional[int] = ..., oldest_writer: _Optional[int] = ..., generation_base: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., read_only: _Optional[bool] = ..., epochs: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., restore_notice: _Optional[_Union[RestoreNotice, _Mapping]] = ..., held: _Optional[bool] = ..., ids_before_restore: _Optional[_Mapping[str, int]] = ..., ledger_lost_at: _Optional[int] = ..., had_admin: _Optional[bool] = ...) -> None: ...
 
 class EpochStart(_message.Message):
     __slots__ = ("epoch", "parent", "parent_generation", "began_at", "supersedes", "highest_shard")
@@ -534,7 +536,7 @@ class Grant(_message.Message):
     def __init__(self, privilege: _Optional[str] = ...) -> None: ...
 
 class Liveness(_message.Message):
-    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd", "load", "problems", "reports_jobs", "jobs", "probes")
+    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd", "load", "problems", "reports_jobs", "jobs", "probes", "insecure")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -560,6 +562,7 @@ class Liveness(_message.Message):
     REPORTS_JOBS_FIELD_NUMBER: _ClassVar[int]
     JOBS_FIELD_NUMBER: _ClassVar[int]
     PROBES_FIELD_NUMBER: _ClassVar[int]
+    INSECURE_FIELD_NUMBER: _ClassVar[int]
     instance: int
     since: int
     version: str
@@ -585,7 +588,8 @@ class Liveness(_message.Message):
     reports_jobs: bool
     jobs: _containers.RepeatedCompositeFieldContainer[JobReport]
     probes: ProbeReport
-    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: _Optional[bool] = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ..., reports_jobs: _Optional[bool] = ..., jobs: _Optional[_Iterable[_Union[JobReport, _Mapping]]] = ..., probes: _Optional[_Union[ProbeReport, _Mapping]] = ...) -> None: ...
+    insecure: bool
+    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: _Optional[bool] = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ..., reports_jobs: _Optional[bool] = ..., jobs: _Optional[_Iterable[_Union[JobReport, _Mapping]]] = ..., probes: _Optional[_Union[ProbeReport, _Mapping]] = ..., insecure: _Optional[bool] = ...) -> None: ...
 
 class ProbeReport(_message.Message):
     __slots__ = ("reached_node_ids",)
