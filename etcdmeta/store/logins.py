@@ -61,8 +61,9 @@ class Logins:
     ``grace``: for how many seconds after the last contact to etcd known passwords stay valid.
     """
 
-    def __init__(self, store: MetaStore, *, grace: float = DEFAULT_GRACE_SECONDS) -> None:
-        self._grace = check_grace(grace)
+    def __init__(self, store: MetaStore, *, grace: float | None = None) -> None:
+        self._grace = DEFAULT_GRACE_SECONDS if grace is None else grace
+        check_grace(grace)
         self._store = store
         self._key = secrets.token_bytes(32)
         self._lock = threading.Lock()
@@ -208,8 +209,8 @@ def _is_node_report(operations: list[str], kinds: set[keys.RecordKind]) -> bool:
     return len(operations) == 1 and bool(kinds) and kinds <= _NODE_REPORTS
 
 
-def check_grace(seconds: float) -> float:
+def check_grace(seconds: float | None) -> float | None:
     """Raises `InvalidInput`."""
-    if not 0 <= seconds <= math.inf:
+    if seconds is not None and not 0 <= seconds <= math.inf:
         raise InvalidInput(f"invalid grace period for logins: {seconds}", value=seconds, rule="0 or more seconds")
     return seconds
