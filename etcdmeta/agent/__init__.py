@@ -12,12 +12,14 @@ if TYPE_CHECKING:
     from etcdmeta.agent.agent import Agent
     from etcdmeta.agent.authorization import Rules
     from etcdmeta.agent.config import AgentConfig
+    from etcdmeta.agent.http.audiences import open_to
+    from etcdmeta.agent.http.auth import get_user
     from etcdmeta.agent.limits import Limits
     from etcdmeta.agent.tls import ServerTls
     from etcdmeta.model.entities import StorageProblemKind
 
 
-__all__ = ["Agent", "AgentConfig", "Limits", "Rules", "ServerTls", "StorageProblemKind"]
+__all__ = ["Agent", "AgentConfig", "Limits", "Rules", "ServerTls", "StorageProblemKind", "get_user", "open_to"]
 
 # Imported when they are first used, because gRPC and the store take long to import.
 _MODULES = {
@@ -27,6 +29,8 @@ _MODULES = {
     "Rules": "authorization",
     "ServerTls": "tls",
     "StorageProblemKind": "agent",
+    "get_user": "http.auth",
+    "open_to": "http.audiences",
 }
 
 

@@ -38,8 +38,9 @@ from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE, DiskMonitor, Watch
 from etcdmeta.agent.disk_watch import DiskWatch
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.heartbeat import Heartbeat
-from etcdmeta.agent.http.auth import Authenticator, get_refusals
+from etcdmeta.agent.http.auth import Authenticator, PortRules
 from etcdmeta.agent.http.body import with_decompression
+from etcdmeta.agent.http.passwords import PasswordChecks
 from etcdmeta.agent.http.query import InfluxApi
 from etcdmeta.agent.http.server import HttpServer, discovery_route, monitoring_routes
 from etcdmeta.agent.incidents import IncidentFiles
@@ -79,6 +80,7 @@ from etcdmeta.green_threads import find_green_library
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.clocks import is_clock_suspect
 from etcdmeta.model.entities import NodeLoad, ProbeReport, StorageProblem, StorageProblemKind
+from etcdmeta.model.names import is_loopback
 from etcdmeta.model.outages import describe_age
 from etcdmeta.model.releases import check_can_start
 from etcdmeta.records.codec import SCHEMA_VERSION
@@ -150,7 +152,8 @@ class Agent:
         jobs: Iterable[Job] = (),
         times: AgentTimes = DEFAULT_TIMES,
     ) -> None:
-        """``routes``: returns more routes for the HTTP port, such as `etcdmeta.page.page_routes`.
+        """``routes``: returns more routes for the HTTP port, such as `etcdmeta.page.page_routes`. Once clients must
+        sign in, a route admits every user, unless its handler has `open_to`.
 
         ``jobs``: each `Job` runs on one of the nodes that have it, whichever services they run. The agent must belong
         to a node. ``times`` is for etcdmeta's own tests.
@@ -195,10 +198,12 @@ class Agent:
         self._membership: NodeMembership | None = None
         self._incident_files: IncidentFiles | None = None
         self._certificates: ServerCertificates | None = None
-        self._authenticator = Authenticator(config, lambda: self.store)
-        self._metrics.registry.register(get_refusals(self._authenticator))
+        self._passwords = PasswordChecks(lambda: self.store, config.login_grace)
+        self._metrics.registry.register(self._passwords.refusals)
+        self._trusts_loopback = config.tls is None
+        """Whether an HTTP port on loopback is open until there is an admin. With TLS, that would bypass the rules."""
         self._influx_api = InfluxApi(
-            lambda: self.store, self._info, self._authenticator, config.data_url, self._database_tls
+            lambda: self.store, self._info, self._passwords.refusals, config.data_url, self._database_tls
         )
         self._http_server: HttpServer | None = None
         self._server: AgentServer | None = None
@@ -388,6 +393,11 @@ class Agent:
         if not is_disk_report_on() and self._disk is not None:
             log.info("the usage of the disk is not reported, because %s is off", DISK_REPORT_VARIABLE)
             self._disk = None
+        if config.insecure:
+            log.warning(
+                "INSECURE: --insecure waives TLS: whoever reaches a port without it can read and change the cluster, "
+                "and the traffic can be intercepted"
+            )
         if self._is_database_unchecked:
             log.warning(
                 "nothing checks the database, so the node counts as live even if no database runs: "
@@ -399,10 +409,7 @@ class Agent:
         if config.tls is not None:
             self._load_certificates()
         if config.metrics_listen is not None:
-            server = HttpServer(self._http_routes(), config.host_names, self._certificates)
-            await server.start(*parse_host_port(config.metrics_listen))
-            self._http_server = server
-            log.info("metrics at port %d", server.port)
+            await self._open_http_port(*parse_host_port(config.metrics_listen))
         if config.data_dir is not None:
             self._directory = DataDirectory(config.data_dir, keeps_note=self._gate_file is not None)
             self._membership = NodeMembership(config, self._directory, self._gate_file)
@@ -473,9 +480,22 @@ class Agent:
             return self._load_certificates().mutual_tls().client
         return None
 
-    def _http_routes(self) -> list[web.AbstractRouteDef]:
-        """Everything that the HTTP port serves. Routes other than those for monitoring must use the authenticator."""
-        more: Sequence[web.AbstractRouteDef] = self._routes(self, self._authenticator) if self._routes else ()
+    async def _open_http_port(self, host: str, port: int) -> None:
+        # A program's routes get the authenticator, with which they can ask for more than a login.
+        rules = PortRules("users", is_open_without_admin=self._trusts_loopback and is_loopback(host))
+        authenticator = self._make_authenticator(rules)
+        server = HttpServer(self._http_routes(authenticator), authenticator.admit, self._certificates)
+        await server.start(host, port)
+        self._http_server = server
+        log.info("metrics at port %d", server.port)
+
+    def _make_authenticator(self, rules: PortRules) -> Authenticator:
+        certificates = None if self.config.tls is None else self._load_certificates()
+        return Authenticator(self.config, lambda: self.store, self._passwords, certificates, rules)
+
+    def _http_routes(self, authenticator: Authenticator) -> list[web.AbstractRouteDef]:
+        """Everything that the HTTP port serves."""
+        more: Sequence[web.AbstractRouteDef] = self._routes(self, authenticator) if self._routes else ()
         return [
             *monitoring_routes(self._metrics.registry, self.health),
             discovery_route(lambda: self._targets.addresses(self.node_id, self._metrics_address())),

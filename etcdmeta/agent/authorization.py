@@ -7,9 +7,10 @@ mutual TLS            Reading: every client with a certificate of the client aut
                       reading, those that match a rule. Executing and joining: only clients that match a rule.
 TLS without a         Clients have no names. Only the rule ``*`` allows anything; it allows it to everybody.
 client authority
-plaintext             Every client may do everything. Either only this machine can connect (loopback), or
-                      ``--insecure`` was given. Rules would have no effect and are refused.
+plaintext             Every client may do everything. Rules would have no effect and are refused.
 ====================  ============================================================================================
+
+Without mutual TLS, either only this machine can connect (loopback), or ``--insecure`` was given.
 
 The names of a certificate are its common name and all its alternative names (DNS, IP, URI, email).
 

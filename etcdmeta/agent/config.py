@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -27,10 +26,8 @@ from etcdmeta.services.repair import RepairService
 from etcdmeta.services.retention import RetentionService
 from etcdmeta.services.stuck import StuckCopyService
 from etcdmeta.services.tiering import TieringService
-from etcdmeta.store.logins import DEFAULT_GRACE_SECONDS, check_grace
+from etcdmeta.store.logins import check_grace
 from etcdmeta.store.metastore import LOCAL_ADDRESS
-
-log = logging.getLogger("etcdmeta.agent")
 
 _DATA_URL = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:[0-9]{1,5})?(/[\w./-]*)?")
 _WILDCARD_HOSTS = ("0.0.0.0", "[::]", "")
@@ -73,8 +70,6 @@ class AgentConfig:
     """Seconds without contact to etcd after which the agent refuses to serve its data. By default it always serves."""
     metrics_listen: str | None = None
     """Address of the HTTP port, for monitoring and for clients of InfluxDB. None: there is none."""
-    http_auth: bool = False
-    """Ask for a user's password at the HTTP port, also on loopback and with TLS; see `etcdmeta.agent.http.auth`."""
     data_url: str | None = None
     """The database's HTTP API, such as ``http://127.0.0.1:8086``. The HTTP port forwards requests about data to it."""
     services: tuple[str, ...] = ()
@@ -84,9 +79,9 @@ class AgentConfig:
     delegate: bool = False
     """Use only other agents, even if etcd is reachable."""
     tls: ServerTls | None = None
-    """TLS of the agent's own service."""
+    """TLS of the agent's ports, and of a node's. `etcdmeta help access` says which ones need it."""
     insecure: bool = False
-    """Allows an address other than loopback in ``listen`` without TLS."""
+    """Waives TLS for addresses other than loopback, at all ports. It never turns off a login."""
     rules: Rules = field(default_factory=Rules)
     """Which certificates may call which methods of the service."""
     user: str | None = None
@@ -109,8 +104,9 @@ class AgentConfig:
     database_check: str | Callable[[], object] | None = None
     """A URL that must answer GET with a 2xx status, or a function, plain or async, that must neither raise nor return
     False. While it fails, the node is down; see `etcdmeta.agent.database_check`."""
-    login_grace: float = DEFAULT_GRACE_SECONDS
-    """Seconds without contact to etcd during which users who have logged in at the HTTP port keep their access."""
+    login_grace: float | None = None
+    """Seconds without contact to etcd during which users who have logged in keep their access. None: five minutes, or
+    an hour while the agents that this one reaches have lost etcd too."""
     weight: float | None = None
     """The node's share of the shards is in proportion to it. It is applied when it has changed since the last start,
     so a weight that an operator has set stays. None: the node keeps its weight, and a new one has 1."""
@@ -120,13 +116,13 @@ class AgentConfig:
     def __post_init__(self) -> None:
         self._check_sequences()
         check_grace(self.login_grace)
-        check_listen_address(self.listen, self.tls, self.insecure)
+        self._require_mutual_tls("--listen", self.listen, "read and change the metadata, and join the cluster")
         CertificateAuthorizer(self.rules, self.tls)  # checks that the rules can have an effect
         if self.metrics_listen is not None:
             parse_host_port(self.metrics_listen)
-        elif self.http_auth or self.data_url is not None:
+        elif self.data_url is not None:
             raise ConfigurationInvalid(
-                "--http-auth and --data-url have no effect: the agent has no HTTP port", remedy="add --metrics 9188"
+                "--data-url has no effect: the agent has no HTTP port", remedy="add --metrics 9188"
             )
         if self.data_dir is not None:
             self._check_node()
@@ -181,6 +177,25 @@ class AgentConfig:
                 raise ConfigurationInvalid(
                     f"invalid {name}: {seconds:g} s", value=seconds, rule=f"the {name} must be greater than 0"
                 )
+
+    def check_node_port(self) -> None:
+        """For a process that listens at ``host``. Raises `ConfigurationInvalid`."""
+        self._require_mutual_tls("--host", self.host, "read, write and delete all points")
+
+    def _require_mutual_tls(self, flag: str, address: str, danger: str) -> None:
+        """The rule for each port that has requests without a login.
+
+        A host name other than ``localhost`` counts as reachable by other machines, because its address can change.
+        """
+        if is_loopback(parse_host_port(address)[0]) or self.has_mutual_tls or self.insecure:
+            return
+        missing = "--tls-client-ca" if self.tls else "--tls-cert, --tls-key and --tls-client-ca"
+        raise ConfigurationInvalid(
+            f"listening on {address} requires mutual TLS",
+            value=address,
+            rule=f"without it, everybody who reaches the port of {flag} can {danger}",
+            remedy=f"add {missing}, or use 127.0.0.1 in {flag}; if nobody else can reach the network, add --insecure",
+        )
 
     def _check_sequences(self) -> None:
         """Python would take a string for a sequence of its letters."""
@@ -244,15 +259,9 @@ class AgentConfig:
 
     @property
     def host_names(self) -> frozenset[str]:
-        """Names, in lower case, at which clients reach the agent's HTTP server."""
+        """Names, in lower case, at which clients reach the agent's HTTP port, and the node's port."""
         addresses = (self.metrics_listen, self.advertise, self.host, self.metrics_address(0))
         return frozenset({"localhost", *(address.rpartition(":")[0].lower() for address in addresses if address)})
-
-    @property
-    def requires_login(self) -> bool:
-        """Whether clients of the HTTP port need a password for everything but monitoring."""
-        is_local = self.metrics_listen is None or is_loopback(parse_host_port(self.metrics_listen)[0])
-        return self.http_auth or not is_local
 
     def address(self, port: int) -> str:
         """Returns the address at which others reach the agent. ``port``: the port on which it listens."""
@@ -307,29 +316,6 @@ def parse_host_port(address: str) -> tuple[str, int]:
             remedy="for example 127.0.0.1:8188",
         )
     return host.removeprefix("[").removesuffix("]"), int(port)
-
-
-def check_listen_address(listen: str, tls: ServerTls | None, insecure: bool) -> None:
-    """Refuses an address that other machines can reach without TLS. With ``insecure`` it only logs a warning.
-
-    ``listen`` has the form ``host:port``. A host name other than ``localhost`` counts as reachable, because its address
-    can change. Raises `ConfigurationInvalid` and `InvalidAddress`.
-    """
-    host, _ = parse_host_port(listen)
-    if tls is not None or is_loopback(host):
-        return
-    if not insecure:
-        raise ConfigurationInvalid(
-            f"listening on {listen} requires TLS",
-            value=listen,
-            rule="without TLS an agent listens only on loopback, because every client may change everything",
-            remedy="add --tls-cert, --tls-key and --tls-client-ca, listen on 127.0.0.1, or use --insecure",
-        )
-    log.warning(
-        "INSECURE: listening on %s without TLS: everybody who can connect to this port can read and change the cluster "
-        "and join it, and the traffic can be intercepted",
-        listen,
-    )
 
 
 # --- The cluster's services: background tasks, each of which runs on one agent at a time.

@@ -22,6 +22,7 @@ from etcdmeta.agent.certificate_expiry import find_expiries, read_file
 from etcdmeta.consensus.channels import file_stamps
 from etcdmeta.consensus.tls_files import load_authority, load_certificate
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
+from etcdmeta.model.certificates import read_host_names
 from etcdmeta.quoting import quote_path
 from etcdmeta.reading import read_pem
 from etcdmeta.store.file_modes import KUBERNETES_REMEDY
@@ -71,6 +72,8 @@ class ServerCertificates:
         self._lock = threading.Lock()
         self._stamps = file_stamps(tls.cert, tls.key, tls.client_ca)
         self._own: set[bytes] = set()
+        self.host_names = frozenset[str]()
+        """The DNS names of the current certificate, in lower case. They can have wildcards."""
         self._current = self._load()
 
     def is_own(self, certificate: bytes) -> bool:
@@ -132,6 +135,7 @@ class ServerCertificates:
         self._context, self._mutual_tls = https, MutualTls(server, client)
         chain = read_pem(self.tls.cert)
         self._own.add(_first_certificate(chain))
+        self.host_names = read_host_names(chain)
         self._expiries = find_expiries(chain, read_file(self.tls.client_ca))
         return loaded
 

@@ -134,8 +134,6 @@ def _report_usage_error(session: CliSession, error: TyperException) -> int:
     if (invalid_input := _find_input_error(error)) is not None:
         return report_error(session, invalid_input)
     ctx, message = getattr(error, "ctx", None), error.format_message()
-    if getattr(error, "option_name", None) == "--http" and "--http-auth" in message:
-        message = "No such option: --http; the option for the HTTP port is --metrics"  # not the most similar one
     if type(error).__name__ == "NoArgsIsHelpError":
         session.stderr.write(message + "\n")
         return USAGE

@@ -87,6 +87,7 @@ def run_node_program(
             grace, verify_every = _parse_grace(options.grace), _parse_period(options.verify_every)
             completed = complete_options(session, agent_options)
             config = _configure(session, completed)
+            config.check_node_port()  # before the storage creates its folder
             adapt_suggested_commands(session, config)
             storage = _open_storage(make_storage, Path(completed.data_dir or "", "shards"))
             if isinstance(storage, ColumnStorage):

@@ -29,6 +29,7 @@ from etcdmeta.commands.base import (
 from etcdmeta.commands.cluster import init_cluster
 from etcdmeta.commands.imported_records import find_published_records
 from etcdmeta.commands.node import finish_node_removal, owned_shards, set_node_state
+from etcdmeta.commands.user import delete_user
 from etcdmeta.errors import ImportConflict
 from etcdmeta.model.custom_records import CLUSTER_SCOPE, CustomRecord
 from etcdmeta.model.entities import Import, ImportState
@@ -466,10 +467,7 @@ def _remove_database(builder: TransactionBuilder, snapshot: Snapshot, database_i
 def _remove_user(builder: TransactionBuilder, snapshot: Snapshot, user_id: int, notices: list[str]) -> None:
     user = snapshot.user_by_id(user_id)
     assert user is not None  # `AbortImport` has found it in the same snapshot
-    name_key = keys.user_name(user.name)
-    builder.require_create_revision(keys.user(user_id), user.create_revision)
-    builder.require_mod_revision(name_key, snapshot.user_name_revision(user.name)).delete(name_key)
-    builder.delete(keys.user(user_id)).delete(keys.secret(user_id))
+    delete_user(builder, snapshot, user)
     notices.append(f"removed user {user.name!r}, which was already visible")
 
 

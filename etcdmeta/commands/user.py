@@ -15,11 +15,11 @@ from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction,
 from etcdmeta.errors import InvalidInput, RecordUnreadable, UserExists
 from etcdmeta.model.entities import Grant, User
 from etcdmeta.model.names import check_printable_name
-from etcdmeta.model.snapshot import DatabaseView
+from etcdmeta.model.snapshot import DatabaseView, Snapshot
 from etcdmeta.model.states import Privilege
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.records import keys
-from etcdmeta.records.codec import encode_secret
+from etcdmeta.records.codec import encode_record, encode_secret
 
 # InfluxDB only accepts bcrypt hashes with this prefix. Then follow two digits for the cost, the salt and the hash.
 _BCRYPT: Final = re.compile(rb"\$2a\$[0-9]{2}\$[./A-Za-z0-9]{53}")
@@ -73,8 +73,8 @@ class DropUser(Command):
 
     Its grants stay behind, but have no effect: they refer to the user's id, which is not used again.
 
-    Compares: ``mod(name/user/E)``, ``create(user/U)``.
-    Writes: deletes ``name/user/E``, ``user/U``, ``secret/U``.
+    Compares: ``mod(name/user/E)``, ``mod(user/U)``.
+    Writes: deletes ``name/user/E``, ``user/U``, ``secret/U``; for an admin, ``had_admin`` in the cluster record.
     Result: ``user_id``.
     Errors: `UserNotFound`, `RecordUnreadable`.
     Source: InfluxDB 1.x, DROP USER.
@@ -88,11 +88,26 @@ class DropUser(Command):
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         user = context.snapshot.user(self.name)
         builder = TransactionBuilder()
-        name_key = keys.user_name(self.name)
-        builder.require_mod_revision(name_key, context.snapshot.user_name_revision(self.name))
-        builder.require_create_revision(keys.user(user.id), user.create_revision)
-        builder.delete(name_key).delete(keys.user(user.id)).delete(keys.secret(user.id))
+        delete_user(builder, context.snapshot, user)
         return builder.build(f"dropped user {self.name!r}", {"user_id": user.id})
+
+
+def delete_user(builder: TransactionBuilder, snapshot: Snapshot, user: User) -> None:
+    name_key = keys.user_name(user.name)
+    builder.require_mod_revision(name_key, snapshot.user_name_revision(user.name))
+    builder.require_mod_revision(keys.user(user.id), user.mod_revision)  # It must not have become an admin.
+    builder.delete(name_key).delete(keys.user(user.id)).delete(keys.secret(user.id))
+    _remember_admin(builder, snapshot, user)
+
+
+def _remember_admin(builder: TransactionBuilder, snapshot: Snapshot, user: User) -> None:
+    """Call it when a user stops being what it is. Without an admin, the HTTP ports would otherwise open again.
+
+    It does not ask whether this is the last admin, because two commands could each take the other for the last one.
+    """
+    cluster = snapshot.cluster
+    if user.admin and cluster is not None and not cluster.had_admin:
+        builder.put(keys.CLUSTER, encode_record(cluster.model_copy(update={"had_admin": True})))
 
 
 class SetPassword(Command):
@@ -123,7 +138,7 @@ class SetAdmin(Command):
     """Makes a user an admin, or takes that away. An admin may do everything. The user's grants do not change.
 
     Compares: ``mod(user/U)``.
-    Writes: ``user/U``.
+    Writes: ``user/U``; if it was an admin, ``had_admin`` in the cluster record.
     Result: ``user_id``.
     Errors: `UserNotFound`, `RecordUnreadable`.
     Source: InfluxDB 1.x, GRANT and REVOKE ALL PRIVILEGES without ON.
@@ -140,6 +155,7 @@ class SetAdmin(Command):
         if user.admin == self.admin:
             return unchanged(f"user {self.name!r} is {'already' if self.admin else 'not'} an admin", result)
         builder = TransactionBuilder().update(keys.user(user.id), user, admin=self.admin)
+        _remember_admin(builder, context.snapshot, user)
         return builder.build(f"user {self.name!r} is {'now an admin' if self.admin else 'no longer an admin'}", result)
 
 

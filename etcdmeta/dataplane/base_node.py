@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, suppress
@@ -14,6 +13,8 @@ from typing import Any, NamedTuple, Self
 from etcdmeta.agent.agent import Agent
 from etcdmeta.agent.config import DEFAULT_SERVICES, AgentConfig, parse_host_port
 from etcdmeta.agent.disk_monitor import WatchedDisk
+from etcdmeta.agent.http.auth import PortRules
+from etcdmeta.agent.http.client_certificates import ClientCertificates, check_own_certificate
 from etcdmeta.agent.jobs import Job
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.copies.context import JobContext, SearchedShards
@@ -26,19 +27,15 @@ from etcdmeta.dataplane.storage.unwritable_disk import UnwritableDiskCheck
 from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.dataplane.traffic.failing_requests import FailingRequests
 from etcdmeta.dataplane.traffic.load_meter import LoadMeter
-from etcdmeta.dataplane.wire.access import PortAccess, check_own_certificate
 from etcdmeta.dataplane.wire.client import PeerClient
-from etcdmeta.dataplane.wire.port import NodePort
+from etcdmeta.dataplane.wire.port import Admit, NodePort
 from etcdmeta.dataplane.wire.reachability import Reachability
 from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import NodeLoad, ProbeReport
-from etcdmeta.model.names import is_loopback
 from etcdmeta.page import page_routes
 from etcdmeta.replication import Gate
 from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.threads import run_in_thread
-
-log = logging.getLogger("etcdmeta.node")
 
 _STORAGE_DRAIN_SECONDS = 0.5
 """How long the shutdown waits for calls of the storage, after the writes and copies have ended."""
@@ -119,7 +116,7 @@ class BaseNode(Agent):
         """Makes the object that calls the engine. It has ``close`` and ``join``, like `StorageCalls`."""
 
     @abstractmethod
-    def _make_port(self, certificates: ServerCertificates | None, access: PortAccess | None) -> NodePort[Any]:
+    def _make_port(self, certificates: ServerCertificates | None, admit: Admit) -> NodePort[Any]:
         """Makes the port. Its handlers get their parts from `_wait_until_serving`."""
 
     @abstractmethod
@@ -166,17 +163,17 @@ class BaseNode(Agent):
 
     async def _open_port(self) -> ServerCertificates | None:
         """Returns the certificates, if the nodes use mutual TLS."""
-        config, certificates, access = self.config, None, None
+        config, certificates, of_clients = self.config, None, None
         host, port = parse_host_port(config.host)
         if config.listens_on_all_addresses:
             host, _ = parse_host_port(config.listen)
         if config.has_mutual_tls:
             certificates = self._load_certificates()
             check_own_certificate(certificates.mutual_tls(), config.host, config.rules)
-            access = PortAccess(certificates, config.rules, lambda: self.store)
-        elif not is_loopback(host):
-            log.warning("INSECURE: everybody who can connect to %s can read and write all points", config.host)
-        server = self._make_port(certificates, access)
+            of_clients = ClientCertificates(certificates, config.rules, lambda: self.store)
+        # Without TLS, the requests between nodes offer all points anyway, also with --insecure.
+        rules = PortRules("admins", is_open_without_admin=of_clients is None, client_certificates=of_clients)
+        server = self._make_port(certificates, self._make_authenticator(rules).admit)
         await server.start(host, port)
         self._parts.push_async_callback(server.stop)
         return certificates
@@ -304,6 +301,7 @@ def _check_arguments(config: AgentConfig, grace: float) -> None:
             rule="its agent keeps the identity of the node there",
             remedy="pass data_dir and host to AgentConfig",
         )
+    config.check_node_port()
     if not grace >= 0:
         raise ConfigurationInvalid(
             f"invalid grace: {grace} s",

@@ -460,7 +460,7 @@ class ClusterRecord(Record):
     - ``held``: set by every restore, until an operator releases the cluster.
     - ``ids_before_restore``: for each kind, the highest id that may be from before the last restore.
     - ``ledger_lost_at``: the time of the last recovery from agents. They have the commits, but not the ledger.
-    - ``had_admin``: an admin was dropped, or has lost that right. See `Snapshot.requires_login`.
+    - ``had_admin``: an admin was dropped, or has lost that right. HTTP clients must still sign in.
     """
 
     cluster_id: Id

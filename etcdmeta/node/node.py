@@ -24,7 +24,7 @@ from etcdmeta.dataplane.base_node import BaseNode, EngineParts
 from etcdmeta.dataplane.loop_calls import LoopCalls
 from etcdmeta.dataplane.query_limits import DEFAULT_QUERY_TIMEOUT_SECONDS
 from etcdmeta.dataplane.traffic.failure_log import Operation
-from etcdmeta.dataplane.wire.access import PortAccess
+from etcdmeta.dataplane.wire.port import Admit
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
 from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
@@ -106,11 +106,12 @@ class DatabaseNode(BaseNode):
     `store` changes the metadata, as in ``node.store.create_database("metrics")``.
 
     - ``config``: it needs ``data_dir`` and ``host``. The node listens at ``host``, or at that port of all addresses if
-      the agent listens on all. With a client authority in ``tls``, the port requires mutual TLS. ``weight`` is the
+      the agent listens on all. Beyond loopback, it needs ``tls`` with a client authority. ``weight`` is the
       node's weight. The node reports how full the disk of ``storage.folder`` is. If all shards are below one folder,
       name that in ``disk``: then it also reports their size, and a rebalance knows how many must move.
     - ``routes``: returns your own routes for that port. They run on the node's event loop, and may raise any
-      `EtcdMetaError`. Their request bodies are not decompressed.
+      `EtcdMetaError`. Their request bodies are not decompressed. Once clients must sign in, a route admits only
+      admins, unless its handler has `open_to`.
     - ``grace``: seconds until a shard is dropped that the node no longer owns.
     - ``verify_every``: the node compares all its shards with their other owners within so many seconds. None turns off
       all verification in the background.
@@ -551,12 +552,12 @@ class DatabaseNode(BaseNode):
             supervisor=self._supervisor,
         )
 
-    def _make_port(self, certificates: ServerCertificates | None, access: PortAccess | None) -> NodeServer:
+    def _make_port(self, certificates: ServerCertificates | None, admit: Admit) -> NodeServer:
         async def wait_for_shards() -> GuardedShards:
             return (await self._wait_until_serving()).shards
 
         routes = () if self._own_routes is None else self._own_routes(self)
-        return NodeServer(wait_for_shards, routes, certificates, access, self._node_metrics.count_error_answer)
+        return NodeServer(wait_for_shards, routes, certificates, admit, self._node_metrics.count_error_answer)
 
     async def _make_parts(
         self, gate: Gate, shards: LocalShards, certificates: ServerCertificates | None

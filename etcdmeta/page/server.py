@@ -15,6 +15,7 @@ from importlib import resources
 from aiohttp import web
 
 from etcdmeta.agent import Agent
+from etcdmeta.agent.http.audiences import RouteRule, open_to
 from etcdmeta.agent.http.auth import Authenticator
 from etcdmeta.agent.http.refusal_page import adapt_to_browser
 from etcdmeta.agent.http.server import Handler, error_response
@@ -64,26 +65,15 @@ _FILES = {"page.css": "text/css", "page.js": "text/javascript", "map.js": "text/
 def page_routes(agent: Agent, authenticator: Authenticator) -> list[web.RouteDef]:
     """The routes of the status page, for the argument ``routes`` of `Agent`."""
     api = _Api(agent, authenticator)
+    for_admins, for_everybody = open_to("admins"), open_to("everybody")
 
-    def for_admins(handler: Handler) -> Handler:
-        async def respond(request: web.Request) -> web.StreamResponse:
-            await authenticator.authenticate(request, admin=True)
-            return await handler(request)
-
-        return respond
-
-    send_index = for_admins(_file("index.html", "text/html"))
-
-    async def send_page(request: web.Request) -> web.StreamResponse:
-        try:
-            return await send_index(request)
-        except EtcdMetaError as error:
-            # The visitor has not signed in, and so does not learn the addresses of etcd.
-            return adapt_to_browser(request, error_response(error), error, {"cluster": agent.config.cluster})
+    def refuse_visitor(request: web.Request, error: EtcdMetaError) -> web.Response:
+        # The visitor has not signed in, and so does not learn the addresses of etcd.
+        return adapt_to_browser(request, error_response(error), error, {"cluster": agent.config.cluster})
 
     return [
-        web.get("/", send_page),
-        *(web.get(f"/page/{name}", _file(name, kind)) for name, kind in _FILES.items()),
+        web.get("/", RouteRule("admins", refuse_visitor).apply(_file("index.html", "text/html"))),
+        *(web.get(f"/page/{name}", for_everybody(_file(name, kind))) for name, kind in _FILES.items()),
         web.get(f"/api/v1/{{name:{'|'.join([*_STATE_EVENTS, *api.slow_readings])}}}", for_admins(api.send_document)),
         web.get("/api/v1/shards/{id}", for_admins(api.send_explanation)),
         web.get("/api/v1/events", for_admins(api.send_events), allow_head=False),

@@ -1,7 +1,6 @@
 """``POST /query``: executes InfluxQL's ``DELETE``, ``DROP SERIES`` and ``DROP MEASUREMENT``.
 
-It checks no privileges. The node's port has checked the client's certificate, or an agent has checked the user before
-it forwarded the request. Statements and their errors must not be logged, because a tag can name a person.
+Statements and their errors must not be logged, because a tag can name a person.
 """
 
 import asyncio
@@ -9,14 +8,15 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass, field
 from functools import partial
-from http import HTTPStatus
 
 from aiohttp import web
 
+from etcdmeta.agent.http.auth import counting_refusal, get_user
 from etcdmeta.agent.http.forms import Form, read_form
 from etcdmeta.agent.http.query_forms import MAX_STATEMENTS, NOT_EXECUTED, encode_results, parse_form
 from etcdmeta.commands.query import ONLY_STORED_NOTICE
 from etcdmeta.dataplane.wire.encoding import encode_error
+from etcdmeta.dataplane.wire.port import encode_refusal
 from etcdmeta.errors import (
     DeletionIncomplete,
     EtcdMetaError,
@@ -28,12 +28,13 @@ from etcdmeta.errors import (
 from etcdmeta.influxql.deletions import DeletionScope, find_scope
 from etcdmeta.influxql.results import Series, StatementResult, format_json, result_to_dict
 from etcdmeta.influxql.statements import DataAccess, NewContinuousQuery, Statement
+from etcdmeta.model.entities import User
 from etcdmeta.model.times import MIN_TIME, CalendarTime, format_time
 from etcdmeta.node import DatabaseNode, DeletionResult, RemainingFiles, Selection
 from etcdmeta.node.asking.deletion.pausing import PausedDeletion
 from etcdmeta.node.data.tombstones import make_tombstone
 from etcdmeta.reference.parameters import check_deletion_parameters, get_database, get_min_copies
-from etcdmeta.reference.senders import find_actor, is_from_web_page
+from etcdmeta.reference.senders import find_actor
 from etcdmeta.threads import run_in_thread
 
 _MAX_TOKENS = 200 * MAX_STATEMENTS
@@ -46,9 +47,6 @@ async def delete_points(node: DatabaseNode, request: web.Request, *, large_forms
 
     ``large_forms``: lets one large request run at a time, because each takes several times its size in memory.
     """
-    if is_from_web_page(request):
-        refusal = PermissionDenied("a web page cannot delete points at this port", remedy="use a program such as curl")
-        return encode_error(refusal, HTTPStatus.FORBIDDEN)
     actor = find_actor(request)  # The certificate is no longer known once the client has disconnected.
     async with AsyncExitStack() as turn:
         if _may_be_large(request):
@@ -69,7 +67,11 @@ def _may_be_large(request: web.Request) -> bool:
 
 async def _delete(node: DatabaseNode, request: web.Request, posted: Form, actor: str) -> web.Response:
     form = posted.parameters
-    deletions = await run_in_thread(_parse, node, form)
+    try:
+        with counting_refusal(request):
+            deletions = await run_in_thread(_parse, node, form, get_user(request))
+    except PermissionDenied as refusal:
+        return encode_refusal(refusal)
     check_deletion_parameters(form)
     deleter = _Deleter(
         node,
@@ -85,10 +87,14 @@ async def _delete(node: DatabaseNode, request: web.Request, posted: Form, actor:
     return encode_results(request, form, deleter.results)
 
 
-def _parse(node: DatabaseNode, form: Mapping[str, str]) -> list[DeletionScope]:
+def _parse(node: DatabaseNode, form: Mapping[str, str], user: User | None) -> list[DeletionScope]:
+    statements = parse_form(form, _MAX_TOKENS)
+    if user is not None:
+        for statement in statements:
+            statement.authorize(user, node.store.latest())
     now = node.now()
     has_groups_before = partial(_has_groups_before, node, form)
-    deletions = [_parse_statement(statement, now, has_groups_before) for statement in parse_form(form, _MAX_TOKENS)]
+    deletions = [_parse_statement(statement, now, has_groups_before) for statement in statements]
     count = sum(len(_list_measurements(deletion)) for deletion in deletions)
     if count > MAX_STATEMENTS:
         rule = f"the limit is {MAX_STATEMENTS}"

@@ -22,6 +22,8 @@ from http import HTTPStatus
 import pyarrow as pa
 from aiohttp import web
 
+from etcdmeta.agent.http.audiences import open_to
+from etcdmeta.agent.http.auth import require_read_again
 from etcdmeta.agent.http.connection import find_connection
 from etcdmeta.agent.http.cuts import cancelled_if_client_leaves, has_left
 from etcdmeta.agent.http.reads import INCOMPLETE_HEADER, READ_PATHS, SELECTS_HEADER
@@ -91,19 +93,21 @@ _USAGE = (
 
 def make_routes(node: DatabaseNode) -> list[web.RouteDef]:
     front = Front(node)
+    for_readers, for_writers, for_users = open_to("readers"), open_to("writers"), open_to("users")
     return [
-        web.post(WRITE_PATH, front.write),
-        web.get("/read", front.read),
-        web.post(WRITE_V2_PATH, front.write),
-        web.get("/aggregate", front.aggregate),
-        web.get("/measurements", partial(front.list_names, "measurements")),
-        web.get("/tags", partial(front.list_names, "tags")),
-        web.get("/tag-values", front.list_tag_values),
-        web.get("/fields", partial(front.list_names, "fields")),
+        web.post(WRITE_PATH, for_writers(front.write)),
+        web.get("/read", for_readers(front.read)),
+        web.post(WRITE_V2_PATH, for_writers(front.write)),
+        web.get("/aggregate", for_readers(front.aggregate)),
+        web.get("/measurements", for_readers(partial(front.list_names, "measurements"))),
+        web.get("/tags", for_readers(partial(front.list_names, "tags"))),
+        web.get("/tag-values", for_readers(front.list_tag_values)),
+        web.get("/fields", for_readers(partial(front.list_names, "fields"))),
         # Only POST deletes, because a certificate that may only read can send any GET.
-        web.post("/query", partial(delete_points, node, large_forms=asyncio.Lock())),
-        web.route("*", "/query", _refuse_query),
-        web.route("*", r"/{path:[\s\S]*}", _refuse_other_request),  # aiohttp's own refusals are not JSON
+        web.post("/query", for_users(partial(delete_points, node, large_forms=asyncio.Lock()))),
+        web.route("*", "/query", for_users(_refuse_query)),
+        # aiohttp's own refusals are not JSON. Other nodes have no login, and must learn that a request is unknown.
+        web.route("*", r"/{path:[\s\S]*}", open_to("everybody")(_refuse_other_request)),
     ]
 
 
@@ -271,6 +275,7 @@ async def _stream(request: web.Request, texts: AsyncIterator[bytes], headers: di
     try:
         await response.prepare(request)
         while chunk and request.method != "HEAD":
+            require_read_again(request)
             await response.write(chunk)
             chunk = await _collect_chunk(texts)
     except ConnectionError:

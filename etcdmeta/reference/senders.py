@@ -4,6 +4,7 @@ from urllib.parse import unquote
 
 from aiohttp import web
 
+from etcdmeta.agent.http.auth import get_user
 from etcdmeta.agent.http.forward import ACTOR_HEADER
 
 _MAX_CLAIM_CHARACTERS = 90
@@ -11,18 +12,11 @@ _MAX_NAME_CHARACTERS = 50
 """With an address, both fit into the 200 characters that an agent accepts as an actor."""
 
 
-def is_from_web_page(request: web.Request) -> bool:
-    """Any site can make its visitor's browser post a form, with the visitor's certificate.
-
-    It is not enough to compare the origin with ``Host``, as an agent does. This port accepts any ``Host``, so a site
-    could resolve its own name to the node's address.
-    """
-    return "Origin" in request.headers or "Sec-Fetch-Site" in request.headers
-
-
 def find_actor(request: web.Request) -> str:
     """The author for the history. An agent names its user, but so could any client, so the sender is always shown."""
-    sender = f"{_find_certificate_name(request)[:_MAX_NAME_CHARACTERS]}@{request.remote}"
+    user = get_user(request)
+    name = _find_certificate_name(request) if user is None else user.name
+    sender = f"{name[:_MAX_NAME_CHARACTERS]}@{request.remote}"
     claim = unquote(request.headers.get(ACTOR_HEADER, ""))[:_MAX_CLAIM_CHARACTERS]
     actor = f"{claim} via {sender}" if claim else sender
     return "".join(character if character.isprintable() else "?" for character in actor)

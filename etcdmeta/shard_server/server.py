@@ -18,7 +18,7 @@ from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.dataplane.traffic.failing_requests import FailingRequests
 from etcdmeta.dataplane.traffic.failure_log import Operation
 from etcdmeta.dataplane.traffic.metrics import RequestMetrics
-from etcdmeta.dataplane.wire.access import PortAccess
+from etcdmeta.dataplane.wire.port import Admit
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.times import AnyTime, to_time
 from etcdmeta.replication import Gate
@@ -57,7 +57,7 @@ class ShardServer(BaseNode):
     metadata, as in ``server.store.create_database("logs", replicas=2)``.
 
     - ``config``: it needs ``data_dir`` and ``host``. The node listens at ``host`` for other nodes, or at that port of
-      all addresses if the agent listens on all. With a client authority in ``tls``, the port requires mutual TLS. If
+      all addresses if the agent listens on all. Beyond loopback, it needs ``tls`` with a client authority. If
       it names no ``services``, the node runs those of ``etcdmeta agent run``.
     - ``on_failure``: gets the error if the running node has ended by itself, such as `NodeRemoved`. It runs in a thread
       of its own, and should end the program. Leaving the ``with`` block raises the same error.
@@ -86,6 +86,7 @@ class ShardServer(BaseNode):
         check_engine(engine)
         check_on_failure(on_failure)
         super().__init__(config, engine.folder, grace, times, shard_files, jobs=jobs)
+        self._trusts_loopback = False  # Its program opens the HTTP port for metrics, and may never create an admin.
         self._on_failure = on_failure
         self._engine = CheckedEngine(engine, self._get_gate)
         self._shard_exists = self._engine.exists
@@ -152,11 +153,11 @@ class ShardServer(BaseNode):
         time_call = self._requests.time_storage_call
         return EngineCalls(self._engine, self, self._note_storage_failure, self._times, time_call)
 
-    def _make_port(self, certificates: ServerCertificates | None, access: PortAccess | None) -> EntryPort:
+    def _make_port(self, certificates: ServerCertificates | None, admit: Admit) -> EntryPort:
         async def wait_for_owner() -> GuardedEngine:
             return (await self._wait_until_serving()).owner
 
-        return EntryPort(wait_for_owner, certificates, access, self._times)
+        return EntryPort(wait_for_owner, certificates, admit, self._times)
 
     async def _make_parts(
         self, gate: Gate, storage: EngineCalls, certificates: ServerCertificates | None

@@ -7,12 +7,12 @@ from contextlib import aclosing
 
 from aiohttp import ClientResponse, StreamReader, web
 
+from etcdmeta.agent.http.audiences import open_to
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.dataplane.query_limits import MAX_REQUEST_BYTES, check_answer_size
 from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.dataplane.wire import port
-from etcdmeta.dataplane.wire.access import PortAccess
 from etcdmeta.dataplane.wire.client import (
     OnProgress,
     PeerClient,
@@ -56,11 +56,11 @@ class EntryPort(port.NodePort[GuardedEngine]):
         self,
         wait_for_owner: Callable[[], Awaitable[GuardedEngine]],
         certificates: ServerCertificates | None,
-        access: PortAccess | None,
+        admit: port.Admit,
         times: DataPlaneTimes,
     ) -> None:
         self._times = times
-        super().__init__(wait_for_owner, [web.route("*", "/{path:.*}", _refuse_other_kind)], certificates, access)
+        super().__init__(wait_for_owner, [web.route("*", "/{path:.*}", _refuse_other_kind)], certificates, admit)
 
     def _list_node_routes(self) -> list[web.RouteDef]:
         return [
@@ -90,6 +90,7 @@ class EntryPort(port.NodePort[GuardedEngine]):
         return await port.stream_parts(request, parts, lambda part: _FROM_ENGINE + part, self._times.stall)
 
 
+@open_to("everybody")
 async def _refuse_other_kind(_request: web.Request) -> web.StreamResponse:
     raise InvalidInput(
         "this is a ShardServer, whose port is only for other ShardServers", rule=_ONE_KIND, remedy=_SEPARATE_KINDS

@@ -3,6 +3,8 @@
 from tests.compat.manual import RECORD, describe_offer
 
 DELIBERATE_BREAKS = {
+    "command agent run: --http-auth",
+    "program etcdmeta.reference: --http-auth",
     "program etcdmeta.reference: --http",
     "programs: etcdmeta.reference.to_sqlite",
     "programs: etcdmeta.reference.without_blocks",

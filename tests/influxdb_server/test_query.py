@@ -93,7 +93,7 @@ def test_formats_and_shards(start_server: StartServer, http_agent: StartAgent) -
 
 @pytest.mark.long
 def test_privileges(start_server: StartServer, http_agent: StartAgent) -> None:
-    server, (store, port) = start_server(auth=True), http_agent(http_auth=True)
+    server, (store, port) = start_server(auth=True), http_agent()
     server.query(ADMIN)
     store.query(ADMIN)
     queries = """SHOW DATABASES; SHOW RETENTION POLICIES; SHOW RETENTION POLICIES ON e; SHOW CONTINUOUS QUERIES;
@@ -127,7 +127,7 @@ def test_privileges(start_server: StartServer, http_agent: StartAgent) -> None:
 
 @pytest.mark.long
 def test_the_influx_shell(start_server: StartServer, http_agent: StartAgent, tmp_path: Path) -> None:
-    server, (store, port) = start_server(auth=True), http_agent(http_auth=True)
+    server, (store, port) = start_server(auth=True), http_agent()
     server.query(ADMIN)
     store.query(ADMIN)
     lines = ["CREATE DATABASE d", "use d", "SHOW RETENTION POLICIES", "use no", "use d.autogen", "SHOW DATABASES"]
@@ -185,7 +185,7 @@ def test_databases_that_only_one_side_has(start_server: StartServer, http_agent:
 def test_data_is_forwarded(start_server: StartServer, http_agent: StartAgent) -> None:
     """This InfluxDB has no authentication, so only the agent protects it."""
     server = start_server()
-    store, port = http_agent(http_auth=True, data_url=f"http://{HOST}:{server.http_port}")
+    store, port = http_agent(data_url=f"http://{HOST}:{server.http_port}")
     store.query(f"{ADMIN}; {USERS}")
     server.query("CREATE DATABASE d; CREATE DATABASE e")
     reader, writer = ({"u": user, "p": "pw", "db": "d"} for user in ("reader", "writer"))

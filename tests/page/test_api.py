@@ -79,7 +79,7 @@ def test_a_browser_gets_each_refusal_as_a_page(serve: Serve, etcd_store: MetaSto
             assert ("WWW-Authenticate" in response.headers) == (expected == 401)
             return response.read().decode()
 
-    agent = serve(http_auth=True)
+    agent = serve()
     assert f"--cluster {agent.config.cluster} user create admin --admin</code>" in open_in_browser("/", 403)
     agent.store.create_user("root", "secret", admin=True)
     agent.store.create_user("bob", "secret")
@@ -104,7 +104,7 @@ def test_an_agent_without_etcd_suggests_its_own_address(serve: Serve) -> None:
 def test_only_admins_see_anything_and_only_while_they_are_admins(serve: Serve, etcd_store: MetaStore) -> None:
     for name, admin in (("root", True), ("ana", True), ("bob", False)):
         etcd_store.create_user(name, "secret", admin=admin)
-    agent = serve(http_auth=True)
+    agent = serve()
     for path in ("/", "/api/v1/events", *dict(DOCUMENTED)):
         assert (status(agent, path), status(agent, path, Authorization="Token bob:secret")) == (401, 403), path
     with request(agent, "/api/v1/events", Authorization="Token ana:secret") as stream:

@@ -343,7 +343,7 @@ def test_names_are_text(page: Page, serve: Serve, etcd_store: MetaStore) -> None
 @pytest.mark.parametrize(("path", "login"), [("/", "ana:secret@"), ("/?u=ana&p=secret", "")])
 def test_login(page: Page, serve: Serve, etcd_store: MetaStore, path: str, login: str) -> None:
     etcd_store.create_user("ana", "secret", admin=True)
-    page.open(serve(http_auth=True), path, login)
+    page.open(serve(), path, login)
     page.wait_for("#advice", "shards need a node")
     assert "secret" not in page.browser.page_source
 

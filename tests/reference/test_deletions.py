@@ -52,7 +52,7 @@ class Database(NamedTuple):
 def rig(etcd_cluster, tmp_path_factory):
     with shared_rig(etcd_cluster, tmp_path_factory) as rig:
         host = rig.reserve_address()
-        config = {"host": host, "metrics_listen": "127.0.0.1:0", "data_url": f"http://{host}", "http_auth": True}
+        config = {"host": host, "metrics_listen": "127.0.0.1:0", "data_url": f"http://{host}"}
         rig.start_nodes(1, config=config, storage=ParquetStorage, routes=make_routes)
         for user in ("admin", "reader", "writer"):
             rig.store.create_user(user, "pw", admin=user == "admin")
@@ -184,7 +184,7 @@ def test_dry_run_drops_no_database(untouched):
 
 @pytest.mark.long
 def test_a_separate_agent_checks_privileges(rig, database):
-    options = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "http_auth": True, "timeout": TIMEOUT}
+    options = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "timeout": TIMEOUT}
     config = AgentConfig(endpoints=rig.endpoints, cluster=rig.name, data_url=database.node.config.data_url, **options)
     refused = [("reader", DELETE_ANN), ("reader", "DROP SERIES FROM cpu"), ("writer", "DROP MEASUREMENT cpu")]
     with Agent(config) as agent:

@@ -44,7 +44,7 @@ def node(etcd_cluster, tmp_path_factory):
     lease, options = PortLease("127.0.0.1", 1), {"endpoints": etcd_cluster.endpoints[0], "cluster": "large-forms"}
     with reference_nodes(1, tmp_path_factory.mktemp("large-forms")) as (node,):
         flags = [f"--{name}={value}" for name, value in options.items()]
-        node.start(*flags, "--ttl=120s", f"--metrics={lease.ports[0]}", "--http-auth")
+        node.start(*flags, "--ttl=120s", f"--metrics={lease.ports[0]}")
         with MetaStore.open(options["endpoints"], cluster=options["cluster"]) as store:
             store.query("CREATE DATABASE d; CREATE USER admin WITH PASSWORD 'pw' WITH ALL PRIVILEGES")
             store.create_user("ann", "pw")

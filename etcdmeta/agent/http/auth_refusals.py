@@ -1,4 +1,4 @@
-"""`AuthRefusals`: counts and logs the requests that the HTTP port refuses because of who has sent them."""
+"""`AuthRefusals`: counts and logs the requests that the HTTP ports refuse because of who has sent them."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class AuthRefusals(Collector):
         self._unlogged: Counter[_Refusal] = Counter()
 
     def collect(self) -> Iterator[Metric]:
-        text = "Requests that the HTTP port has refused for their credentials or privileges."
+        text = "HTTP requests that were refused for their credentials or privileges."
         yield counter("auth_refusals", text, self._counts, "reason")
 
     def note_missing_credentials(self, request: web.Request) -> None:
@@ -105,9 +105,13 @@ class AuthRefusals(Collector):
         self._is_someone_waiting = False
 
 
-def _describe(request: web.Request, refusal: _Refusal, earlier: int) -> str:
+def describe_route(request: web.Request) -> str:
+    """Unlike the request's path, this has no text of the client."""
     resource = request.match_info.route.resource
-    route = "a request" if resource is None else f"{request.method} {resource.canonical}"
+    return "a request" if resource is None else f"{request.method} {resource.canonical}"
+
+
+def _describe(request: web.Request, refusal: _Refusal, earlier: int) -> str:
     user = "" if refusal.user is None else f" for user {refusal.user!r}"
     more = f" ({earlier:,} more like it were not logged)" if earlier else ""
-    return f"refused {route}{user} from {request.remote}: {refusal.cause}{more}"
+    return f"refused {describe_route(request)}{user} from {request.remote}: {refusal.cause}{more}"

@@ -6,6 +6,7 @@ import asyncio
 import math
 import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from functools import wraps
 from io import BytesIO
 from typing import IO
 
@@ -24,6 +25,7 @@ _BACKUP_REMEDY = "send it to /write?db=NAME&format=arrow, at the port that has /
 def with_decompression(route: web.RouteDef) -> web.RouteDef:
     """The same route, whose handler gets a decompressed body from ``read``, ``text``, ``json`` and ``post``."""
 
+    @wraps(route.handler, assigned=())  # keeps its `open_to`
     async def handle(request: web.Request) -> web.StreamResponse:
         await decompress_request(request)
         return await route.handler(request)

@@ -8,7 +8,6 @@ that comes from its own machine.
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import ssl
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -21,7 +20,9 @@ from typing import IO, TypeVar
 
 from aiohttp import web
 
-from etcdmeta.agent.http.auth import Authenticator, get_refusals
+from etcdmeta.agent.http.audiences import Audience, RouteRule
+from etcdmeta.agent.http.auth import counting_refusal, get_user, make_missing_database_error, require_read_again
+from etcdmeta.agent.http.auth_refusals import AuthRefusals
 from etcdmeta.agent.http.body import CHUNK_BYTES, read_body
 from etcdmeta.agent.http.cluster_state import is_fault_of_statement, make_request_error, require_created_cluster
 from etcdmeta.agent.http.cuts import has_begun_response
@@ -37,11 +38,11 @@ from etcdmeta.agent.http.query_forms import (
 from etcdmeta.agent.http.reads import READ_PATHS, get_read_database
 from etcdmeta.agent.http.refusal_reasons import ERROR_HEADER, format_error_header
 from etcdmeta.agent.http.server import Handler, error_response
+from etcdmeta.agent.http.web_pages import is_from_browser
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, get_write_parameters
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.commands.base import Command
 from etcdmeta.errors import (
-    DatabaseNotFound,
     EtcdMetaError,
     InvalidInput,
     LimitReached,
@@ -53,7 +54,6 @@ from etcdmeta.influxql.messages import influxdb_message
 from etcdmeta.influxql.results import StatementResult, format_csv, format_json
 from etcdmeta.influxql.statements import DataAccess, Statement
 from etcdmeta.model.entities import User
-from etcdmeta.model.states import Privilege
 from etcdmeta.store import MetaStore
 from etcdmeta.store.operations import Operation, Outcome, make_operation_id
 from etcdmeta.store.query import StatementExecutor
@@ -87,30 +87,32 @@ class InfluxApi:
         self,
         store: Callable[[], MetaStore],
         info: AgentInfo,
-        authenticator: Authenticator,
+        refusals: AuthRefusals,
         data_url: str | None,
         data_tls: Callable[[], ssl.SSLContext | None],
     ) -> None:
         """``store`` returns the agent's store, or raises `Unavailable` while the agent starts."""
         self._store = store
         self._info = info
-        self._authenticator = authenticator
-        self._refusals = get_refusals(authenticator)
+        self._refusals = refusals
         self._forwarder = None if data_url is None else DataForwarder(data_url, _HEADERS, data_tls)
         self._running = asyncio.Semaphore(MAX_RUNNING_QUERIES)
         self._open: set[asyncio.Task[object]] = set()
         self._writes = 0
 
     def routes(self) -> list[web.RouteDef]:
+        query = _as_influxdb(self._query, "users")
+        # Without a database, each user must get the status after which a client keeps its points.
+        write = _as_influxdb(self._write, "users" if self._forwarder is None else "writers")
         routes = [
-            web.get("/ping", _as_influxdb(self._ping)),
-            web.get("/query", _as_influxdb(self._query), allow_head=False),
-            web.post("/query", _as_influxdb(self._query)),
-            web.post(WRITE_PATH, _as_influxdb(self._write)),
-            web.post(WRITE_V2_PATH, _as_influxdb(self._write)),
+            web.get("/ping", _as_influxdb(self._ping, "everybody")),
+            web.get("/query", query, allow_head=False),
+            web.post("/query", query),
+            web.post(WRITE_PATH, write),
+            web.post(WRITE_V2_PATH, write),
         ]
-        if self._forwarder is not None:
-            routes += [web.get(path, _as_influxdb(partial(self._read, self._forwarder, path))) for path in READ_PATHS]
+        if (forwarder := self._forwarder) is not None:
+            routes += [web.get(at, _as_influxdb(partial(self._read, forwarder, at), "readers")) for at in READ_PATHS]
         return routes
 
     async def close(self) -> None:
@@ -123,7 +125,6 @@ class InfluxApi:
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
     async def _write(self, request: web.Request) -> web.StreamResponse:
-        user = await self._authenticator.authenticate(request)
         if self._forwarder is None:
             error = "etcdmeta keeps only the metadata; write to a database node, or start the agent with --data-url"
             # Not a status of 4xx, after which clients discard their points.
@@ -133,31 +134,15 @@ class InfluxApi:
         if not database:
             raise InvalidInput("database is required")
         if await self._find_missing([database]):
-            raise DatabaseNotFound(f"database not found: {json.dumps(database, ensure_ascii=False)}", value=database)
-        if user is not None and not self._store().snapshot().allows(user, Privilege.WRITE, database):
-            self._refusals.note_missing_privilege(request, user)
-            raise PermissionDenied(f'"{user.name}" user is not authorized to write to database "{database}"')
+            raise make_missing_database_error(database)
         with self._open_buffer() as body:
             await read_body(request, body, MAX_WRITE_BYTES)
             return await self._forwarder.forward(request, WRITE_PATH, parameters, body)
 
     async def _read(self, forwarder: DataForwarder, path: str, request: web.Request) -> web.StreamResponse:
-        user = await self._authenticator.authenticate(request)
         check_url_encoding(request)
-        authorize = partial(self._authorize_read, request, user, get_read_database(request))
-        authorize()
-        return await forwarder.forward_read(request, path, authorize)
-
-    def _authorize_read(self, request: web.Request, user: User | None, database: str) -> None:
-        """Refuses a missing database in the same words as a foreign one, so that a user learns no other names."""
-        if user is None or self._store().latest().allows(user, Privilege.READ, database):
-            return
-        self._refusals.note_missing_privilege(request, user)
-        raise PermissionDenied(
-            f'"{user.name}" user is not authorized to read from this database',
-            value=database,
-            remedy="check the name in db, or ask an admin for GRANT READ on it",
-        )
+        get_read_database(request)  # Also without a login, the database must not have to choose.
+        return await forwarder.forward_read(request, path, partial(require_read_again, request))
 
     @contextmanager
     def _open_buffer(self) -> Iterator[IO[bytes]]:
@@ -177,7 +162,7 @@ class InfluxApi:
         return next((name for name in databases if snapshot.find_database(name) is None), "")
 
     async def _query(self, request: web.Request) -> web.StreamResponse:
-        user = await self._authenticator.authenticate(request)
+        user = get_user(request)
         posted = await read_form(request)
         form = posted.parameters
         statements = await self._admit_statements(request, form, user)
@@ -204,15 +189,11 @@ class InfluxApi:
         self, request: web.Request, form: Mapping[str, str], user: User | None
     ) -> list[Statement]:
         """Returns the statements if this client may send them, and counts the refusal otherwise."""
-        try:
+        with counting_refusal(request):
             statements = await self._run_in_thread(partial(self._parse, form, user))
-        except PermissionDenied:
-            assert user is not None  # Otherwise no privilege is checked.
-            self._refusals.note_missing_privilege(request, user)
-            raise
         # Some clients of InfluxDB make changes with GET. But so could an image in any web page.
-        is_browser = request.headers.get("User-Agent", "").startswith("Mozilla/")
-        if is_browser and request.method == "GET" and not all(statement.is_read_only for statement in statements):
+        is_change = not all(statement.is_read_only for statement in statements)
+        if is_change and request.method == "GET" and is_from_browser(request):
             refusal = PermissionDenied("a browser cannot change anything with GET", remedy="use POST")
             self._refusals.note_not_allowed(request, refusal)
             raise refusal
@@ -292,8 +273,8 @@ def _check_dry_run(form: Form, statements: Sequence[Statement]) -> None:
         )
 
 
-def _as_influxdb(handler: Handler) -> Handler:
-    """Adds InfluxDB's headers to a handler's responses, and encodes its errors in the requested format."""
+def _as_influxdb(handler: Handler, audience: Audience) -> Handler:
+    """Adds InfluxDB's headers to a handler's responses, and encodes its errors and the port's refusals."""
 
     async def respond(request: web.Request) -> web.StreamResponse:
         try:
@@ -301,19 +282,26 @@ def _as_influxdb(handler: Handler) -> Handler:
         except EtcdMetaError as error:
             if has_begun_response(request):
                 raise
-            message, is_csv, pretty = str(error), wants_csv(request), request.query.get("pretty") == "true"
-            text = format_csv([message]) if is_csv else format_json({"error": message}, pretty=pretty)
-            response = error_response(error)
-            # After any other status of 4xx, Telegraf discards its batch.
-            if isinstance(error, LimitReached):
-                response.set_status(HTTPStatus.SERVICE_UNAVAILABLE)
-            elif isinstance(error, MessageTooLarge) and request.path in (WRITE_PATH, WRITE_V2_PATH):
-                response.set_status(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
-            response.body = text.encode(errors="replace")
-            response.headers["Content-Type"] = "text/csv" if is_csv else "application/json"
-            response.headers[ERROR_HEADER] = format_error_header(message)
+            return _encode_error(request, error)
         if not response.prepared:
             response.headers.update(_HEADERS)
         return response
 
-    return respond
+    return RouteRule(audience, _encode_error).apply(respond)
+
+
+def _encode_error(request: web.Request, error: EtcdMetaError) -> web.Response:
+    """Uses the format that the request asks for."""
+    message, is_csv, pretty = str(error), wants_csv(request), request.query.get("pretty") == "true"
+    text = format_csv([message]) if is_csv else format_json({"error": message}, pretty=pretty)
+    response = error_response(error)
+    # After any other status of 4xx, Telegraf discards its batch.
+    if isinstance(error, LimitReached):
+        response.set_status(HTTPStatus.SERVICE_UNAVAILABLE)
+    elif isinstance(error, MessageTooLarge) and request.path in (WRITE_PATH, WRITE_V2_PATH):
+        response.set_status(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+    response.body = text.encode(errors="replace")
+    response.headers.update(_HEADERS)
+    response.headers["Content-Type"] = "text/csv" if is_csv else "application/json"
+    response.headers[ERROR_HEADER] = format_error_header(message)
+    return response

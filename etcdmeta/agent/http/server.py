@@ -1,28 +1,21 @@
 """The agent's HTTP server, and its routes for monitoring: ``/metrics``, ``/targets`` and the probes.
 
-Anybody may be able to connect to the port, so the server protects itself:
-
-- A new connection that sends no complete request is closed after `IDLE_TIMEOUT_SECONDS`, and one that has sent a
-  request after `KEEP_ALIVE_SECONDS`. There are at most `MAX_CONNECTIONS`, and `Listener` sees to it that silent ones
-  cannot keep others out.
-- The ``Host`` header must be an IP address or a configured name. Otherwise a web page could read the agent's data
-  through a visitor's browser, with a name that it resolves to the agent's address (DNS rebinding).
+Anybody may be able to connect to the port. So a new connection that sends no complete request is closed after
+`IDLE_TIMEOUT_SECONDS`, and one that has sent a request after `KEEP_ALIVE_SECONDS`. There are at most `MAX_CONNECTIONS`,
+and `Listener` sees to it that silent ones cannot keep others out.
 
 To serve more, add routes in `Agent._http_routes`. A handler may raise any `EtcdMetaError`: see `error_response`.
 """
 
 from __future__ import annotations
 
-import ipaddress
 import json
 import logging
 import ssl
 import traceback
-from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable
-from functools import lru_cache
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from http import HTTPStatus
 from typing import Any
-from urllib.parse import urlsplit
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
@@ -31,6 +24,7 @@ from prometheus_client.exposition import choose_encoder
 
 from etcdmeta import clock
 from etcdmeta.agent.health import HealthMonitor
+from etcdmeta.agent.http.audiences import find_rule, open_to
 from etcdmeta.agent.http.connection import follow_request
 from etcdmeta.agent.http.cuts import reset_cut_responses
 from etcdmeta.agent.http.listener import Listener
@@ -65,8 +59,9 @@ KEEP_ALIVE_SECONDS = 330.0
 than the usual intervals of collectors, which reach five minutes."""
 MAX_URL_BYTES = 2**16
 """Dashboards send long queries in the URL."""
+LOGIN_CHALLENGE = 'Basic realm="etcdmeta", charset="UTF-8"'
+"""The header ``WWW-Authenticate`` of a response with the status 401."""
 _SHUTDOWN_TIMEOUT_SECONDS = 0.5
-_REMEMBERED_HOSTS = 32
 _USAGE = (
     "use POST /write?db=NAME or /api/v2/write?bucket=NAME for points, /query for InfluxQL such as CREATE DATABASE, "
     "and /health or /metrics for monitoring; a reference node, or an agent with --data-url, also has "
@@ -119,16 +114,13 @@ class HttpServer:
     def __init__(
         self,
         routes: Iterable[web.AbstractRouteDef],
-        host_names: Collection[str],
+        admit: Callable[[web.Request], Awaitable[None]],
         certificates: ServerCertificates | None = None,
     ) -> None:
-        """``host_names``: names, in lower case, at which clients may reach the server. IP addresses always work.
-
-        With ``certificates``, the port accepts HTTPS as well as HTTP.
-        """
+        """``admit``: see `Authenticator.admit`. With ``certificates``, the port accepts HTTPS as well as HTTP."""
         self.port = 0
         """The port on which the server listens. 0 before the start."""
-        self._host_names = frozenset(host_names)
+        self._admit = admit
         self._certificates = certificates
         app = web.Application(middlewares=[follow_request, add_reasons, self._check_request, reset_cut_responses])
         app.add_routes(routes)
@@ -166,13 +158,11 @@ class HttpServer:
 
     @web.middleware
     async def _check_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Refuses unknown values of ``Host``. Other programs than browsers may leave it out."""
-        host = request.headers.get("Host")
-        if host is not None and not _is_known(host, self._host_names):
-            raise web.HTTPMisdirectedRequest(
-                text=f"unknown host {host!r}: use the agent's IP address, or a name that is configured with --metrics, "
-                "--advertise or --host\n"
-            )
+        try:
+            await self._admit(request)
+        except EtcdMetaError as error:
+            rule = find_rule(request)
+            return rule.encode_refusal(request, error) if rule and rule.encode_refusal else error_response(error)
         if (refusal := request.match_info.http_exception) is not None:
             return _explain_missing_route(request, refusal)
         try:
@@ -184,15 +174,6 @@ class HttpServer:
 def find_connection_limit() -> int:
     """How many connections the port takes with the current limit of open files."""
     return min(MAX_CONNECTIONS, count_files(HTTP_PORT_PART))
-
-
-@lru_cache(_REMEMBERED_HOSTS)
-def _is_known(host: str, host_names: frozenset[str]) -> bool:
-    try:
-        name = urlsplit(f"//{host}").hostname or ""
-        return name in host_names or bool(ipaddress.ip_address(name))
-    except ValueError:
-        return False
 
 
 def _explain_missing_route(request: web.Request, refusal: web.HTTPException) -> web.Response:
@@ -212,7 +193,7 @@ def error_response(error: EtcdMetaError) -> web.Response:
     status = next((status for kind, status in _STATUSES if isinstance(error, kind)), HTTPStatus.SERVICE_UNAVAILABLE)
     response = web.json_response(text=json.dumps({"error": str(error)}, separators=(",", ":")) + "\n", status=status)
     if status is HTTPStatus.UNAUTHORIZED:
-        response.headers["WWW-Authenticate"] = 'Basic realm="etcdmeta", charset="UTF-8"'
+        response.headers["WWW-Authenticate"] = LOGIN_CHALLENGE
     return response
 
 
@@ -220,12 +201,14 @@ def monitoring_routes(registry: CollectorRegistry, health: HealthMonitor) -> lis
     """``/metrics`` with the metrics in ``registry``, and the probes ``/health``, ``/ready`` and ``/caught-up``."""
     threads = Threads("metrics", _MAX_METRICS_THREADS)
 
+    @open_to("everybody")
     async def metrics(request: web.Request) -> web.Response:
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
         # In a thread, because collecting them takes a while in large clusters.
         return web.Response(body=await threads.run(encode, registry), headers={"Content-Type": content_type})
 
     def report(create: Callable[[], tuple[bool, dict[str, Any]]]) -> Handler:
+        @open_to("everybody")
         async def respond(_: web.Request) -> web.Response:
             ok, details = create()
             status = HTTPStatus.OK if ok else HTTPStatus.SERVICE_UNAVAILABLE
@@ -244,6 +227,7 @@ def monitoring_routes(registry: CollectorRegistry, health: HealthMonitor) -> lis
 def discovery_route(find_addresses: Callable[[], list[str]]) -> web.RouteDef:
     """``/targets``, in the format of Prometheus's ``http_sd_configs``."""
 
+    @open_to("everybody")
     async def targets(_: web.Request) -> web.Response:
         # There are no labels, because Prometheus merges the targets of several answers only if theirs are equal.
         return web.json_response(text=json.dumps([{"targets": find_addresses()}]) + "\n")

@@ -31,7 +31,7 @@ Run this beside each database node. The first agent creates the cluster:
   etcdmeta agent run --data-dir /var/lib/etcdmeta --host db-1:8088 \\
     --endpoints etcd-1:2379,etcd-2:2379,etcd-3:2379
 
-Other machines can --join only an agent that listens for them; see `etcdmeta help agents`.
+Other machines can --join only an agent that listens for them; see `etcdmeta help access`.
 
 All options that take a value can also be set in the table [agent] of the configuration file, without the
 leading hyphens. --user, --cacert, --cert and --key are for connections to etcd. Connections to other agents use the
@@ -62,7 +62,7 @@ class AgentOptions:
         str | None,
         typer.Option(
             metavar="HOST:PORT",
-            help="Address to listen on. Other addresses than loopback need TLS, or --insecure.  [default: "
+            help="Address to listen on. Other addresses than loopback need mutual TLS, or --insecure.  [default: "
             "127.0.0.1:8188]",
         ),
     ] = None
@@ -117,21 +117,16 @@ class AgentOptions:
             "/ready and /caught-up; only on loopback without HOST.",
         ),
     ] = None
-    http_auth: Annotated[
-        bool,
-        typer.Option(
-            "--http-auth",
-            help="Users log in at the HTTP port with their passwords. Without TLS, that is the default if other "
-            "machines can reach it. With TLS, the port otherwise serves only monitoring.",
-        ),
-    ] = False
     data_url: Annotated[
         str | None,
         typer.Option(metavar="URL", help="The database, to which the HTTP port forwards /write, SELECT and the like."),
     ] = None
     login_grace: Annotated[
         str | None,
-        typer.Option(metavar="DURATION", help="How long users stay logged in without etcd.  [default: 1h]"),
+        typer.Option(
+            metavar="DURATION",
+            help="How long users stay logged in without etcd.  [default: 5m; 1h while other agents have lost it too]",
+        ),
     ] = None
     database_check: Annotated[
         str | None,
@@ -168,8 +163,8 @@ class AgentOptions:
         bool,
         typer.Option(
             "--insecure",
-            help="Allow other addresses than loopback without TLS. Everybody who reaches the port can then read and "
-            "change the metadata and join the cluster, and everybody on the network path can read the traffic.",
+            help="Allow other addresses than loopback without TLS. Everybody who reaches the ports can then read and "
+            "change the metadata and the points, and everybody on the network path can read the traffic.",
         ),
     ] = False
     allow_read: Annotated[
@@ -251,9 +246,8 @@ def configure_agent(session: CliSession, options: AgentOptions) -> AgentConfig:
         max_age=None if options.max_age is None else parse_seconds(options.max_age, "--max-age"),
         metrics_listen=f"{metrics_host or '127.0.0.1'}:{metrics_port}" if options.metrics else None,
         services=tuple(dict.fromkeys((*services, REPAIR_SERVICE))) if options.auto_repair else services,
-        http_auth=options.http_auth,
         data_url=options.data_url,
-        login_grace=_parse_login_grace(options.login_grace or "1h"),
+        login_grace=_parse_login_grace(options.login_grace) if options.login_grace else None,
         database_check=options.database_check,
         delegate=options.delegate,
         tls=ServerTls.from_settings(options.tls_cert, options.tls_key, options.tls_client_ca),

@@ -15,17 +15,17 @@ from typing import Any, Generic, Protocol, TypeVar
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from etcdmeta.agent.http.audiences import RouteRule
 from etcdmeta.agent.http.connection import follow_request
 from etcdmeta.agent.http.cuts import has_left, reset_cut_responses
 from etcdmeta.agent.http.listener import Listener
 from etcdmeta.agent.http.refusal_reasons import add_reasons
-from etcdmeta.agent.http.server import ServerLog
+from etcdmeta.agent.http.server import LOGIN_CHALLENGE, ServerLog
 from etcdmeta.agent.open_files import NODE_PORT_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.dataplane.client_requests import answering_client, has_request_failed
 from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.dataplane.wire import encoding
-from etcdmeta.dataplane.wire.access import PortAccess
 from etcdmeta.dataplane.write_queue import LOOK_SECONDS, Items, Reports, WriteQueue
 from etcdmeta.errors import (
     ConfigurationInvalid,
@@ -35,6 +35,7 @@ from etcdmeta.errors import (
     NodeBusy,
     NotFound,
     PermissionDenied,
+    Unauthenticated,
     Unavailable,
 )
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -58,6 +59,7 @@ class _OfNode(Protocol):
 
 
 T = TypeVar("T")
+Admit = Callable[[web.Request], Awaitable[None]]
 Shards = TypeVar("Shards", bound=_OfNode)
 
 
@@ -65,8 +67,8 @@ class NodePort(ABC, Generic[Shards]):
     """Serves other nodes, and the author's ``routes``, on the event loop on which it is started.
 
     ``wait_for_shards`` returns the node's shards, or raises `Unavailable` if the node does not serve. With
-    ``certificates`` and ``access``, each client must show a certificate. ``count_error_answer`` gets the path and the
-    error of each request of a client that fails.
+    ``certificates``, each client must show a certificate. ``admit`` is `Authenticator.admit`. ``count_error_answer``
+    gets the path and the error of each request of a client that fails.
     """
 
     def __init__(
@@ -74,7 +76,7 @@ class NodePort(ABC, Generic[Shards]):
         wait_for_shards: Callable[[], Awaitable[Shards]],
         routes: Iterable[web.AbstractRouteDef],
         certificates: ServerCertificates | None,
-        access: PortAccess | None,
+        admit: Admit,
         count_error_answer: Callable[[str, BaseException], None] = lambda _path, _error: None,
     ) -> None:
         node_routes = self._list_node_routes()
@@ -82,11 +84,14 @@ class NodePort(ABC, Generic[Shards]):
         self._count_error_answer = count_error_answer
         self._wait_for_shards = wait_for_shards
         self._certificates = certificates
-        self._access = access
+        self._admit = admit
         self._shards: Shards | None = None
         middlewares = [follow_request, add_reasons, self._count_failures, self._check_request, reset_cut_responses]
         application = web.Application(middlewares=middlewares, client_max_size=_MAX_ROUTE_BODY_BYTES)
-        application.add_routes(node_routes)
+        for_nodes = RouteRule("nodes").apply
+        application.add_routes(
+            web.route(route.method, route.path, for_nodes(route.handler), **route.kwargs) for route in node_routes
+        )
         application.add_routes(routes)
         application.on_response_prepare.append(self._announce_abilities)
         runner = web.AppRunner(
@@ -160,17 +165,18 @@ class NodePort(ABC, Generic[Shards]):
 
     @web.middleware
     async def _check_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        try:
-            self._check_access(request)
-        except EtcdMetaError as error:
-            self._count_error(request, error)
-            return encoding.encode_error(error, HTTPStatus.FORBIDDEN if isinstance(error, PermissionDenied) else None)
-        if self._is_for_nodes(request):
-            self._listener.note_peer(request)
-        elif not self._listener.admit_client(request):
+        is_for_nodes = self._is_for_nodes(request)
+        if not is_for_nodes and not self._listener.admit_client(request):
             return self._refuse_client(request)
         try:
-            self._shards = await self._wait_for_shards()
+            self._shards = await self._wait_for_shards()  # A login needs the metadata.
+            await self._admit(request)
+        except EtcdMetaError as error:
+            self._count_error(request, error)
+            return encode_refusal(error)
+        if is_for_nodes:
+            self._listener.note_peer(request)
+        try:
             return await handler(request)
         except EtcdMetaError as error:
             self._count_error(request, error)
@@ -196,14 +202,19 @@ class NodePort(ABC, Generic[Shards]):
         response.force_close()  # otherwise it might be dropped just as the client sends its request again
         return response
 
-    def _check_access(self, request: web.Request) -> None:
-        if self._access is not None:
-            self._access.check(request, is_for_nodes=self._is_for_nodes(request))
-
     def _is_for_nodes(self, request: web.Request) -> bool:
         """Decides by the route, because a path can be spelled in several ways."""
         resource = request.match_info.route.resource
         return resource is not None and resource.canonical in self.node_paths
+
+
+def encode_refusal(error: EtcdMetaError) -> web.Response:
+    """For an error about who the client is. In a handler, the same errors can come from etcd, and get 503."""
+    if isinstance(error, Unauthenticated):
+        response = encoding.encode_error(error, HTTPStatus.UNAUTHORIZED)
+        response.headers["WWW-Authenticate"] = LOGIN_CHALLENGE
+        return response
+    return encoding.encode_error(error, HTTPStatus.FORBIDDEN if isinstance(error, PermissionDenied) else None)
 
 
 def _describe_listen_error(error: OSError | UnicodeError) -> str:
@@ -273,7 +284,7 @@ async def receive_write(
     if encoding.CAN_WAIT_HEADER not in request.headers:
         await _wait_for_room(request, writes, ticket)
     elif (refusal := writes.find_refusal(ticket)) is not None:
-        return _encode_refusal(refusal, writes.progress)
+        return _encode_busy(refusal, writes.progress)
     body = await read_body(request, max_bytes)
     async with aclosing(writes.store(ticket, decode(body), len(body))) as reports:
         return await answer_write(request, reports)
@@ -286,7 +297,7 @@ async def _wait_for_room(request: web.Request, writes: WriteQueue[Items], ticket
         await asyncio.sleep(LOOK_SECONDS)
 
 
-def _encode_refusal(refusal: NodeBusy, progress: int) -> web.Response:
+def _encode_busy(refusal: NodeBusy, progress: int) -> web.Response:
     response = encoding.encode_error(refusal)
     response.headers[encoding.PROGRESS_HEADER] = str(progress)
     return response

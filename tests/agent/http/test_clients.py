@@ -74,7 +74,7 @@ def test_only_whole_bodies_reach_the_database(http_agent, database, monkeypatch)
 
 
 def test_client_of_influxdb_2_writes_to_a_database_that_has_only_the_old_path(http_agent, database):
-    store, port = http_agent(data_url=database.url, http_auth=True)
+    store, port = http_agent(data_url=database.url)
     store.query(f"{SETUP}; CREATE DATABASE e; CREATE USER ann WITH PASSWORD 'p:w'; GRANT WRITE ON d TO ann")
 
     def write(token, bucket):
@@ -175,7 +175,7 @@ def test_routes_of_programs_get_whole_bodies_too(etcd_cluster, etcd_prefix):
 
 @pytest.mark.long
 def test_simultaneous_writes_share_one_check(http_agent, database, monkeypatch):
-    store, port = http_agent(data_url=database.url, http_auth=True)
+    store, port = http_agent(data_url=database.url)
     store.query(SETUP)
     monkeypatch.setattr(bcrypt, "checkpw", Mock(wraps=bcrypt.checkpw))
     with ThreadPoolExecutor(60) as pool:
@@ -191,7 +191,7 @@ def test_simultaneous_writes_share_one_check(http_agent, database, monkeypatch):
 def test_logins_during_an_outage(etcd_cluster, etcd_prefix, proxy_factory, grace, status):
     proxy = proxy_factory(etcd_cluster.endpoints[0])
     ports = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "endpoints": (proxy.address,), "sync": False}
-    config = AgentConfig(cluster=etcd_prefix, http_auth=True, login_grace=grace, timeout=SECONDS, **ports)
+    config = AgentConfig(cluster=etcd_prefix, login_grace=grace, timeout=SECONDS, **ports)
     with Agent(config, routes=page_routes) as agent:
         store, port = agent.store, agent.metrics_port
         store.init_cluster()
@@ -206,7 +206,7 @@ def test_logins_during_an_outage(etcd_cluster, etcd_prefix, proxy_factory, grace
 @pytest.mark.long
 def test_readers_see_their_own_queries_and_no_token(http_agent, caplog):
     caplog.set_level("DEBUG")
-    store, port = http_agent(http_auth=True)
+    store, port = http_agent()
     store.query(f"{SETUP}; CREATE DATABASE e; CREATE USER ann WITH PASSWORD 'pw'; GRANT READ ON d TO ann")
     store.query("CREATE CONTINUOUS QUERY q ON e BEGIN SELECT v INTO t FROM m END")
     ann = {"u": "ann", "p": "pw", "db": "d"}

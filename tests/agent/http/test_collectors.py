@@ -88,8 +88,12 @@ async def accept(request):
     return web.Response(status=204)
 
 
+async def admit_everybody(_request):
+    pass
+
+
 async def start_agent_port(stack, handler, certificates=None):
-    server = HttpServer([web.post("/write", handler)], (), certificates)
+    server = HttpServer([web.post("/write", handler)], admit_everybody, certificates)
     await server.start("127.0.0.1", 0)
     stack.push_async_callback(server.stop)
     return server.port
@@ -98,7 +102,7 @@ async def start_agent_port(stack, handler, certificates=None):
 async def start_node_port(stack, handler, certificates=None):
     lease = PortLease("127.0.0.1", 1)
     stack.callback(lease.release)
-    server = NodeServer(lambda: asyncio.sleep(0), [web.post("/write", handler)], certificates, None, lambda *_: None)
+    server = NodeServer(lambda: asyncio.sleep(0), [web.post("/write", handler)], certificates, admit_everybody)
     await server.start("127.0.0.1", lease.ports[0])
     stack.push_async_callback(server.stop)
     return lease.ports[0]
@@ -132,7 +136,7 @@ class SlowDatabase:
 
 async def start_forwarding(stack, http_agent, handler):
     database_port = await start_node_port(stack, handler)
-    store, port = http_agent(data_url=f"http://127.0.0.1:{database_port}", http_auth=True)
+    store, port = http_agent(data_url=f"http://127.0.0.1:{database_port}")
     store.query(SETUP)
     return store, port
 
@@ -311,7 +315,7 @@ def test_many_machines_log_in_at_once_as_their_own_users(http_agent, monkeypatch
 
 
 def test_the_port_closes_with_the_last_admin_and_opens_with_the_next(http_agent):
-    store, port = http_agent(http_auth=True)
+    store, port = http_agent()
     store.query(f"{SETUP}; CREATE USER ann WITH PASSWORD 'pw'")
     for change, status in [
         ("SHOW USERS", 200),

@@ -19,7 +19,7 @@ from influxdb import InfluxDBClient
 
 from etcdmeta import errors
 from etcdmeta.agent import Agent, AgentConfig
-from etcdmeta.agent.http import auth as http_auth
+from etcdmeta.agent.http import passwords
 from etcdmeta.agent.http import server as http_server
 from etcdmeta.agent.http.query_forms import MAX_STATEMENTS
 from etcdmeta.agent.membership import NodeMembership
@@ -37,7 +37,7 @@ FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 
 @pytest.mark.long
 def test_all_metadata_methods_of_the_python_client(http_agent: StartAgent) -> None:
-    store, port = http_agent(http_auth=True)
+    store, port = http_agent()
     store.query(ADMIN)
     with InfluxDBClient("127.0.0.1", port, "admin", "hunter2", "d", timeout=SECONDS) as client:
         assert client.ping().startswith("1.6.7+etcdmeta")
@@ -87,9 +87,8 @@ def test_requests_of_telegraf_grafana_and_curl(http_agent: StartAgent) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("http_auth", [False, True])
 def test_collectors_get_503_until_the_first_node_has_created_the_cluster(
-    etcd_cluster, etcd_prefix, tmp_path, monkeypatch, http_auth
+    etcd_cluster, etcd_prefix, tmp_path, monkeypatch
 ):
     is_joining, may_join, join = threading.Event(), threading.Event(), NodeMembership.join
 
@@ -100,7 +99,7 @@ def test_collectors_get_503_until_the_first_node_has_created_the_cluster(
 
     monkeypatch.setattr(NodeMembership, "join", join_late)
     settings = {"endpoints": tuple(etcd_cluster.endpoints), "cluster": etcd_prefix, "timeout": SECONDS}
-    settings |= {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "http_auth": http_auth}
+    settings |= {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0"}
     settings |= {"data_dir": tmp_path, "host": "db-1:8088", "data_url": "http://127.0.0.1:1"}
     agent = Agent(AgentConfig(**settings))
     with ThreadPoolExecutor() as pool, ExitStack() as stack:
@@ -120,7 +119,7 @@ def test_collectors_get_503_until_the_first_node_has_created_the_cluster(
             assert "recover" not in answer.text
         may_join.set()
         started.result()
-        assert ask(port, q="CREATE DATABASE d").status == (403 if http_auth else 200)
+        assert ask(port, q="CREATE DATABASE d").status == 200
 
 
 @pytest.mark.long
@@ -161,16 +160,8 @@ def test_web_pages_cannot_use_a_local_agent(http_agent: StartAgent) -> None:
     assert ask(port, headers=browser | {"Origin": f"http://127.0.0.1:{port}"}, q="CREATE DATABASE d").status == 200
 
 
-@pytest.mark.parametrize(("host", "expected"), [("127.0.0.1", False), ("[::1]", False), ("", True), ("0.0.0.0", True)])
-def test_a_reachable_port_requires_a_login(host: str, expected: bool) -> None:
-    assert AgentConfig(endpoints=("etcd:2379",), metrics_listen=f"{host}:1").requires_login is expected
-
-
 def test_logins_follow_the_users(http_agent: StartAgent) -> None:
-    store, port = http_agent(http_auth=True)
-    refused = ask(port, q=ADMIN)
-    assert (refused.status, "etcdmeta user create" in refused.text) == (403, True)
-    assert [ask(port, f"GET /{path}").status for path in ("metrics", "health", "ready", "ping")] == [200, 200, 200, 204]
+    store, port = http_agent()
     store.query(ADMIN)
     assert ask(port, q="SHOW USERS").headers["WWW-Authenticate"].startswith("Basic")
     assert ask(port, q="SHOW USERS", headers={"Authorization": "Token admin:hunter2"}).status == 200
@@ -187,12 +178,9 @@ def test_other_machines_need_tls(http_agent: StartAgent, tmp_path: Path, monkeyp
     authority, renewed = certs.Authority(), certs.Authority()
     files = certs.write(tmp_path, authority.server(), authority.pem)
     trust = ssl.create_default_context(cadata=authority.pem.decode())
-    store, port = http_agent(tls=files, http_auth=True)
+    store, port = http_agent(tls=files)
     store.query(ADMIN)
     assert "use https" in ask(port, **LOGIN).text
-    assert "--http-auth" in ask(http_agent(tls=files)[1], tls=trust, **LOGIN).text
-    assert "--insecure" in ask(http_agent(http_auth=True)[1], **LOGIN).text
-    assert ask(http_agent(http_auth=True, insecure=True)[1], **LOGIN).status == 200
     with ExitStack() as stack:
         address, count = ("127.0.0.1", port), http_server.MAX_CONNECTIONS + 8
         silent = [stack.enter_context(socket.create_connection(address, SECONDS)) for _ in range(count)]
@@ -205,7 +193,7 @@ def test_other_machines_need_tls(http_agent: StartAgent, tmp_path: Path, monkeyp
 
 @pytest.mark.long
 def test_guessing_passwords_blocks_nobody_else(http_agent: StartAgent, monkeypatch: pytest.MonkeyPatch) -> None:
-    store, port = http_agent(http_auth=True)
+    store, port = http_agent()
     store.query(ADMIN)
     assert ask(port, **LOGIN).status == 200
     release, running = threading.Event(), []
@@ -215,13 +203,13 @@ def test_guessing_passwords_blocks_nobody_else(http_agent: StartAgent, monkeypat
         return not release.wait(SECONDS)
 
     monkeypatch.setattr(store, "verify_password", verify_slowly)
-    count = http_auth.MAX_WAITING_CHECKS_PER_ADDRESS + 1
+    count = passwords.MAX_WAITING_CHECKS_PER_ADDRESS + 1
     with ThreadPoolExecutor(count) as pool, ExitStack() as stack:
         stack.callback(release.set)
         guesses = as_completed([pool.submit(ask, port, **LOGIN | {"p": f"guess {n}"}) for n in range(count)])
         assert next(guesses).result().status == 503
         assert (ask(port, "GET /metrics").status, ask(port, **LOGIN).status) == (200, 200)
-        assert len(running) <= http_auth.MAX_RUNNING_CHECKS
+        assert len(running) <= passwords.MAX_RUNNING_CHECKS
     assert {guess.result().status for guess in guesses} == {401}
 
 

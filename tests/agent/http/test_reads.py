@@ -73,7 +73,6 @@ def make_agent(etcd_cluster, cluster, server, **options):
         cluster=cluster,
         listen="127.0.0.1:0",
         metrics_listen="127.0.0.1:0",
-        http_auth=True,
         data_url=f"http://127.0.0.1:{server.server_port}",
         timeout=SECONDS,
     )

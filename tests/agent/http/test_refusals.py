@@ -32,7 +32,7 @@ def list_refusals(caplog):
 
 def test_an_old_password_is_counted_and_logged_but_hashed_only_once(http_agent, caplog, monkeypatch):
     caplog.set_level(logging.DEBUG)
-    store, port = http_agent(http_auth=True)
+    store, port = http_agent()
     store.query(SETUP)
     assert set(count_refusals(port).values()) == {0}
     assert ask(port, q="SHOW DATABASES", u="sensor", p="old-s3cret").status == 200
@@ -53,7 +53,7 @@ def test_an_old_password_is_counted_and_logged_but_hashed_only_once(http_agent, 
 
 @pytest.mark.long
 def test_other_refusals_are_counted_and_logged_too(http_agent, caplog):
-    store, port = http_agent(http_auth=True, data_url="http://127.0.0.1:1")
+    store, port = http_agent(data_url="http://127.0.0.1:1")
     sensor = {"db": "d", "u": "sensor", "p": "old-s3cret"}
     assert ask(port, "POST /write", **sensor).status == 403
     store.query(SETUP)

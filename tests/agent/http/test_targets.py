@@ -155,7 +155,7 @@ def test_without_etcd_the_list_is_complete_or_refused(start: Start, etcd_store: 
 
 @pytest.mark.long
 def test_it_needs_no_password_but_a_known_host(start: Start) -> None:
-    agent = start("db-1", http_auth=True, metrics_listen="0.0.0.0:0")
+    agent = start("db-1", metrics_listen="0.0.0.0:0")
     [listed] = targets(agent)
     assert listed == f"db-1:{agent.metrics_port}"
     assert ask(agent.metrics_port, "GET /metrics", headers={"Host": listed}).status == 200

@@ -39,7 +39,7 @@ def serve_with_nodes(setup: Setup, python_arguments: Sequence[str] = ()) -> Iter
         lease = PortLease("127.0.0.1", 1)
         stack.callback(lease.release)
         http_port = f"127.0.0.1:{lease.ports[0]}"
-        options = ("--metrics", http_port, "--http-auth") if setup.has_password else ()
+        options = ("--metrics", http_port) if setup.has_password else ()
         nodes = stack.enter_context(start_nodes(setup.nodes, (*python_arguments, *program, *options)))
         target = Target([node.host for node in nodes.running])
         if setup.has_password:

@@ -1,4 +1,4 @@
-"""Decides who may use a node's port if it has mutual TLS. The handshake has already checked the authority."""
+"""What a client's certificate may do at a node's port with mutual TLS. The handshake has checked the authority."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from aiohttp import web
 
 from etcdmeta.agent.authorization import Right, Rules
 from etcdmeta.agent.config import parse_host_port
+from etcdmeta.agent.http.auth_refusals import describe_route
 from etcdmeta.agent.tls import MutualTls, ServerCertificates
 from etcdmeta.errors import ConfigurationInvalid, PermissionDenied, Unavailable
 from etcdmeta.model.snapshot import Snapshot
@@ -22,7 +23,7 @@ from etcdmeta.store import MetaStore
 _HANDSHAKE_ROUNDS = 3
 
 
-class PortAccess:
+class ClientCertificates:
     """Nodes may use everything. Other clients may use only the author's routes, as the agent's rules allow."""
 
     def __init__(self, certificates: ServerCertificates, rules: Rules, store: Callable[[], MetaStore]) -> None:
@@ -31,24 +32,26 @@ class PortAccess:
         self._store = store
         self._member_names = MemberNames()
 
-    def check(self, request: web.Request, *, is_for_nodes: bool) -> None:
-        """Raises `PermissionDenied`, and `Unavailable` if the node has no metadata yet."""
-        connection: ssl.SSLObject | None = request.get_extra_info("ssl_object")
-        if connection is None:
-            raise Unavailable("the client has disconnected")
-        names = _find_names(connection)
-        right = Right.READ if request.method in ("GET", "HEAD") else Right.EXECUTE
-        if not is_for_nodes and self._rules.allows(right, names):
-            return
-        if self._is_own(connection) or self._is_node(names):
-            return
+    def has_right(self, request: web.Request) -> bool:
+        """For a request of a client. Raises `Unavailable` if the node has no metadata yet."""
+        names = _find_names(_get_connection(request))
+        return self._rules.allows(_find_right(request), names) or self.is_of_node(request)
+
+    def is_of_node(self, request: web.Request) -> bool:
+        """Raises `Unavailable` if the node has no metadata yet."""
+        connection = _get_connection(request)
+        return self._is_own(connection) or self._is_node(_find_names(connection))
+
+    def explain_refusal(self, request: web.Request, *, is_for_nodes: bool) -> PermissionDenied:
+        names = _find_names(_get_connection(request))
         shown = repr(names[0]) if names else "a certificate without a name"
-        needed = Right.JOIN if is_for_nodes else right
-        raise PermissionDenied(
-            f"{shown} may not use {request.method} {request.path} at this node",
+        right = Right.JOIN if is_for_nodes else _find_right(request)
+        remedy = f"use another certificate, or start the nodes with --allow-{right.value} and a pattern for it"
+        return PermissionDenied(
+            f"{shown} may not use {describe_route(request)} at this node",
             value=shown,
             rule="it is only for the nodes of the cluster" if is_for_nodes else f"it needs the right to {right.value}",
-            remedy=f"use another certificate, or start the nodes with --allow-{needed.value} and a pattern for it",
+            remedy=remedy if is_for_nodes else f"sign in with a password, {remedy}",
         )
 
     def _is_own(self, connection: ssl.SSLObject) -> bool:
@@ -84,6 +87,17 @@ class MemberNames:
                 self._names_of_node[node_id] = _names_for_host(node.host.rpartition(":")[0].strip("[]"))
                 self._node_counts.update(self._names_of_node[node_id])
         self._snapshot = snapshot
+
+
+def _get_connection(request: web.Request) -> ssl.SSLObject:
+    connection: ssl.SSLObject | None = request.get_extra_info("ssl_object")
+    if connection is None:
+        raise Unavailable("the client has disconnected")
+    return connection
+
+
+def _find_right(request: web.Request) -> Right:
+    return Right.READ if request.method in ("GET", "HEAD") else Right.EXECUTE
 
 
 def _names_for_host(host: str) -> tuple[str, ...]:

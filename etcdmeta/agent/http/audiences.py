@@ -1,0 +1,61 @@
+"""How a route says who may use it. `etcdmeta.agent.http.auth` decides by that, before the route's handler runs."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import wraps
+from typing import Literal, NamedTuple, ParamSpec, TypeVar, get_args
+
+from aiohttp import web
+
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
+
+P = ParamSpec("P")
+Response = TypeVar("Response", bound=web.StreamResponse)
+
+Audience = Literal["everybody", "users", "readers", "writers", "admins"]
+EncodeRefusal = Callable[[web.Request, EtcdMetaError], web.Response]
+
+_RULE = "_etcdmeta_route_rule"
+"""The attribute of a handler. `functools.wraps` passes it on."""
+
+
+class RouteRule(NamedTuple):
+    """``encode_refusal``: for a route whose clients expect another form than that of its port."""
+
+    audience: Audience | Literal["nodes"]
+    encode_refusal: EncodeRefusal | None = None
+
+    def apply(self, handler: Callable[P, Awaitable[Response]]) -> Callable[P, Awaitable[Response]]:
+        """Returns a new handler that has this rule, because the same function may serve several routes."""
+
+        @wraps(handler)
+        async def with_rule(*args: P.args, **kwargs: P.kwargs) -> Response:
+            return await handler(*args, **kwargs)
+
+        setattr(with_rule, _RULE, self)
+        return with_rule
+
+
+def open_to(audience: Audience) -> Callable[[Callable[P, Awaitable[Response]]], Callable[P, Awaitable[Response]]]:
+    """A decorator for the handler of a route, which says who may use it once clients must sign in.
+
+    Readers and writers need their privilege on the database in ``{db}`` of the route's path, or else in the parameter
+    ``db``. The handler must use no other database. `etcdmeta help access` has the rules.
+    """
+    if audience not in get_args(Audience):
+        shown = repr(audience)
+        raise ConfigurationInvalid(
+            f"a route cannot be open to {shown}",
+            value=shown,
+            rule=f"open_to takes one of {', '.join(get_args(Audience))}",
+            remedy='for example @open_to("readers")',
+        )
+    return RouteRule(audience).apply
+
+
+def find_rule(request: web.Request) -> RouteRule | None:
+    """The rule of the request's route, if it has one. That there is no such route is not a secret."""
+    if request.match_info.http_exception is not None:
+        return RouteRule("everybody")
+    return getattr(request.match_info.handler, _RULE, None)
