@@ -18,6 +18,7 @@ from etcdmeta.model.names import name_nodes
 from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.busy_nodes import BusyNodeItem, list_busy_nodes
 from etcdmeta.report.disks import find_filling_disks
+from etcdmeta.report.insecure_nodes import find_insecure_nodes, warn_of_insecure_nodes
 from etcdmeta.report.node_problems import NodeProblemItem, find_unreachable_nodes, make_all_problem_items
 from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_of_unchecked_databases
 
@@ -45,6 +46,7 @@ class NodeCounts:
     ``busy_items``: the same nodes, with the names of the databases whose writes they refuse.
     ``problems``: what the nodes report that they cannot do.
     ``unreachable``: the ids of the nodes that others cannot reach. They count as live.
+    ``insecure``: the ids of the nodes whose agents run with ``--insecure``.
     """
 
     total: int = 0
@@ -61,6 +63,7 @@ class NodeCounts:
     busy_items: Sequence[BusyNodeItem] = ()
     problems: Sequence[NodeProblemItem] = ()
     unreachable: Sequence[int] = ()
+    insecure: Sequence[int] = ()
 
     def unplanned(self, node_ids: Sequence[int]) -> list[int]:
         """Those that are not in maintenance."""
@@ -148,7 +151,8 @@ class ClusterHealth:
         sentences = []
         if len(self.reporting) < len(self.answering):
             sentences.append("etcd's version, leader and size were not checked: it shows them only to its user root")
-        return [*sentences, *warn_of_unchecked_databases(self.nodes.unchecked_databases)]
+        sentences += warn_of_unchecked_databases(self.nodes.unchecked_databases)
+        return [*sentences, *warn_of_insecure_nodes(self.nodes.insecure)]
 
     @property
     def problems(self) -> dict[str, EtcdMetaError]:
@@ -190,4 +194,5 @@ def count_nodes(snapshot: Snapshot, now: int) -> NodeCounts:
         busy_items=tuple(list_busy_nodes(snapshot)),
         problems=make_all_problem_items(snapshot),
         unreachable=tuple(find_unreachable_nodes(snapshot)),
+        insecure=find_insecure_nodes(snapshot),
     )

@@ -90,6 +90,7 @@ def make_health_listing(found: ClusterHealth, troubles: Sequence[Trouble]) -> Li
                 "busy": [item.to_dict() for item in nodes.busy_items],
                 "problems": [item.to_dict() for item in nodes.problems],
                 "unreachable": list(map(str, nodes.unreachable)),
+                "insecure": list(map(str, nodes.insecure)),
             },
             "unavailableShards": found.unavailable_shards if cache.cluster_id is not None else None,
             "shardsCatchingUp": found.catching_up if cache.cluster_id is not None else None,

@@ -289,6 +289,23 @@ def test_ok_names_the_databases_that_nobody_checks(site: OperatedSite) -> None:
     assert warning in read_state(site.store, {})["summary"].body.decode()
 
 
+def test_ok_names_the_nodes_that_waive_tls(site: OperatedSite) -> None:
+    site.start(2, insecure=True)  # becomes node 1
+    site.create(nodes=1)
+    warning = "--insecure waives TLS on n1:"
+    for command in ("health", "check --any-version"):
+        screen = site.run(f"etcdmeta {command}")
+        assert (screen.code, warning in screen.out + screen.messages) == (0, True), screen.out + screen.err
+    summary = site.run("etcdmeta health -o json").json["summary"]
+    assert (summary["verdict"], summary["nodes"]["insecure"]) == ("ok", ["1"])
+    assert ["--insecure" in site.run(f"etcdmeta node show {node}").out for node in (1, 2)] == [True, False]
+    assert warning in read_state(site.store, {})["summary"].body.decode()
+
+    site.stop(2)
+    site.start(2)
+    assert "--insecure" not in site.run("etcdmeta health").messages
+
+
 @pytest.mark.long
 def test_lost_copy(any_site: OperatedSite) -> None:
     node, _ = any_site.create(nodes=2)

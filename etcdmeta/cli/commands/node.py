@@ -37,6 +37,7 @@ from etcdmeta.model.times import format_time
 from etcdmeta.report.advice import CHECK_ETCD, Advice, without_repeats
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
 from etcdmeta.report.impairment_advice import advise_on_unreachable_node
+from etcdmeta.report.insecure_nodes import find_insecure_nodes
 from etcdmeta.report.node_advice import advise_on_lost_node
 from etcdmeta.report.node_problems import find_problems_of_node
 from etcdmeta.report.nodes import (
@@ -283,6 +284,8 @@ def _format_unusual_facts(snapshot: Snapshot, item: NodeItem) -> list[tuple[str,
         fields.append(("Database", f"down: {item.database_problem}"))
     elif item.id in find_unchecked_databases(snapshot):
         fields.append(("Database", "unknown: the agent has no --database-check"))
+    if item.id in find_insecure_nodes(snapshot):
+        fields.append(("TLS", "waived: the agent runs with --insecure"))
     for problem in item.storage_problems or ():
         since = f" since {format_time_to_second(problem.since)}" if problem.since else ""
         fields.append(("Storage", problem.summary + since + (f": {problem.detail}" if problem.detail else "")))

@@ -230,6 +230,7 @@ def test_cluster_with_a_learner(cli: Cli, etcd_cluster_factory: ClusterFactory, 
     added = etcd.etcdctl("member", "add", "new", "--learner", f"--peer-urls={peer}")
     settings = dict(re.findall(r'(ETCD_\w+)="(.*)"', added))
     flags = [f"--listen-peer-urls={peer}", f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
+    flags.append("--enable-grpc-gateway=false")
     at = ("--endpoints", f"{etcd.endpoints[0]},{client}")
     with subprocess.Popen([etcd.binaries.etcd, *flags], env=settings, cwd=tmp_path) as process:
         try:
@@ -266,6 +267,7 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
         "busy": [],
         "problems": [],
         "unreachable": [],
+        "insecure": [],
     }
     table = etcd_cli("health")
     assert table.lines[0].startswith("OK         cluster ")
