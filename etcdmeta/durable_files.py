@@ -1,4 +1,7 @@
-"""Writes files so that a crash or a power failure leaves the old file or the complete new one."""
+"""Writes files so that a crash or a power failure leaves the old file or the complete new one.
+
+Only the process's user can use the files and folders that these functions create, whatever the umask is.
+"""
 
 from __future__ import annotations
 
@@ -53,9 +56,14 @@ def replace_file(path: Path, content: bytes) -> None:
         file.write(content)
 
 
+def open_to_append(path: Path) -> BinaryIO:
+    """Like ``path.open("ab")``, but a new file gets the mode 0600. Raises OSError."""
+    return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "ab")
+
+
 def write_durably(path: str, content: bytes) -> None:
     """Creates or overwrites a file, whose content then survives a power failure. Its name may not. Raises OSError."""
-    _write_and_sync(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666), content)
+    _write_and_sync(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), content)
 
 
 def append_durably(path: str, content: bytes) -> None:
@@ -82,11 +90,21 @@ def _write_and_sync(descriptor: int, content: bytes) -> None:
         os.close(descriptor)
 
 
-def create_folder(path: Path, mode: int = 0o777) -> None:
+def make_private_folder(path: Path, *, exist_ok: bool = True) -> None:
+    """Creates a folder with mode 0700, and does not sync it. One that exists keeps its mode. Raises OSError.
+
+    It creates no parent, so that a lost folder of shards does not come back as an empty one.
+    """
+    path.mkdir(0o700, exist_ok=exist_ok)
+
+
+def create_folder(path: Path, mode: int = 0o700) -> None:
     """Creates a folder and its parents if they are missing, so that they survive a power failure. Raises OSError."""
     missing_parents = [parent for parent in path.parents if not parent.exists()]
     is_new = not path.is_dir()
-    path.mkdir(mode, parents=True, exist_ok=True)
+    for parent in reversed(missing_parents):
+        make_private_folder(parent)
+    path.mkdir(mode, exist_ok=True)
     # The creator of an existing folder may not have synced it.
     for folder in (path, *missing_parents):
         try:

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE
+from etcdmeta.durable_files import create_folder
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.embedded.reaper import Reaper
 from etcdmeta.errors import Defect
@@ -149,7 +150,7 @@ def reference_nodes(
         if folder is None:
             folder = Path(resources.enter_context(tempfile.TemporaryDirectory(prefix="etcdmeta-nodes-")))
             reaper.add_directory(folder)
-        folder.mkdir(parents=True, exist_ok=True)
+        create_folder(folder)
         lease = PortLease("127.0.0.1", 2 * count)
         resources.callback(lease.release)
         nodes = [ReferenceNode(folder / f"db-{n + 1}", lease.ports[n::count], program, reaper) for n in range(count)]

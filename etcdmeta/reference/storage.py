@@ -12,7 +12,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from etcdmeta.agent.disk_space import measure_file
-from etcdmeta.durable_files import sync_folder
+from etcdmeta.durable_files import make_private_folder, sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import Row, RowDigest, RowKey, ShardQuery, ShardStorage
 from etcdmeta.node.data.rows import is_intact, key_before
@@ -55,6 +55,7 @@ class Storage(ShardStorage):
         new = path.with_suffix(".sqlite.new")
         new.unlink(missing_ok=True)
         try:
+            new.touch(0o600)  # SQLite would choose 0644. It gives a journal the mode of its file.
             with closing(sqlite3.connect(new)) as connection:
                 connection.execute("PRAGMA journal_mode = OFF")
                 connection.execute("BEGIN")
@@ -139,7 +140,7 @@ class Storage(ShardStorage):
         self._wipes.pop(shard_id, None)
         path, aside = self._path(shard_id), self._folder_of_damaged_files(shard_id)
         if os.path.lexists(path):
-            aside.mkdir(exist_ok=True)
+            make_private_folder(aside)
             names = (aside / f"{shard_id}-{number}.sqlite" for number in itertools.count(1))
             path.rename(next(name for name in names if not os.path.lexists(name)))
             sync_folder(aside)

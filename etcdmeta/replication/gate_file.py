@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from etcdmeta.durable_files import is_out_of_space, replace_file, sync_folder
+from etcdmeta.durable_files import is_out_of_space, open_to_append, replace_file, sync_folder
 from etcdmeta.errors import ConfigurationInvalid, NodeAlreadyRunning
 from etcdmeta.file_locks import FileLock
 from etcdmeta.reading import parse_json
@@ -63,7 +63,7 @@ class GateFile:
         self._absolute_folder = path.parent.absolute()
         self._lock_path = path.with_name(f"{path.name}.lock")
         try:
-            self._lock_file = self._lock_path.open("ab")
+            self._lock_file = open_to_append(self._lock_path)
             self._lock_status = os.fstat(self._lock_file.fileno())
         except OSError as error:
             raise self._unusable(error) from None

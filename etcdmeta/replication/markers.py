@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from etcdmeta.durable_files import sync_folder
+from etcdmeta.durable_files import make_private_folder, sync_folder
 
 _MAX_TEXT_BYTES = 4096
 
@@ -39,7 +39,7 @@ class MarkerFolder:
         """Returns when the marker survives a power failure."""
         if not self.path.is_dir():
             self._is_folder_durable = False
-            self.path.mkdir(exist_ok=True)
+            make_private_folder(self.path)
         if not self._is_folder_durable:
             sync_folder(self.path.parent)
             self._is_folder_durable = True

@@ -39,7 +39,7 @@ class Engine(ABC):
     """
 
     def __init__(self, folder: str | Path) -> None:
-        """Creates the folder if it is missing."""
+        """Creates the folder with mode 0700 if it is missing."""
         self.folder = Path(folder)
         create_folder(self.folder)
 

@@ -33,8 +33,8 @@ class BaseStorage(ABC):
     could store. Any other exception means that this node cannot do the work at the moment, for example because its disk
     is full. Other owners then take over.
 
-    ``folder`` is created if it is missing. It must be on the disk that has the shards, because the node keeps files
-    and folders there by which it notices a lost disk or shard. Their names begin with ``gate``.
+    ``folder`` is created with mode 0700 if it is missing. It must be on the disk that has the shards, because the node
+    keeps files and folders there by which it notices a lost disk or shard. Their names begin with ``gate``.
     """
 
     def __init__(self, folder: str | Path) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from etcdmeta.callbacks import run_callback
 from etcdmeta.dataplane.streams import WORKING
-from etcdmeta.durable_files import sync_folder, write_atomically
+from etcdmeta.durable_files import make_private_folder, sync_folder, write_atomically
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.batches import Batch
@@ -70,7 +70,7 @@ def _rescue(shard: CheckedShard, pages: BlockingPages) -> SalvageSteps:
     with shard.freeing_space():
         # Without this, each try would read the shard and fill the disk up to the reserve again.
         require_room(folder, shard.state.files.rescue_bytes)
-    path.parent.mkdir(exist_ok=True)
+    make_private_folder(path.parent)
     sync_folder(folder)
     with (
         write_atomically(path, shard.unfinished_rescue) as file,

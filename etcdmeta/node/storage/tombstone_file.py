@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from etcdmeta.durable_files import sync_folder, write_atomically
+from etcdmeta.durable_files import make_private_folder, sync_folder, write_atomically
 from etcdmeta.errors import InvalidInput
 from etcdmeta.node.data.batches import Batch, keep_times
 from etcdmeta.node.data.tombstone_set import TombstoneSet
@@ -141,7 +141,7 @@ class TombstoneFile:
             lines.append(self._make_last_line(len(tombstones)))
         content = b"\n".join([*lines, b""])
         if not self._markers.has(self._shard_id) or self.damage:
-            self._path.parent.mkdir(exist_ok=True)
+            make_private_folder(self._path.parent)
             sync_folder(self._folder)
         with write_atomically(self._path, self._path.with_suffix(".new")) as file:
             file.write(content)

@@ -15,7 +15,7 @@ from contextlib import suppress
 from itertools import pairwise, starmap
 from pathlib import Path
 
-from etcdmeta.durable_files import write_durably
+from etcdmeta.durable_files import make_private_folder, write_durably
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import KEY_COLUMNS, Batch, join_batches
 from etcdmeta.node.data.windows import TimeRange
@@ -71,7 +71,7 @@ class BlockBuilder:
 
     def _merge(self, merge: Merge) -> Iterator[None]:
         yield from self._sort_inputs()
-        self._staging.mkdir(parents=True)
+        _create_staging(self._staging)
         blocks = []
         for part in self._divide_time(merge):
             block = yield from self._stage_block(part)
@@ -96,7 +96,7 @@ class BlockBuilder:
     def _make_index(self) -> Iterator[None]:
         yield from self._sort_inputs()
         (block,) = self._inputs
-        self._staging.mkdir(parents=True)
+        _create_staging(self._staging)
         index = self._begin_index()
         for file in block.files:
             yield from index.add_in_steps(self._folder.load(file))
@@ -172,6 +172,11 @@ def find_job(
                 )
             return block
     return None
+
+
+def _create_staging(staging: Path) -> None:
+    make_private_folder(staging.parent)
+    make_private_folder(staging, exist_ok=False)
 
 
 def delete_staging(staging: Path) -> None:

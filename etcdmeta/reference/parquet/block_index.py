@@ -21,6 +21,7 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from etcdmeta.durable_files import open_to_append
 from etcdmeta.model.routing import series_key
 from etcdmeta.node.data.batches import (
     NAMES,
@@ -245,7 +246,7 @@ class IndexWriter:
         if self._waiting:
             self._write_waiting()
         rest = self._writer.finish(bounds=self._bounds)
-        with self._path.open("ab") as file:
+        with open_to_append(self._path) as file:
             file.write(rest.content)
             file.flush()
             os.fsync(file.fileno())
@@ -258,7 +259,7 @@ class IndexWriter:
         terms = terms.take(pc.sort_indices(ranks, [(name, "ascending") for name in ranks.column_names]))
         texts = terms.drop_columns("place").columns
         group_terms = widen_groups(_GROUP_TERMS, texts, _MAX_TEXT_GROWTH * count_name_bytes(texts) + _FEW_TEXT_BYTES)
-        with self._path.open("ab") as file:
+        with open_to_append(self._path) as file:
             for start in range(0, len(terms), group_terms):
                 group = _drop_unused_texts(terms.slice(start, group_terms))
                 self._writer.add_group(pa.table(group))

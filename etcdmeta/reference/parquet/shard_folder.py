@@ -23,7 +23,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from etcdmeta.durable_files import sync_folder, write_durably
+from etcdmeta.durable_files import make_private_folder, sync_folder, write_durably
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import Batch, join_batches
 from etcdmeta.reference.parquet.block_index import BlockIndex, StagedIndex
@@ -391,7 +391,7 @@ class ShardFolder:
 
 
 def make_empty_folder(path: Path, shard_id: int) -> None:
-    path.mkdir()
+    make_private_folder(path, exist_ok=False)
     write_durably(f"{path}/{LIST_NAME}", encode_list(shard_id, EMPTY_LIST, FORMAT_WITHOUT_BLOCKS))
     sync_folder(path)
 

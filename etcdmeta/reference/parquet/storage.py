@@ -13,7 +13,7 @@ from time import monotonic
 import pyarrow as pa
 
 from etcdmeta.agent.disk_space import measure_file
-from etcdmeta.durable_files import sync_folder
+from etcdmeta.durable_files import make_private_folder, sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import ColumnStorage, RowKey, ShardStorage, WholeFile, WholeFiles
 from etcdmeta.node.data.batches import from_rows, to_batch
@@ -237,7 +237,7 @@ class ParquetStorage(ColumnStorage):
         self._sqlite.set_aside(shard_id)
         if self._has_folder(shard_id):
             aside = self.folder / f"{shard_id}.damaged"
-            aside.mkdir(exist_ok=True)
+            make_private_folder(aside)
             names = (aside / f"{shard_id}-{number}" for number in itertools.count(1))
             self.shard_path(shard_id).rename(next(name for name in names if not os.path.lexists(name)))
             sync_folder(aside)
