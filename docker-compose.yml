@@ -1,6 +1,7 @@
 # Three etcd members and three database nodes on this machine, for trying out. The services agent-1 to agent-3 each run
-# a reference node with its agent. The data is kept in volumes. Use three machines and TLS in production: here nothing
-# is encrypted, and everybody who can connect to a port may do everything. The ports are published only on loopback.
+# a reference node with its agent. The data is kept in volumes. Use three machines and TLS in production: these nodes
+# run with --insecure, and `health` warns of it. Nothing is encrypted, and whoever reaches the port of etcd, an agent or
+# a node can bypass every login. The ports are published only on loopback. `etcdmeta help access` has the rules.
 #
 #   docker compose up -d            (Compose v1: docker-compose up -d; etcd alone: … up -d etcd-1 etcd-2 etcd-3)
 #   etcdmeta --endpoints localhost:2379,localhost:22379,localhost:32379 health
@@ -15,6 +16,10 @@
 # The status page is at http://localhost:9188/ and asks for an admin's password. Create the admin:
 #
 #   docker compose exec agent-1 etcdmeta user create admin --admin
+#
+# From then on, /write and /read need a login, too. curl asks for the password:
+#
+#   curl --user admin 'http://localhost:28088/read?db=weather'
 #
 # ETCDMETA_ETCD_IMAGE       another etcd image; scripts/etcd-image builds one without access to a registry
 # ETCDMETA_AGENT_IMAGE      name of the nodes' image; if it does not exist, it is built from this checkout.
@@ -45,6 +50,8 @@ x-etcd-environment: &etcd-environment
   ETCD_DATA_DIR: /etcd-data
   ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
   ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
+  # etcd's HTTP gateway would give all keys, with the hashes of the passwords, to any web page that you visit.
+  ETCD_ENABLE_GRPC_GATEWAY: "false"
   ETCD_INITIAL_CLUSTER: etcd-1=http://etcd-1:2380,etcd-2=http://etcd-2:2380,etcd-3=http://etcd-3:2380
   ETCD_INITIAL_CLUSTER_TOKEN: etcdmeta
   ETCD_INITIAL_CLUSTER_STATE: new
@@ -100,7 +107,7 @@ services:
     ports: ["127.0.0.1:${ETCDMETA_ETCD_PORT_3:-32379}:2379"]
     volumes: ["etcd-3:/etcd-data"]
 
-  # --insecure allows an agent to listen on other addresses than loopback without TLS. Never use it on a shared network.
+  # Beyond loopback, the ports need TLS. --insecure waives that, but no login. Never use it on a shared network.
   # Like its agent, the node then listens on all addresses, so the others reach it over each network that they share.
   agent-1:
     <<: *agent

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
+from etcdmeta.durable_files import create_folder
 from etcdmeta.embedded.binaries import Binaries, find_binaries
 from etcdmeta.embedded.member import (
     DEFAULT_TIMEOUT_SECONDS,
@@ -141,7 +142,7 @@ class Cluster:
             reaper.add_directory(self._directory)
         else:
             self._directory = self._given_directory.absolute()
-            self._directory.mkdir(parents=True, exist_ok=True)
+            create_folder(self._directory)
         scheme = "http" if self.tls is None else "https"
         config = ClusterConfig.load(self._directory, scheme)
         if config is None:
@@ -169,6 +170,7 @@ class Cluster:
             f"--listen-client-urls={address.client_url}",
             f"--advertise-client-urls={address.client_url}",
             f"--listen-peer-urls={address.peer_url}",
+            "--enable-grpc-gateway=false",  # it would give all keys to any web page that the user visits
             "--logger=zap",
             "--pre-vote=true",  # the default since etcd 3.5: a member that was away does not depose the leader
             *config.bootstrap_arguments(address),

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from etcdmeta.durable_files import make_private_folder
 from etcdmeta.embedded.reaper import Reaper
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, Unavailable
 from etcdmeta.reading import read_json
@@ -207,7 +208,7 @@ class MemberProcess:
         """Start the process without waiting. See `wait_until_serving`."""
         if self.pid is not None:
             return
-        self.directory.mkdir(parents=True, exist_ok=True)
+        make_private_folder(self.directory)
         self._frozen = False
         with self.log.open("ab") as log:
             self._log_start = log.tell()

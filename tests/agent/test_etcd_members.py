@@ -56,6 +56,7 @@ def add_member(etcd: Cluster, stack: ExitStack) -> MemberProcess:
         f"--initial-advertise-peer-urls={new.peer_url}",
         f"--initial-cluster={old.name}={old.peer_url},{new.name}={new.peer_url}",
         "--initial-cluster-state=existing",
+        "--enable-grpc-gateway=false",
         NO_WAITING,
     ]
     member = MemberProcess(new, etcd.directory / new.name, command, None, stack.enter_context(closing(Reaper())))

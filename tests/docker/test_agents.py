@@ -37,6 +37,8 @@ pytestmark = [pytest.mark.docker, pytest.mark.soak, pytest.mark.xdist_group("doc
 HEADER = (ROOT / "docker-compose.yml").read_text().partition("\n\n")[0]
 INHERITED = "inherited"
 """A database whose shards the bare agents have owned."""
+LOGIN = "u=admin&p=secret"
+"""The nodes ask for it as soon as a test has created the admin."""
 
 
 @pytest.fixture(scope="module")
@@ -133,7 +135,21 @@ def test_nodes_have_the_numbers_of_their_containers(agents: Compose) -> None:
         assert [store.snapshot().node(f"{name}:8088").id for name in AGENTS] == [1, 2, 3]
 
 
-def test_the_comment_of_the_file_leads_to_the_status_page(agents):
+def run_curl(compose: Compose, command: str) -> str:
+    """Runs a command of the file's comment, with the ports of this project."""
+    defaults = re.findall(r"ETCDMETA_NODE_PORT_\d:-(\d+)", (ROOT / "docker-compose.yml").read_text())
+    addresses = dict(zip(defaults, compose.nodes.values(), strict=True))
+    command = re.sub(r"localhost:(\d+)", lambda match: f"localhost:{addresses[match[1]].rpartition(':')[2]}", command)
+    return run(*shlex.split(command), env={"no_proxy": "*"})
+
+
+def test_the_comment_of_the_file_leads_to_a_stored_point_and_to_logins(agents: Compose) -> None:
+    write, read, read_as_admin = re.findall(r"^#   (curl .+)", HEADER, re.MULTILINE)
+    run_in(agents, *re.search(r"docker compose exec (\S+) (etcdmeta db .+)", HEADER).groups())
+    assert run_curl(agents, write).startswith("HTTP/1.1 204")
+    point = run_curl(agents, read)
+    assert re.fullmatch(r"air,city=Oslo temperature=3\.5 \d+\n", point)
+
     name, command = re.search(r"docker compose exec (\S+) (etcdmeta user .+)", HEADER).groups()
     run_in(agents, name, f"echo secret | {command} --password-file -")
     with open_store(agents) as store:
@@ -144,24 +160,20 @@ def test_the_comment_of_the_file_leads_to_the_status_page(agents):
             headers = {"Authorization": "Token admin:secret", "Host": "localhost:9188"}
             with urllib.request.urlopen(urllib.request.Request(f"http://{address}{path}", headers=headers)) as response:
                 assert text in response.read()
-        assert ask_node(address, f"/write?db={INHERITED}&u=admin&p=secret", "", timeout=SECONDS).status == 204
+        assert ask_node(address, f"/write?db={INHERITED}&{LOGIN}", "", timeout=SECONDS).status == 204
+    assert run_curl(agents, write).startswith("HTTP/1.1 401")
+    assert run_curl(agents, f"{read} -i").startswith("HTTP/1.1 401")
+    assert run_curl(agents, read_as_admin.replace("--user admin", "--user admin:secret")) == point
 
 
-def test_the_comment_of_the_file_leads_to_a_stored_point(agents: Compose) -> None:
-    run_in(agents, *re.search(r"docker compose exec (\S+) (etcdmeta db .+)", HEADER).groups())
-    commands = "\n".join(re.findall(r"^#   (curl .+)", HEADER, re.MULTILINE))
-    defaults = re.findall(r"ETCDMETA_NODE_PORT_\d:-(\d+)", (ROOT / "docker-compose.yml").read_text())
-    addresses = dict(zip(defaults, agents.nodes.values(), strict=True))
-    commands = re.sub(r"localhost:(\d+)", lambda match: addresses[match[1]], commands)
-    written, read = (run(*shlex.split(line), env={"no_proxy": "*"}) for line in commands.splitlines())
-    assert written.startswith("HTTP/1.1 204")
-    assert re.fullmatch(r"air,city=Oslo temperature=3\.5 \d+\n", read)
+def test_health_names_the_nodes_as_insecure(agents: Compose) -> None:
+    assert "--insecure waives TLS on n1, n2, n3:" in run_in(agents, "agent-1", "etcdmeta health 2>&1 || true")
 
 
 def ask_until(compose: Compose, name: str, status: int, path: str, body: str | None = None) -> str:
     """Repeats a request, because owners may have to catch up after an earlier test."""
     deadline = time.monotonic() + SECONDS
-    while (answer := ask_node(compose.nodes[name], path, body, timeout=SECONDS)).status != status:
+    while (answer := ask_node(compose.nodes[name], f"{path}&{LOGIN}", body, timeout=SECONDS)).status != status:
         assert time.monotonic() < deadline, f"{name}: {answer}\n{compose.logs(name)}"
     return answer.text
 

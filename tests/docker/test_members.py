@@ -3,6 +3,7 @@
 import pytest
 
 from tests.docker.compose import NAMES, Compose
+from tests.embedded.web_page import ask_for_all_keys
 
 pytestmark = [pytest.mark.docker, pytest.mark.xdist_group("docker"), pytest.mark.timeout(240)]
 
@@ -10,6 +11,10 @@ pytestmark = [pytest.mark.docker, pytest.mark.xdist_group("docker"), pytest.mark
 def read(compose: Compose, name: str, key: str) -> str:
     """Reads from one member, which needs the other members for a linearizable read."""
     return compose.etcdctl("get", key, "--print-value-only", on=[name]).strip()
+
+
+def test_a_web_page_gets_no_keys(compose: Compose) -> None:
+    assert [ask_for_all_keys(compose.endpoints[name]) for name in NAMES] == [{404}] * 3
 
 
 @pytest.mark.long

@@ -20,6 +20,7 @@ from etcdmeta.embedded import Binaries, Cluster, DataDirectoryMismatch, EtcdctlF
 from etcdmeta.embedded.member import run_etcdctl
 from etcdmeta.testing.plugin import ClusterFactory
 from etcdmeta.testing.stores import make_certificates
+from tests.embedded.web_page import ask_for_all_keys
 from tests.sizes import soak
 
 TIMEOUT = 30.0
@@ -27,6 +28,10 @@ TIMEOUT = 30.0
 
 def get(cluster: Cluster, key: str, **options: object) -> str:
     return cluster.etcdctl("get", key, "--print-value-only", **options).strip()  # type: ignore[arg-type]
+
+
+def test_a_web_page_gets_no_keys(etcd_cluster: Cluster) -> None:
+    assert ask_for_all_keys(etcd_cluster.endpoints[0]) == {404}
 
 
 @pytest.mark.soak
@@ -239,6 +244,13 @@ def test_data_directory_can_be_used_again(tmp_path: Path) -> None:
     (tmp_path / "cluster.json").write_text("{")
     with pytest.raises(DataDirectoryMismatch, match="cannot be read"):
         Cluster(1, data_dir=tmp_path).start()
+
+
+@pytest.mark.long
+def test_a_new_data_directory_is_private(tmp_path: Path) -> None:
+    with Cluster(1, data_dir=tmp_path / "etcd", unsafe_no_fsync=True) as cluster:
+        (member,) = cluster.members
+        assert [path.stat().st_mode & 0o777 for path in (cluster.directory, member.directory)] == [0o700, 0o700]
 
 
 @pytest.mark.long

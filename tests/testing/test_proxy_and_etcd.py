@@ -1,14 +1,18 @@
 """`Proxy` between a client and a real etcd: lost requests and lost answers."""
 
-import base64
-import http.client
-import json
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
+from etcdmeta.consensus.base import Ambiguous
+from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.embedded import Cluster, EtcdctlFailed
+from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.testing import Proxy
+from tests.rigs.waiting import wait_until
 
 TIMEOUT = 10.0
 
@@ -16,10 +20,6 @@ TIMEOUT = 10.0
 @pytest.fixture
 def proxy(etcd_cluster: Cluster, proxy_factory: Callable[[str], Proxy]) -> Proxy:
     return proxy_factory(etcd_cluster.endpoints[0])
-
-
-def encode(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()
 
 
 def get(cluster: Cluster, key: str) -> str:
@@ -37,18 +37,16 @@ def test_etcd_works_through_the_proxy(etcd_cluster: Cluster, etcd_prefix: str, p
 
 
 def test_write_with_a_lost_answer_is_stored(etcd_cluster: Cluster, etcd_prefix: str, proxy: Proxy) -> None:
-    host, _, port = proxy.address.rpartition(":")
-    body = json.dumps({"key": encode(etcd_prefix), "value": encode("applied")})
-    connection = http.client.HTTPConnection(host, int(port), timeout=TIMEOUT)
-    connection.connect()
-    proxy.drop_answers()
-    connection.request("POST", "/v3/kv/put", body)
-    proxy.wait_for(lambda seen: seen.dropped_from_server > 0, TIMEOUT)
-    assert get(etcd_cluster, etcd_prefix) == "applied"
-    proxy.heal()
-    with pytest.raises((ConnectionError, http.client.HTTPException)):
-        connection.getresponse()
-    connection.close()
+    put = Transaction((), (Put(etcd_prefix.encode(), b"applied"),))
+    with closing(EtcdStrategy(proxy.address)) as etcd, ThreadPoolExecutor(1) as background:
+        etcd.transact(Transaction((), ()), deadline=time.monotonic() + TIMEOUT)  # connects
+        proxy.drop_answers()
+        answer = background.submit(etcd.transact, put, deadline=time.monotonic() + TIMEOUT)
+        wait_until(lambda: get(etcd_cluster, etcd_prefix) == "applied")
+        proxy.wait_for(lambda seen: seen.dropped_from_server > 0, TIMEOUT)
+        proxy.heal()
+        with pytest.raises(Ambiguous):
+            answer.result()
 
 
 def test_lost_write_is_not_stored(etcd_cluster: Cluster, etcd_prefix: str, proxy: Proxy) -> None:
