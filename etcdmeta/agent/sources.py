@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -228,7 +229,8 @@ class FallbackStrategy:
     continues at a member of etcd after its last revision, so it never publishes older data.
 
     A peer is used only if it follows etcd itself. Otherwise two agents without etcd could follow each other, and both
-    would take their old data for current.
+    would take their old data for current. If all peers that answer have lost etcd, they confirm that the outage is not
+    this agent's alone. See `etcdmeta.consensus.base.PeerFallback`.
     """
 
     def __init__(
@@ -253,6 +255,8 @@ class FallbackStrategy:
         self._connect = connect
         self._check_key = check_key
         self._peer: DelegatingStrategy | None = None
+        self._outage_confirmed_at: dict[int, float] = {}
+        """By cluster id, because another cluster's agent may have taken over the address of a peer."""
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -268,6 +272,12 @@ class FallbackStrategy:
         """Address of the peer in use; None while the agent uses etcd."""
         peer = self._peer
         return None if peer is None else peer.endpoints[0]
+
+    def get_followed_peer(self) -> DelegatingStrategy | None:
+        return self._peer
+
+    def get_outage_confirmation(self, cluster_id: int) -> float:
+        return self._outage_confirmed_at.get(cluster_id, -math.inf)
 
     # --- operations that a peer can serve, too
 
@@ -343,6 +353,7 @@ class FallbackStrategy:
         if self._is_etcd_reachable():
             raise Unavailable("etcd is reachable, so no other agent is needed")
         problems = []
+        answers: list[pb.StatusResponse] = []  # An agent refuses its own calls, also under another address.
         addresses = self._peer_addresses()
         for address in random.sample(addresses, min(len(addresses), MAX_PEERS_ASKED)):
             peer = self._connect(address)
@@ -352,10 +363,14 @@ class FallbackStrategy:
                 if status.freshness.live and status.freshness.source == pb.Freshness.ETCD:
                     self._use_peer(peer)
                     return peer
+                answers.append(status)
                 problems.append(f"{address} does not reach etcd either")
             except EtcdMetaError as error:
                 problems.append(describe_failure(address, error))
             peer.close()
+        live = {status.cluster_id for status in answers if status.freshness.live}
+        for cluster_id in {status.cluster_id for status in answers} - live:
+            self._outage_confirmed_at[cluster_id] = time.monotonic()
         raise Unavailable(
             f"cannot reach etcd or an agent that reaches it ({'; '.join(problems) or 'no other agent is known'})",
             remedy="find out why etcd is unreachable: `etcdmeta health`",

@@ -117,6 +117,8 @@ class Follower:
         """When the snapshot was last known to be up to date."""
         self._last_good_at: float | None = None
         """The same for `RestoreTracker.last_good`."""
+        self.outage_confirmed_at = -math.inf
+        """When an agent that served as source last reported that it has lost etcd."""
         self._cluster_problem: EtcdMetaError | None = None
         self._connection_problem: EtcdMetaError | None = None
         self._failures: dict[str, EtcdMetaError] = {}  # the latest of each member, since one was last followed
@@ -227,10 +229,14 @@ class Follower:
     def counters(self) -> FollowerCounters:
         return self._connection.counters
 
+    @property
+    def current_at(self) -> float:
+        """When the snapshot was last known to be up to date. ``-inf``: never."""
+        return -math.inf if self._current_at is None else self._current_at
+
     def age(self, now: float) -> float:
         """Seconds since the snapshot was last known to be up to date. Infinite if it never was."""
-        current_at = self._current_at
-        return math.inf if current_at is None else max(0.0, now - current_at)
+        return max(0.0, now - self.current_at)
 
     def last_good_age(self, now: float) -> float:
         """Like `age`, but for the snapshot from before a restore while that is not accepted."""
@@ -534,6 +540,8 @@ class Follower:
             self._switch_member(self._connection.count_member_error("cut_offs", "has no connection to etcd"))
             return
         if self.phase in PUBLISHING_PHASES:
+            if not self._upstream.is_live:  # The watch is verified, so the agent belongs to this cluster.
+                self.outage_confirmed_at = self._now
             # Only a probe shows that a new watch of etcd has caught up, so events must not keep postponing that one.
             if self._upstream.is_agent or self._monitor.has_probed:
                 self._monitor.on_response(self._now)

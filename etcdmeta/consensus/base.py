@@ -202,6 +202,17 @@ class DelegatingStrategy(Strategy, Protocol):
         """
 
 
+@runtime_checkable
+class PeerFallback(Protocol):
+    """A strategy that turns to other agents (peers) while etcd is unreachable."""
+
+    def get_followed_peer(self) -> DelegatingStrategy | None:
+        """The connection to the peer in use; None while there is none. It may be closed at any time."""
+
+    def get_outage_confirmation(self, cluster_id: int) -> float:
+        """The last time at which peers of this cluster answered, and all of them had lost etcd. ``-inf``: never."""
+
+
 def check_request_size(size: int) -> None:
     """Raises `RecordTooLarge` if etcd would refuse a request of ``size`` bytes."""
     if size > MAX_REQUEST_BYTES:

@@ -14,7 +14,7 @@ from etcdmeta.commands.base import Command
 from etcdmeta.commands.cluster import AcceptRestore
 from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore, is_restore_incomplete
 from etcdmeta.consensus.base import Strategy
-from etcdmeta.errors import EtcdMetaError, InvalidInput, WaitTimedOut
+from etcdmeta.errors import EtcdMetaError, InvalidInput, StoreClosed, Unavailable, WaitTimedOut
 from etcdmeta.model.epochs import ID_MARGIN, KnownHistory
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.storage_reports import ProblemReports
@@ -22,7 +22,9 @@ from etcdmeta.records.keys import Keyspace
 from etcdmeta.seconds import check_seconds
 from etcdmeta.store.actors import add_etcd_user
 from etcdmeta.store.committer import Committer
+from etcdmeta.store.history import HistoryFilter, read_history
 from etcdmeta.store.ids import read_counters
+from etcdmeta.store.ledger import HistoryEntry
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.local_cache import LocalCache
 from etcdmeta.store.operations import Clock, Operation, Outcome, SystemClock, check_operation_id, operation_time
@@ -80,6 +82,30 @@ class StoreInternals:
     def has_loaded_cache_file(self) -> bool:
         """Whether the store has started with the snapshot of a cache file."""
         return self._cache.has_loaded_file
+
+    @property
+    def follows_peer(self) -> bool:
+        """Whether this is the store of an agent that has lost etcd, and gets the changes from another agent."""
+        return self._cache.get_followed_peer() is not None
+
+    @property
+    def was_current_at(self) -> float:
+        """For a callback of `tap`: the cache was current at this ``time.monotonic()``, before the published changes."""
+        return self._cache.was_current_at
+
+    def find_outage_age(self) -> float:
+        """See `LocalCache.find_outage_age`."""
+        return self._cache.find_outage_age()
+
+    def read_ledger(self, command: str, operation_id: str | None, timeout: float) -> list[HistoryEntry]:
+        """The entries of a command, or of one operation with it. Unlike `MetaStore.history`, uses a followed peer."""
+        strategy, only_command = self._cache.get_followed_peer() or self._strategy, HistoryFilter(commands=[command])
+        snapshot, deadline = self._cache.snapshot(), self.deadline(timeout)
+        try:
+            return read_history(strategy, self._keyspace, snapshot, None, operation_id, deadline, only_command)
+        except StoreClosed as closed:
+            self._cache.check_open()
+            raise Unavailable("the other agent is not followed any more") from closed
 
     def keep_cache_file(self, path: Path) -> None:
         """See `LocalCache.keep_file`."""

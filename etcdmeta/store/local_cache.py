@@ -37,6 +37,7 @@ from etcdmeta.consensus.base import (
     Compacted,
     DelegatingStrategy,
     FutureRevision,
+    PeerFallback,
     Strategy,
     WatchStream,
 )
@@ -121,6 +122,7 @@ class LocalCache:
         cached = None if cache_file is None else load_snapshot(cache_file, keyspace.cluster)
         self.supervisor = find_supervisor(strategy)
         self._strategy = strategy
+        self._fallback = strategy if isinstance(strategy, PeerFallback) else None
         self._keyspace = keyspace
         self._endpoints = strategy.endpoints
         self._follower = Follower(
@@ -133,6 +135,8 @@ class LocalCache:
         )
         self._mutex = threading.RLock()
         """Held while the follower works: it handles one input at a time."""
+        self.was_current_at = -math.inf
+        """When the cache was last known to be current before the follower's latest input, by ``time.monotonic()``."""
         self.has_loaded_file = cached is not None
         self._saver = None if cache_file is None else self._make_saver(cache_file)
         self._pid = os.getpid()
@@ -440,6 +444,17 @@ class LocalCache:
             epoch=cluster.epoch if cluster else 0,
         )
 
+    def get_followed_peer(self) -> DelegatingStrategy | None:
+        """See `PeerFallback.get_followed_peer`."""
+        return None if self._fallback is None else self._fallback.get_followed_peer()
+
+    def find_outage_age(self) -> float:
+        """Seconds since the agents that this process reaches last said that they have lost etcd. Infinite if never."""
+        confirmed_at, cluster_id = self._follower.outage_confirmed_at, self.freshness().cluster_id
+        if self._fallback is not None and cluster_id is not None:
+            confirmed_at = max(confirmed_at, self._fallback.get_outage_confirmation(cluster_id))
+        return time.monotonic() - confirmed_at
+
     def counters(self) -> dict[str, int]:
         """The follower's counters of reconnects, faults and so on, by name."""
         counters = self._follower.counters
@@ -511,6 +526,7 @@ class LocalCache:
             # Events are the frequent input. They start a verification only on a watch that was verified before.
             if self._acknowledged and not (isinstance(event, messages.WatchMessage) and event.response.events):
                 self._handle(self._acknowledged.pop())
+            self.was_current_at = self._follower.current_at
             has_changed = False
             for action in self._decide(event):
                 has_changed |= isinstance(action, messages.Publish | messages.ReportState)

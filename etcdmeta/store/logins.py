@@ -27,8 +27,12 @@ from etcdmeta.store.metastore import MetaStore
 log = logging.getLogger("etcdmeta.store")
 
 DEFAULT_GRACE_SECONDS = 3600.0
+_GRACE_ALONE_SECONDS = 300.0
+_GRACE_IN_OUTAGE_SECONDS = 3600.0
 _MAX_UNREAD_OPERATIONS = 1000
 _LEDGER_TIMEOUT_SECONDS = 60.0
+_LEDGER_RETRY_SECONDS = 1.0
+_NO_ANSWER = (Unavailable, LimitReached, WaitTimedOut)
 _NOT_RECORDS = (keys.RecordKind.GENERATION, keys.RecordKind.LIVENESS, keys.RecordKind.PROGRESS)
 _NODE_REPORTS = frozenset(
     {keys.RecordKind.VERIFICATION, keys.RecordKind.STARTS, keys.RecordKind.SIZES, keys.RecordKind.LEFTOVERS}
@@ -49,6 +53,8 @@ class _Unread(NamedTuple):
     operation_id: str | None
     after_revision: int
     generation: int
+    after_time: float
+    """By ``time.monotonic()``."""
 
 
 class Logins:
@@ -58,18 +64,20 @@ class Logins:
     password or a dropped user takes effect as soon as the cache has that commit. Equal logins share one check. The
     nodes' own reports do not count as such commits, because a large cluster has several in each second.
 
-    ``grace``: for how many seconds after the last contact to etcd known passwords stay valid.
+    ``grace``: for how many seconds after the last contact to etcd known passwords stay valid. The default is five
+    minutes, and up to an hour while the agents that this process reaches have lost etcd too.
     """
 
     def __init__(self, store: MetaStore, *, grace: float | None = None) -> None:
-        self._grace = DEFAULT_GRACE_SECONDS if grace is None else grace
-        check_grace(grace)
+        self._grace = check_grace(grace)
         self._store = store
         self._key = secrets.token_bytes(32)
         self._lock = threading.Lock()
         self._known: dict[int, _Login] = {}
         self._running: dict[tuple[str, _Login], Future[User | None]] = {}
-        self._unread: deque[_Unread] = deque(maxlen=_MAX_UNREAD_OPERATIONS)
+        self._unread: deque[_Unread] = deque()
+        self._possible_changes = 0
+        """The number of publications so far that may have set a password."""
         self._published_revision = self._published_generation = 0
         self._same_passwords = range(1)
         """The newest generations, between which there were only reports of nodes."""
@@ -100,8 +108,11 @@ class Logins:
         if freshness.state is FollowerState.LIVE:
             same = self._same_passwords
             is_unchanged = known.generation in same and freshness.generation in same
-            return user if is_unchanged or known.generation == freshness.generation else None
-        return user if freshness.age <= self._grace else None
+            if is_unchanged or known.generation == freshness.generation:
+                return user
+            if not self._store.internal.follows_peer:
+                return None
+        return user if self._is_within_grace(known) else None
 
     def find_earlier(self, name: str, password: str) -> User | None:
         """The user if this was the password of the last login. That admits nobody, but `check` is cheap then."""
@@ -109,17 +120,35 @@ class Logins:
         known = None if user is None else self._known.get(user.id)
         return user if known and known.epoch == now.epoch and hmac.compare_digest(known.digest, now.digest) else None
 
+    def _is_within_grace(self, known: _Login) -> bool:
+        """Whether a login is still valid although etcd cannot confirm it.
+
+        A current cache is not enough, because it has no passwords. So the time also runs while the ledger cannot be
+        read for a commit that may have changed this one.
+        """
+        cache_age = age = self._store.freshness().age
+        with self._lock:
+            unread = next((each for each in self._unread if each.generation > known.generation), None)
+        if unread is not None:
+            age = max(age, time.monotonic() - unread.after_time)
+        if self._grace is not None:
+            return age <= self._grace
+        if age - cache_age > _GRACE_ALONE_SECONDS or age > _GRACE_IN_OUTAGE_SECONDS:
+            return False  # An outage does not renew a login that had ended before it.
+        return age <= _GRACE_ALONE_SECONDS or self._store.internal.find_outage_age() <= _GRACE_ALONE_SECONDS
+
     def _login_now(self, password: str) -> _Login:
         snapshot = self._store.snapshot()
         digest = hmac.digest(self._key, password.encode(errors="surrogatepass"), "sha256")
         return _Login(digest, snapshot.position.epoch, snapshot.generation)
 
     def _verify(self, name: str, password: str, login: _Login) -> User | None:
-        user = self._store.snapshot().find_user(name)
+        user, possible_changes = self._store.snapshot().find_user(name), self._possible_changes
         try:
             is_correct = self._store.verify_password(name, password)
-        except (Unavailable, LimitReached, WaitTimedOut):
-            if self._store.freshness().age > self._grace or self.find_earlier(name, password) is None:
+        except _NO_ANSWER:
+            user = self.find_earlier(name, password)
+            if user is None or (known := self._known.get(user.id)) is None or not self._is_within_grace(known):
                 raise
             return user
         if user is None and is_correct:
@@ -130,7 +159,9 @@ class Logins:
         if user is None or current is None or current.id != user.id:
             return None
         if is_correct:
-            self._known[user.id] = login
+            with self._lock:
+                if possible_changes == self._possible_changes:  # Otherwise nothing would end this login.
+                    self._known[user.id] = login
         elif self.find_earlier(name, password) is not None:
             self._known.pop(user.id, None)
         return current if is_correct else None
@@ -148,14 +179,20 @@ class Logins:
             self._same_passwords = range(self._same_passwords.start, generation + 1)
         elif commits or operations:
             self._same_passwords = range(generation, generation + 1)
+        if not has_gap and len(operations) <= bool(kinds):  # A new password changes no record.
+            return
+        with self._lock:
+            self._possible_changes += 1
         if not self._known:
             return
-        if has_gap and ClusterSize.of(publication.snapshot).has_long_ledger:
-            self._known.clear()  # After a long outage, all nodes would otherwise read the whole ledger at once.
-        elif has_gap:  # The events name only the operations of the last commit.
-            self._read_later([_Unread(None, revision, generation)])
-        elif len(operations) > bool(kinds):  # A new password changes no record.
-            self._read_later([_Unread(operation, revision, generation) for operation in operations])
+        # After a long outage, all nodes of a large cluster would otherwise read the whole ledger at once.
+        is_costly = has_gap and ClusterSize.of(publication.snapshot).has_long_ledger
+        if is_costly or len(self._unread) >= _MAX_UNREAD_OPERATIONS:
+            self._known.clear()
+        else:
+            ids = [None] if has_gap else operations  # The events name only the operations of the last commit.
+            after_time = self._store.internal.was_current_at
+            self._read_later([_Unread(each, revision, generation, after_time) for each in ids])
 
     def _list_operations(self, publication: Publication) -> list[str]:
         generation_key = self._store.keyspace.absolute(keys.GENERATION)
@@ -191,17 +228,28 @@ class Logins:
                 if not self._unread:
                     self._is_reading = False
                     return
-                operation, revision, generation = self._unread.popleft()
+                unread = self._unread[0]  # It limits the logins until it has been read.
             try:
-                entries = self._store.history(
-                    limit=None, operation_id=operation, commands=[SetPassword.NAME], timeout=_LEDGER_TIMEOUT_SECONDS
-                )
+                user_ids = self._read_changed_users(unread)
             except EtcdMetaError as error:
-                log.info("cannot read whether a password was set after revision %d: %s", revision, error.message)
-                continue
-            for user_id in (entry.result.get("user_id", 0) for entry in entries if entry.revision > revision):
-                if (known := self._known.get(user_id)) is not None and known.generation < generation:
-                    self._known.pop(user_id, None)
+                log.debug("cannot read whether a password was set after revision %d: %s", unread.after_revision, error)
+                if isinstance(error, _NO_ANSWER):
+                    time.sleep(_LEDGER_RETRY_SECONDS)
+                    continue
+                user_ids = list(self._known)
+            with self._lock:
+                for user_id in user_ids:
+                    if (known := self._known.get(user_id)) is not None and known.generation < unread.generation:
+                        self._known.pop(user_id, None)
+                self._unread.popleft()
+
+    def _read_changed_users(self, unread: _Unread) -> list[int]:
+        """The ids of the users whose passwords may have changed."""
+        entries = self._store.internal.read_ledger(SetPassword.NAME, unread.operation_id, _LEDGER_TIMEOUT_SECONDS)
+        cluster = self._store.latest().cluster
+        if cluster is None or cluster.ledger_floor > unread.after_revision + 1:  # The entry may have been pruned.
+            return list(self._known)
+        return [entry.result.get("user_id", 0) for entry in entries if entry.revision > unread.after_revision]
 
 
 def _is_node_report(operations: list[str], kinds: set[keys.RecordKind]) -> bool:
