@@ -26,7 +26,6 @@ from etcdmeta.store.metastore import MetaStore
 
 log = logging.getLogger("etcdmeta.store")
 
-DEFAULT_GRACE_SECONDS = 3600.0
 _GRACE_ALONE_SECONDS = 300.0
 _GRACE_IN_OUTAGE_SECONDS = 3600.0
 _MAX_UNREAD_OPERATIONS = 1000
