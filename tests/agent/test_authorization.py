@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,7 +14,7 @@ from etcdmeta.agent.authorization import (
     Right,
     Rules,
 )
-from etcdmeta.agent.config import check_listen_address
+from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.tls import ServerTls
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress, PermissionDenied, Unauthenticated
 from etcdmeta.rpc.pb import agent_pb2, node_pb2
@@ -232,26 +231,25 @@ REACHABLE = [
 ]
 
 
+def configure(listen, **options):
+    return AgentConfig(endpoints=("etcd:2379",), advertise="db-1:8188", listen=listen, **options)
+
+
 @pytest.mark.parametrize("listen", LOOPBACK)
-def test_loopback_requires_no_tls(listen: str, caplog: pytest.LogCaptureFixture) -> None:
-    for insecure in (False, True):
-        check_listen_address(listen, None, insecure)
-    assert not caplog.records
+def test_loopback_requires_no_tls(listen):
+    assert configure(listen).listen == listen
 
 
 @pytest.mark.parametrize("listen", REACHABLE)
-def test_other_addresses_require_tls_or_insecure(listen: str, caplog: pytest.LogCaptureFixture) -> None:
-    check_listen_address(listen, MUTUAL, False)
-    assert not caplog.records
-    with pytest.raises(ConfigurationInvalid, match="--insecure"):
-        check_listen_address(listen, None, False)
-    check_listen_address(listen, None, True)
-    [record] = caplog.records
-    assert record.levelno == logging.WARNING
-    assert record.getMessage().startswith("INSECURE")
+def test_other_addresses_require_mutual_tls_or_insecure(listen):
+    configure(listen, tls=MUTUAL)
+    configure(listen, insecure=True)
+    for tls in (None, ServerTls(MUTUAL.cert, MUTUAL.key)):
+        with pytest.raises(ConfigurationInvalid, match=r"--tls-client-ca.*--insecure"):
+            configure(listen, tls=tls)
 
 
 @pytest.mark.parametrize("listen", ["", "127.0.0.1", "127.0.0.1:", "127.0.0.1:http", "127.0.0.1:65536", "127.0.0.1:²"])
 def test_an_invalid_listen_address_is_refused(listen: str) -> None:
     with pytest.raises(InvalidAddress):
-        check_listen_address(listen, MUTUAL, True)
+        configure(listen, tls=MUTUAL, insecure=True)

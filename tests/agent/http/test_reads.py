@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl, quote, urlsplit
 import pytest
 from aiohttp import web
 
-from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.agent import Agent, AgentConfig, open_to
 from etcdmeta.errors import Unavailable
 from etcdmeta.node.wire.server import NodeServer
 from tests.agent import certs
@@ -256,7 +256,7 @@ def test_a_whole_answer_over_tls_in_http_1_0_survives_the_close(etcd_cluster, et
     with context.wrap_socket(socket.socket(), server_hostname="127.0.0.1") as connection:
         connection.settimeout(SECONDS)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-        with Agent(config, routes=lambda *_: [web.get("/large", send)]) as agent:
+        with Agent(config, routes=lambda *_: [web.get("/large", open_to("everybody")(send))]) as agent:
             connection.connect(("127.0.0.1", agent.metrics_port))
             connection.sendall(b"GET /large HTTP/1.0\r\n\r\n")
             assert is_sent.wait(SECONDS)

@@ -55,14 +55,14 @@ def test_an_old_password_is_counted_and_logged_but_hashed_only_once(http_agent, 
 def test_other_refusals_are_counted_and_logged_too(http_agent, caplog):
     store, port = http_agent(data_url="http://127.0.0.1:1")
     sensor = {"db": "d", "u": "sensor", "p": "old-s3cret"}
-    assert ask(port, "POST /write", **sensor).status == 403
     store.query(SETUP)
+    assert ask(port, "POST /write", headers={"Origin": "http://s3cret.example"}, **sensor).status == 403
     assert ask(port, "POST /write", db="d", headers={"Authorization": "Token s3cret"}).status == 401
     for request in ("POST /write", "GET /read", "POST /query"):
         assert ask(port, request, q="DELETE WHERE person = 's3cret'", **sensor).status == 403
     assert count_refusals(port) == {"no_credentials": 1, "wrong_credentials": 0, "no_privilege": 3, "not_allowed": 1}
-    no_admin, no_credentials, no_privilege = list_refusals(caplog)
-    assert "create admin user first" in no_admin
+    other_site, no_credentials, no_privilege = list_refusals(caplog)
+    assert "pages of other sites" in other_site
     assert "no readable user and password" in no_credentials
     assert "'sensor' from 127.0.0.1: the user lacks the privilege" in no_privilege
     assert "s3cret" not in caplog.text
