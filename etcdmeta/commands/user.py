@@ -25,6 +25,21 @@ from etcdmeta.records.codec import encode_record, encode_secret
 _BCRYPT: Final = re.compile(rb"\$2a\$[0-9]{2}\$[./A-Za-z0-9]{53}")
 
 
+def has_had_admin(snapshot: Snapshot) -> bool:
+    """Whether HTTP clients must sign in. A user whose record cannot be decoded may be an admin."""
+    return (
+        (snapshot.cluster is not None and snapshot.cluster.had_admin)
+        or any(user.admin for user in snapshot.users())
+        or any(keys.parse_key(key)[0] is keys.RecordKind.USER for key in snapshot.tables.unreadable)
+    )
+
+
+def warn_of_first_admin(snapshot: Snapshot, *, adds_admin: bool) -> tuple[str, ...]:
+    if adds_admin and not has_had_admin(snapshot):
+        return ("with the first admin, all HTTP clients must sign in; see `etcdmeta help access`",)
+    return ()
+
+
 class CreateUser(Command):
     """Creates a user with a password.
 
@@ -54,7 +69,11 @@ class CreateUser(Command):
         user_id = context.ids.take(user=1)["user"][0]
         builder = TransactionBuilder().create(User(id=user_id, name=self.name, admin=self.admin))
         builder.put(keys.secret(user_id), encode_secret(self.password_hash))
-        return builder.build(f"created {'admin ' if self.admin else ''}user {self.name!r}", {"user_id": user_id})
+        return builder.build(
+            f"created {'admin ' if self.admin else ''}user {self.name!r}",
+            {"user_id": user_id},
+            notices=warn_of_first_admin(context.snapshot, adds_admin=self.admin),
+        )
 
     def _check_existing(self, user: User) -> PreparedTransaction:
         """Raises `UserExists` if the admin flag of the existing user differs."""
@@ -156,7 +175,11 @@ class SetAdmin(Command):
             return unchanged(f"user {self.name!r} is {'already' if self.admin else 'not'} an admin", result)
         builder = TransactionBuilder().update(keys.user(user.id), user, admin=self.admin)
         _remember_admin(builder, context.snapshot, user)
-        return builder.build(f"user {self.name!r} is {'now an admin' if self.admin else 'no longer an admin'}", result)
+        return builder.build(
+            f"user {self.name!r} is {'now an admin' if self.admin else 'no longer an admin'}",
+            result,
+            notices=warn_of_first_admin(context.snapshot, adds_admin=self.admin),
+        )
 
 
 class GrantPrivilege(Command):

@@ -37,6 +37,7 @@ from etcdmeta.commands.imports import (
 from etcdmeta.commands.query import ONLY_STORED_NOTICE
 from etcdmeta.commands.subscription import NOT_FORWARDED_NOTICE
 from etcdmeta.consensus.base import DelegatingStrategy
+from etcdmeta.commands.user import warn_of_first_admin
 from etcdmeta.errors import ImportConflict, InvalidInput
 from etcdmeta.model.custom_records import CLUSTER_SCOPE
 from etcdmeta.model.entities import Import, ImportState
@@ -263,6 +264,7 @@ def _prepare_import(
     raised = {kind: number for kind, number in highest.items() if number}
     nodes, notices = _find_existing_nodes(snapshot, request)
     notices += _find_only_stored_notices(source)
+    notices += warn_of_first_admin(snapshot, adds_admin=any(user.admin for user in source.users()))
     new_nodes = sorted(used["node"] - nodes.keys())
     databases = source.databases()
     needed = {

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 
 import pytest
 
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
-from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetAdmin, SetPassword
+from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetAdmin, SetPassword, has_had_admin
 from etcdmeta.errors import (
     DatabaseNotFound,
     EtcdMetaError,
@@ -98,10 +99,22 @@ def test_drop_compares_and_writes(cluster: SimulatedCluster) -> None:
     transaction = cluster.run(DropUser(name="u"))
     assert set(transaction.compares) == {
         Compare.mod_revision(name_key, user.mod_revision),
-        Compare.create_revision(keys.user(user.id), user.create_revision),
+        Compare.mod_revision(keys.user(user.id), user.mod_revision),
     }
     assert set(transaction.writes) == {Delete(name_key), Delete(keys.user(user.id)), Delete(keys.secret(user.id))}
     assert cluster.snapshot.users() == ()
+
+
+@pytest.mark.parametrize("first", [CreateUser(name="a", password_hash=HASH, admin=True), SetAdmin(name="u", admin=True)])
+@pytest.mark.parametrize("end", [DropUser, partial(SetAdmin, admin=False)])
+def test_the_first_admin_closes_the_ports_for_good(cluster, first, end):
+    cluster.run(CreateUser(name="other", password_hash=HASH))
+    cluster.run(DropUser(name="other"))
+    assert not has_had_admin(cluster.snapshot)
+    assert "must sign in" in cluster.run(first).notices[0]
+    cluster.run(end(name=first.name))
+    assert has_had_admin(cluster.snapshot)
+    assert not cluster.run(CreateUser(name="b", password_hash=HASH, admin=True)).notices
 
 
 def test_grants_of_a_dropped_user_have_no_effect(cluster: SimulatedCluster) -> None:

@@ -133,7 +133,8 @@ def metadata(service, agent, stack):
 
 def curl(agent, script):
     """The results of the query."""
-    return json.loads(run(script.replace(":9188", f":{agent.metrics_port}"), ROOT, "curl").stdout)["results"]
+    script = script.replace(":9188", f":{agent.metrics_port}").replace("curl", "curl --user 'boss:correct horse'")
+    return json.loads(run(script, ROOT, "curl").stdout)["results"]
 
 
 def assert_has_metrics(store):
@@ -181,14 +182,6 @@ def test_verify_password_checks_a_password(metadata):
     assert metadata("VerifyPassword", **request).correct
     assert not metadata("VerifyPassword", **request | {"password": "wrong"}).correct
     assert not metadata("VerifyPassword", **request | {"user": "nobody"}).correct
-
-
-@pytest.mark.long
-def test_curl_shows_privileges(agent):
-    users, grants = (result["series"][0] for result in curl(agent, block("SHOW GRANTS")))
-    assert (users["columns"], grants["columns"]) == (["user", "admin"], ["database", "privilege"])
-    assert dict(users["values"]) == {"ann": False, "boss": True, "zoë.b": False}
-    assert dict(grants["values"]) == {"a.b": "READ", "c": "WRITE", "d": "ALL PRIVILEGES", "e": "NO PRIVILEGES"}
 
 
 @pytest.mark.long

@@ -70,7 +70,7 @@ def test_refusals_and_headers(serve: Serve) -> None:
     assert "unsafe" not in policy
 
 
-def test_a_browser_gets_each_refusal_as_a_page(serve: Serve, etcd_store: MetaStore) -> None:
+def test_a_browser_gets_each_refusal_as_a_page(serve: Serve, tmp_path: Path) -> None:
     def open_in_browser(path: str, expected: int, **headers: str) -> str:
         with request(agent, path, Accept="text/html,*/*", **headers) as response:
             assert "error" in json.load(response), "a program still gets JSON"
@@ -79,7 +79,7 @@ def test_a_browser_gets_each_refusal_as_a_page(serve: Serve, etcd_store: MetaSto
             assert ("WWW-Authenticate" in response.headers) == (expected == 401)
             return response.read().decode()
 
-    agent = serve()
+    agent = serve(tls=certs.write(tmp_path, certs.Authority().server(), None))  # so it is closed without an admin
     assert f"--cluster {agent.config.cluster} user create admin --admin</code>" in open_in_browser("/", 403)
     agent.store.create_user("root", "secret", admin=True)
     agent.store.create_user("bob", "secret")

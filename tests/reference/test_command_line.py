@@ -116,7 +116,6 @@ def test_folders_and_defaults(program):
         (("--grace", "nan"), "at least 0"),
         (("--grace", "soon"), "'soon' is not a duration"),
         (("--end", "a:1"), "No such option: --end"),
-        (("--http", "8086"), "No such option: --http; the option for the HTTP port is --metrics\n"),
         (("--ttl", "60"), "write 60s"),
         (("--verify-every", "60"), "write 60s"),
         (("--host", "nowhere"), "the port is missing"),

@@ -33,10 +33,9 @@ class Database(NamedTuple):
     node: Node
 
     def ask(self, request="POST /query", *, user=None, port=None, **parameters):
-        """A user asks the node's agent."""
-        if user is None:
-            return ask(int(self.node.config.host.rpartition(":")[2]), request, **{"db": self.name} | parameters)
-        return ask(port or self.node.metrics_port, request, u=user, p="pw", **{"db": self.name} | parameters)
+        """A user asks the node's agent. Without one, the admin asks the node's port."""
+        port = port or (self.node.metrics_port if user else int(self.node.config.host.rpartition(":")[2]))
+        return ask(port, request, u=user or "admin", p="pw", **{"db": self.name} | parameters)
 
     def write(self, **parameters):
         assert self.ask("POST /write", body=POINTS.encode(), **parameters).status == 204
@@ -197,7 +196,7 @@ def test_a_separate_agent_checks_privileges(rig, database):
         assert database.read() == POINTS
         assert database.ask(q=DELETE_ANN, user="writer", port=port, headers={"X-Acting-For": "admin"}).results
     assert database.read() == OF_BOB + OF_MEMORY
-    assert database.last_actor() == "writer@127.0.0.1 via anonymous@127.0.0.1"
+    assert database.last_actor() == "writer@127.0.0.1 via writer@127.0.0.1"
 
 
 def test_library_of_influxdb(database):
@@ -211,7 +210,7 @@ def test_library_of_influxdb(database):
 
 def test_a_claimed_author_does_not_hide_the_sender(database):
     assert database.ask(q=DELETE_ANN, headers={"X-Acting-For": "%0A" + "x" * 300}).results
-    assert database.last_actor() == f"?{'x' * 89} via anonymous@127.0.0.1"
+    assert database.last_actor() == f"?{'x' * 89} via admin@127.0.0.1"
 
 
 @pytest.mark.long

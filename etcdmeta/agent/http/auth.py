@@ -14,6 +14,7 @@ from aiohttp import web
 
 from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.http.audiences import Audience, find_rule
+from etcdmeta.agent.http.auth_refusals import AuthRefusals
 from etcdmeta.agent.http.client_certificates import ClientCertificates
 from etcdmeta.agent.http.cluster_state import require_created_cluster
 from etcdmeta.agent.http.passwords import PasswordChecks, has_credentials
@@ -73,8 +74,9 @@ class Authenticator:
         user = await self.authenticate(request, admin=audience == "admins")
         if user is None:
             return
-        caller = request[_CALLER] = _Caller(user, self._store(), self._passwords)
+        caller = request[_CALLER] = _Caller(user, self._store(), self._refusals)
         if audience == "readers":
+            request[_READ_DATABASE] = request.match_info.get("db") or get_read_database(request)
             caller.require_read(request)
         elif audience == "writers":
             await caller.require_write(request)
@@ -148,13 +150,13 @@ class Authenticator:
 class _Caller(NamedTuple):
     user: User
     store: MetaStore
-    passwords: PasswordChecks
+    refusals: AuthRefusals
 
     def require_read(self, request: web.Request) -> None:
         """Refuses a missing database in the same words as a foreign one, so that a user learns no other names."""
-        database = request.match_info.get("db") or get_read_database(request)
+        database = request[_READ_DATABASE]
         if not self.store.latest().allows(self.user, Privilege.READ, database):
-            self.passwords.refusals.note_missing_privilege(request, self.user)
+            self.refusals.note_missing_privilege(request, self.user)
             raise PermissionDenied(
                 f'"{self.user.name}" user is not authorized to read from this database',
                 value=database,
@@ -174,11 +176,12 @@ class _Caller(NamedTuple):
             if snapshot.find_database(database) is None:
                 raise make_missing_database_error(database)
         if not snapshot.allows(self.user, Privilege.WRITE, database):
-            self.passwords.refusals.note_missing_privilege(request, self.user)
+            self.refusals.note_missing_privilege(request, self.user)
             raise PermissionDenied(f'"{self.user.name}" user is not authorized to write to database "{database}"')
 
 
 _CALLER = web.RequestKey("caller", _Caller)
+_READ_DATABASE = web.RequestKey("read database", str)
 
 
 def get_user(request: web.Request) -> User | None:
@@ -203,7 +206,7 @@ def counting_refusal(request: web.Request) -> Iterator[None]:
         yield
     except PermissionDenied:
         if (caller := request.get(_CALLER)) is not None:
-            caller.passwords.refusals.note_missing_privilege(request, caller.user)
+            caller.refusals.note_missing_privilege(request, caller.user)
         raise
 
 

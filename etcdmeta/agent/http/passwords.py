@@ -12,10 +12,9 @@ from aiohttp import web
 
 from etcdmeta.agent.http.auth_refusals import AuthRefusals
 from etcdmeta.agent.http.cluster_state import require_created_cluster
+from etcdmeta.commands.user import has_had_admin
 from etcdmeta.errors import TooManyRequests, Unauthenticated
 from etcdmeta.model.entities import User
-from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.records import keys
 from etcdmeta.store import MetaStore
 from etcdmeta.store.logins import Logins
 from etcdmeta.threads import run_in_thread
@@ -55,7 +54,7 @@ class PasswordChecks:
             snapshot = require_created_cluster(self._store().latest())
             state = snapshot.position.epoch, snapshot.generation
             if state != self._searched:
-                self._has_had_admin, self._searched = _has_had_admin(snapshot), state
+                self._has_had_admin, self._searched = has_had_admin(snapshot), state
         return self._has_had_admin
 
     async def sign_in(self, request: web.Request) -> User:
@@ -92,15 +91,6 @@ class PasswordChecks:
                 return await run_in_thread(self._logins.check, name, password)
         finally:
             self._waiting -= Counter([address])
-
-
-def _has_had_admin(snapshot: Snapshot) -> bool:
-    """A user whose record cannot be decoded may be an admin."""
-    return (
-        (snapshot.cluster is not None and snapshot.cluster.had_admin)
-        or any(user.admin for user in snapshot.users())
-        or any(keys.parse_key(key)[0] is keys.RecordKind.USER for key in snapshot.tables.unreadable)
-    )
 
 
 def has_credentials(request: web.Request) -> bool:

@@ -26,7 +26,7 @@ from etcdmeta.agent.http.auth_refusals import AuthRefusals
 from etcdmeta.agent.http.body import CHUNK_BYTES, read_body
 from etcdmeta.agent.http.cluster_state import is_fault_of_statement, make_request_error, require_created_cluster
 from etcdmeta.agent.http.cuts import has_begun_response
-from etcdmeta.agent.http.forms import Form, check_url_encoding, read_form
+from etcdmeta.agent.http.forms import Form, read_form
 from etcdmeta.agent.http.forward import DataForwarder
 from etcdmeta.agent.http.query_forms import (
     NOT_EXECUTED,
@@ -140,7 +140,6 @@ class InfluxApi:
             return await self._forwarder.forward(request, WRITE_PATH, parameters, body)
 
     async def _read(self, forwarder: DataForwarder, path: str, request: web.Request) -> web.StreamResponse:
-        check_url_encoding(request)
         get_read_database(request)  # Also without a login, the database must not have to choose.
         return await forwarder.forward_read(request, path, partial(require_read_again, request))
 

@@ -7,6 +7,7 @@ from urllib.parse import quote_plus
 
 from aiohttp import web
 
+from etcdmeta.agent.http.forms import check_url_encoding
 from etcdmeta.errors import InvalidInput
 
 READ_PATHS = ("/read", "/aggregate", "/measurements", "/tags", "/tag-values", "/fields")
@@ -24,6 +25,7 @@ _PLAIN_IN_VALUES = "=,:/@!$'()*?"
 
 def get_read_database(request: web.Request) -> str:
     """Raises `InvalidInput` unless the request names exactly one database, in a way that no server can misread."""
+    check_url_encoding(request)
     names = [name for name, _ in request.query.items() if _LIKE_DB.fullmatch(name)]
     if names not in ([], ["db"]):
         raise InvalidInput(

@@ -162,12 +162,12 @@ def test_damaged_forms_change_nothing(http_agent):
     assert [database.name for database in store.read_consistent().databases()] == ["thé"]
 
 
-def test_routes_of_programs_get_whole_bodies_too(etcd_cluster, etcd_prefix):
+def test_routes_of_programs_get_whole_bodies_too(etcd_cluster, etcd_store):
     async def echo(request):
         return web.Response(text=await request.text())
 
     ports, body = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0"}, gzip.compress(b"text")
-    config = AgentConfig(endpoints=etcd_cluster.endpoints, cluster=etcd_prefix, **ports)
+    config = AgentConfig(endpoints=etcd_cluster.endpoints, cluster=etcd_store.cluster_name, **ports)
     with Agent(config, routes=lambda *_: [web.post("/echo", echo)]) as agent:
         assert ask(agent.metrics_port, "POST /echo", headers=GZIP, body=body).text == "text"
         assert ask(agent.metrics_port, "POST /echo", headers=GZIP, body=body[:-1]).status == 400

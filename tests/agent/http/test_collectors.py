@@ -314,15 +314,8 @@ def test_many_machines_log_in_at_once_as_their_own_users(http_agent, monkeypatch
     run(scenario)
 
 
-def test_the_port_closes_with_the_last_admin_and_opens_with_the_next(http_agent):
+def test_users_keep_their_access_without_an_admin(http_agent):
     store, port = http_agent()
-    store.query(f"{SETUP}; CREATE USER ann WITH PASSWORD 'pw'")
-    for change, status in [
-        ("SHOW USERS", 200),
-        ("REVOKE ALL PRIVILEGES FROM admin", 403),
-        ("GRANT ALL PRIVILEGES TO admin", 200),
-        ("DROP USER admin", 403),
-        ("GRANT ALL PRIVILEGES TO ann", 200),
-    ]:
-        store.query(change)
-        assert ask(port, q="SHOW DATABASES", u="ann", p="pw").status == status, change
+    store.query(f"{SETUP}; CREATE USER ann WITH PASSWORD 'pw'; DROP USER admin")
+    assert ask(port, q="SHOW DATABASES", u="ann", p="pw").status == 200
+    assert ask(port, q="SHOW DATABASES").status == 401

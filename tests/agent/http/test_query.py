@@ -217,7 +217,7 @@ def test_passwords_are_not_logged(http_agent: StartAgent, caplog: pytest.LogCapt
     caplog.set_level(logging.DEBUG)
     store, port = http_agent()
     answers = [ask(port, "GET /query", **LOGIN | {"q": query}) for query in (ADMIN, ADMIN.replace("'", '"'))]
-    answers.append(ask(port, headers=FORM, body=b"q=hunter2\xff"))
+    answers.append(ask(port, headers=FORM, body=b"q=hunter2\xff", u="admin", p="hunter2"))
     assert [answer.status for answer in answers] == [200, 400, 400]
     with socket.create_connection(("127.0.0.1", port), SECONDS) as connection:
         connection.sendall(b"GET /query?p=hunter2&q=SHOW USERS HTTP/1.1\r\n\r\n")

@@ -19,7 +19,7 @@ from tests.cli.processes import PROGRAM
     ("line", "words", "code"),
     [
         ("help pro", "production", 0),
-        ("help a", "agent agents api", 0),
+        ("help a", "access agent agents api", 0),
         ("help shard st", "status", 0),
         ("help production ", "", 0),
         ("-o ", "table wide json jsonl yaml csv tsv name", 0),
