@@ -98,13 +98,12 @@ def make_private_folder(path: Path, *, exist_ok: bool = True) -> None:
     path.mkdir(0o700, exist_ok=exist_ok)
 
 
-def create_folder(path: Path, mode: int = 0o700) -> None:
+def create_folder(path: Path) -> None:
     """Creates a folder and its parents if they are missing, so that they survive a power failure. Raises OSError."""
     missing_parents = [parent for parent in path.parents if not parent.exists()]
     is_new = not path.is_dir()
-    for parent in reversed(missing_parents):
-        make_private_folder(parent)
-    path.mkdir(mode, exist_ok=True)
+    for folder in (*reversed(missing_parents), path):
+        make_private_folder(folder)
     # The creator of an existing folder may not have synced it.
     for folder in (path, *missing_parents):
         try:

@@ -67,7 +67,7 @@ class DataDirectory:
         self.grace_file = self.path / "grace"
         self.targets_file = self.path / "targets.json"
         try:
-            create_folder(self.path, mode=0o700)
+            create_folder(self.path)
             status = self.path.stat()
             mode = status.st_mode
             if mode & stat.S_IWOTH and mode & stat.S_ISGID and is_own_group(status):

@@ -36,8 +36,8 @@ from etcdmeta.commands.imports import (
 )
 from etcdmeta.commands.query import ONLY_STORED_NOTICE
 from etcdmeta.commands.subscription import NOT_FORWARDED_NOTICE
-from etcdmeta.consensus.base import DelegatingStrategy
 from etcdmeta.commands.user import warn_of_first_admin
+from etcdmeta.consensus.base import DelegatingStrategy
 from etcdmeta.errors import ImportConflict, InvalidInput
 from etcdmeta.model.custom_records import CLUSTER_SCOPE
 from etcdmeta.model.entities import Import, ImportState

@@ -9,7 +9,15 @@ import pytest
 
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
-from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetAdmin, SetPassword, has_had_admin
+from etcdmeta.commands.user import (
+    CreateUser,
+    DropUser,
+    GrantPrivilege,
+    RevokePrivilege,
+    SetAdmin,
+    SetPassword,
+    has_had_admin,
+)
 from etcdmeta.errors import (
     DatabaseNotFound,
     EtcdMetaError,
@@ -19,6 +27,7 @@ from etcdmeta.errors import (
     UserExists,
     UserNotFound,
 )
+from etcdmeta.model.entities import ClusterRecord
 from etcdmeta.model.states import Privilege
 from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_secret
@@ -105,9 +114,12 @@ def test_drop_compares_and_writes(cluster: SimulatedCluster) -> None:
     assert cluster.snapshot.users() == ()
 
 
-@pytest.mark.parametrize("first", [CreateUser(name="a", password_hash=HASH, admin=True), SetAdmin(name="u", admin=True)])
+@pytest.mark.parametrize(
+    "first", [CreateUser(name="a", password_hash=HASH, admin=True), SetAdmin(name="u", admin=True)]
+)
 @pytest.mark.parametrize("end", [DropUser, partial(SetAdmin, admin=False)])
 def test_the_first_admin_closes_the_ports_for_good(cluster, first, end):
+    cluster.put(keys.CLUSTER, ClusterRecord(cluster_id=1, epoch=1))
     cluster.run(CreateUser(name="other", password_hash=HASH))
     cluster.run(DropUser(name="other"))
     assert not has_had_admin(cluster.snapshot)
@@ -115,6 +127,17 @@ def test_the_first_admin_closes_the_ports_for_good(cluster, first, end):
     cluster.run(end(name=first.name))
     assert has_had_admin(cluster.snapshot)
     assert not cluster.run(CreateUser(name="b", password_hash=HASH, admin=True)).notices
+
+
+def test_a_drop_notices_that_the_user_has_become_an_admin(cluster):
+    drop = cluster.prepare(DropUser(name="u"))
+    cluster.run(SetAdmin(name="u", admin=True))
+    assert not cluster.commit(drop)
+
+
+def test_an_unreadable_user_may_be_an_admin(cluster):
+    cluster.write([Put(keys.user(cluster.snapshot.user("u").id), b"\xff")])
+    assert has_had_admin(cluster.snapshot)
 
 
 def test_grants_of_a_dropped_user_have_no_effect(cluster: SimulatedCluster) -> None:

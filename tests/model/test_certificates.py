@@ -3,7 +3,7 @@ from datetime import UTC, datetime
 import trustme
 
 from etcdmeta.consensus.channels import ClientTls
-from etcdmeta.model.certificates import read_validities
+from etcdmeta.model.certificates import read_host_names, read_validities
 
 
 def test_a_client_names_the_certificate_that_is_not_valid_now(tmp_path):
@@ -34,3 +34,12 @@ def test_both_forms_of_times_in_a_file_with_a_key_and_a_damaged_certificate():
         )
     expected = [tuple(int(time.timestamp()) * 10**9 for time in period) for period in periods]
     assert read_validities(pem) == read_validities(pem.replace(b"\n", b"\r\n")) == expected
+
+
+def test_host_names_are_the_dns_names_of_the_first_certificate():
+    authority = trustme.CA()
+    leaf = authority.issue_cert("DB-1.example", "*.db.example", "10.0.0.1", "ann@mail.example", common_name="cn")
+    pem = leaf.private_key_and_cert_chain_pem.bytes()
+    assert read_host_names(pem + authority.cert_pem.bytes()) == {"db-1.example", "*.db.example"}
+    for without in (authority.cert_pem.bytes() + pem, b"", b"-----BEGIN CERTIFICATE-----\nMAAw\n-----END"):
+        assert read_host_names(without) == set()

@@ -7,6 +7,7 @@ import re
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ import pytest
 from etcdmeta.agent import Agent
 from etcdmeta.page import documents, server
 from etcdmeta.store import MetaStore
+from tests.agent import certs
 from tests.cli.conftest import validate
 from tests.docs.pages import ROOT
 from tests.page.viewers import SECONDS, next_event, request, run

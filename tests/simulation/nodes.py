@@ -101,6 +101,7 @@ class Node(Machine):
             data_dir=self.data_dir,
             host=f"{self.name}:8088",
             advertise=f"{self.name}:{_AGENT_PORT}",
+            insecure=True,
             endpoints=("etcd:2379",),
             ttl=self._ttl,
         )
