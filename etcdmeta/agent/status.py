@@ -152,11 +152,13 @@ def read_freshness(store: MetaStore) -> pb.Freshness:
         source = pb.Freshness.AGENT
     elif isinstance(strategy, FallbackStrategy) and is_live and strategy.peer is not None:
         source, address = pb.Freshness.AGENT, strategy.peer
+    outage_age = store.internal.find_outage_age()
     return pb.Freshness(
         age=data.age if math.isfinite(data.age) else None,
         live=is_live,
         source=source,
         source_address="" if source == pb.Freshness.CACHE else address,
+        outage_age=outage_age if math.isfinite(outage_age) else None,
     )
 
 

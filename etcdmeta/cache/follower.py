@@ -71,7 +71,7 @@ from etcdmeta.errors import ClusterDestroyed, ConfigurationInvalid, EtcdMetaErro
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.outages import combine_failures, name_endpoint
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.records.transaction import RawHeader
+from etcdmeta.records.transaction import AgentWatchResponse, RawHeader
 
 _ANSWER_MARGIN = 1.0
 """The driver ends every request at its deadline. This number of seconds later the follower stops waiting for an
@@ -118,7 +118,7 @@ class Follower:
         self._last_good_at: float | None = None
         """The same for `RestoreTracker.last_good`."""
         self.outage_confirmed_at = -math.inf
-        """When an agent that served as source last reported that it has lost etcd."""
+        """When an outage of etcd was last confirmed. See `AgentWatchResponse`."""
         self._cluster_problem: EtcdMetaError | None = None
         self._connection_problem: EtcdMetaError | None = None
         self._failures: dict[str, EtcdMetaError] = {}  # the latest of each member, since one was last followed
@@ -540,8 +540,8 @@ class Follower:
             self._switch_member(self._connection.count_member_error("cut_offs", "has no connection to etcd"))
             return
         if self.phase in PUBLISHING_PHASES:
-            if not self._upstream.is_live:  # The watch is verified, so the agent belongs to this cluster.
-                self.outage_confirmed_at = self._now
+            if isinstance(response, AgentWatchResponse):  # The watch is verified, so the agent belongs to this cluster.
+                self.outage_confirmed_at = max(self.outage_confirmed_at, self._now - response.outage_age)
             # Only a probe shows that a new watch of etcd has caught up, so events must not keep postponing that one.
             if self._upstream.is_agent or self._monitor.has_probed:
                 self._monitor.on_response(self._now)

@@ -13,6 +13,7 @@ more than twice as long to create and to hash.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from enum import StrEnum
 from typing import NamedTuple, Protocol
@@ -273,6 +274,7 @@ class AgentWatchResponse(NamedTuple):
     ``live``: the agent is connected to its source, so that the age does not grow.
     ``joined``: the events combine several revisions into one step, which ends at the header's revision. The order of
     the changes within the step is unknown.
+    ``outage_age``: seconds since another agent confirmed that it has lost etcd too; infinite if none did.
     """
 
     header: RawHeader
@@ -284,3 +286,4 @@ class AgentWatchResponse(NamedTuple):
     compact_revision: int = 0
     cancel_reason: str = ""
     joined: bool = False
+    outage_age: float = math.inf

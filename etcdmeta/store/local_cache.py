@@ -449,7 +449,7 @@ class LocalCache:
         return None if self._fallback is None else self._fallback.get_followed_peer()
 
     def find_outage_age(self) -> float:
-        """Seconds since the agents that this process reaches last said that they have lost etcd. Infinite if never."""
+        """Seconds since the agents of other nodes last confirmed that they have lost etcd too. Infinite if never."""
         confirmed_at, cluster_id = self._follower.outage_confirmed_at, self.freshness().cluster_id
         if self._fallback is not None and cluster_id is not None:
             confirmed_at = max(confirmed_at, self._fallback.get_outage_confirmation(cluster_id))

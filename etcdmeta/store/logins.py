@@ -64,7 +64,8 @@ class Logins:
     nodes' own reports do not count as such commits, because a large cluster has several in each second.
 
     ``grace``: for how many seconds after the last contact to etcd known passwords stay valid. The default is five
-    minutes, and up to an hour while the agents that this process reaches have lost etcd too.
+    minutes, and up to an hour while the agents that this node's agent reaches have lost etcd too. For a store at
+    ``agent://``, that is the agent that it follows.
     """
 
     def __init__(self, store: MetaStore, *, grace: float | None = None) -> None:

@@ -1,4 +1,4 @@
-"""How long an agent that has lost etcd admits the users who have logged in before."""
+"""How long an agent that has lost etcd, or a store that follows it, admits the users who have logged in before."""
 
 from __future__ import annotations
 
@@ -114,6 +114,21 @@ def test_an_agent_that_reaches_nobody_admits_for_five_minutes(site, fault):
     assert [admits(store, each) for each in (logins, patient)] == [False, True]
 
 
+def test_a_store_whose_agent_alone_has_lost_etcd_admits_for_five_minutes(site):
+    agent, link = site.start_with_etcd()
+    store = site.open(f"agent://{agent.address}")
+    logins = log_in(store)
+    link.cut()
+    site.admin.drop_user("ann")
+    wait_stale(agent.store, store)
+    site.skipped_minutes = 3
+    assert admits(store, logins)
+    site.skipped_minutes = 6
+    wait_for_attempts(agent.store)  # Meanwhile the store gets several heartbeats.
+    wait_until(lambda: store.freshness().age > 5 * MINUTE, "the store knows the age of the agent's cache")
+    assert not admits(store, logins)
+
+
 @pytest.mark.parametrize("fault", ["cut", pytest.param("pause", marks=pytest.mark.long)])
 def test_agents_that_have_all_lost_etcd_admit_for_an_hour(site, fault):
     peer, peer_link = site.start_with_etcd()
@@ -133,17 +148,15 @@ def test_agents_that_have_all_lost_etcd_admit_for_an_hour(site, fault):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("source", ["etcd", "--delegate", "agent://"])
+@pytest.mark.parametrize("source", ["etcd", "--delegate"])
 def test_the_five_minutes_begin_when_the_other_agents_stop_answering(site, source):
     peer, peer_etcd = site.start_with_etcd()
     peer_link = site.make_proxy(peer.address)
     if source == "etcd":
         agent, link = site.start_with_etcd(join=(peer_link.address,))
         store, links = agent.store, (peer_etcd, link)
-    elif source == "--delegate":
-        store, links = site.start(join=(peer_link.address,), delegate=True).store, (peer_etcd,)
     else:
-        store, links = site.open(f"agent://{peer_link.address}"), (peer_etcd,)
+        store, links = site.start(join=(peer_link.address,), delegate=True).store, (peer_etcd,)
     logins = log_in(store)
     for link in links:
         link.cut()
@@ -159,11 +172,45 @@ def test_the_five_minutes_begin_when_the_other_agents_stop_answering(site, sourc
 
 
 @pytest.mark.long
-def test_a_store_with_several_agents_that_have_lost_etcd_admits_for_an_hour(site):
-    agents, links = zip(site.start_with_etcd(), site.start_with_etcd(), strict=True)
-    store = site.open(f"agent://{agents[0].address},{agents[1].address}")
+@pytest.mark.parametrize("source", ["etcd", "--delegate"])
+def test_a_store_admits_as_long_as_its_agent(site, source):
+    peer, peer_etcd = site.start_with_etcd()
+    peer_link = site.make_proxy(peer.address)
+    if source == "etcd":
+        agent, link = site.start_with_etcd(join=(peer_link.address,))
+        links = (peer_etcd, link)
+    else:
+        agent, links = site.start(join=(peer_link.address,), delegate=True), (peer_etcd,)
+    agent_link = site.make_proxy(agent.address)
+    store = site.open(f"agent://{agent_link.address}")
     logins = log_in(store)
     for link in links:
+        link.cut()
+    wait_stale(peer.store, agent.store, store)
+    site.skipped_minutes = 20
+    wait_until(lambda: store.internal.find_outage_age() < MINUTE, "the peer has confirmed the outage")
+    assert admits(store, logins)
+
+    # The store is disconnected while the clock jumps, because a message on its way would have an outdated age.
+    for link, client in ((peer_link, agent.store), (agent_link, store)):
+        link.cut()
+        wait_for_attempts(client)
+    site.skipped_minutes = 23
+    assert admits(store, logins)
+    site.skipped_minutes = 26
+    agent_link.heal()
+    wait_until(lambda: "no connection to etcd" in str(store.freshness().problem), "the agent is followed again")
+    wait_for_attempts(agent.store)  # Meanwhile the store gets several heartbeats.
+    assert not admits(store, logins)
+
+
+@pytest.mark.long
+def test_a_store_with_several_agents_that_have_lost_etcd_admits_for_an_hour(site):
+    peer, peer_link = site.start_with_etcd()
+    agents, links = zip(*(site.start_with_etcd(join=(peer.address,)) for _ in range(2)), strict=True)
+    store = site.open(f"agent://{agents[0].address},{agents[1].address}")
+    logins = log_in(store)
+    for link in (peer_link, *links):
         link.cut()
     wait_stale(store, *(agent.store for agent in agents))
     for site.skipped_minutes in (20, 40):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import grpc
@@ -71,6 +72,23 @@ def test_responses_contain_the_age_of_the_agents_snapshot() -> None:
     ):
         message = pb.WatchResponse(opened=True, revisions=[revision(5, b"a")], freshness=freshness)
         assert {(answer.age, answer.live) for answer in WatchDecoder(4).decode(message)} == {expected}
+
+
+@pytest.mark.parametrize(
+    ("freshness", "for_store", "for_agent"),
+    [
+        (pb.Freshness(), math.inf, 0.0),
+        (pb.Freshness(outage_age=0.0), 0.0, 0.0),
+        (pb.Freshness(outage_age=7.0), 7.0, 0.0),
+        (pb.Freshness(live=True), math.inf, math.inf),
+    ],
+)
+def test_a_source_without_etcd_confirms_an_outage_only_for_another_agent(
+    freshness: pb.Freshness, for_store: float, for_agent: float
+) -> None:
+    message = pb.WatchResponse(freshness=freshness)
+    assert [answer.outage_age for answer in WatchDecoder(4).decode(message)] == [for_store]
+    assert [answer.outage_age for answer in WatchDecoder(4, for_agent=True).decode(message)] == [for_agent]
 
 
 @pytest.mark.parametrize(

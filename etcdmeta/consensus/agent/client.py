@@ -60,6 +60,7 @@ class AgentStrategy(Strategy):
         parsed = parse_agents(endpoints, secure=any((ca, cert, key)))
         self._transport = AgentTransport(parsed, ClientTls(ca, cert, key), own_address)
         self._node = node
+        self._is_agent = own_address is not None
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -130,7 +131,7 @@ class AgentStrategy(Strategy):
         if not is_state_range(start, end):
             raise Defect("agents only support a watch on all of state/")
         request = pb.WatchRequest(cluster=cluster_name_in(start), revision=max(0, from_revision - 1))
-        return AgentWatchStream(self._transport, endpoint, request)
+        return AgentWatchStream(self._transport, endpoint, request, for_agent=self._is_agent)
 
     def fetch_last_good(self, cluster: str, *, page_timeout: float) -> Iterator[ReadResult]:
         """The pages of the first agent's snapshot: if etcd was emptied or restored, the last one from before that."""

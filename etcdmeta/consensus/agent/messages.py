@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
+from functools import partial
 from typing import TYPE_CHECKING
 
 from etcdmeta.errors import Defect
@@ -83,41 +85,50 @@ def decode_fetched_page(message: pb.FetchResponse, first: pb.FetchResponse) -> R
 class WatchDecoder:
     """Converts the messages of one watch into the responses that a follower expects.
 
-    ``revision``: the one that the follower has when the watch starts.
+    ``revision``: the one that the follower has when the watch starts. ``for_agent``: the follower is an agent's own.
 
     The agent's snapshot may have an older revision than the follower's, if the revisions in between changed no watched
     key. The headers never go below the follower's revision. If the agent's revision is newer than the last event, as
     after a new list, there is an additional joined response without events, which takes the follower to that revision.
     """
 
-    def __init__(self, revision: int) -> None:
+    def __init__(self, revision: int, *, for_agent: bool = False) -> None:
         self._revision = revision
+        self._for_agent = for_agent
 
     def decode(self, message: pb.WatchResponse) -> Iterator[AgentWatchResponse]:
         """Yields consecutive revisions in one response, as etcd does, and each joined revision in one of its own."""
-        age, live = snapshot_age(message.freshness), message.freshness.live
+        freshness = message.freshness
+        age, outage_age = snapshot_age(freshness), self._find_outage_age(freshness)
+        response = partial(AgentWatchResponse, age=age, live=freshness.live, outage_age=outage_age)
         if message.opened:
             self._revision = self._revision or message.revision
-            yield AgentWatchResponse(agent_header(self._revision), age, live, created=True)
+            yield response(agent_header(self._revision), created=True)
         events: list[RawEvent] = []
         for revision in message.revisions:
             if revision.joined and events:
-                yield AgentWatchResponse(agent_header(self._revision), age, live, events)
+                yield response(agent_header(self._revision), events=events)
                 events = []
             self._revision = max(self._revision, revision.revision)
             if revision.joined:
-                yield AgentWatchResponse(agent_header(revision.revision), age, live, revision.events, joined=True)
+                yield response(agent_header(revision.revision), events=revision.events, joined=True)
             else:
                 events.extend(revision.events)
         if events:
-            yield AgentWatchResponse(agent_header(self._revision), age, live, events)
+            yield response(agent_header(self._revision), events=events)
         if message.opened:
             return  # the revision in this message may be newer than the events sent so far
         if message.revision > self._revision:
             self._revision = message.revision
-            yield AgentWatchResponse(agent_header(self._revision), age, live, joined=True)
+            yield response(agent_header(self._revision), joined=True)
         elif not message.revisions:
-            yield AgentWatchResponse(agent_header(self._revision), age, live)
+            yield response(agent_header(self._revision))
+
+    def _find_outage_age(self, freshness: pb.Freshness) -> float:
+        """For an agent, the source is a second node. Any other process is part of its agent's node."""
+        if self._for_agent:
+            return math.inf if freshness.live else 0.0
+        return freshness.outage_age if freshness.HasField("outage_age") else math.inf
 
 
 # --- Transactions

@@ -23,12 +23,13 @@ class AgentWatchStream(GrpcWatchStream):
     etcd would, and the follower lists all records again. An agent sends a message every second.
     """
 
-    def __init__(self, transport: Transport, endpoint: str, request: pb.WatchRequest) -> None:
+    def __init__(self, transport: Transport, endpoint: str, request: pb.WatchRequest, *, for_agent: bool) -> None:
         super().__init__(transport, endpoint)
         self._request = request
+        self._for_agent = for_agent
 
     def _responses(self) -> Iterator[RawWatchResponse]:
-        decoder = WatchDecoder(self._request.revision)
+        decoder = WatchDecoder(self._request.revision, for_agent=self._for_agent)
         with closing(self._messages()) as messages:
             for message in messages:
                 if message.lagged:

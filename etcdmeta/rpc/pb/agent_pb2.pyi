@@ -53,7 +53,7 @@ class Revision(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., generation: _Optional[int] = ..., position: _Optional[bytes] = ..., joined: _Optional[bool] = ..., events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ...) -> None: ...
 
 class Freshness(_message.Message):
-    __slots__ = ("age", "live", "source", "source_address")
+    __slots__ = ("age", "live", "source", "source_address", "outage_age")
     class Source(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         UNKNOWN: _ClassVar[Freshness.Source]
@@ -68,11 +68,13 @@ class Freshness(_message.Message):
     LIVE_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     SOURCE_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    OUTAGE_AGE_FIELD_NUMBER: _ClassVar[int]
     age: float
     live: bool
     source: Freshness.Source
     source_address: str
-    def __init__(self, age: _Optional[float] = ..., live: _Optional[bool] = ..., source: _Optional[_Union[Freshness.Source, str]] = ..., source_address: _Optional[str] = ...) -> None: ...
+    outage_age: float
+    def __init__(self, age: _Optional[float] = ..., live: _Optional[bool] = ..., source: _Optional[_Union[Freshness.Source, str]] = ..., source_address: _Optional[str] = ..., outage_age: _Optional[float] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("cluster", "position", "wait", "last_good")
