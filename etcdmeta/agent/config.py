@@ -259,9 +259,10 @@ class AgentConfig:
 
     @property
     def host_names(self) -> frozenset[str]:
-        """Names, in lower case, at which clients reach the agent's HTTP port, and the node's port."""
+        """Names, in lower case and without a final dot, at which clients reach the agent's HTTP port, and the node's port."""
         addresses = (self.metrics_listen, self.advertise, self.host, self.metrics_address(0))
-        return frozenset({"localhost", *(address.rpartition(":")[0].lower() for address in addresses if address)})
+        names = (address.rpartition(":")[0].lower() for address in addresses if address)
+        return frozenset({"localhost", *(name.removesuffix(".") for name in names)})
 
     def address(self, port: int) -> str:
         """Returns the address at which others reach the agent. ``port``: the port on which it listens."""

@@ -181,4 +181,6 @@ class CacheSaver:
 
 
 def _is_urgent(change: Change) -> bool:
+    if change.ref[0] is RecordKind.USER:  # After a crash, a file without the first admin would open the ports again.
+        return True
     return change.ref[0] in _URGENT_KINDS and change.action == "created"

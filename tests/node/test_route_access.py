@@ -1,11 +1,14 @@
-"""What `open_to` does for the routes of a program, and a read whose user loses the privilege."""
+"""What `open_to` does for the routes of a program, and the rarer cases of access to a node's port."""
 
+from functools import partial
 from http.client import HTTPConnection, IncompleteRead
 
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
 
-from etcdmeta.agent import get_user, open_to
+from etcdmeta.agent import AgentConfig, get_user, open_to
+from etcdmeta.agent.http.web_pages import refuse_unknown_host
 from etcdmeta.errors import ConfigurationInvalid
 from etcdmeta.reference import front
 from tests.rigs.nodes import make_points, shared_rig
@@ -22,6 +25,7 @@ async def name_user(request):
 def make_routes(node):
     audiences = ("everybody", "users", "readers", "writers", "admins")
     routes = [web.get(f"/{each}{rest}", open_to(each)(name_user)) for each in audiences for rest in ("", "/{db}")]
+    routes.append(web.get("/hidden", partial(open_to("admins")(name_user))))
     return [*routes, *front.make_routes(node)]
 
 
@@ -40,6 +44,7 @@ def node(etcd_cluster, tmp_path_factory):
     ("target", "answers"),
     [
         ("/everybody?", ["nobody"] * 4),
+        ("/hidden?", [500, 403, 403, 401]),
         ("/users?", ["admin", "reader", "writer", 401]),
         ("/admins?db=mine", ["admin", 403, 403, 401]),
         ("/readers?db=mine", ["admin", "reader", 403, 401]),
@@ -56,6 +61,15 @@ def node(etcd_cluster, tmp_path_factory):
 def test_who_reaches_the_handler(node, target, answers):
     found = [node.request("GET", target + (f"&u={user}&p=pw" if user else "")) for user in USERS]
     assert [body.decode() if response.status == 200 else response.status for response, body in found] == answers
+
+
+@pytest.mark.parametrize("host", ["db-1.example:8088", "DB-1.example.:8088"])
+def test_a_final_dot_makes_no_other_name(host):
+    """aiohttp leaves it out, and curl does not."""
+    names = AgentConfig(endpoints=("etcd:2379",), host="db-1.example.:8088").host_names
+    refuse_unknown_host(make_mocked_request("GET", "/", {"Host": host}), names, frozenset())
+    with pytest.raises(web.HTTPMisdirectedRequest):
+        refuse_unknown_host(make_mocked_request("GET", "/", {"Host": f"a.{host}"}), names, frozenset({"*"}))
 
 
 @pytest.mark.parametrize("audience", ["reader", "nodes", name_user])

@@ -70,6 +70,15 @@ def test_the_first_snapshot_and_each_new_group_are_saved_at_once(store, path):
     assert not changes_file_of(path).exists(), "a small file is complete by itself"
 
 
+def test_the_first_admin_is_saved_at_once(store, path):
+    """Otherwise a node that crashes, and starts without etcd, would ask for no login."""
+    create_group(store, path, 0)
+    store.create_user("ann", "pw")
+    wait_until(lambda: load_snapshot(path, "prod").snapshot.users(), "the user is saved")
+    store.set_admin("ann", True)
+    wait_until(lambda: load_snapshot(path, "prod").snapshot.user("ann").admin, "the admin is saved")
+
+
 def test_a_large_file_is_continued_by_its_changes(large, store, path):
     create_group(store, path, 0)
     base = path.read_bytes()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from functools import wraps
 from typing import Literal, NamedTuple, ParamSpec, TypeVar, get_args
 
@@ -18,6 +19,8 @@ EncodeRefusal = Callable[[web.Request, EtcdMetaError], web.Response]
 
 _RULE = "_etcdmeta_route_rule"
 """The attribute of a handler. `functools.wraps` passes it on."""
+ROUTE_HAS_NO_RULE = ContextVar("route has no rule", default=False)
+"""The port sets it for each request. If a handler with a rule runs nevertheless, the port has not seen that rule."""
 
 
 class RouteRule(NamedTuple):
@@ -31,6 +34,8 @@ class RouteRule(NamedTuple):
 
         @wraps(handler)
         async def with_rule(*args: P.args, **kwargs: P.kwargs) -> Response:
+            if ROUTE_HAS_NO_RULE.get():
+                raise TypeError(f"open_to has no effect on {handler!r}: apply it to the handler that the route gets")
             return await handler(*args, **kwargs)
 
         setattr(with_rule, _RULE, self)
@@ -41,7 +46,8 @@ def open_to(audience: Audience) -> Callable[[Callable[P, Awaitable[Response]]], 
     """A decorator for the handler of a route, which says who may use it once clients must sign in.
 
     Readers and writers need their privilege on the database in ``{db}`` of the route's path, or else in the parameter
-    ``db``. The handler must use no other database. `etcdmeta help access` has the rules.
+    ``db``. The handler must use no other database. Give the route what this returns, and not a ``partial`` of it.
+    `etcdmeta help access` has the rules.
     """
     if audience not in get_args(Audience):
         shown = repr(audience)

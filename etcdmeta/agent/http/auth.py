@@ -13,7 +13,7 @@ from typing import NamedTuple
 from aiohttp import web
 
 from etcdmeta.agent.config import AgentConfig
-from etcdmeta.agent.http.audiences import Audience, find_rule
+from etcdmeta.agent.http.audiences import ROUTE_HAS_NO_RULE, Audience, find_rule
 from etcdmeta.agent.http.auth_refusals import AuthRefusals
 from etcdmeta.agent.http.client_certificates import ClientCertificates
 from etcdmeta.agent.http.cluster_state import require_created_cluster
@@ -65,6 +65,7 @@ class Authenticator:
         certified = frozenset[str]() if self._certificates is None else self._certificates.host_names
         refuse_unknown_host(request, self._host_names, certified)
         rule = find_rule(request)
+        ROUTE_HAS_NO_RULE.set(rule is None)
         audience = self._port.default_audience if rule is None else rule.audience
         if audience == "everybody":
             return
@@ -119,7 +120,7 @@ class Authenticator:
         if self._port.is_open_without_admin:
             return False
         raise PermissionDenied(
-            "error authorizing query: create admin user first or disable authentication",
+            "error authorizing query: create admin user first",
             rule="the first admin cannot be created over HTTP",
             remedy="`etcdmeta user create admin --admin`",
         )

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
-from etcdmeta.agent.authorization import matches
+from etcdmeta.agent.authorization import ANY_NAME, matches
 from etcdmeta.errors import PermissionDenied
 
 _REMEMBERED_HOSTS = 32
@@ -30,9 +30,9 @@ def refuse_unknown_host(request: web.Request, names: frozenset[str], in_certific
 @lru_cache(_REMEMBERED_HOSTS)
 def _is_known(host: str, names: frozenset[str], in_certificate: frozenset[str]) -> bool:
     try:
-        name = urlsplit(f"//{host}").hostname or ""
-        is_certified = any("." in pattern and matches(pattern, name) for pattern in in_certificate)
-        return name in names or name in in_certificate or is_certified or bool(ipaddress.ip_address(name))
+        name = (urlsplit(f"//{host}").hostname or "").removesuffix(".")
+        is_certified = any(pattern != ANY_NAME and matches(pattern, name) for pattern in in_certificate)
+        return name in names or is_certified or bool(ipaddress.ip_address(name))
     except ValueError:
         return False
 
