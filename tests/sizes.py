@@ -31,6 +31,7 @@ PROCESS_FIXTURES = {"etcd_binaries", "docker"}
 
 NOT_QUICK = (
     # Most tests in these folders run agents, nodes or other programs.
+    "access",
     *("admin", "agent", "alerts", "benchmarks", "campaign", "consensus", "copies", "damage", "demo", "docker"),
     *("editors", "embedded", "engines", "faults", "foreign", "forking", "hold", "host", "influxdb_server", "leftovers"),
     *("nodetest", "page", "points_campaign", "reference", "simulation", "story", "stress", "year"),

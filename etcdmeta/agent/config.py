@@ -194,7 +194,8 @@ class AgentConfig:
             f"listening on {address} requires mutual TLS",
             value=address,
             rule=f"without it, everybody who reaches the port of {flag} can {danger}",
-            remedy=f"add {missing}, or use 127.0.0.1 in {flag}; if nobody else can reach the network, add --insecure",
+            remedy=f"add {missing}, or use 127.0.0.1 in {flag}; if nobody else can reach the network, add --insecure; "
+            "`etcdmeta help access` also has the arguments for Python",
         )
 
     def _check_sequences(self) -> None:
@@ -259,7 +260,7 @@ class AgentConfig:
 
     @property
     def host_names(self) -> frozenset[str]:
-        """Names, in lower case and without a final dot, at which clients reach the agent's HTTP port, and the node's port."""
+        """Names at which clients reach the HTTP port and the node's port, in lower case and without a final dot."""
         addresses = (self.metrics_listen, self.advertise, self.host, self.metrics_address(0))
         names = (address.rpartition(":")[0].lower() for address in addresses if address)
         return frozenset({"localhost", *(name.removesuffix(".") for name in names)})

@@ -40,6 +40,12 @@ def warn_of_first_admin(snapshot: Snapshot, *, adds_admin: bool) -> tuple[str, .
     return ()
 
 
+def _warn_of_last_admin(snapshot: Snapshot, user: User) -> tuple[str, ...]:
+    if user.admin and not any(other.admin and other.id != user.id for other in snapshot.users()):
+        return ("no admin is left, but HTTP clients must still sign in",)
+    return ()
+
+
 class CreateUser(Command):
     """Creates a user with a password.
 
@@ -108,7 +114,8 @@ class DropUser(Command):
         user = context.snapshot.user(self.name)
         builder = TransactionBuilder()
         delete_user(builder, context.snapshot, user)
-        return builder.build(f"dropped user {self.name!r}", {"user_id": user.id})
+        notices = _warn_of_last_admin(context.snapshot, user)
+        return builder.build(f"dropped user {self.name!r}", {"user_id": user.id}, notices=notices)
 
 
 def delete_user(builder: TransactionBuilder, snapshot: Snapshot, user: User) -> None:
@@ -178,7 +185,10 @@ class SetAdmin(Command):
         return builder.build(
             f"user {self.name!r} is {'now an admin' if self.admin else 'no longer an admin'}",
             result,
-            notices=warn_of_first_admin(context.snapshot, adds_admin=self.admin),
+            notices=(
+                *warn_of_first_admin(context.snapshot, adds_admin=self.admin),
+                *_warn_of_last_admin(context.snapshot, user),
+            ),
         )
 
 

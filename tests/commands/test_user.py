@@ -124,7 +124,7 @@ def test_the_first_admin_closes_the_ports_for_good(cluster, first, end):
     cluster.run(DropUser(name="other"))
     assert not has_had_admin(cluster.snapshot)
     assert "must sign in" in cluster.run(first).notices[0]
-    cluster.run(end(name=first.name))
+    assert "no admin is left" in cluster.run(end(name=first.name)).notices[0]
     assert has_had_admin(cluster.snapshot)
     assert not cluster.run(CreateUser(name="b", password_hash=HASH, admin=True)).notices
 

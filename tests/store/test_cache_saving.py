@@ -74,7 +74,7 @@ def test_the_first_admin_is_saved_at_once(store, path):
     """Otherwise a node that crashes, and starts without etcd, would ask for no login."""
     create_group(store, path, 0)
     store.create_user("ann", "pw")
-    wait_until(lambda: load_snapshot(path, "prod").snapshot.users(), "the user is saved")
+    wait_until(lambda: load_snapshot(path, "prod").snapshot.find_user("ann"), "the user is saved")
     store.set_admin("ann", True)
     wait_until(lambda: load_snapshot(path, "prod").snapshot.user("ann").admin, "the admin is saved")
 

@@ -13,7 +13,7 @@ from aiohttp import web
 from etcdmeta.agent.http.auth_refusals import AuthRefusals
 from etcdmeta.agent.http.cluster_state import require_created_cluster
 from etcdmeta.commands.user import has_had_admin
-from etcdmeta.errors import TooManyRequests, Unauthenticated
+from etcdmeta.errors import TooManyRequests, Unauthenticated, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import User
 from etcdmeta.store import MetaStore
 from etcdmeta.store.logins import Logins
@@ -65,7 +65,14 @@ class PasswordChecks:
         except Unauthenticated:
             self.refusals.note_missing_credentials(request)
             raise
-        user = self._logins.find(name, password) or await self._share_check(name, password, request.remote or "")
+        try:
+            user = self._logins.find(name, password) or await self._share_check(name, password, request.remote or "")
+        except (Unavailable, WaitTimedOut) as error:  # It names etcd's addresses, and the client may be a stranger.
+            raise Unavailable(
+                "cannot check the password, because the agent gets no answer from etcd",
+                rule="without etcd, only earlier logins stay valid, and only for the time of --login-grace",
+                remedy="try again, or use another node; see `etcdmeta health`",
+            ) from error
         if user is None:
             self.refusals.note_wrong_credentials(request, self._store().latest().find_user(name))
             raise Unauthenticated("authorization failed")

@@ -181,4 +181,4 @@ def test_the_address_of_a_port(settings: dict[str, Any], expected: str) -> None:
     config = AgentConfig(**{"endpoints": (NO_ETCD,), "host": "db-1:8088", **settings})
     assert config.metrics_address(7) == expected
     host = expected.rpartition(":")[0]
-    assert host.lower() in config.host_names
+    assert host.lower().removesuffix(".") in config.host_names
