@@ -15,7 +15,7 @@ _OWN_ROUTE = "a route that you pass to "
 _USERS = {*AUDIENCES, "no login"}
 _CERTIFICATES = {"none helps", "any", "read", "execute", "join", "a node's"}
 _BY_METHOD = re.compile(r"(.+) for GET, otherwise (.+)")
-_REMARK = re.compile(r", (for \[their statements\]|unless you \[choose others\])\(.*\)")
+_REMARK = re.compile(r", (for \[their (statements|deletions)\]|unless you \[choose others\])\(.*\)")
 
 
 class Route(NamedTuple):

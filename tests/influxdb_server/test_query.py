@@ -26,6 +26,8 @@ StartServer = Callable[..., InfluxServer]
 LINES = (Path(__file__).parent / "queries.txt").read_text().splitlines()
 QUERIES = [line.replace("⏎", "\n") for line in LINES if line and not line.startswith("#")]
 ADMIN = "CREATE USER admin WITH PASSWORD 'pw' WITH ALL PRIVILEGES"
+LOGIN = {"u": "admin", "p": "pw"}
+"""A server without authentication ignores it."""
 USERS = """CREATE DATABASE d; CREATE DATABASE e; CREATE USER nobody WITH PASSWORD 'pw';
     CREATE USER reader WITH PASSWORD 'pw'; GRANT READ ON d TO reader;
     CREATE USER writer WITH PASSWORD 'pw'; GRANT WRITE ON d TO writer"""
@@ -66,7 +68,8 @@ def assert_same_answers(server: InfluxServer, port: int, requests: list[dict[str
 def test_statements(start_server: StartServer, http_agent: StartAgent, method: str) -> None:
     """With GET, each change has a warning that contains the statement's canonical form."""
     queries = [query for query in QUERIES if method == "POST" or "CREATE CONTINUOUS" not in query.upper()]
-    assert_same_answers(start_server(), http_agent()[1], [{"request": f"{method} /query", "q": q} for q in queries])
+    requests = [{"request": f"{method} /query", "q": q, **LOGIN} for q in queries]
+    assert_same_answers(start_server(), http_agent()[1], [{"q": ADMIN}, *requests])
 
 
 @pytest.mark.long
@@ -78,7 +81,8 @@ def test_formats_and_shards(start_server: StartServer, http_agent: StartAgent) -
         server.write("d", "autogen", f"m v=1 {time}")
         store.create_shard_group("d", "autogen", time)
     # A single InfluxDB has no owners.
-    assert ask(port, q="SHOW SHARDS").text == ask(server.http_port, q="SHOW SHARDS").text.replace('""]', '"1"]')
+    theirs = ask(server.http_port, q="SHOW SHARDS").text
+    assert ask(port, q="SHOW SHARDS", **LOGIN).text == theirs.replace('""]', '"1"]')
     shows = "SHOW SHARD GROUPS; CREATE DATABASE e; SHOW USERS; SHOW DATABASES; SHOW CONTINUOUS QUERIES"
     options: list[dict[str, Any]] = [
         {"epoch": "ms"},
@@ -87,8 +91,8 @@ def test_formats_and_shards(start_server: StartServer, http_agent: StartAgent) -
         {"headers": {"Accept": "application/csv"}},
         {"headers": {"Accept": "text/csv"}, "chunked": "true"},
     ]
-    requests = [{"q": q, "db": "d", **option} for option in options for q in (shows, "x", "")]
-    assert_same_answers(server, port, [*requests, {"q": "DROP SHARD 1; DROP SHARD 1; SHOW SHARD GROUPS"}])
+    requests = [{"q": q, "db": "d", **LOGIN, **option} for option in options for q in (shows, "x", "")]
+    assert_same_answers(server, port, [*requests, {"q": "DROP SHARD 1; DROP SHARD 1; SHOW SHARD GROUPS", **LOGIN}])
 
 
 @pytest.mark.long

@@ -164,7 +164,9 @@ def test_error_in_the_middle_of_an_own_answer_cuts_it_off(site, protocol):
     (node,) = shard.owners
     node.storage.fail("scan", OSError(), after_calls=1, only_shard=shard.id)
     with socket.create_connection(node.config.host.split(":"), TIMEOUT) as client:
-        client.sendall(f"GET /read?db={shard.database} {protocol}\r\nHost: n\r\nConnection: close\r\n\r\n".encode())
+        client.sendall(
+            f"GET /read?db={shard.database} {protocol}\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode()
+        )
         with client.makefile("rb") as answer, pytest.raises(ConnectionResetError):
             answer.read()
 
@@ -432,7 +434,7 @@ def test_abandoned_read_lets_the_shard_be_deleted(site, how):
 def test_receiver_and_sender_that_disconnect(site):
     shard = site.create_shard(replicas=1, points=100)
     (node,) = shard.owners
-    address, head = node.config.host.split(":"), f"?ticket={shard.ticket(node)} HTTP/1.1\r\nHost: n\r\n"
+    address, head = node.config.host.split(":"), f"?ticket={shard.ticket(node)} HTTP/1.1\r\nHost: localhost\r\n"
     with socket.create_connection(address, TIMEOUT) as sender:
         sender.sendall(f"POST /shard/write{head}Expect: 100-continue\r\nContent-Length: 99\r\n\r\n".encode())
         assert sender.recv(99).startswith(b"HTTP/1.1 100")

@@ -131,7 +131,7 @@ class Machine:
             "/opt/etcdmeta/current/bin/etcdmeta": f"{sys.executable} -m etcdmeta",
         }
         command = _replace_all(re.findall("^ExecStart=(.*)", unit, re.MULTILINE)[-1], replacements)
-        command = re.sub(r"\$(\w+)", lambda name: variables[name[1]], command)
+        command = re.sub(r"\$(\w+)", lambda name: variables.get(name[1], ""), command)
         self.node.launch([*self.launcher, *shlex.split(command)], self.etc, **variables, **more_variables)
 
     def as_client(self) -> ssl.SSLContext:

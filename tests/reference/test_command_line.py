@@ -192,8 +192,9 @@ def test_node_takes_over_from_an_agent(etcd_cluster, etcd_prefix, tmp_path):
 def test_refused_start_explains_itself(etcd_cluster, etcd_prefix, tmp_path):
     options = "--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix
 
-    def check_refusal(folder, host, code, remedy):
-        command = [sys.executable, "-m", "etcdmeta.reference", "--data-dir", folder, "--host", host, "-q", *options]
+    def check_refusal(folder, host, code, remedy, *more):
+        command = [sys.executable, "-m", "etcdmeta.reference", "--data-dir", folder, "--host", host, "-q"]
+        command += *options, *more
         environment = {"ETCDMETA_CONFIG": os.devnull}
         ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=120)
         assert (ended.returncode, remedy in ended.stderr) == (code, True), ended.stderr
@@ -213,7 +214,7 @@ def test_refused_start_explains_itself(etcd_cluster, etcd_prefix, tmp_path):
         assert (node.shards / "gate").exists()
         assert (node.shards / "1").is_dir()
         assert urllib.request.urlopen(f"http://{node.host}/read?db=d", timeout=60).read() == b"m v=1 1\n"
-        check_refusal(other.folder, "a..b:80", 2, "cannot be resolved")
+        check_refusal(other.folder, "a..b:80", 2, "cannot be resolved", "--insecure")
 
 
 @pytest.mark.long

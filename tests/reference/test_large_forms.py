@@ -28,6 +28,7 @@ CAP_BYTES = 2 * 10**9
 GOAL_MEGABYTES = 500
 SIZE = 24_000_000
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
+ADMIN = {"u": "admin", "p": "pw"}
 
 
 class Node(NamedTuple):
@@ -49,7 +50,7 @@ def node(etcd_cluster, tmp_path_factory):
             store.query("CREATE DATABASE d; CREATE USER admin WITH PASSWORD 'pw' WITH ALL PRIVILEGES")
             store.create_user("ann", "pw")
         port = int(node.host.rpartition(":")[2])
-        assert ask(port, "GET /read", db="d").status == 200  # The node then knows the users.
+        assert ask(port, "GET /read", db="d", **ADMIN).status == 200  # The node then knows the users.
         resource.prlimit(node._process.pid, resource.RLIMIT_DATA, (CAP_BYTES, CAP_BYTES))
         yield Node(port, lease.ports[0], Path(f"/proc/{node._process.pid}"))
     lease.release()
@@ -82,7 +83,7 @@ def many_statements():
     ids=["conditions", "repeated", "params", "value", "database", "fields", "within the limits"],
 )
 def test_at_the_port_of_the_node(node, make_body, status, text):
-    answer = ask(node.port, db="d", dry_run="true", headers=FORM, body=make_body().encode())
+    answer = ask(node.port, db="d", dry_run="true", headers=FORM, body=make_body().encode(), **ADMIN)
     assert (answer.status, text in answer.text) == (status, True), answer.text[:300]
     assert node.find_peak_megabytes() < GOAL_MEGABYTES
 
@@ -90,7 +91,7 @@ def test_at_the_port_of_the_node(node, make_body, status, text):
 def test_large_forms_that_come_at_once_take_turns(node):
     body = ("q=🌡" + " " * SIZE + "x").encode()
     with ThreadPoolExecutor(6) as pool:
-        answers = list(pool.map(lambda _: ask(node.port, db="d", headers=FORM, body=body), range(6)))
+        answers = list(pool.map(lambda _: ask(node.port, db="d", headers=FORM, body=body, **ADMIN), range(6)))
     assert [answer.status for answer in answers] == [400] * 6
     assert node.find_peak_megabytes() < GOAL_MEGABYTES
 

@@ -18,7 +18,7 @@ from tests.stress.crowded_node import FILES
 
 CONNECTIONS = FILES + 20
 
-_UNFINISHED_BODY = b"HTTP/1.1\r\nHost: a\r\nContent-Length: 100\r\n\r\nm v="
+_UNFINISHED_BODY = b"HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n\r\nm v="
 _UNREAD_ANSWER = "a request whose answer it does not read"
 _REQUESTS = {
     "nothing": b"",
@@ -26,7 +26,7 @@ _REQUESTS = {
     "a whole request": b"GET /other HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n",
     "half of a write": b"POST /write?db=metrics " + _UNFINISHED_BODY,
     "half of a request for the author": b"POST /echo " + _UNFINISHED_BODY,
-    _UNREAD_ANSWER: b"GET /endless HTTP/1.1\r\nHost: a\r\n\r\n",
+    _UNREAD_ANSWER: b"GET /endless HTTP/1.1\r\nHost: localhost\r\n\r\n",
 }
 
 
