@@ -129,6 +129,7 @@ def test_one_name(terminal):
 def test_every_name_in_the_manual_or_a_signature_has_an_entry():
     package = Path(etcdmeta.__file__).parent
     manual = "\n".join(page.read_text() for page in package.glob("docs/*.md"))
+    manual = re.sub(r"^\| gRPC \|.*", "", manual, flags=re.MULTILINE)  # Its methods are not names of Python.
     text = "\n".join(format_reference(find_offered_once(), width=9999))
     entries = re.findall(r"^(?:    )?(?:class |async )?([\w.]+)([(:].*| = .*|)$", text, re.MULTILINE)
     quoted = " ".join(re.findall(r"`(?!etcdmeta.agent.v1)([\w.=]+)(?:\([^`]*)?`", manual))
