@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 from typing import NamedTuple
 
 from aiohttp import web
@@ -28,6 +29,8 @@ from etcdmeta.model.names import is_loopback
 from etcdmeta.model.states import Privilege
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import run_in_thread
+
+_is_on_this_machine = lru_cache(4096)(is_loopback)  # Parsing the address costs as much as all other checks.
 
 
 class PortRules(NamedTuple):
@@ -126,7 +129,7 @@ class Authenticator:
         )
 
     def _require_private_connection(self, request: web.Request) -> None:
-        if not (request.secure or self._config.insecure or is_loopback(request.remote or "")):
+        if not (request.secure or self._config.insecure or _is_on_this_machine(request.remote or "")):
             raise PermissionDenied(
                 "this agent does not accept passwords from other machines without TLS",
                 remedy="use https" if self._config.tls else "start it with --tls-cert and --tls-key, or --insecure",
