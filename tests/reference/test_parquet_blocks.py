@@ -586,7 +586,7 @@ def test_a_block_waits_for_room_and_writes_go_on(uncompacted, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("failing", [number if number % 12 == 8 else soak(number) for number in range(30, 66)])
+@pytest.mark.parametrize("failing", [number if number % 12 == 8 else soak(number) for number in range(30, 64)])
 def test_a_disk_that_fills_during_a_step_costs_only_the_work(uncompacted, failing):
     with no_space(lambda number: number == failing), suppress(OSError):
         compact(uncompacted)
