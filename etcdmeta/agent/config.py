@@ -179,11 +179,11 @@ class AgentConfig:
                 )
 
     def check_node_port(self) -> None:
-        """For a process that listens at ``host``. Raises `ConfigurationInvalid`."""
+        """Raises `ConfigurationInvalid` unless the process may listen at ``host``, as a database node does."""
         self._require_mutual_tls("--host", self.host, "read, write and delete all points")
 
     def _require_mutual_tls(self, flag: str, address: str, danger: str) -> None:
-        """The rule for each port that has requests without a login.
+        """Refuses an address beyond loopback without mutual TLS, for a port that has requests without a login.
 
         A host name other than ``localhost`` counts as reachable by other machines, because its address can change.
         """

@@ -127,7 +127,7 @@ def delete_user(builder: TransactionBuilder, snapshot: Snapshot, user: User) -> 
 
 
 def _remember_admin(builder: TransactionBuilder, snapshot: Snapshot, user: User) -> None:
-    """Call it when a user stops being what it is. Without an admin, the HTTP ports would otherwise open again.
+    """Notes in the cluster record that an admin is dropped or demoted, so that the HTTP ports stay closed.
 
     It does not ask whether this is the last admin, because two commands could each take the other for the last one.
     """

@@ -213,8 +213,8 @@ def _find_begun(snapshot: Snapshot, request: ImportRequest) -> Import | None:
     return find_same_import(snapshot, stored[-1] if stored else digests[0], _list_record_names(request))
 
 
-def _find_only_stored_notices(source: Snapshot) -> tuple[str, ...]:
-    notices = []
+def _find_notices_of_records(source: Snapshot, target: Snapshot) -> tuple[str, ...]:
+    notices = list(warn_of_first_admin(target, adds_admin=any(user.admin for user in source.users())))
     if any(database.queries() for database in source.databases()):
         notices.append(ONLY_STORED_NOTICE)
     if any(policy.subscriptions() for database in source.databases() for policy in database.policies()):
@@ -263,8 +263,7 @@ def _prepare_import(
     highest = {kind: max(counters[kind][0], request.metadata.max_ids.get(kind, 0), *used[kind], 0) for kind in kept}
     raised = {kind: number for kind, number in highest.items() if number}
     nodes, notices = _find_existing_nodes(snapshot, request)
-    notices += _find_only_stored_notices(source)
-    notices += warn_of_first_admin(snapshot, adds_admin=any(user.admin for user in source.users()))
+    notices += _find_notices_of_records(source, snapshot)
     new_nodes = sorted(used["node"] - nodes.keys())
     databases = source.databases()
     needed = {

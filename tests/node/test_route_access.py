@@ -2,6 +2,7 @@
 
 from functools import partial
 from http.client import HTTPConnection, IncompleteRead
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
@@ -9,7 +10,7 @@ from aiohttp.test_utils import make_mocked_request
 
 from etcdmeta.agent import AgentConfig, get_user, open_to
 from etcdmeta.agent.http.web_pages import refuse_unknown_host
-from etcdmeta.errors import ConfigurationInvalid
+from etcdmeta.errors import ConfigurationInvalid, PermissionDenied, Unauthenticated
 from etcdmeta.reference import front
 from tests.rigs.nodes import make_points, shared_rig
 from tests.rigs.waiting import TIMEOUT
@@ -61,6 +62,16 @@ def node(etcd_cluster, tmp_path_factory):
 def test_who_reaches_the_handler(node, target, answers):
     found = [node.request("GET", target + (f"&u={user}&p=pw" if user else "")) for user in USERS]
     assert [body.decode() if response.status == 200 else response.status for response, body in found] == answers
+
+
+@pytest.mark.parametrize("kind", [Unauthenticated, PermissionDenied])
+@pytest.mark.parametrize(("call", "password"), [("verify_password", "new"), ("read_consistent", "pw")])
+def test_a_collector_keeps_its_points_if_etcd_refuses_the_agent(node, monkeypatch, kind, call, password):
+    """It would discard them after 401 or 403."""
+    assert node.request("GET", "/users?u=writer&p=pw")[0].status == 200
+    monkeypatch.setattr(node.store, call, Mock(side_effect=kind("etcd says no")))
+    response, body = node.request("POST", f"/write?db=missing&u=writer&p={password}", b"m v=1")
+    assert (response.status, b"etcd says no" in body) == (503, True)
 
 
 @pytest.mark.parametrize("host", ["db-1.example:8088", "DB-1.example.:8088"])

@@ -24,7 +24,7 @@ ROUTE_HAS_NO_RULE = ContextVar("route has no rule", default=False)
 
 
 class RouteRule(NamedTuple):
-    """``encode_refusal``: for a route whose clients expect another form than that of its port."""
+    """Who may use a route. ``encode_refusal`` is for clients that expect another form of error than the port's."""
 
     audience: Audience | Literal["nodes"]
     encode_refusal: EncodeRefusal | None = None
@@ -35,7 +35,7 @@ class RouteRule(NamedTuple):
         @wraps(handler)
         async def with_rule(*args: P.args, **kwargs: P.kwargs) -> Response:
             if ROUTE_HAS_NO_RULE.get():
-                raise TypeError(f"open_to has no effect on {handler!r}: apply it to the handler that the route gets")
+                raise TypeError(f"open_to has no effect on {with_rule.__name__}: apply it to the route's own handler")
             return await handler(*args, **kwargs)
 
         setattr(with_rule, _RULE, self)

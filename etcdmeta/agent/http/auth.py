@@ -17,13 +17,13 @@ from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.http.audiences import ROUTE_HAS_NO_RULE, Audience, find_rule
 from etcdmeta.agent.http.auth_refusals import AuthRefusals
 from etcdmeta.agent.http.client_certificates import ClientCertificates
-from etcdmeta.agent.http.cluster_state import require_created_cluster
+from etcdmeta.agent.http.cluster_state import explain_refused_agent, require_created_cluster
 from etcdmeta.agent.http.passwords import PasswordChecks, has_credentials
 from etcdmeta.agent.http.reads import get_read_database
 from etcdmeta.agent.http.web_pages import is_from_browser, refuse_other_sites, refuse_unknown_host
 from etcdmeta.agent.http.write_v2 import get_write_parameters
 from etcdmeta.agent.tls import ServerCertificates
-from etcdmeta.errors import DatabaseNotFound, InvalidInput, PermissionDenied
+from etcdmeta.errors import AccessRefused, DatabaseNotFound, InvalidInput, PermissionDenied
 from etcdmeta.model.entities import User
 from etcdmeta.model.names import is_loopback
 from etcdmeta.model.states import Privilege
@@ -110,7 +110,7 @@ class Authenticator:
         return user
 
     def _needs_login(self, request: web.Request) -> bool:
-        """Raises `PermissionDenied` if no password would help."""
+        """Whether the client must sign in. Raises `PermissionDenied` if no password would help."""
         refuse_other_sites(request)
         if (certificates := self._port.client_certificates) is not None:
             if certificates.has_right(request):
@@ -136,7 +136,10 @@ class Authenticator:
             )
 
     def _admit_node(self, request: web.Request) -> None:
-        """These requests have no login. Without mutual TLS, the port is on loopback, or ``--insecure`` was given."""
+        """Checks a request between nodes, which has no login.
+
+        Without mutual TLS, the port is on loopback, or ``--insecure`` was given.
+        """
         certificates = self._port.client_certificates
         if is_from_browser(request):
             refusal = PermissionDenied("a browser cannot use the requests between nodes")
@@ -157,7 +160,7 @@ class _Caller(NamedTuple):
     refusals: AuthRefusals
 
     def require_read(self, request: web.Request) -> None:
-        """Refuses a missing database in the same words as a foreign one, so that a user learns no other names."""
+        """Requires the privilege to read. A missing database gets the same error, so a user learns no other names."""
         database = request[_READ_DATABASE]
         if not self.store.latest().allows(self.user, Privilege.READ, database):
             self.refusals.note_missing_privilege(request, self.user)
@@ -168,7 +171,7 @@ class _Caller(NamedTuple):
             )
 
     async def require_write(self, request: web.Request) -> None:
-        """Clients discard their points if a database is missing, so the cache cannot decide that."""
+        """Requires the privilege to write. It asks etcd about a missing database, for which clients drop points."""
         database = request.match_info.get("db") or get_write_parameters(request).get("db")
         if not database:
             raise InvalidInput("database is required", remedy="add ?db=NAME")
@@ -176,7 +179,10 @@ class _Caller(NamedTuple):
         if snapshot.allows(self.user, Privilege.WRITE, database):
             return
         if snapshot.find_database(database) is None:
-            snapshot = require_created_cluster(await run_in_thread(self.store.read_consistent))
+            try:
+                snapshot = require_created_cluster(await run_in_thread(self.store.read_consistent))
+            except AccessRefused as error:
+                raise explain_refused_agent(error) from error
             if snapshot.find_database(database) is None:
                 raise make_missing_database_error(database)
         if not snapshot.allows(self.user, Privilege.WRITE, database):
@@ -198,14 +204,14 @@ def get_user(request: web.Request) -> User | None:
 
 
 def require_read_again(request: web.Request) -> None:
-    """For a route of readers, before each part of its response, because a client can take any time to fetch that."""
+    """Checks a reader's privilege again. Call it before each part of a response, which can take any time to send."""
     if (caller := request.get(_CALLER)) is not None:
         caller.require_read(request)
 
 
 @contextmanager
 def counting_refusal(request: web.Request) -> Iterator[None]:
-    """For a block that checks the privileges for statements. It logs and counts the `PermissionDenied` of the block."""
+    """Logs and counts the `PermissionDenied` of a block that checks the user's privileges for statements."""
     try:
         yield
     except PermissionDenied:

@@ -106,7 +106,7 @@ class AuthRefusals(Collector):
 
 
 def describe_route(request: web.Request) -> str:
-    """Unlike the request's path, this has no text of the client."""
+    """Returns the method and the route for a log. Unlike the request's path, this has no text of the client."""
     resource = request.match_info.route.resource
     return "a request" if resource is None else f"{request.method} {resource.canonical}"
 

@@ -33,12 +33,12 @@ class ClientCertificates:
         self._member_names = MemberNames()
 
     def has_right(self, request: web.Request) -> bool:
-        """For a request of a client. Raises `Unavailable` if the node has no metadata yet."""
+        """Whether the certificate admits a client's request. Raises `Unavailable` if the node has no metadata yet."""
         names = _find_names(_get_connection(request))
         return self._rules.allows(_find_right(request), names) or self.is_of_node(request)
 
     def is_of_node(self, request: web.Request) -> bool:
-        """Raises `Unavailable` if the node has no metadata yet."""
+        """Whether the certificate belongs to a node. Raises `Unavailable` if this node has no metadata yet."""
         connection = _get_connection(request)
         return self._is_own(connection) or self._is_node(_find_names(connection))
 

@@ -29,6 +29,11 @@ def require_created_cluster(snapshot: Snapshot) -> Snapshot:
     return snapshot
 
 
+def explain_refused_agent(error: AccessRefused) -> Unavailable:
+    """Returns the error for a client if etcd or another agent has refused this agent, and not the client."""
+    return Unavailable(f"cannot check the request, because the agent is refused: {error.message}", remedy=error.remedy)
+
+
 def is_fault_of_statement(error: EtcdMetaError) -> bool:
     """Whether the error belongs into the statement's result, which has the status 200."""
     return isinstance(error, _OF_STATEMENT)

@@ -11,9 +11,9 @@ from functools import cached_property
 from aiohttp import web
 
 from etcdmeta.agent.http.auth_refusals import AuthRefusals
-from etcdmeta.agent.http.cluster_state import require_created_cluster
+from etcdmeta.agent.http.cluster_state import explain_refused_agent, require_created_cluster
 from etcdmeta.commands.user import has_had_admin
-from etcdmeta.errors import TooManyRequests, Unauthenticated, Unavailable, WaitTimedOut
+from etcdmeta.errors import AccessRefused, TooManyRequests, Unauthenticated, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import User
 from etcdmeta.store import MetaStore
 from etcdmeta.store.logins import Logins
@@ -29,7 +29,7 @@ MAX_WAITING_CHECKS_PER_ADDRESS = 32
 
 
 class PasswordChecks:
-    """Use it only on the agent's event loop."""
+    """Checks passwords, a few at a time, and remembers whether clients need one. Use it only on the agent's loop."""
 
     def __init__(self, store: Callable[[], MetaStore], grace: float | None) -> None:
         """``store`` returns the agent's store, or raises `Unavailable` while the agent starts. See `Logins`."""
@@ -58,7 +58,7 @@ class PasswordChecks:
         return self._has_had_admin
 
     async def sign_in(self, request: web.Request) -> User:
-        """Raises `Unauthenticated`, `TooManyRequests` and `Unavailable`."""
+        """Returns the request's user. Raises `Unauthenticated`, `TooManyRequests`, `Unavailable`."""
         require_created_cluster(self._store().snapshot())
         try:
             name, password = _credentials(request)
@@ -73,6 +73,8 @@ class PasswordChecks:
                 rule="without etcd, only earlier logins stay valid, and only for the time of --login-grace",
                 remedy="try again, or use another node; see `etcdmeta health`",
             ) from error
+        except AccessRefused as error:
+            raise explain_refused_agent(error) from error
         if user is None:
             self.refusals.note_wrong_credentials(request, self._store().latest().find_user(name))
             raise Unauthenticated("authorization failed")

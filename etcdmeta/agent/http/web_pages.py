@@ -54,6 +54,6 @@ def refuse_other_sites(request: web.Request) -> None:
 
 
 def is_from_browser(request: web.Request) -> bool:
-    """A page can change its ``User-Agent`` only in a request that names its site."""
+    """Whether a browser has sent the request. A page can change its ``User-Agent`` only if it names its site."""
     headers = request.headers
     return headers.get("User-Agent", "").startswith("Mozilla/") or "Sec-Fetch-Site" in headers or "Origin" in headers

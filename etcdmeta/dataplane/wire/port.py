@@ -209,7 +209,7 @@ class NodePort(ABC, Generic[Shards]):
 
 
 def encode_refusal(error: EtcdMetaError) -> web.Response:
-    """For an error about who the client is. In a handler, the same errors can come from etcd, and get 503."""
+    """Encodes a refusal of the client with 401 or 403. In a handler, the same errors come from etcd, and get 503."""
     if isinstance(error, Unauthenticated):
         response = encoding.encode_error(error, HTTPStatus.UNAUTHORIZED)
         response.headers["WWW-Authenticate"] = LOGIN_CHALLENGE
