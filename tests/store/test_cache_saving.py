@@ -13,12 +13,12 @@ from etcdmeta.cache.diff import list_records
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.errors import InvalidInput
 from etcdmeta.records import keys
-from etcdmeta.records.codec import SCHEMA_VERSION, encode_record
+from etcdmeta.records.codec import SCHEMA_VERSION
 from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.store import cache_file, cache_saver
 from etcdmeta.store.cache_file import changes_file_of, load_snapshot, parse_cache_file
 from etcdmeta.store.ledger import encode_generation
-from tests.store.worlds import HOUR, new_deadline, wait_until
+from tests.store.worlds import HOUR, new_deadline, require_schema, wait_until
 
 
 @pytest.fixture
@@ -232,13 +232,6 @@ def test_a_changed_header_is_damage_and_that_of_an_older_release_is_not(store, p
     older = {name: header[name] for name in ("format", "cluster", "revision", "provenAt", "bytes", "sha256")}
     path.write_bytes(json.dumps(older).encode() + b"\n" + body)
     assert load_snapshot(path, "prod").snapshot.revision == header["revision"]
-
-
-def require_schema(store, version):
-    record = store.snapshot().cluster.model_copy(update={"oldest_reader": version, "oldest_writer": version})
-    put = Put(store.keyspace.absolute(keys.CLUSTER), encode_record(record))
-    store.strategy.transact(Transaction((), (put,)), deadline=new_deadline())
-    store.read_consistent()
 
 
 def test_the_file_of_an_upgraded_cluster_has_a_format_that_0_7_0_refuses(large, store, path):

@@ -20,6 +20,7 @@ from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.store import MetaStore
@@ -210,6 +211,16 @@ def new_deadline(seconds: float = TIMEOUT) -> float:
 def create_nodes(store: MetaStore, count: int = 3) -> list[int]:
     """Add nodes with the hosts n0:1, n1:1 and so on. Returns their ids."""
     return [store.add_node(f"n{index}:1").id for index in range(count)]
+
+
+def require_schema(store: MetaStore, version: int) -> None:
+    """Set the cluster's schema version, even to a lower one, and wait until the store shows it."""
+    cluster = store.read_consistent().cluster.model_copy(update={"oldest_reader": version, "oldest_writer": version})
+    # A consistent read waits only for commits that have a generation.
+    records = {keys.CLUSTER: encode_record(cluster), keys.GENERATION: encode_generation(1, [])}
+    puts = tuple(Put(store.keyspace.absolute(key), value) for key, value in records.items())
+    store.strategy.transact(Transaction((), puts), deadline=new_deadline())
+    store.read_consistent()
 
 
 def run_concurrently(tasks: Iterable[Callable[[], T]]) -> list[T | EtcdMetaError]:

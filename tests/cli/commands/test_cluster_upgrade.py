@@ -14,7 +14,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import SCHEMA_VERSION, encode_record
 from etcdmeta.records.transaction import Delete, Put, Transaction
 from etcdmeta.version import PREVIOUS_RELEASE, __version__
-from tests.store.worlds import TIMEOUT, new_deadline, wait_until
+from tests.store.worlds import TIMEOUT, new_deadline, require_schema, wait_until
 
 OLD_SCHEMA = SCHEMA_VERSION - 1
 ASKS_FOR_UPGRADE = "etcdmeta cluster upgrade"
@@ -49,9 +49,7 @@ def upgraded(etcd_store):
 @pytest.fixture
 def rolling(upgraded):
     """A cluster that the previous release has created."""
-    old = {"oldest_reader": OLD_SCHEMA, "oldest_writer": OLD_SCHEMA}
-    write(upgraded, keys.CLUSTER, upgraded.snapshot().cluster.model_copy(update=old))
-    upgraded.read_consistent()
+    require_schema(upgraded, OLD_SCHEMA)
     return upgraded
 
 
