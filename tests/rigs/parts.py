@@ -2,6 +2,7 @@
 
 import time
 from contextlib import ExitStack
+from dataclasses import replace
 
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.model.durations import HOUR
@@ -13,7 +14,9 @@ from etcdmeta.store.operations import Clock
 from tests.rigs.parts_node import Node
 from tests.rigs.waiting import TIMEOUT
 
-SHORT_TIMES = CopyTimes(check=0.02, progress=0.05, finish_verification=0.05)
+SHORT_RESTS = CopyTimes(rest_per_work=1)
+"""A busy machine can hold up one look at the files for seconds. A rest of ten times that outlasts a test's wait."""
+SHORT_TIMES = replace(SHORT_RESTS, check=0.02, progress=0.05, finish_verification=0.05)
 
 
 class SkippingClock(Clock):
@@ -33,7 +36,7 @@ class PartsRig:
     """
 
     def __init__(self, world, folder, *, cli=None, gates=False, **options):
-        self.world, self.folder, self.options = world, folder, options
+        self.world, self.folder, self.options = world, folder, {"times": SHORT_RESTS} | options
         self.store = world.open(timeout=TIMEOUT)
         self.store.init_cluster()
         self.clock = SkippingClock()
