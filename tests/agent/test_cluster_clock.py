@@ -81,12 +81,13 @@ class Cluster:
         for machine in machines:
             self.machines.remove(machine)
             self.store.strategy.revoke_lease(machine.heartbeat.key.lease_id, deadline=time.monotonic() + 60)
-        self.store.internal.read_with_liveness()
+        self._catch_up()
 
     def settle(self, after=0, step=STEP):
         """Lets time pass, and gives each heartbeat a few steps. Returns the number of records that they write."""
         self.time += after
-        before = self.store.internal.read_with_liveness().revision
+        self._catch_up()
+        before = self._read_revision
         for _ in range(4):
             for machine in self.machines:
                 machine.receive()
@@ -99,6 +100,8 @@ class Cluster:
         """Most steps write nothing, and a consistent read would cost more than they do."""
         if self._etcd.revision != self._read_revision:
             self._read_revision = self.store.internal.read_with_liveness().revision
+            # A read can see a snapshot before the machines have got it.
+            assert self.store._cache.waiters.wait(self._read_revision, time.monotonic() + 60)
 
     def run(self, seconds):
         return sum(self.settle(step=SECOND // 4) for _ in range(seconds))

@@ -91,6 +91,7 @@ def test_a_catch_up_and_a_verification_send_only_what_differs(site, with_rows):
     complete, lacking = source.storage.rows[shard.id], target.storage.rows[shard.id]
 
     site.store.fail_owner(shard.id, target.node_id, "away")
+    source.store.read_consistent()
     source.write(shard.database, make_points(1, first=700, value="2"), timeout=TIMEOUT)
     unchecked = Row(NOW + 2000, "cpu,host=a", "load", 1, "1")
     complete[unchecked.key] = unchecked

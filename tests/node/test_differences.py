@@ -200,6 +200,7 @@ def test_a_catch_up_sends_only_the_ranges_that_differ(site, monkeypatch):
     shard = site.create_shard(replicas=2, points=200)
     source, target = shard.owners
     site.store.fail_owner(shard.id, target.node_id, "away")
+    source.store.read_consistent()
     missed = [*make_points(1, first=3, value="2"), *make_points(1, first=100, value="2"), *make_points(1, first=900)]
     source.write(shard.database, missed, timeout=TIMEOUT)
     stored = record_merges(target, monkeypatch)
