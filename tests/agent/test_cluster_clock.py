@@ -81,22 +81,22 @@ class Cluster:
         for machine in machines:
             self.machines.remove(machine)
             self.store.strategy.revoke_lease(machine.heartbeat.key.lease_id, deadline=time.monotonic() + 60)
-        self._catch_up()
+        self.catch_up()
 
     def settle(self, after=0, step=STEP):
         """Lets time pass, and gives each heartbeat a few steps. Returns the number of records that they write."""
         self.time += after
-        self._catch_up()
+        self.catch_up()
         before = self._read_revision
         for _ in range(4):
             for machine in self.machines:
                 machine.receive()
                 machine.heartbeat._step()
-                self._catch_up()
+                self.catch_up()
             self.time += step
         return self.store.latest().revision - before
 
-    def _catch_up(self):
+    def catch_up(self):
         """Most steps write nothing, and a consistent read would cost more than they do."""
         if self._etcd.revision != self._read_revision:
             self._read_revision = self.store.internal.read_with_liveness().revision
@@ -412,11 +412,12 @@ def test_a_witness_of_a_large_cluster_joins_its_answers_the_more_the_slower_etcd
         newcomer = Machine(cluster, 0)
         newcomer.heartbeat._step()
         newcomer.stop_watching()
-        cluster.store.internal.read_with_liveness()
+        cluster.catch_up()
         cluster.time += SECOND // 4
         witness.receive()
         witness.heartbeat._step()
-        revisions.add(cluster.store.internal.read_with_liveness().liveness(witness.id).mod_revision)
+        cluster.catch_up()
+        revisions.add(cluster.store.latest().liveness(witness.id).mod_revision)
     assert len(revisions) in expected
 
 
