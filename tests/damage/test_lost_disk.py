@@ -125,7 +125,8 @@ def test_the_disk_of_another_node_is_left_alone_and_the_own_one_catches_up(clust
     disk.unmount()
     cluster.wait_for(lambda now: now.storage_problem(node.id))
     first_report = cluster.store.snapshot().storage_problem(node.id)
-    shutil.copytree(other.gate_file.parent, disk.mount_point, dirs_exist_ok=True)
+    temporary = shutil.ignore_patterns(".*")  # The running node may rename these at any moment.
+    shutil.copytree(other.gate_file.parent, disk.mount_point, ignore=temporary, dirs_exist_ok=True)
     foreign_files = disk.read_mount_point()
 
     shard.write(node, range(25, 40))
