@@ -78,6 +78,7 @@ def test_a_hand_over_decodes_only_the_windows_that_got_rows(begin):
     scene = begin()
     scene.write(make_points(1, [98]) + make_points(4, [98]))
     scene.shard.move(scene.source, scene.target)
+    scene.source.store.read_consistent()
     scene.write(LATE_AND_NEW)
     with noting_decoded_hours() as hours:
         scene.rig.wait_for(lambda _: admin.leftover_files(scene.rig.store)[scene.source.node_id])
